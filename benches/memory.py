@@ -88,14 +88,15 @@ def written(pid: int) -> float:
 
 
 def on_disk(directory: Path) -> float:
-    """Megabytes of blocks below a directory."""
-    total = 0
+    """Megabytes of blocks below a directory; of a file with two names, as kelson's records have, once."""
+    blocks = {}
     for path in directory.rglob("*"):
         try:
-            total += path.stat().st_blocks * 512
+            found = path.stat()
         except OSError:
             continue  # Renamed or removed just now.
-    return total / 1e6
+        blocks[found.st_dev, found.st_ino] = found.st_blocks
+    return sum(blocks.values()) * 512 / 1e6
 
 
 def live(server, load: Path, etcdctl: Path, data: Data) -> Life:

@@ -13,9 +13,9 @@ mod together;
 
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
 #[cfg(not(feature = "simulation"))]
 use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -194,16 +194,45 @@ impl Pool {
         awaited: impl Future<Output = ()>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PoolError> {
-        let place = self.places.clone().try_acquire_owned().map_err(|_| PoolError::Full)?;
-        let thread = self.threads.clone().acquire_owned().await.map_err(|_| PoolError::Ended)?;
+        let turn = self.turn().await?;
         awaited.await;
         // The thread is free when the caller has the outcome: whoever is next sees what the caller made of it.
-        let done = spawn(move || (work(), thread, place));
+        let done = spawn(move || (work(), turn));
         match done.await {
-            Ok((done, ..)) => Ok(done),
+            Ok((done, _)) => Ok(done),
             Err(failed) if failed.is_panic() => std::panic::resume_unwind(failed.into_panic()),
             Err(_) => Err(PoolError::Ended),
         }
+    }
+
+    /// As [`Pool::run`], on a thread of its own, which gives way by so much niceness. For what must not take very long where other
+    /// programs keep all processors busy, as it does on the usual helpers.
+    ///
+    /// # Errors
+    /// [`PoolError`]; also when there is no thread to be had.
+    ///
+    /// # Panics
+    /// When the work does.
+    pub async fn run_apart<T: Send + 'static>(
+        &self,
+        name: &str,
+        nice: i32,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, PoolError> {
+        let turn = self.turn().await?;
+        let done = apart(name, move || {
+            give_way(nice);
+            (work(), turn)
+        });
+        let (done, _) = done.await.map_err(|_| PoolError::Full)?.expect("the work did not panic");
+        Ok(done)
+    }
+
+    /// Waits for a thread; holds it and the place until it is dropped.
+    async fn turn(&self) -> Result<[OwnedSemaphorePermit; 2], PoolError> {
+        let place = self.places.clone().try_acquire_owned().map_err(|_| PoolError::Full)?;
+        let thread = self.threads.clone().acquire_owned().await.map_err(|_| PoolError::Ended)?;
+        Ok([thread, place])
     }
 }
 
@@ -273,6 +302,20 @@ mod tests {
         told.1.ring();
         assert!(running.ended().await);
         assert_eq!(told.0.lock().1.last(), Some(&false));
+    }
+
+    #[test]
+    fn work_apart_gives_way_by_as_much_as_it_is_told() {
+        use rustix::process::{getpid, getpriority_process};
+        const NICE_MAX: i32 = 19;
+        let runtime = tokio::runtime::Builder::new_current_thread().on_thread_start(become_helper).build().unwrap();
+        let niceness = || getpriority_process(Some(rustix::thread::gettid())).unwrap();
+        let usual = getpriority_process(Some(getpid())).unwrap();
+        runtime.block_on(async {
+            let pool = Pool::new(1, 0);
+            assert_eq!(pool.run(niceness).await, Ok(NICE_MAX.min(usual + HELPERS_NICE)));
+            assert_eq!(pool.run_apart("test", 3, niceness).await, Ok(NICE_MAX.min(usual + 3)));
+        });
     }
 
     #[tokio::test]

@@ -225,7 +225,8 @@ pub struct Config {
     pub max_connections: usize,
     /// Memory that the process may have; 0 is what its container or its machine has. Kelson's own.
     pub memory_limit_bytes: u64,
-    /// Bytes of answers that clients may leave unread, all together; 0 is an eighth of the memory. Kelson's own.
+    /// Bytes of answers that clients may leave unread, all together, and of requests that they may leave unfinished; 0 is an
+    /// eighth of the memory. Kelson's own.
     pub unread_answer_bytes: usize,
     /// What is left free on the disk when writes are refused. Kelson's own.
     pub disk_reserve: DiskReserve,

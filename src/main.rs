@@ -2,6 +2,8 @@
 
 #![deny(unsafe_code)]
 
+#[path = "main/allocator.rs"]
+mod allocator;
 #[path = "main/backup.rs"]
 mod backup;
 #[path = "main/check.rs"]
@@ -36,6 +38,8 @@ mod parent;
 mod recover;
 #[path = "main/scrape.rs"]
 mod scrape;
+#[path = "main/screen.rs"]
+mod screen;
 #[path = "main/snapshot.rs"]
 mod snapshot;
 #[path = "main/source.rs"]
@@ -61,11 +65,11 @@ use std::process::ExitCode;
 use kelson::Config;
 use kelson::clock::Clock;
 use kelson::config::{self, ETCD_VERSION, LogFormat, Parsed, help, logging, near};
+use kelson::metrics;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// One allocator for many threads; glibc's gives large buffers back to the kernel after every page of answers.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: allocator::Counted = allocator::Counted;
 
 /// What the first word may be.
 const COMMANDS: [&str; 17] = [
@@ -137,6 +141,7 @@ enum Command {
 
 fn main() -> ExitCode {
     pages::start_small();
+    metrics::set_allocated(allocator::allocated_bytes);
     let mut args: Vec<_> = std::env::args_os().collect();
     let program = if args.is_empty() { OsString::new() } else { args.remove(0) };
     let is_named = args.first().is_some_and(|first| first == "server");

@@ -25,7 +25,7 @@ use prometheus::{
 
 pub use grpc::{Grpc, GrpcMethod, code_name};
 pub use history::{History, INTERVAL as SAMPLE_INTERVAL, Spread};
-pub use memory::Part;
+pub use memory::{Part, set_allocated};
 pub use peers::Peers;
 pub use prefixes::Prefixes;
 pub use requests::{ClientRequests, Op, Timings};
@@ -392,8 +392,8 @@ impl Mvcc {
             compact_revision: maker.gauge("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction."),
             total_put_bytes: maker
                 .gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values that were put."),
-            db_total_bytes: maker.gauge("etcd_mvcc_db_total_size_in_bytes", "Bytes that the store takes."),
-            db_in_use_bytes: maker.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes that the store needs."),
+            db_total_bytes: maker.gauge("etcd_mvcc_db_total_size_in_bytes", "What counts against the quota."),
+            db_in_use_bytes: maker.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "The same: nothing lies idle."),
             db_logical_bytes: maker
                 .gauge("etcd_mvcc_db_logical_size_in_bytes", "Bytes of all keys that exist, without their history."),
             db_open_read_transactions: maker.gauge(

@@ -124,6 +124,14 @@ mutants! {
     CheckpointNotReopened = "checkpoint-not-reopened",
     /// A follower answers heartbeats when its disk has all entries before them.
     HeartbeatBehindDisk = "heartbeat-behind-disk",
+    /// Clients may take all the files that the member may have open, the log's next one, too.
+    FilesNotKept = "files-not-kept",
+    /// Whoever reads is let in by what this member knew before the read barrier.
+    LetInEarly = "let-in-early",
+    /// What a role may do no more, those who have it still may.
+    RevokedStays = "revoked-stays",
+    /// Messages that repeat are all written to the log.
+    RepeatsWritten = "repeats-written",
 }
 
 impl Mutant {

@@ -307,7 +307,11 @@ impl Record {
 }
 
 impl Fields {
-    fn parse(bytes: &[u8]) -> Result<Self, DecodeError> {
+    /// Takes encoded bytes apart, where no record is to be made of them.
+    ///
+    /// # Errors
+    /// When they are not an encoded KeyValue.
+    pub fn parse(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut rest = bytes;
         let mut fields =
             Self { key: 0..0, create_revision: 0, mod_revision: 0, version: 0, value: 0..0, lease: 0, ascending: true };

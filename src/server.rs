@@ -5,6 +5,7 @@ mod announce;
 mod answer;
 mod audit;
 mod authority;
+mod backlog;
 mod discover;
 mod dispatch;
 mod events;
@@ -14,6 +15,7 @@ mod footprint;
 mod gather;
 mod gzip;
 mod head;
+mod head_timer;
 mod identify;
 pub mod inspect;
 mod leaderless;
@@ -432,7 +434,7 @@ impl Server {
             raft,
             files,
         };
-        footprint::show(&metrics, &server.node, &server.hub, server.assembly.untaken(), server.places.clients.clone());
+        footprint::show(&metrics, &server.node, &server.hub, server.assembly.intake(), server.places.clients.clone());
         if let Err(error) = server.take_part(&transports, &metrics, &itself, is_new).await {
             if matches!(error, Error::Corrupt(_)) {
                 // It may lead by now, which is for others to do, and whoever starts it again finds its files closed.
@@ -669,7 +671,7 @@ fn draw_origin() -> Result<u64, Error> {
 }
 
 /// Threads that serve connections. On two cores one thread for connections, Raft and apply costs a third less CPU per
-/// put than a thread for each, for no command changes threads before the log's (figures in benches/README.md); where
+/// put than a thread for each, for no command changes threads before the log's (figures in benches/HISTORY.md); where
 /// there are cores to spare, half of them serve.
 fn io_threads(config: &Config) -> usize {
     match config.io_threads {

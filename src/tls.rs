@@ -30,6 +30,7 @@ pub use begun::Begun;
 pub use dialer::{Dialer, for_web};
 pub use identity::{ClientIdentity, Encrypted, name_shown};
 pub use provider::provider;
+use rustls::AlertDescription;
 pub use tokio_rustls::server::TlsStream;
 
 use crate::clock::Clock;
@@ -95,7 +96,7 @@ pub enum Error {
     #[error("the TLS handshake was not finished after {0:?}")]
     Timeout(Duration),
     /// The other side does not speak TLS.
-    #[error("the other side speaks without TLS: it must use https://")]
+    #[error("tls: first record does not look like a TLS handshake: the other side must use https://")]
     Plaintext,
     /// The handshake failed.
     #[error("{}", describe(.0))]
@@ -129,13 +130,53 @@ impl Error {
     }
 }
 
-/// A failed handshake in words: our own reasons for a refusal travel inside the library's error.
+/// A failed handshake in the words of Go's library: operators look for them in etcd's log. Our own reasons for a refusal travel
+/// inside the library's error.
 fn describe(error: &io::Error) -> String {
-    let library = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    use rustls::CertificateError as Refused;
+    let Some(library) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
+        return error.to_string();
+    };
     match library {
-        Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(reason))) => reason.0.to_string(),
-        _ => error.to_string(),
+        rustls::Error::AlertReceived(alert) => format!("remote error: tls: {}", name_of(*alert)),
+        rustls::Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
+        rustls::Error::InvalidCertificate(Refused::Other(reason)) => reason.0.to_string(),
+        rustls::Error::InvalidCertificate(Refused::NotValidForName) => {
+            "client certificate authentication failed: it has none of the names that are let in".to_owned()
+        }
+        // The signature does not fit where another authority has the same name.
+        rustls::Error::InvalidCertificate(Refused::UnknownIssuer | Refused::BadSignature) => {
+            "tls: failed to verify certificate: x509: certificate signed by unknown authority".to_owned()
+        }
+        rustls::Error::InvalidCertificate(
+            reason @ (Refused::Expired
+            | Refused::ExpiredContext { .. }
+            | Refused::NotValidYet
+            | Refused::NotValidYetContext { .. }),
+        ) => {
+            format!("tls: failed to verify certificate: x509: certificate has expired or is not yet valid: {reason}")
+        }
+        other => other.to_string(),
     }
+}
+
+/// What the other side says before it hangs up.
+fn name_of(alert: AlertDescription) -> String {
+    let name = match alert {
+        AlertDescription::HandshakeFailure => "handshake failure",
+        AlertDescription::BadCertificate => "bad certificate",
+        AlertDescription::UnsupportedCertificate => "unsupported certificate",
+        AlertDescription::CertificateRevoked => "revoked certificate",
+        AlertDescription::CertificateExpired => "expired certificate",
+        AlertDescription::CertificateUnknown => "unknown certificate",
+        AlertDescription::UnknownCA => "unknown certificate authority",
+        AlertDescription::AccessDenied => "access denied",
+        AlertDescription::ProtocolVersion => "protocol version not supported",
+        AlertDescription::InternalError => "internal error",
+        AlertDescription::CertificateRequired => "certificate required",
+        other => return format!("alert({})", u8::from(other)),
+    };
+    name.to_owned()
 }
 
 /// All of a member's TLS.

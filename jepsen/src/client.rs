@@ -5,6 +5,7 @@
 
 mod admin;
 pub mod call;
+mod login;
 mod watch;
 
 use std::time::Duration;
@@ -14,6 +15,8 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 pub use self::admin::{Listed, Standing};
+use self::login::Wire;
+pub use self::login::{GUEST, Login, ROOT};
 pub use self::watch::{Watcher, create_of, message_of};
 use crate::history::{Action, Answer, Doom, Key, Kv, Outcome, Value};
 use crate::proto::etcdserverpb as pb;
@@ -58,7 +61,9 @@ pub enum Error {
 /// One connection to one server.
 #[derive(Clone, Debug)]
 pub struct Client {
-    channel: Channel,
+    channel: Wire,
+    /// Who uses it, where users count.
+    login: Login,
     deadline: Duration,
 }
 
@@ -95,18 +100,25 @@ impl Client {
     /// Connects to `http://host:port`, or to `https://host:port` with these credentials. `deadline` holds for connecting
     /// and for each call.
     pub async fn connect(url: &str, credentials: Option<&Credentials>, deadline: Duration) -> Result<Self, Error> {
-        Ok(Self { channel: Self::endpoint(url, credentials, deadline)?.connect().await?, deadline })
+        let channel = Self::endpoint(url, credentials, deadline)?.connect().await?;
+        Ok(Self::on(channel, credentials, deadline))
     }
 
     /// The same, but the connection is made when it is first needed: the server may be down.
     pub fn connect_later(url: &str, credentials: Option<&Credentials>, deadline: Duration) -> Result<Self, Error> {
-        Ok(Self { channel: Self::endpoint(url, credentials, deadline)?.connect_lazy(), deadline })
+        let channel = Self::endpoint(url, credentials, deadline)?.connect_lazy();
+        Ok(Self::on(channel, credentials, deadline))
+    }
+
+    fn on(channel: Channel, credentials: Option<&Credentials>, deadline: Duration) -> Self {
+        let login = credentials.map(|credentials| credentials.login().clone()).unwrap_or_default();
+        Self { channel: Wire::new(channel, login.clone()), login, deadline }
     }
 
     fn endpoint(url: &str, credentials: Option<&Credentials>, deadline: Duration) -> Result<Endpoint, Error> {
         let mut endpoint = Endpoint::from_shared(url.to_owned())?.connect_timeout(deadline).tcp_nodelay(true);
-        if let Some(credentials) = credentials {
-            endpoint = endpoint.tls_config(credentials.config(deadline))?;
+        if let Some(config) = credentials.and_then(|credentials| credentials.config(deadline)) {
+            endpoint = endpoint.tls_config(config)?;
         }
         // A connection through a partition would otherwise wait for TCP's ever longer pauses after it is healed.
         Ok(endpoint.http2_keep_alive_interval(PING_EVERY).keep_alive_timeout(PING_DEADLINE))
@@ -117,13 +129,18 @@ impl Client {
         Self { deadline, ..self }
     }
 
-    fn kv(&self) -> KvClient<Channel> {
+    fn kv(&self) -> KvClient<Wire> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
+    /// Waits for an answer until the deadline. A user who has no token logs in first.
     async fn within<T>(&self, call: impl Future<Output = Result<T, Status>>) -> Result<T, Error> {
+        let call = async {
+            self.login.renew(&self.channel).await?;
+            call.await
+        };
         match tokio::time::timeout(self.deadline, call).await {
-            Ok(answer) => Ok(answer?),
+            Ok(answer) => Ok(answer.inspect_err(|status| self.login.heed(status.message()))?),
             Err(_) => Err(Error::Deadline(self.deadline)),
         }
     }

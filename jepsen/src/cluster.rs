@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use rustix::process::Signal;
 
 use crate::chaosfs::{self, ChaosFs, Cut, Directories};
-use crate::client::{Client, Standing};
+use crate::client::{Client, ROOT, Standing};
 use crate::pulse::Pulse;
 use crate::report::RunDir;
 use crate::target::{Launch, Server, ServerFailed, Template};
@@ -37,6 +37,8 @@ const ASK_DEADLINE: Duration = Duration::from_millis(1500);
 const FILES_MAX: &str = "--nofile=1024:1024";
 /// How a kelson is told to hold less for clients that do not read than it would on a large machine.
 const UNREAD_MAX: &str = "--unread-answer-bytes=67108864";
+/// Passwords cost little: members are asked for them whenever one has forgotten its clients.
+const CHEAP_PASSWORDS: &str = "--bcrypt-cost=4";
 
 /// What to start.
 pub struct Options {
@@ -50,6 +52,8 @@ pub struct Options {
     pub clocks: bool,
     /// Clients will be hostile: members have few files and little memory for them.
     pub is_poor: bool,
+    /// Users will count: whatever the harness asks for, it does as root.
+    pub has_users: bool,
     /// The run's directory: logs go there.
     pub dir: RunDir,
 }
@@ -87,8 +91,10 @@ pub struct Cluster {
     is_poor: bool,
     /// A full disk may end a member; kelson's go on.
     ends_when_full: bool,
-    /// Certificates of all members, and what our clients show; `None` = in the clear.
-    tls: Option<(Vec<Files>, Credentials)>,
+    /// Certificates of all members; `None` = in the clear.
+    tls: Option<Vec<Files>>,
+    /// What our clients show.
+    credentials: Option<Credentials>,
 }
 
 impl Cluster {
@@ -114,15 +120,19 @@ impl Cluster {
             bodies.push(Mutex::new(Body { server: None, fs, dir, joins: false, may_end: false }));
         }
         let place = Place::new(options.members).context("making the cluster's network")?;
-        let Options { mut template, dir: run_dir, clocks, is_poor, .. } = options;
+        let Options { mut template, dir: run_dir, clocks, is_poor, has_users, .. } = options;
         let addresses: Vec<_> = (0..options.members).map(|member| place.addresses(member)).collect();
         let make = || tls::make(&run_dir.join(tls::DIRECTORY), &addresses).context("making certificates");
-        let tls = template.tls.then(make).transpose()?;
+        let (tls, mut credentials) = template.tls.then(make).transpose()?.unzip();
+        if has_users {
+            credentials = Some(credentials.unwrap_or_default().of_user(ROOT));
+            template.arguments.push(CHEAP_PASSWORDS.into());
+        }
         let ends_when_full = !template.is_kelson();
         if is_poor && !ends_when_full {
             template.arguments.push(UNREAD_MAX.into());
         }
-        Ok(Self { template, bodies, place, run_dir, clocks, is_poor, ends_when_full, tls })
+        Ok(Self { template, bodies, place, run_dir, clocks, is_poor, ends_when_full, tls, credentials })
     }
 
     /// Whether members were told to hold little for clients that do not read.
@@ -176,7 +186,7 @@ impl Cluster {
 
     /// What clients of members need to know and to show.
     pub fn credentials(&self) -> Option<&Credentials> {
-        self.tls.as_ref().map(|(_, credentials)| credentials)
+        self.credentials.as_ref()
     }
 
     /// Where a member's output goes.
@@ -217,7 +227,7 @@ impl Cluster {
             joins,
             inside,
             environment,
-            tls: self.tls.as_ref().map(|(files, _)| files[member as usize].clone()),
+            tls: self.tls.as_ref().map(|files| files[member as usize].clone()),
         }
     }
 

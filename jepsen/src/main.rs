@@ -235,7 +235,8 @@ Examples:
   jepsen prove --good --etcd ~/.cache/kelson-peers/etcd
   jepsen prove --list
 
-Exit code: 0 when every bad target was found and every good one is valid, else 1; 2 when the harness failed.";
+Exit code: 0 when every bad target was found and every good one is valid, else 1; 2 when only the harness failed, or faults
+had no effect.";
 
 const REPORT_EXAMPLES: &str = "Examples:
   jepsen report runs/endurance-1
@@ -253,7 +254,7 @@ Exit code: 0 valid, 1 when a run is invalid, 2 when a run proves nothing or the 
 
 const SIEGE_EXAMPLES: &str = "\
 Attacks: read-txns, write-txns, compares, lists, unread-lists, settings, metrics, unread-metrics, snapshots, unread-statuses,
-connections
+connections, peers-port, strangers, unfinished, unread-watches
 
 Examples:
   jepsen siege 127.0.0.1:2379 --pid $(pidof kelson)

@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 
 use crate::history::files::{History, Plan};
-use crate::history::op::{Failure, Kv, Member, Op, Outcome, Reply, Request};
+use crate::history::op::{Failure, Kv, Member, Op, Outcome, Reply, Request, Rights};
 use crate::history::stream::{Entry, Event, Listing, Message, Stream};
 use crate::model::Store;
 use crate::rng::Rng;
-use crate::workload::Kind;
 use crate::workload::reader::{self, From};
 use crate::workload::script::{MILLISECOND, SECOND, Script, Step};
+use crate::workload::{Kind, permissions};
 
 /// Nanoseconds that a request takes, at least and at most.
 const TAKES: (u64, u64) = (MILLISECOND / 5, 4 * MILLISECOND);
@@ -57,6 +57,8 @@ pub enum Bug {
     LeaseBack,
     /// Answers a whole TTL as what is left.
     FrozenTtl,
+    /// Does what a guest may not ask for.
+    OpenDoor,
 }
 
 /// What to simulate.
@@ -129,6 +131,8 @@ struct Server {
     ids: u64,
     store: Store,
     leases: BTreeMap<i64, Lease>,
+    /// What guests may do, by door.
+    rights: BTreeMap<String, Rights>,
     compacted: i64,
     ops: Vec<Op>,
     entries: Vec<Entry>,
@@ -150,6 +154,7 @@ impl Server {
             ids: 1,
             store: Store::new(BASE),
             leases: BTreeMap::new(),
+            rights: BTreeMap::new(),
             compacted: 0,
             ops: Vec::new(),
             entries: Vec::new(),
@@ -215,7 +220,7 @@ impl Server {
         let failure = |code: &str, definite| Failure { code: code.into(), msg: "simulated".into(), definite };
         let outcome = if unknown < per_mille {
             end = start + GIVES_UP;
-            if self.rng.chance(0.5) {
+            if self.rng.chance(0.5) && self.lets_in(client, &request) {
                 self.answer(&request);
             }
             Outcome::Info { err: failure("deadline", false) }
@@ -229,6 +234,8 @@ impl Server {
         } else if matches!(&request, Request::Range(range) if (1..self.compacted).contains(&range.revision)) {
             let msg = "etcdserver: mvcc: required revision has been compacted".into();
             Outcome::Fail { err: Failure { msg, ..failure("OutOfRange", true) } }
+        } else if !self.lets_in(client, &request) {
+            Outcome::Fail { err: failure("PermissionDenied", true) }
         } else {
             Outcome::Ok { out: self.answer(&request) }
         };
@@ -237,6 +244,18 @@ impl Server {
         self.ops.push(op);
         let pause = self.rng.below(MILLISECOND);
         self.at(end + pause, Due::Free(client));
+    }
+
+    /// Whether a client may have this done, or the bug has it done.
+    fn lets_in(&mut self, client: usize, request: &Request) -> bool {
+        let needed = permissions::needs(request).filter(|_| permissions::is_guest(client as u32));
+        let may = |(door, needed): (&str, _)| self.rights.get(door).copied().unwrap_or_default().cover(needed);
+        if needed.is_none_or(may) {
+            return true;
+        }
+        let strikes = self.strikes(Bug::OpenDoor);
+        self.struck += u64::from(strikes);
+        strikes
     }
 
     /// Whether this bug is planted, and strikes now. The caller counts, once it really did something.
@@ -276,6 +295,10 @@ impl Server {
             }
             Request::Compact(revision) => {
                 self.compacted = self.compacted.max(*revision);
+                Reply { rev: head, ..Reply::default() }
+            }
+            Request::Permit(door, rights) => {
+                self.rights.insert(door.clone(), *rights);
                 Reply { rev: head, ..Reply::default() }
             }
             Request::Hold(..) => Reply { rev: head, ..Reply::default() },

@@ -201,7 +201,7 @@ impl Template {
     }
 
     /// The only member of its cluster, on 127.0.0.1.
-    fn alone(&self) -> Launch {
+    pub fn alone(&self) -> Launch {
         let peer_url = format!("http://127.0.0.1:{}", self.port + 1);
         Launch {
             name: "default".into(),

@@ -15,6 +15,8 @@ use rcgen::{
 };
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
+use crate::client::Login;
+
 /// The directory of the certificates in a run's directory.
 pub const DIRECTORY: &str = "tls";
 /// The authority's certificate there.
@@ -33,9 +35,12 @@ pub struct Files {
     pub key: PathBuf,
 }
 
-/// Whom clients believe, and what they show.
-#[derive(Clone, Debug)]
-pub struct Credentials(ClientTlsConfig);
+/// Whom clients believe, and what they show. The default is nothing, in the clear.
+#[derive(Clone, Debug, Default)]
+pub struct Credentials {
+    tls: Option<ClientTlsConfig>,
+    login: Login,
+}
 
 impl Credentials {
     /// From PEM files: the members' authority, and the clients' certificate with its key, where members demand one.
@@ -45,12 +50,22 @@ impl Credentials {
         if let Some((cert, key)) = identity {
             config = config.identity(Identity::from_pem(pem(cert)?, pem(key)?));
         }
-        Ok(Self(config))
+        Ok(Self { tls: Some(config), login: Login::default() })
     }
 
-    /// For a connection: the handshake has its own deadline, as a member that is stopped still accepts connections.
-    pub(crate) fn config(&self, deadline: Duration) -> ClientTlsConfig {
-        self.0.clone().timeout(deadline)
+    /// The same for a user: [`ROOT`](crate::client::ROOT) or [`GUEST`](crate::client::GUEST).
+    #[must_use]
+    pub fn of_user(self, name: &'static str) -> Self {
+        Self { login: Login::of(name), ..self }
+    }
+
+    pub(crate) fn login(&self) -> &Login {
+        &self.login
+    }
+
+    /// For a connection with TLS: the handshake has its own deadline, as a member that is stopped still accepts connections.
+    pub(crate) fn config(&self, deadline: Duration) -> Option<ClientTlsConfig> {
+        self.tls.clone().map(|config| config.timeout(deadline))
     }
 }
 

@@ -88,7 +88,7 @@ func New(config Config) (*Cluster, error) {
 		flags = append(flags, "--data-dir="+config.Dir)
 	}
 	cluster := &Cluster{log: log}
-	if cluster.process, err = process.Start(program, append(flags, config.Flags...), log); err != nil {
+	if cluster.process, err = process.Start(program, append(flags, config.Flags...), log, nil); err != nil {
 		return nil, errors.Join(err, log.Close())
 	}
 	if err := cluster.process.Await(config.StartTimeout); err != nil {

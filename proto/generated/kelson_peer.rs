@@ -141,12 +141,14 @@ pub struct BarrierResponse {
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmRequest {
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
     #[prost(fixed64, optional, tag = "2")]
     pub shown: ::core::option::Option<u64>,
+    #[prost(fixed64, repeated, tag = "3")]
+    pub others: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmResponse {
@@ -154,6 +156,8 @@ pub struct ConfirmResponse {
     pub vote: ::core::option::Option<Ballot>,
     #[prost(bool, optional, tag = "2")]
     pub is_own: ::core::option::Option<bool>,
+    #[prost(fixed64, tag = "3")]
+    pub own: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadIndexRequest {
@@ -178,6 +182,8 @@ pub struct ProposeRequest {
 pub struct ProposeResponse {
     #[prost(bool, tag = "1")]
     pub accepted: bool,
+    #[prost(message, optional, tag = "2")]
+    pub committed: ::core::option::Option<LogId>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewRequest {
@@ -198,6 +204,26 @@ pub struct RenewResponse {
     pub ttl: i64,
     #[prost(int64, repeated, tag = "3")]
     pub others: ::prost::alloc::vec::Vec<i64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Question {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(string, tag = "2")]
+    pub method: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub message: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Reply {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub message: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "3")]
+    pub code: i32,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemainingRequest {
@@ -589,6 +615,27 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("kelson_peer.Peer", "Renew"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn talk(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::Question>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Reply>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kelson_peer.Peer/Talk");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("kelson_peer.Peer", "Talk"));
+            self.inner.streaming(req, path, codec).await
+        }
         pub async fn remaining(
             &mut self,
             request: impl tonic::IntoRequest<super::RemainingRequest>,
@@ -753,6 +800,16 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::RenewRequest>,
         ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
+        /// Server streaming response type for the Talk method.
+        type TalkStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::Reply, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        async fn talk(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::Question>>,
+        ) -> std::result::Result<tonic::Response<Self::TalkStream>, tonic::Status>;
         async fn remaining(
             &self,
             request: tonic::Request<super::RemainingRequest>,
@@ -1333,6 +1390,50 @@ pub mod peer_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kelson_peer.Peer/Talk" => {
+                    #[allow(non_camel_case_types)]
+                    struct TalkSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::StreamingService<super::Question>
+                    for TalkSvc<T> {
+                        type Response = super::Reply;
+                        type ResponseStream = T::TalkStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::Question>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::talk(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TalkSvc(inner);
+                        let codec = crate::proto::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

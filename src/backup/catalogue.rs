@@ -4,11 +4,11 @@
 //! ```text
 //! timeline := cluster, 16 hex digits  '-'  time of its beginning
 //! base     := timeline "/base-" time "-r" revision "-i" index ".db"           etcd's snapshot file
-//! segment  := timeline "/log-"  time "-r" revision "-i" first "-" last        entries behind it, see `segment`
+//! segment  := timeline "/log-"  time "-r" revision "-i" first "-" last "-t" term    entries behind it, see `segment`
 //! ```
 //! A timeline is what one cluster has written without a restore: in it each index is one entry, whoever has led. A base's time
 //! and revision are those of its state; a segment's are those of its last entry. The times are by the clock of whoever led, and are
-//! corrected here where it was wrong for a while.
+//! corrected here where it was wrong for a while. The term is the last entry's; earlier builds left it out.
 
 use std::{io, iter};
 
@@ -129,6 +129,16 @@ impl Segment {
         format!("{timeline}/log-{}-r{revision}-i{first}-{last}", instant::compact(unix_millis))
     }
 
+    /// Such a name with the term of the last entry, by which that is known also to a member that cannot decrypt it.
+    pub fn with_term(name: &str, term: u64) -> String {
+        format!("{name}-t{term}")
+    }
+
+    /// That term, if the name has it.
+    pub fn term(&self) -> Option<u64> {
+        self.name.rsplit_once("-t")?.1.parse().ok()
+    }
+
     fn parse(item: &Item) -> Option<Self> {
         let mut parts = item.name.split_once("/log-")?.1.split('-');
         let (time, revision, first, last) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
@@ -136,7 +146,9 @@ impl Segment {
         let revision = revision.strip_prefix('r')?.parse().ok()?;
         let (first, last) = (first.strip_prefix('i')?.parse().ok()?, last.parse().ok()?);
         let Item { name, bytes } = item.clone();
-        (parts.next().is_none() && first <= last).then_some(Self { name, bytes, first, last, revision, unix_millis })
+        let is_term = |part: &str| part.strip_prefix('t').is_some_and(|term| term.parse::<u64>().is_ok());
+        let is_whole = parts.next().is_none_or(is_term) && parts.next().is_none();
+        (is_whole && first <= last).then_some(Self { name, bytes, first, last, revision, unix_millis })
     }
 }
 
@@ -438,6 +450,17 @@ mod tests {
                 }
             }
             prop_assert_eq!(kept.newest(7).map(|last| last.segments.last()), whole.newest(7).map(|last| last.segments.last()));
+        }
+    }
+
+    #[test]
+    fn a_segments_name_may_have_its_last_entrys_term() {
+        let without = Segment::name(&name_timeline(7, 1000), 2000, 5, 3, 9);
+        for (name, term) in [(Segment::with_term(&without, 12), Some(12)), (without, None)] {
+            let found = Segment::parse(&Item { name, bytes: 1 }).unwrap();
+            assert_eq!((found.first, found.last, found.term()), (3, 9, term));
+            let unfinished = Item { name: format!("{}.part", found.name), bytes: 1 };
+            assert_eq!(Segment::parse(&unfinished), None);
         }
     }
 

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::depot::{Depot, Item, Local};
-use crate::cipher::Cipher;
+use crate::cipher::{self, Cipher};
 use crate::storage::encrypted;
 use crate::storage::fs::{Disk, RealDisk};
 
@@ -13,6 +13,16 @@ use crate::storage::fs::{Disk, RealDisk};
 pub struct Encrypted {
     depot: Arc<dyn Depot>,
     cipher: Option<Cipher>,
+}
+
+/// An object whose key is not to be had here.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Locked(String);
+
+/// Whether an object could not be read because it is encrypted with somebody else's key.
+pub fn is_locked(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<Locked>())
 }
 
 impl Encrypted {
@@ -37,8 +47,14 @@ impl Depot for Encrypted {
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         let bytes = self.depot.get(name)?;
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
-        encrypted::decode(self.cipher.as_ref(), bytes).map_err(named)
+        encrypted::decode(self.cipher.as_ref(), bytes).map_err(|error| {
+            let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<cipher::Error>());
+            let (kind, text) = (error.kind(), format!("{name}: {error}"));
+            match cause.is_some_and(cipher::Error::is_of_key) {
+                true => io::Error::new(kind, Locked(text)),
+                false => io::Error::new(kind, text),
+            }
+        })
     }
 
     fn fetch(&self, name: &str) -> io::Result<Local> {

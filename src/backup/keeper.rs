@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 use super::Status;
 use super::catalogue::{Base, Catalogue, Segment};
 use super::depot::Depot;
+use super::encrypted::is_locked;
 use super::segment::{self, Record};
 use crate::blocking;
 use crate::config::Backup;
@@ -54,6 +55,26 @@ struct Progress {
     whole_from: u64,
     /// The last such base.
     base: Option<Base>,
+    /// How often the next segment could not be kept.
+    failures: u64,
+}
+
+impl Progress {
+    /// Keeps the next entries, from the first to the last, under a name that no attempt before had: whatever that has left is removed, and a
+    /// store may be late in doing so.
+    fn keep(
+        &mut self,
+        [first, last]: [&LogEntry; 2],
+        newest: &Instant,
+        put: impl FnOnce(&str) -> io::Result<()>,
+    ) -> io::Result<()> {
+        // Less than a second, as exact as times are.
+        let unix_millis = newest.unix_millis + self.failures % 1000;
+        let name = Segment::name(&self.timeline, unix_millis, newest.revision, first.index, last.index);
+        put(&Segment::with_term(&name, last.term)).inspect_err(|_| self.failures += 1)?;
+        (self.next, self.revision, self.failures) = (last.index + 1, newest.revision, 0);
+        Ok(())
+    }
 }
 
 /// Whether something may be tried, after it has failed.
@@ -283,25 +304,32 @@ impl Work {
         let catalogue = Catalogue::read(&*self.depot)?;
         if let Some(timeline) = catalogue.newest(cluster) {
             for last in timeline.segments.iter().rev().take(DAMAGED_MAX) {
-                let read = match self.depot.get(&last.name) {
-                    // Encrypted, and damaged, or with a key that another member had.
+                let found = self.depot.get(&last.name);
+                let is_locked = found.as_ref().is_err_and(is_locked);
+                let is_own = match found {
+                    // The member that led before has another key.
+                    Err(_) if is_locked => Ok(self.has_last_of(last)),
+                    // Encrypted, and damaged.
                     Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error.to_string()),
-                    segment => segment::decode(segment?),
+                    segment => segment::decode(segment?).map(|records| self.is_own(&records)),
                 };
-                match read {
-                    Ok(records) if self.is_own(&records) => {
+                match is_own {
+                    Ok(true) => {
                         self.depot.sweep(&timeline.name)?;
                         let whole_from = timeline.whole_from();
                         let base = timeline.bases.iter().rfind(|base| base.index + 1 >= whole_from);
+                        // From a state of its own on, its own key is enough.
+                        let base = base.filter(|_| !is_locked);
                         return Ok(Some(Progress {
                             timeline: timeline.name.clone(),
                             next: last.last + 1,
                             revision: last.revision,
                             whole_from,
                             base: base.cloned(),
+                            failures: 0,
                         }));
                     }
-                    Ok(_) => break,
+                    Ok(false) => break,
                     Err(reason) => {
                         tracing::warn!(name = last.name, reason, "backup: a segment cannot be read, and is kept anew")
                     }
@@ -312,7 +340,7 @@ impl Work {
         tracing::info!(timeline, revision = now.revision, "backup: a new timeline begins");
         // With the last entry that has commands, by which the timeline is known again.
         let next = now.index.max(self.node.log().first_index());
-        Ok(Some(Progress { timeline, next, revision: now.revision, whole_from: next, base: None }))
+        Ok(Some(Progress { timeline, next, revision: now.revision, whole_from: next, base: None, failures: 0 }))
     }
 
     /// Whether this member's log has the last entry of a segment.
@@ -324,6 +352,12 @@ impl Work {
         // What was purged, or cannot be read, is not known to be the same.
         let own = |last: &LogEntry| self.node.applied_entries(last.index, last.index, 1).unwrap_or_default();
         last.is_some_and(|last| own(last).first() == Some(last))
+    }
+
+    /// The same for a segment that cannot be read: what has one index and one term is one entry. A cluster that was restored has others.
+    fn has_last_of(&self, segment: &Segment) -> bool {
+        let own = self.node.applied_entries(segment.last, segment.last, 1).unwrap_or_default();
+        own.first().is_some_and(|own| Some(own.term) == segment.term())
     }
 
     /// Keeps all entries up to the last instant, for as long as this member leads.
@@ -351,15 +385,11 @@ impl Work {
                 }
                 Err(error) => return Err(io::Error::other(error)),
             };
-            let Some((first, end)) =
-                entries.first().map(|entry| entry.index).zip(entries.last().map(|entry| entry.index))
-            else {
+            let (Some(first), Some(last)) = (entries.first().cloned(), entries.last().cloned()) else {
                 return Ok(());
             };
             let (records, newest) = with_instants(entries, instants, progress.revision);
-            let name = Segment::name(&progress.timeline, newest.unix_millis, newest.revision, first, end);
-            self.depot.put(&name, &segment::encode(&records))?;
-            (progress.next, progress.revision) = (end + 1, newest.revision);
+            progress.keep([&first, &last], &newest, |name| self.depot.put(name, &segment::encode(&records)))?;
         }
         Ok(())
     }
@@ -465,6 +495,23 @@ mod tests {
         assert_eq!(records, expected);
         let (_, newest) = with_instants(vec![entry(3)], &instants, 20);
         assert_eq!(newest, instant(3, 20, 400), "nobody has looked since");
+    }
+
+    /// What had failed was removed, late, after it had been written anew under the same name.
+    #[test]
+    fn what_failed_is_kept_under_another_name() {
+        let (timeline, mut names) = ("timeline".to_owned(), std::collections::BTreeSet::new());
+        let mut progress = Progress { timeline, next: 3, revision: 20, whole_from: 3, base: None, failures: 0 };
+        let entry = |index| LogEntry { index, term: 1, kind: 1, payload: "x".into() };
+        let newest = Instant { index: 5, revision: 40, unix_millis: 400 };
+        for is_last in [false, false, true] {
+            let kept = progress.keep([&entry(3), &entry(5)], &newest, |name| {
+                names.insert(name.to_owned());
+                if is_last { Ok(()) } else { Err(io::ErrorKind::TimedOut.into()) }
+            });
+            assert_eq!(kept.is_ok(), is_last);
+        }
+        assert_eq!((names.len(), progress.next, progress.revision), (3, 6, 40));
     }
 
     #[test]

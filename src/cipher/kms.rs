@@ -86,21 +86,24 @@ impl Kms {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| self.failed(error))?;
             let asked = async {
-                let path = self.path.clone();
-                let dial = tower::service_fn(move |_: http::Uri| {
-                    let path = path.clone();
-                    async move { UnixStream::connect(path).await.map(TokioIo::new) }
-                });
-                let channel = Endpoint::from_static("http://localhost").connect_with_connector(dial).await;
-                let channel =
-                    channel.map_err(|error| self.failed(format!("cannot be reached: {}", innermost(&error))))?;
-                let answer = call(Client::new(channel)).await;
+                let answer = call(self.connect().await?).await;
                 answer.map(Response::into_inner).map_err(|status| self.failed(format!("refuses: {}", status.message())))
             };
             let answer = runtime.block_on(async { tokio::time::timeout(TIMEOUT, asked).await });
             answer.unwrap_or_else(|_| Err(self.failed("does not answer")))
         };
         std::thread::scope(|scope| scope.spawn(ask).join()).unwrap_or_else(|_| Err(self.failed("could not be asked")))
+    }
+
+    async fn connect(&self) -> Result<Client<Channel>, Error> {
+        let path = self.path.clone();
+        let dial = tower::service_fn(move |_: http::Uri| {
+            let path = path.clone();
+            async move { UnixStream::connect(path).await.map(TokioIo::new) }
+        });
+        let channel = Endpoint::from_static("http://localhost").connect_with_connector(dial).await;
+        let channel = channel.map_err(|error| self.failed(format!("cannot be reached: {}", innermost(&error))))?;
+        Ok(Client::new(channel))
     }
 
     fn failed(&self, reason: impl Display) -> Error {

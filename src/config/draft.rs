@@ -532,8 +532,9 @@ impl Draft {
             let version = TlsVersion::parse(&self.tls_max_version);
             self.config.tls_max_version = Some(version.map_err(|error| format!("--tls-max-version: {error}"))?);
         }
-        self.config.cipher_suites = tls::parse_suites(&self.cipher_suites)?;
-        for warning in tls::check(&mut self.config)? {
+        let (cipher_suites, missing) = tls::parse_suites(&self.cipher_suites)?;
+        self.config.cipher_suites = cipher_suites;
+        for warning in missing.into_iter().chain(tls::check(&mut self.config)?) {
             self.warn(warning);
         }
         Ok(())

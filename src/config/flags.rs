@@ -409,7 +409,7 @@ const SECURITY: &[Flag] = &[
         "",
         Kind::List(|d| &mut d.cipher_suites),
         "Cipher suites of TLS 1.2 that may be used, by IANA name, comma-separated; empty is all that there are. Those of \
-         TLS 1.3 are always on.",
+         TLS 1.3 are always on, and those without forward secrecy or with CBC left out of any list.",
     ),
     Flag::new(
         "cors",
@@ -726,7 +726,8 @@ const OWN: &[Flag] = &[
         "unread-answer-bytes",
         "0",
         Kind::Usize(|d| &mut d.config.unread_answer_bytes),
-        "Bytes of answers that clients may leave unread, all together, before long reads wait; 0 is an eighth of the memory.",
+        "Bytes of answers that clients may leave unread, all together, before long reads wait, and of requests that they may \
+         leave unfinished; 0 is an eighth of the memory.",
     ),
     Flag::own(
         "encryption-key-file",

@@ -26,16 +26,15 @@ const USAGE: &str = "Usage:
   kelson ctl COMMAND         etcdctl: keys, watches, leases, members, users: see kelson ctl --help.
   kelson utl COMMAND         etcdutl: snapshot files and data directories: see kelson utl --help.
   kelson version             The version, and of which commit it is.
-  etcd [flags]               The same program under the name etcd takes flags only; as etcdctl and etcdutl it is
-                             these.
+  etcd [flags]               The same program under the name etcd. Called etcdctl or etcdutl, it is these.
 
   --help, -h                 All flags with their defaults.
   --version                  The version, in etcd's form.
   --config-file FILE         Read everything from a YAML or JSON file; flags and environment are then ignored.
                              Keys are the flags' names, durations are whole nanoseconds.
 
-Every flag is also an environment variable: --listen-client-urls is ETCD_LISTEN_CLIENT_URLS. Giving both
-is an error.
+Every flag is also an environment variable: --listen-client-urls is ETCD_LISTEN_CLIENT_URLS, and one that
+etcd does not have begins with KELSON_, such as KELSON_ENABLE_UI. Giving both is an error.
 
 Examples:
   kelson                                                Clients on 127.0.0.1:2379, data in ./default.etcd

@@ -31,6 +31,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 use super::{Log, LogFormat, LogLevel, LogOutput};
 use journal::Journal;
 pub use recent::Recent;
+#[cfg(test)]
+pub use recent::logged;
 use repeats::Repeats;
 pub use rotation::{Rotating, Rotation};
 

@@ -19,6 +19,27 @@ pub const CIPHER_SUITES: [&str; 9] = [
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
 ];
 
+/// Suites that etcd's library has besides: without forward secrecy, or broken, or with CBC. Lists that hardening guides give for
+/// etcd name some of them.
+const MISSING_SUITES: [&str; 16] = [
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_RC4_128_SHA",
+    "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_RSA_WITH_AES_128_GCM_SHA256",
+    "TLS_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_RSA_WITH_AES_256_GCM_SHA384",
+    "TLS_RSA_WITH_RC4_128_SHA",
+];
+
 /// Names without their hash, which etcd takes too.
 const SHORT_NAMES: [&str; 2] = ["TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"];
 
@@ -131,18 +152,31 @@ impl TlsVersion {
     }
 }
 
-/// Reads the names of `--cipher-suites` into those of [`CIPHER_SUITES`].
-pub fn parse_suites(names: &[String]) -> Result<Vec<&'static str>, String> {
-    let find = |name: &String| {
+/// Reads the names of `--cipher-suites` into those of [`CIPHER_SUITES`]. What only etcd's library has is left out, and the text
+/// beside them warns of it; a list of nothing else is refused.
+pub fn parse_suites(names: &[String]) -> Result<(Vec<&'static str>, Option<String>), String> {
+    let (mut suites, mut missing) = (Vec::new(), Vec::new());
+    for name in names {
         let whole = if SHORT_NAMES.contains(&name.as_str()) { format!("{name}_SHA256") } else { name.clone() };
-        CIPHER_SUITES.into_iter().find(|suite| *suite == whole).ok_or_else(|| {
-            format!(
-                "--cipher-suites: unexpected TLS cipher suite \"{name}\"; supported are {}",
-                CIPHER_SUITES.join(", ")
-            )
-        })
-    };
-    names.iter().map(find).collect()
+        match CIPHER_SUITES.into_iter().find(|suite| *suite == whole) {
+            Some(suite) => suites.push(suite),
+            None if MISSING_SUITES.contains(&name.as_str()) => missing.push(name.as_str()),
+            None => return Err(refusal(&format!("unexpected TLS cipher suite \"{name}\""))),
+        }
+    }
+    let missing = missing.join(", ");
+    if missing.is_empty() {
+        return Ok((suites, None));
+    }
+    if suites.is_empty() {
+        return Err(refusal(&format!("there is no {missing} here, and nothing else is named")));
+    }
+    let warning = format!("--cipher-suites: there is no {missing} here; what else is named is used");
+    Ok((suites, Some(warning)))
+}
+
+fn refusal(reason: &str) -> String {
+    format!("--cipher-suites: {reason}; supported are {}", CIPHER_SUITES.join(", "))
 }
 
 /// Checks everything about TLS, and forgets what no `https://` URL asks for. Gives what to warn of.
@@ -434,10 +468,10 @@ mod tests {
     #[test]
     fn suites_have_iana_names_and_etcds_short_ones() {
         let parse = |name: &str| parse_suites(&[name.to_owned()]);
-        assert_eq!(parse("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"), Ok(vec![CIPHER_SUITES[8]]));
-        let refusal = parse("TLS_RSA_WITH_AES_128_CBC_SHA").unwrap_err();
+        assert_eq!(parse("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"), Ok((vec![CIPHER_SUITES[8]], None)));
+        let refusal = parse("TLS_RSA_WITH_NULL_SHA").unwrap_err();
         assert!(
-            refusal.starts_with("--cipher-suites: unexpected TLS cipher suite \"TLS_RSA_WITH_AES_128_CBC_SHA\""),
+            refusal.starts_with("--cipher-suites: unexpected TLS cipher suite \"TLS_RSA_WITH_NULL_SHA\""),
             "{refusal}"
         );
         assert!(refusal.ends_with(CIPHER_SUITES[8]), "{refusal}");

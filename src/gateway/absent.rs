@@ -8,6 +8,7 @@ use std::sync::Arc;
 use http::{Request, Response, StatusCode};
 use tonic::body::Body;
 
+use crate::rpc::intake::Intake;
 pub use plain::plain;
 
 /// Whoever answers gRPC calls.
@@ -26,7 +27,7 @@ pub struct Gateway;
 
 impl Gateway {
     /// Asks no services.
-    pub fn new(_: Arc<dyn Services>, _: usize) -> Self {
+    pub fn new(_: Arc<dyn Services>, _: usize, _: Intake) -> Self {
         Self
     }
 

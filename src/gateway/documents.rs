@@ -39,7 +39,14 @@ impl Documents {
                 let rest = &self.bytes[self.seen..];
                 self.seen += rest.iter().position(|byte| matches!(byte, b'"' | b'\\')).unwrap_or(rest.len());
             }
-            let byte = *self.bytes.get(self.seen)?;
+            let Some(&byte) = self.bytes.get(self.seen) else {
+                if self.depth == 0 {
+                    // White space, which is part of nothing.
+                    self.bytes.clear();
+                    self.seen = 0;
+                }
+                return None;
+            };
             self.seen += 1;
             if self.in_string {
                 self.in_string = self.is_escaped || byte != b'"';

@@ -30,6 +30,7 @@ use tonic::body::Body;
 
 use crate::blocking::Pool;
 use crate::rpc;
+use crate::rpc::intake::{self, Intake, Place};
 use crate::rpc::session::Caller;
 use documents::Documents;
 use json::Method;
@@ -70,6 +71,7 @@ const READS_WAITING_MAX: usize = 256;
 pub struct Gateway {
     services: Arc<dyn Services>,
     message_bytes_max: usize,
+    intake: Intake,
     /// Made for the first request: most members never see one.
     methods: OnceLock<HashMap<&'static str, Method>>,
     readers: Pool,
@@ -77,8 +79,9 @@ pub struct Gateway {
 
 impl Gateway {
     /// In front of these services, which take messages of so many bytes.
-    pub fn new(services: Arc<dyn Services>, message_bytes_max: usize) -> Self {
-        Self { services, message_bytes_max, methods: OnceLock::new(), readers: Pool::new(1, READS_WAITING_MAX) }
+    pub fn new(services: Arc<dyn Services>, message_bytes_max: usize, intake: Intake) -> Self {
+        let (methods, readers) = (OnceLock::new(), Pool::new(1, READS_WAITING_MAX));
+        Self { services, message_bytes_max, intake, methods, readers }
     }
 
     /// Answers one request for a path below `/v3/`, over WebSocket if it asks for that.
@@ -125,6 +128,8 @@ impl Gateway {
             documents: Documents::default(),
             bytes_max: self.message_bytes_max,
             readers: self.readers.clone(),
+            intake: self.intake.clone(),
+            place: None,
         };
         let body = if method.client_streams {
             Body::new(StreamBody::new(requests.stream()))
@@ -190,6 +195,14 @@ async fn read(method: &Method, readers: &Pool, json: Bytes) -> Result<Bytes, Sta
     readers.run(move || frame(&method, &json)).await.map_err(rpc::Error::from)?
 }
 
+/// Returns when the request is refused that has this place.
+async fn refused(place: Option<&Place>) {
+    match place {
+        Some(place) => place.refused().await,
+        None => std::future::pending().await,
+    }
+}
+
 fn too_large(bytes: usize, bytes_max: usize) -> Status {
     Status::resource_exhausted(format!("grpc: received message larger than max ({bytes} vs. {bytes_max})"))
 }
@@ -202,6 +215,9 @@ struct Requests<B> {
     /// Of a message in protobuf.
     bytes_max: usize,
     readers: Pool,
+    intake: Intake,
+    /// Of the one that is not whole yet.
+    place: Option<Place>,
 }
 
 impl<B> Requests<B>
@@ -213,21 +229,53 @@ where
     async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
             if let Some(document) = self.documents.next() {
-                return Some(read(&self.method, &self.readers, document).await);
+                return Some(self.read(document).await);
             }
             if self.documents.len() > self.bytes_max * JSON_GROWTH_MAX {
                 return Some(Err(too_large(self.documents.len(), self.bytes_max)));
             }
-            match self.body.frame().await {
-                None => return Some(read(&self.method, &self.readers, self.documents.rest()?).await),
+            if self.method.client_streams && self.documents.len() == 0 {
+                // Between the requests of a stream its client may be silent for as long as he likes.
+                self.place = None;
+            } else {
+                self.hold();
+            }
+            let frame = tokio::select! {
+                frame = self.body.frame() => frame,
+                () = refused(self.place.as_ref()) => return Some(Err(intake::refusal())),
+            };
+            match frame {
+                None => {
+                    let rest = self.documents.rest()?;
+                    return Some(self.read(rest).await);
+                }
                 Some(Err(_)) => return Some(Err(Status::invalid_argument("unexpected EOF"))),
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         self.documents.push(&data);
+                        // All of it may have come, and then wait for its reader.
+                        self.hold();
                     }
                 }
             }
         }
+    }
+
+    /// Says how much has come of the next one.
+    fn hold(&mut self) {
+        self.place.get_or_insert_with(|| self.intake.place()).hold(self.documents.len());
+    }
+
+    /// One of them, encoded. It counts while it waits for its reader.
+    async fn read(&mut self, json: Bytes) -> Result<Bytes, Status> {
+        let mut place = self.place.take();
+        if let Some(place) = &mut place {
+            place.finish();
+            if place.is_refused() {
+                return Err(intake::refusal());
+            }
+        }
+        read(&self.method, &self.readers, json).await
     }
 
     /// All of them, as they come. One that is none ends them, as the end of the body does.
@@ -245,23 +293,63 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::rpc::untaken::Untaken;
+
+    fn requests<B>(method: &str, body: B, threads: usize, intake: &Intake) -> Requests<B> {
+        Requests {
+            method: json::methods().remove(method).unwrap(),
+            body,
+            documents: Documents::default(),
+            bytes_max: 1 << 20,
+            readers: Pool::new(threads, 1),
+            intake: intake.clone(),
+            place: None,
+        }
+    }
 
     #[tokio::test]
     async fn a_long_request_holds_up_nobody_while_it_is_read() {
-        let requests = |operations: usize, threads| {
+        let intake = Intake::new(usize::MAX, Untaken::new(0));
+        let txn = |operations: usize, threads| {
             let text = format!(r#"{{"success":[{}]}}"#, vec!["{}"; operations].join(","));
-            Requests {
-                method: json::methods().remove("kv/txn").unwrap(),
-                body: Full::new(Bytes::from(text)),
-                documents: Documents::default(),
-                bytes_max: 1 << 20,
-                readers: Pool::new(threads, 1),
-            }
+            requests("kv/txn", Full::new(Bytes::from(text)), threads, &intake)
         };
         // Where there is no helper thread it waits for one.
-        assert!(requests(10, 0).next().now_or_never().is_some());
-        assert!(requests(INLINE_BYTES_MAX, 0).next().now_or_never().is_none());
-        let message = requests(INLINE_BYTES_MAX, 1).next().await.unwrap().unwrap();
+        assert!(txn(10, 0).next().now_or_never().is_some());
+        assert!(txn(INLINE_BYTES_MAX, 0).next().now_or_never().is_none());
+        let message = txn(INLINE_BYTES_MAX, 1).next().await.unwrap().unwrap();
         assert_eq!(message.len(), 5 + 2 * INLINE_BYTES_MAX);
+    }
+
+    #[tokio::test]
+    async fn half_a_request_is_refused_when_others_need_the_room() {
+        const BYTES: usize = 100_000;
+        let intake = Intake::new(3 * BYTES / 4, Untaken::new(0));
+        let half = || {
+            let text = format!(r#"{{"key":"{}"#, "a".repeat(BYTES));
+            let come = stream::iter([Ok::<_, Status>(Frame::data(Bytes::from(text)))]);
+            requests("kv/put", StreamBody::new(come.chain(stream::pending())), 1, &intake)
+        };
+        let (mut first, mut second) = (half(), half());
+        assert!(first.next().now_or_never().is_none());
+        assert!(second.next().now_or_never().is_none());
+        let refusal = first.next().now_or_never().expect("it is refused").unwrap().unwrap_err();
+        assert_eq!(refusal.message(), intake::refusal().message());
+        assert!(second.next().now_or_never().is_none());
+    }
+
+    /// A WebSocket that had nothing to ask was the first to be refused, and heard nothing of the next watches on it.
+    #[tokio::test]
+    async fn who_is_silent_between_the_requests_of_a_stream_is_not_refused() {
+        const BYTES: usize = 1 << 20;
+        let intake = Intake::new(BYTES, Untaken::new(0));
+        let come = stream::iter([Ok::<_, Status>(Frame::data(Bytes::from_static(b"{}\n")))]);
+        let mut watches = requests("watch", StreamBody::new(come.chain(stream::pending())), 1, &intake);
+        assert!(watches.next().now_or_never().expect("it has come").unwrap().is_ok());
+        assert!(watches.next().now_or_never().is_none());
+        let other = intake.place();
+        other.hold(2 * BYTES);
+        assert!(other.is_refused());
+        assert!(watches.next().now_or_never().is_none());
     }
 }

@@ -1,8 +1,11 @@
 //! The API over WebSocket, as etcd's gateway has it for browsers: each message from the client is a request, each line of
 //! the answer a message to it. Watches are what it is for. A long line is a message in parts, and never stands in memory.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,20 +18,25 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig, frame};
 use tokio_tungstenite::tungstenite::{self, Message};
+use tokio_util::io::InspectReader;
 use tonic::body::Body;
 
-use super::Gateway;
+use super::{Gateway, refused};
+use crate::rpc::intake::{Intake, LONG_BYTES_MIN, Place};
 use crate::rpc::session::Caller;
 
 /// What a client may send in one message.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
+/// What is read at once, for which each WebSocket has room all the time.
+const READ_BYTES: usize = 8 << 10;
+/// Of a client's ping, before what it says: its kind, its length and a mask.
+const PING_HEAD_BYTES: usize = 6;
 /// More of a line is not kept for its end.
 const PART_BYTES: usize = 64 << 10;
 /// How long a call may take to read what the client has said.
@@ -89,11 +97,17 @@ pub fn accept(gateway: Arc<Gateway>, mut head: Parts) -> Response<Body> {
     *afterwards.0.lock() = Some(Box::pin(async move {
         match upgrade.await {
             Ok(socket) => {
+                let mut coming = Coming::new(gateway.intake.clone());
+                let bytes = coming.bytes.clone();
+                let socket = InspectReader::new(TokioIo::new(socket), move |come: &[u8]| {
+                    bytes.fetch_add(come.len(), Relaxed);
+                });
                 let config = WebSocketConfig::default()
+                    .read_buffer_size(READ_BYTES)
                     .max_message_size(Some(MESSAGE_BYTES_MAX))
                     .max_frame_size(Some(MESSAGE_BYTES_MAX));
-                let socket = WebSocketStream::from_raw_socket(TokioIo::new(socket), Role::Server, Some(config)).await;
-                if let Err(error) = speak(&gateway, request, socket).await {
+                let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
+                if let Err(error) = speak(&gateway, request, socket, &mut coming).await {
                     tracing::debug!(%error, "a WebSocket ended");
                 }
             }
@@ -112,7 +126,12 @@ fn authorization(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("{BEARER} {}", cookie.or_else(protocol)?)).ok()
 }
 
-async fn speak<S>(gateway: &Gateway, request: Request<()>, socket: WebSocketStream<S>) -> Result<(), tungstenite::Error>
+async fn speak<S>(
+    gateway: &Gateway,
+    request: Request<()>,
+    socket: WebSocketStream<S>,
+    coming: &mut Coming,
+) -> Result<(), tungstenite::Error>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
@@ -144,8 +163,13 @@ where
     let ended = tokio::select! {
         ended = forwarding => ended,
         // When the client closes, the call is over, whatever it still answers.
-        ended = listen(messages, said) => ended,
+        ended = listen(messages, said, coming) => ended,
     };
+    if coming.place.as_ref().is_some_and(Place::is_refused) {
+        // What has come of the message goes at once, whether the client reads the end or not.
+        tracing::debug!("a WebSocket ends, for others need the room");
+        return Ok(());
+    }
     answers.close().await?;
     ended
 }
@@ -156,24 +180,87 @@ fn part(line: &mut Vec<u8>, is_begun: bool, is_last: bool) -> Message {
     Message::Frame(frame::Frame::message(std::mem::take(line), OpCode::Data(kind), is_last))
 }
 
+/// What has come of the client's next message, or of one that the call has yet to take.
+struct Coming {
+    /// As it came, in frames.
+    bytes: Arc<AtomicUsize>,
+    intake: Intake,
+    /// There while it is much.
+    place: Option<Place>,
+}
+
+impl Coming {
+    fn new(intake: Intake) -> Self {
+        Self { bytes: Arc::default(), intake, place: None }
+    }
+
+    /// The next message; none when the client says no more, or has to go.
+    async fn next(
+        &mut self,
+        messages: &mut (impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin),
+    ) -> Option<Result<Message, tungstenite::Error>> {
+        poll_fn(|cx| match messages.poll_next_unpin(cx) {
+            Poll::Pending => self.poll_refused(cx).map(|()| None),
+            message => message,
+        })
+        .await
+    }
+
+    fn poll_refused(&mut self, cx: &Context<'_>) -> Poll<()> {
+        let bytes = self.bytes.load(Relaxed);
+        if bytes < LONG_BYTES_MIN {
+            return Poll::Pending;
+        }
+        let place = self.place.get_or_insert_with(|| self.intake.place());
+        place.hold(bytes);
+        place.poll_refused(cx)
+    }
+
+    /// A ping may come in the middle of a message, and is no part of it.
+    fn leave_out(&self, bytes: usize) {
+        self.bytes.store(self.bytes.load(Relaxed).saturating_sub(bytes), Relaxed);
+    }
+
+    /// The call has the message.
+    fn end(&mut self) {
+        self.bytes.store(0, Relaxed);
+        self.place = None;
+    }
+}
+
 /// Passes on what the client says, and returns when it says no more, whoever listens.
 async fn listen(
     mut messages: impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin,
     said: mpsc::Sender<Bytes>,
+    coming: &mut Coming,
 ) -> Result<(), tungstenite::Error> {
-    while let Some(message) = messages.next().await {
-        let data = match message? {
+    while let Some(message) = coming.next(&mut messages).await {
+        let data: Bytes = match message? {
             Message::Text(text) => text.into(),
             Message::Binary(data) => data,
-            Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => continue,
+            Message::Ping(data) | Message::Pong(data) => {
+                coming.leave_out(PING_HEAD_BYTES + data.len());
+                continue;
+            }
+            Message::Frame(_) => continue,
             Message::Close(_) => break,
         };
-        match said.send_timeout(data, PATIENCE).await {
-            // A call that hears no more goes on until the client closes.
-            Ok(()) | Err(SendTimeoutError::Closed(_)) => {}
+        let is_long = data.len() >= LONG_BYTES_MIN;
+        let passing = async {
+            // A call that hears no more goes on until the client closes. One that hears has taken this when there is room for another.
+            if said.send(data).await.is_ok() && is_long {
+                drop(said.reserve().await);
+            }
+        };
+        let is_passed = tokio::select! {
+            passed = tokio::time::timeout(PATIENCE, passing) => passed.is_ok(),
+            () = refused(coming.place.as_ref()) => false,
+        };
+        if !is_passed {
             // Behind this one the end would not be heard.
-            Err(SendTimeoutError::Timeout(_)) => break,
+            break;
         }
+        coming.end();
     }
     Ok(())
 }

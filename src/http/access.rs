@@ -43,6 +43,7 @@ impl Access {
         if hosts.contains(host) {
             return None;
         }
+        tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
         let text = format!(
             "the host \"{host}\" is not one of this member's: ask for it under a name that --host-whitelist holds, or \
              add this one there"

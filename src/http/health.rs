@@ -64,7 +64,8 @@ impl Endpoint {
         if !failed.is_empty() {
             // Who keeps no backups knows it, and is asked for them by `kelson explain`.
             if failed != [CheckName::Backup.name()] || pages.probe.keeps_backups() {
-                tracing::warn!(endpoint = self.kind, failed = failed.join(","), "health check failed");
+                let path = format!("/{}", self.kind);
+                tracing::warn!(path, reason = lines, "status-code" = 503, "Health check error");
             }
             return page::error(StatusCode::SERVICE_UNAVAILABLE, &lines);
         }
@@ -125,8 +126,9 @@ pub async fn health(pages: &Pages, query: &Query) -> Page {
         }
         Some(reason) => {
             pages.metrics.health.failures.inc();
-            tracing::warn!(endpoint = "health", reason, "health check failed");
-            page::error(StatusCode::SERVICE_UNAVAILABLE, &body(false, &reason))
+            let output = body(false, &reason);
+            tracing::warn!(output, "status-code" = 503, "/health error");
+            page::error(StatusCode::SERVICE_UNAVAILABLE, &output)
         }
     }
 }

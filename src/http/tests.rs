@@ -2,6 +2,8 @@
 //! without `Date`; there the order of checks is random.
 
 use super::*;
+use crate::config::logging::logged;
+use futures_util::FutureExt;
 use http::header::{HOST, ORIGIN};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
@@ -192,6 +194,18 @@ async fn without_a_quorum_a_member_lives_but_is_not_ready() {
     assert!(get(&unkept, "/readyz").await.starts_with("200"), "clients need no backup");
     let learner = pages(Member { learner: true, ..Member::default() });
     assert!(get(&learner, "/readyz").await.contains("[-]non_learner failed: not supported for learner\n"));
+}
+
+#[test]
+fn a_member_that_is_unwell_says_so_in_etcds_words() {
+    let corrupt = pages(alarmed(&[pb::AlarmType::Corrupt]));
+    let said = |uri: &str| {
+        let request = request("GET", uri).map(|()| Bytes::new());
+        logged(|| drop(corrupt.handle(request).now_or_never().expect("nothing takes long")))
+    };
+    assert!(said("/health").contains("/health error"));
+    assert!(said("/readyz").contains("Health check error"));
+    assert_eq!(said("/livez"), "");
 }
 
 #[tokio::test]

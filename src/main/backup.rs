@@ -28,9 +28,9 @@ Usage:
   kelson backup drill --from PLACE                    Start a member on the newest state, and compare hashes.
   kelson backup save FILE --from PLACE [--at WHEN]    Make a snapshot file of a point in time, also for etcdutl.
   kelson backup restore --from PLACE [--at WHEN] --data-dir DIR
-                                                    Make a member's data directory of it.
+                                                      Make a member's data directory of it.
 
-  kelson backup COMMAND --help                      All flags of a command.
+  kelson backup COMMAND --help                        All flags of a command.
 
 WHEN is a revision, such as 1234, or a time, such as 2026-12-19T01:07:33Z. PLACE is what --backup-dir or
 --backup-url was; it may end with the name of a timeline, as `list` prints them, where a restored cluster has made the

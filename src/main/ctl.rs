@@ -24,6 +24,8 @@ pub mod json;
 mod kv;
 #[path = "ctl/lease.rs"]
 mod lease;
+#[path = "ctl/live.rs"]
+mod live;
 #[path = "ctl/load.rs"]
 mod load;
 #[path = "ctl/maintenance.rs"]

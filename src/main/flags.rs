@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use kelson::config::Encryption;
 use kelson::config::number::parse_bool;
+use kelson::config::{Encryption, near};
 
 /// A flag of one command.
 #[derive(Clone, Copy)]
@@ -88,7 +88,10 @@ impl Given {
                 Some(name) => flag.name == name,
                 None => flag.short.is_some_and(|short| name[1..].chars().eq([short])),
             };
-            let flag = flags.iter().find(is_named).ok_or_else(|| format!("unknown flag: {name}"))?;
+            let flag = flags.iter().find(is_named).ok_or_else(|| {
+                let meant = near::meant(name.trim_start_matches('-'), flags.iter().map(|flag| flag.name));
+                format!("unknown flag: {name}{meant}")
+            })?;
             let value = match (value, flag.value) {
                 (Some(value), _) => value,
                 (None, None) => "true".to_owned(),
@@ -203,6 +206,7 @@ mod tests {
     #[test]
     fn what_is_not_understood_is_named() {
         assert_eq!(parse(&["--slow"]).unwrap_err(), "unknown flag: --slow");
+        assert_eq!(parse(&["--wirte-out=json"]).unwrap_err(), "unknown flag: --wirte-out (did you mean write-out?)");
         assert_eq!(parse(&["-w"]).unwrap_err(), "flag needs an argument: -w");
         assert_eq!(parse(&["-x"]).unwrap_err(), "unknown flag: -x");
         assert!(parse(&["a", "b"]).unwrap().unwrap().file().unwrap_err().contains("what is b?"));

@@ -1,14 +1,17 @@
 //! `grpc-proxy start`: a door for gRPC in front of a cluster, as etcd's binary has it. Each call goes to a member as it is, and
 //! the answer back; beside it are the pages by which the proxy and the cluster behind it are watched.
 //!
-//! etcd's proxy also puts the watches of many clients together, keeps answers and rewrites keys. Nothing of that is done here,
-//! and flags that ask for it are refused.
+//! etcd's proxy also puts the watches of many clients together and keeps answers. Nothing of that is done here, and flags that ask
+//! for it are refused.
+
+#[path = "grpc_proxy/namespace.rs"]
+mod namespace;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -26,6 +29,7 @@ use kelson::metrics::Metrics;
 use kelson::proto::etcdserverpb as pb;
 use kelson::raft::peers::Io;
 use kelson::tls::{Transports, Visitor, name_shown};
+use namespace::Namespace;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use serde_json::json;
@@ -63,6 +67,7 @@ pub const FLAGS: &[Flag] = &[
     ),
     Flag::text("listen-addr", "ADDRESS", "Where to listen. Default: 127.0.0.1:23790"),
     Flag::text("metrics-addr", "URL", "Where the pages are served besides, by http://."),
+    Flag::text("namespace", "PREFIX", "What the keys of all clients begin with in the cluster. They do not see it."),
     Flag::text("cert", "FILE", "Certificate to show to the members, PEM. It must have no common name."),
     Flag::text("key", "FILE", "Its key."),
     Flag::text(
@@ -99,10 +104,15 @@ pub const FLAGS: &[Flag] = &[
     Flag::text("experimental-leasing-prefix", "PREFIX", REFUSED),
     Flag::switch("experimental-serializable-ordering", REFUSED),
     Flag::switch("insecure-discovery", REFUSED),
-    Flag::text("namespace", "PREFIX", REFUSED),
     Flag::text("resolver-prefix", "PREFIX", REFUSED),
     Flag::text("resolver-ttl", "SECONDS", REFUSED),
 ];
+
+/// How messages are compressed, and how they may be.
+const ENCODING: &str = "grpc-encoding";
+const ACCEPTED_ENCODINGS: &str = "grpc-accept-encoding";
+/// A client's message that has to be written anew, as long as one may be that etcd's proxy takes.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// How long a connection to a member may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -119,6 +129,7 @@ struct Proxy {
     members: ArcSwap<Vec<Arc<Member>>>,
     /// The member that calls go to; the next one, when it cannot be reached.
     current: AtomicUsize,
+    namespace: Namespace,
     metrics: Metrics,
 }
 
@@ -139,7 +150,8 @@ pub fn run(given: &Given) -> Result<ExitCode, String> {
     let pages = given.value("metrics-addr").filter(|url| !url.is_empty()).map(Url::parse).transpose()?;
     let sync_interval = parse_duration(given.value("endpoints-auto-sync-interval").unwrap_or("0"))
         .map_err(|error| format!("invalid value for --endpoints-auto-sync-interval: {error}"))?;
-    Ok(crate::block_on(serve(config, endpoints, pages, sync_interval)))
+    let namespace = Namespace::new(given.value("namespace").unwrap_or_default());
+    Ok(crate::block_on(serve(config, endpoints, namespace, pages, sync_interval)))
 }
 
 /// The proxy's settings, as a member would have them.
@@ -167,6 +179,10 @@ fn config(given: &Given) -> Result<Config, String> {
         version.map_err(|error| format!("--{name}: {error}"))
     };
     let suites = given.value("listen-cipher-suites").unwrap_or_default().split(',').filter(|suite| !suite.is_empty());
+    let (cipher_suites, missing) = tls::parse_suites(&suites.map(str::to_owned).collect::<Vec<_>>())?;
+    if let Some(missing) = missing {
+        tracing::warn!("{missing}");
+    }
     let scheme = if client_tls.has_certificate() { "https" } else { "http" };
     let address = given.value("listen-addr").unwrap_or("127.0.0.1:23790");
     Ok(Config {
@@ -176,7 +192,7 @@ fn config(given: &Given) -> Result<Config, String> {
         client_tls,
         tls_min_version: version("tls-min-version")?.unwrap_or(TlsVersion::Tls12),
         tls_max_version: version("tls-max-version")?,
-        cipher_suites: tls::parse_suites(&suites.map(str::to_owned).collect::<Vec<_>>())?,
+        cipher_suites,
         discovery: Discovery {
             cert_file: path("cert"),
             key_file: path("key"),
@@ -199,7 +215,13 @@ fn demand_nameless(cert: &str) -> Result<(), String> {
     }
 }
 
-async fn serve(config: Config, endpoints: String, pages: Option<Url>, sync_interval: Duration) -> Result<(), String> {
+async fn serve(
+    config: Config,
+    endpoints: String,
+    namespace: Namespace,
+    pages: Option<Url>,
+    sync_interval: Duration,
+) -> Result<(), String> {
     let members = endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty());
     let members: Vec<_> =
         members.map(|endpoint| Member::new(&config, endpoint).map(Arc::new)).collect::<Result<_, _>>()?;
@@ -209,6 +231,7 @@ async fn serve(config: Config, endpoints: String, pages: Option<Url>, sync_inter
     let proxy = Arc::new(Proxy {
         members: ArcSwap::from_pointee(members),
         current: AtomicUsize::new(0),
+        namespace,
         metrics: Metrics::new(&config),
     });
     let transports = Transports::open(&config, &Clock::system()).map_err(|error| error.to_string())?;
@@ -393,10 +416,37 @@ impl Proxy {
         if let Some(method) = self.metrics.grpc.method(request.uri().path()) {
             method.started.inc();
         }
+        let renames = self.namespace.renames(request.uri().path());
+        let (mut head, body) = request.into_parts();
+        let mut body = Body::new(body);
+        // Why it cannot be passed on, which is no fault of the member's.
+        let refusal = Arc::<OnceLock<Status>>::default();
+        if let Some((there, _)) = renames {
+            if let Some(compression) = head.headers.get(ENCODING).filter(|encoding| *encoding != "identity") {
+                let refusal = format!("grpc: Decompressor is not installed for grpc-encoding {compression:?}");
+                return Status::unimplemented(refusal).into_http();
+            }
+            // What comes back is read here, too.
+            head.headers.remove(ACCEPTED_ENCODINGS);
+            let renamed = self.namespace.renamed(&mut head.headers, body, there, MESSAGE_BYTES_MAX);
+            let noted = refusal.clone();
+            let note = move |reason: Status| noted.get_or_init(|| reason).clone();
+            body = Body::new(http_body_util::BodyExt::map_err(renamed, note));
+        }
         let (member, current) = self.member();
-        match member.channel.clone().oneshot(request.map(Body::new)).await {
-            Ok(response) => response,
+        match member.channel.clone().oneshot(Request::from_parts(head, body)).await {
+            Ok(response) => match renames {
+                None => response,
+                Some((_, back)) => {
+                    let (mut head, body) = response.into_parts();
+                    let body = self.namespace.renamed(&mut head.headers, body, back, usize::MAX);
+                    Response::from_parts(head, body)
+                }
+            },
             Err(error) => {
+                if let Some(refusal) = refusal.get() {
+                    return refusal.clone().into_http();
+                }
                 // Somebody else may have gone on already.
                 let moved = self.go_on(current);
                 tracing::warn!(%error, moved, "a member cannot be reached");

@@ -68,6 +68,9 @@ fn describe(out: &mut String, found: &Inspection, prefix: &[u8], depth: usize) -
     writeln!(out, "revision   {}, compacted at {}, hash {hash}", store.revision(), store.compact_revision())?;
     let (live, history) = (byte_size(sizes.live_bytes), byte_size(sizes.history_bytes));
     writeln!(out, "keys       {}: {live}, and {history} of history", sizes.keys)?;
+    let memory = store.footprint();
+    let (index, leases) = (byte_size(memory.index_bytes), byte_size(memory.lease_bytes));
+    writeln!(out, "memory     a member needs {index} for the index of them, and {leases} for leases")?;
     let auth = store.auth().load();
     let (users, enabled) = (auth.users().count(), if auth.is_enabled() { "on" } else { "off" });
     writeln!(out, "users      {users}, roles {}, authentication {enabled}", auth.roles().count())?;

@@ -18,11 +18,11 @@ pub mod number;
 pub mod quote;
 
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::pin::Pin;
 use std::process::ExitCode;
 
-pub use flag::{Flag, Kind, duration, int, list, switch, text, uint};
+pub use flag::{Flag, Kind, duration, int, interval, list, switch, text, uint};
 pub use given::{Given, variable};
 
 /// What a command does when it is found.
@@ -150,11 +150,26 @@ pub fn run(root: &'static Command, args: Vec<OsString>) -> ExitCode {
 async fn start(root: &'static Command, args: Vec<OsString>) -> Result<(), ExitError> {
     let (path, args) = find::find(root, args)?;
     let command = *path.last().expect("the root is in it");
-    let wrong = |reason: String| ExitError::error(format!("{reason}\n{}", help::usage(&path)));
+    let wrong = |reason: String| {
+        let meant = if may_say_more() { find::meant_flag(&path, &reason) } else { String::new() };
+        ExitError::error(format!("{reason}{meant}\n{}", help::usage(&path)))
+    };
     let given = Given::read(&path, args).map_err(wrong)?;
-    let Some(run) = command.run.filter(|_| !given.is_on("help")) else { return print(help::help(&path)) };
+    let Some(run) = command.run.filter(|_| !given.is_on("help")) else {
+        print(help::help(&path))?;
+        if let Some(word) = given.args.first().filter(|_| !given.is_on("help") && may_say_more()) {
+            note(&find::unknown_below(&path, &String::from_utf8_lossy(word)));
+        }
+        return Ok(());
+    };
     given.check().map_err(wrong)?;
     run(given).await
+}
+
+/// Whether errors may say more than those of etcd's tools: under their names only to people, for scripts may expect every byte.
+fn may_say_more() -> bool {
+    let program = std::env::args_os().next().unwrap_or_default();
+    io::stderr().is_terminal() || !["etcdctl", "etcdutl"].iter().any(|tool| crate::is_called(&program, tool))
 }
 
 /// As a shell calls the end by SIGPIPE, which is that of Go's programs.

@@ -7,7 +7,7 @@ mod back;
 #[path = "migrate/page.rs"]
 mod page;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -15,12 +15,14 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use futures_util::{FutureExt, StreamExt, stream};
 use kelson::backup::instant;
 use kelson::clock::Clock;
 use kelson::proto::{etcdserverpb as pb, mvccpb};
 use kelson::standby::{Heard, Standby};
 use kelson::state::Store;
+use kelson::state::auth::{Auth, ROOT};
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
@@ -52,7 +54,8 @@ in between, so that it may be stopped at any time, but not for longer than the s
 cannot be given is what has changed of users and roles since the snapshot.
 
 The flags for TLS and users are those of etcdctl, and may stand in its variables. Where there are users it must be root who
-asks. Other members join the new one with `etcdctl member add`.
+asks; an etcd 3.4 does not tell of passwords that are changed meanwhile. Other members join the new one with `etcdctl
+member add`.
 
 Examples:
   kelson migrate --from http://10.0.0.1:2379 --data-dir /var/lib/kelson
@@ -100,6 +103,8 @@ const BYTES_AT_ONCE: usize = 4 << 20;
 const BEHIND_FENCE_MAX: i64 = 10_000;
 /// When these have to be compared one by one.
 const KEYS_AT_ONCE: i64 = 1000;
+/// Leases that are asked for, renewed or made together.
+const LEASES_AT_ONCE: usize = 1000;
 /// Of a lease that is over, whose keys are about to go.
 const TTL_OF_THE_DEAD: i64 = 60;
 /// For whoever is asked about a revision.
@@ -420,10 +425,11 @@ impl Migration<'_> {
             self.is_there |= behind == 0;
             self.told = Some(self.clock.now());
             tell(&format!("revision {}, {behind} behind {}", self.revision(), self.source.endpoint));
-            self.look_at_leases(session).await?;
+            self.look_at_leases(session, false).await?;
         }
         if !self.is_last {
             if is_to_hash {
+                self.look_at_leases(session, true).await?;
                 self.compare(session, self.revision()).await?;
                 self.hashed = Some(self.clock.now());
             }
@@ -441,7 +447,7 @@ impl Migration<'_> {
         if behind > 0 {
             return Ok(None);
         }
-        self.look_at_leases(session).await?;
+        self.look_at_leases(session, true).await?;
         let Some(hash) = self.compare(session, NEWEST).await? else { return Ok(None) };
         // Behind a fence only leases run out, as they do here.
         if is_fenced || self.place(session).await?.revision == self.revision() {
@@ -456,33 +462,74 @@ impl Migration<'_> {
     /// Whether the source is fenced. Users and roles are in no watch, and passwords in no answer.
     async fn look_at_users(&self, session: &Session) -> Result<bool, Break> {
         let asked = AuthClient::new(session.channel.clone()).auth_status(session.ask(pb::AuthStatusRequest {})).await;
-        // etcd 3.4 does not say.
         let there = match asked {
-            Err(status) if status.code() == Code::Unimplemented => return Ok(false),
-            asked => self.answered(asked)?,
+            // etcd 3.4 does not say.
+            Err(status) if status.code() == Code::Unimplemented => None,
+            asked => Some(self.answered(asked)?),
         };
         let Some(store) = self.standby.state() else { return Ok(false) };
         let here = store.auth().load();
-        if self.fence.is_some() && there.enabled && !here.is_enabled() {
+        let is_enabled = match &there {
+            Some(there) => Some(there.enabled),
+            // Where users do not count, their names and passwords open nothing.
+            None => self.source.credentials().map(|_| session.token.is_some()),
+        };
+        if self.fence.is_some() && is_enabled == Some(true) && !here.is_enabled() {
             return Ok(true);
         }
-        match there.auth_revision == here.revision() {
+        let is_same = match there {
+            Some(there) => there.auth_revision == here.revision(),
+            None if self.is_last || self.is_due(self.told, TELL_INTERVAL) => self.has_users(session, &here).await?,
+            None => true,
+        };
+        match is_same && is_enabled.is_none_or(|is_enabled| is_enabled == here.is_enabled()) {
             true => Ok(false),
             false => Err(Break::Anew("users or roles have changed there".to_owned())),
         }
     }
 
-    async fn look_at_leases(&mut self, session: &Session) -> Result<(), Break> {
+    /// Whether the users and roles of the source are these, but for passwords: for one that does not number their changes.
+    async fn has_users(&self, session: &Session, here: &Auth) -> Result<bool, Break> {
+        let mut client = AuthClient::new(session.channel.clone());
+        let mut users = self.answered(client.user_list(session.ask(pb::AuthUserListRequest {})).await)?.users;
+        let mut roles = self.answered(client.role_list(session.ask(pb::AuthRoleListRequest {})).await)?.roles;
+        users.sort();
+        roles.sort();
+        if !here.users().eq(&users) || !here.roles().eq(&roles) {
+            return Ok(false);
+        }
+        for name in users {
+            let ask = session.ask(pb::AuthUserGetRequest { name: name.clone() });
+            let mut roles = self.answered(client.user_get(ask).await)?.roles;
+            roles.sort();
+            if here.user(&name).is_none_or(|user| user.roles() != roles) {
+                return Ok(false);
+            }
+        }
+        // That of root permits everything, whatever it was given.
+        for role in roles.into_iter().filter(|role| role != ROOT) {
+            let ask = session.ask(pb::AuthRoleGetRequest { role: role.clone() });
+            if here.role(&role) != Some(self.answered(client.role_get(ask).await)?.perm) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Grants and revokes what was granted and revoked there. One that was revoked may be there again under the same id, for another time:
+    /// of those that are here already that is asked if `all` are to be compared.
+    async fn look_at_leases(&mut self, session: &Session, all: bool) -> Result<(), Break> {
         let mut client = LeaseClient::new(session.channel.clone());
         let asked = client.lease_leases(session.ask(pb::LeaseLeasesRequest {})).await;
         let there: BTreeSet<i64> = self.answered(asked)?.leases.iter().map(|lease| lease.id).collect();
-        for &id in &there {
-            if self.standby.state().is_some_and(|store| store.lease_ttl(id).is_none())
-                && let Some(ttl) = self.ttl(session, id).await?
-            {
-                self.standby.grant(id, ttl)?;
-            }
+        let is_here = |id: i64| self.standby.state().is_some_and(|store| store.lease_ttl(id).is_some());
+        let unknown: Vec<i64> = there.iter().copied().filter(|&id| all || !is_here(id)).collect();
+        let mut ttls = BTreeMap::new();
+        for ids in unknown.chunks(LEASES_AT_ONCE) {
+            let found = try_join_all(ids.iter().map(|&id| self.ttl(session, id))).await?;
+            ttls.extend(ids.iter().zip(found).filter_map(|(&id, ttl)| Some((id, ttl?))));
         }
+        self.standby.grant_as_there(&ttls)?;
         self.standby.keep_leases(&there)?;
         Ok(self.standby.commit()?)
     }
@@ -546,7 +593,6 @@ impl Migration<'_> {
     /// Makes a user who may do everything, and then lets in nobody else: whatever was not written by then is refused. What an earlier
     /// fence has left there serves again; `false` when that still stands.
     async fn fence(&self, session: &Session, name: &str, password: &str) -> Result<bool, Break> {
-        const ROOT: &str = "root";
         if name != ROOT {
             return Err(Break::Fatal(
                 "--fence needs the user root: etcd turns authentication on for no other".to_owned(),

@@ -1,7 +1,7 @@
 //! The process's memory: huge pages once it has grown, small ones before, and back to the system what it no longer uses.
 //!
 //! Huge pages saved a busy member a seventh of its CPU a put when it held half a gigabyte, and nothing that could be measured
-//! with 90 or 150 MB (benches/README.md). They cost memory: the allocator's first ones hold mostly nothing, 24 MB in a member that
+//! with 90 or 150 MB (benches/HISTORY.md). They cost memory: the allocator's first ones hold mostly nothing, 24 MB in a member that
 //! has no data, and the system makes huge pages of what has been given back in between. So they are off until the process has
 //! used [`SMALL_BYTES`]; whatever it uses from then on comes in huge pages.
 

@@ -18,6 +18,7 @@ pub mod status;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use kelson::config::near;
 pub use restore::config;
 
 use crate::flags::{self, Flag, Given};
@@ -98,7 +99,8 @@ pub fn run_one_of(group: &str, all: &str, commands: &[Command], mut args: Vec<Os
         return crate::print(all);
     }
     let Some(command) = commands.iter().find(|command| name == *command.name) else {
-        return usage(&format!("unknown command: {group} {}\n\n{all}", name.display()));
+        let meant = near::meant(&name.to_string_lossy(), commands.iter().map(|command| command.name));
+        return usage(&format!("unknown command: {group} {}{meant}\n\n{all}", name.display()));
     };
     let Command { name, help, flags, run } = command;
     let outcome = match Given::parse(args, flags) {

@@ -200,7 +200,7 @@ impl Source {
         let endpoint = &self.endpoint;
         let channel = self.remote.connect(&self.how).await.map_err(|error| {
             let reason = innermost(&error);
-            match ["UnknownIssuer", "no CA vouches"].iter().any(|unknown| reason.contains(unknown)) {
+            match ["UnknownIssuer", "BadSignature", "no CA vouches"].iter().any(|unknown| reason.contains(unknown)) {
                 true => {
                     format!("{endpoint} shows a certificate of an unknown CA: give the CA it comes from with --cacert")
                 }
@@ -237,12 +237,12 @@ impl Source {
         let mut client = MaintenanceClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let stream = client.snapshot(session.ask(SnapshotRequest {})).await;
         let mut stream = stream.map_err(|status| self.refusal(&status))?.into_inner();
-        let (mut version, mut progress, mut at) = (String::new(), Progress::new(), 0);
+        let (mut version, mut progress, mut at) = (String::new(), Progress::new(), 0_u64);
         while let Some(piece) = stream.message().await.map_err(|status| self.refusal(&status))? {
             // Nothing else runs here that a write could hold up.
             out.write_at(at, &piece.blob).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
             at += piece.blob.len() as u64;
-            progress.note(piece.blob.len() as u64, piece.remaining_bytes);
+            progress.note(at, at.saturating_add(piece.remaining_bytes));
             if !piece.version.is_empty() {
                 version = piece.version;
             }
@@ -348,24 +348,24 @@ impl Hashing {
     }
 }
 
-/// Tells a terminal how far a long save has come; what is no terminal, nothing.
-struct Progress {
+/// Tells a terminal how far something long has come; what is no terminal, nothing.
+pub struct Progress {
     clock: Clock,
     is_shown: bool,
     next: Duration,
-    bytes: u64,
 }
 
 impl Progress {
-    fn new() -> Self {
-        Self { clock: Clock::system(), is_shown: io::stderr().is_terminal(), next: PROGRESS_INTERVAL, bytes: 0 }
+    /// Of what begins now.
+    pub fn new() -> Self {
+        Self { clock: Clock::system(), is_shown: io::stderr().is_terminal(), next: PROGRESS_INTERVAL }
     }
 
-    fn note(&mut self, bytes: u64, remaining: u64) {
-        self.bytes += bytes;
+    /// Notes how many bytes are done, and of how many. It may be called for each of a million records.
+    pub fn note(&mut self, bytes: u64, of: u64) {
         if self.is_shown && self.clock.now() >= self.next {
             self.next = self.clock.now() + PROGRESS_INTERVAL;
-            self.show(&format!("{} of {}", byte_size(self.bytes), byte_size(self.bytes.saturating_add(remaining))));
+            self.show(&format!("{} of {}", byte_size(bytes), byte_size(of)));
         }
     }
 

@@ -1,9 +1,22 @@
 //! Tables as etcd's tools draw them.
 
+/// Makes a value stand out on a terminal, and ends that.
+const MARK: [&str; 2] = ["\x1b[7m", "\x1b[0m"];
+
 /// Rows below a header, each column as wide as it must be: titles in the middle, values to the right.
 pub fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
+    let titles: Vec<_> = titles.iter().map(|title| heading(title)).collect();
+    marked(&titles, rows, |_, _| false)
+}
+
+/// How a title stands above its column.
+pub fn heading(title: &str) -> String {
+    title.to_uppercase().replace('_', " ")
+}
+
+/// As [`table`], with titles as they are, for a terminal: `is_marked` says by row and column what stands out.
+pub fn marked(titles: &[String], rows: &[Vec<String>], is_marked: impl Fn(usize, usize) -> bool) -> String {
     let rows: Vec<Vec<&str>> = rows.iter().map(|row| row.iter().map(|value| value.trim()).collect()).collect();
-    let titles: Vec<_> = titles.iter().map(|title| title.to_uppercase().replace('_', " ")).collect();
     let width = |text: &str| text.chars().count();
     let widths: Vec<_> = (0..titles.len())
         .map(|column| rows.iter().map(|row| width(row[column])).chain([width(&titles[column])]).max().unwrap_or(0))
@@ -17,9 +30,13 @@ pub fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
     if !rows.is_empty() {
         text += &rule("├", "┼", "┤");
     }
-    for row in rows {
-        let row: Vec<_> = row.iter().zip(&widths).map(|(value, width)| format!(" {value:>width$} ")).collect();
-        text += &format!("│{}│\n", row.join("│"));
+    for (at, row) in rows.iter().enumerate() {
+        let cells = row.iter().zip(&widths).map(|(value, width)| format!(" {value:>width$} "));
+        let cells = cells.enumerate().map(|(column, cell)| match is_marked(at, column) {
+            true => MARK[0].to_owned() + &cell + MARK[1],
+            false => cell,
+        });
+        text += &format!("│{}│\n", cells.collect::<Vec<_>>().join("│"));
     }
     text + &rule("└", "┴", "┘")
 }

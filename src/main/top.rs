@@ -1,15 +1,14 @@
 //! `kelson top`: clusters as they are now, a table each, drawn anew every few seconds. What is in it comes from `vitals`.
 
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use kelson::config::number::byte_size;
-use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::time::sleep;
 
 use crate::line::{Command, ExitError, Given, duration, exit, print, switch};
-use crate::stop;
+use crate::screen::{self, Screen};
 use crate::table::table;
 use crate::vitals::{Cluster, Observer, Seen, Vitals};
 
@@ -41,9 +40,6 @@ const PREFIXES_MAX: usize = 10;
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// What does not answer is waited for no longer, lest the picture stands still.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// To another screen without a cursor, and back.
-const BEGIN: &str = "\x1b[?1049h\x1b[?25l";
-const END: &str = "\x1b[?25h\x1b[?1049l";
 
 const TITLES: [&str; 12] = [
     "member",
@@ -72,67 +68,18 @@ async fn top(given: Given) -> Result<(), ExitError> {
         return if is_anybody_there { Ok(()) } else { Err(ExitError::silent(exit::CONNECTION)) };
     }
     let _screen = Screen::open()?;
-    let (mut asked, mut quit) = (Box::pin(stop::asked()), Box::pin(asked_by_key()));
+    let mut left = Box::pin(screen::left());
     let mut shown = frame(&before, &[]);
     loop {
-        print(fit(&shown, screen_size()))?;
+        print(screen::fit(&shown, screen::size()))?;
         tokio::select! {
             () = sleep(interval) => {}
-            _ = &mut asked => return Ok(()),
-            () = &mut quit => return Ok(()),
+            () = &mut left => return Ok(()),
         }
         let now = observer.look().await;
         shown = frame(&now, &before);
         before = now;
     }
-}
-
-/// Returns when somebody types `q`.
-async fn asked_by_key() {
-    let is_other = |byte: &io::Result<u8>| !matches!(byte, Ok(b'q' | b'Q') | Err(_));
-    let typed = move || io::stdin().lock().bytes().take_while(is_other).count();
-    if !io::stdin().is_terminal() || tokio::task::spawn_blocking(typed).await.is_err() {
-        std::future::pending().await
-    }
-}
-
-/// The terminal while it is drawn on; dropped, it is as before.
-struct Screen(Option<Termios>);
-
-impl Screen {
-    fn open() -> Result<Self, ExitError> {
-        let usual = tcgetattr(io::stdin()).ok();
-        if let Some(usual) = &usual {
-            let mut letters = usual.clone();
-            letters.local_modes.remove(LocalModes::ECHO | LocalModes::ICANON);
-            tcsetattr(io::stdin(), OptionalActions::Now, &letters).map_err(ExitError::error)?;
-        }
-        print(BEGIN)?;
-        Ok(Self(usual))
-    }
-}
-
-impl Drop for Screen {
-    fn drop(&mut self) {
-        // A terminal that is gone needs nothing.
-        drop(print(END));
-        if let Some(usual) = &self.0 {
-            let _is_restored = tcsetattr(io::stdin(), OptionalActions::Now, usual).is_ok();
-        }
-    }
-}
-
-/// Columns and rows of the terminal. One on a serial line says 0, for nobody has told it.
-fn screen_size() -> [usize; 2] {
-    tcgetwinsize(io::stdout()).map_or([0, 0], |size| [size.ws_col.into(), size.ws_row.into()])
-}
-
-/// As much of a frame as there is room for, written over the one before; of the usual size where none is known.
-fn fit(frame: &str, [columns, rows]: [usize; 2]) -> String {
-    let [columns, rows] = [(columns, 80), (rows, 24)].map(|(told, usual)| if told == 0 { usual } else { told });
-    let line = |line: &str| format!("{}\x1b[K", line.chars().take(columns).collect::<String>());
-    let lines: Vec<_> = frame.lines().take(rows).map(line).collect();
-    format!("\x1b[H{}\x1b[J", lines.join("\r\n"))
 }
 
 /// All clusters; rates are those since an earlier look.
@@ -283,17 +230,6 @@ mod tests {
         assert_eq!(title(&clusters), "cluster 9: leader a, revision 0, alarms none");
         clusters[0].id = 0;
         assert!(!title(&clusters).contains("nobody answers"), "one does, and it does not know the others");
-    }
-
-    /// On a serial console the picture was empty.
-    #[test]
-    fn a_terminal_that_does_not_know_its_size_shows_something() {
-        let frame = format!("{}\n", "x".repeat(100)).repeat(30);
-        let shown = |size| {
-            let text = fit(&frame, size);
-            [text.lines().count(), text.lines().next().map_or(0, |line| line.matches('x').count())]
-        };
-        assert_eq!([shown([0, 0]), shown([90, 0]), shown([20, 10])], [[24, 80], [24, 90], [10, 20]]);
     }
 
     /// A page that did not come in time made millions of puts a second of all since the start.

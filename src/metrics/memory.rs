@@ -1,7 +1,8 @@
 //! What the process's memory is used for, as `/metrics` and `/debug/memory` show it.
 //!
-//! Whoever knows the parts says how much each takes; the kernel says how much there is. What nobody knows of is shown, too: the
-//! allocator's free memory, threads, and whatever was forgotten.
+//! Whoever knows the parts says how much each takes; the kernel says how much there is, and the allocator how much of it is used.
+//! What nobody knows of is shown, too: as `allocator` what is free between what is used, with the stacks of threads and the program's
+//! own data, and as `other` whatever was forgotten.
 
 use std::fs;
 use std::sync::OnceLock;
@@ -16,6 +17,9 @@ use crate::clock::Clock;
 
 /// Looking takes a millisecond or so for a million keys, so that pages of metrics share what one has found.
 const FRESH_MILLISECONDS: u64 = 60_000;
+
+/// Says how much the process has allocated. It has one allocator, however many members.
+static ALLOCATED: OnceLock<fn() -> usize> = OnceLock::new();
 
 /// Says what each part takes, in bytes.
 type Measure = Box<dyn Fn() -> Vec<Part> + Send + Sync>;
@@ -46,9 +50,16 @@ struct Resident {
     file_bytes: u64,
 }
 
+/// Gives the function that says how much the process has allocated, in bytes. The first one stays; without one, what is free counts
+/// as what was forgotten.
+pub fn set_allocated(bytes: fn() -> usize) {
+    ALLOCATED.get_or_init(|| bytes);
+}
+
 impl Memory {
     pub(super) fn new(maker: &Maker) -> Self {
-        let help = "Resident memory by what it is for; `files` is what the system can take back.";
+        let help =
+            "Resident memory by what it is for; `files` is what the system can take back, `allocator` what is free.";
         Self {
             parts: maker.gauges("kelson_memory_bytes", help, &["part"]),
             measure: OnceLock::new(),
@@ -67,16 +78,20 @@ impl Memory {
         }
     }
 
-    fn look(&self) -> Vec<Part> {
+    /// What the kernel says, and what the parts take; together that may be a little more, for some are estimates.
+    fn look(&self) -> (Resident, Vec<Part>) {
         let mut parts = self.measure.get().map(|(_, measure)| measure()).unwrap_or_default();
         let resident = fs::read_to_string("/proc/self/status").ok().as_deref().map(parse_status).unwrap_or_default();
-        let known: u64 = parts.iter().map(|part| part.bytes).sum();
+        let known = parts.iter().map(|part| part.bytes).sum();
+        let allocated = ALLOCATED.get().map(|bytes| bytes() as u64);
+        let (other, free) = resident.unknown(known, allocated);
         parts.push(Part { name: "files", bytes: resident.file_bytes });
-        parts.push(Part { name: "other", bytes: resident.own_bytes.saturating_sub(known) });
+        parts.push(Part { name: "allocator", bytes: free });
+        parts.push(Part { name: "other", bytes: other });
         for part in &parts {
             self.parts.with_label_values(&[part.name]).set(i64::try_from(part.bytes).unwrap_or(i64::MAX));
         }
-        parts
+        (resident, parts)
     }
 }
 
@@ -88,11 +103,20 @@ impl Metrics {
 
     /// What takes how much memory now, as JSON, the largest part first.
     pub(super) fn memory_page(&self) -> Bytes {
-        let mut parts = self.memory.look();
+        let (Resident { own_bytes, file_bytes }, mut parts) = self.memory.look();
         parts.sort_by_key(|part| std::cmp::Reverse(part.bytes));
-        let resident: u64 = parts.iter().map(|part| part.bytes).sum();
         let parts: Vec<_> = parts.iter().map(|part| json!({ "part": part.name, "bytes": part.bytes })).collect();
-        format!("{:#}\n", json!({ "resident_bytes": resident, "parts": parts })).into()
+        format!("{:#}\n", json!({ "resident_bytes": own_bytes + file_bytes, "parts": parts })).into()
+    }
+}
+
+impl Resident {
+    /// Of the process's own, where so much is known and so much allocated: what else is used, and what is not.
+    fn unknown(self, known: u64, allocated: Option<u64>) -> (u64, u64) {
+        let left = self.own_bytes.saturating_sub(known);
+        // What was allocated and never written to is not there.
+        let other = allocated.map_or(left, |allocated| allocated.saturating_sub(known).min(left));
+        (other, left - other)
     }
 }
 
@@ -115,5 +139,15 @@ mod tests {
             "Name:\tkelson\nVmRSS:\t   18132 kB\nRssAnon:\t    6400 kB\nRssFile:\t   11000 kB\nRssShmem:\t 1 kB\n";
         assert_eq!(parse_status(text), Resident { own_bytes: 6400 << 10, file_bytes: 11_001 << 10 });
         assert_eq!(parse_status(""), Resident::default());
+    }
+
+    #[test]
+    fn what_nobody_knows_of_is_used_or_free() {
+        let resident = Resident { own_bytes: 100, file_bytes: 7 };
+        assert_eq!(resident.unknown(60, Some(70)), (10, 30));
+        assert_eq!(resident.unknown(60, Some(50)), (0, 40), "more was counted than there is");
+        assert_eq!(resident.unknown(60, Some(500)), (40, 0), "some of it was never written to");
+        assert_eq!(resident.unknown(120, Some(130)), (0, 0));
+        assert_eq!(resident.unknown(60, None), (40, 0));
     }
 }

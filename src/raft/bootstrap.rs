@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Node, POLL_INTERVAL, peers, read_index, types};
+use crate::proto::peer::ConfirmRequest;
 
 /// How long the members of a new cluster leave it to the one with the smallest id to begin.
 const BEGIN_ELECTIONS: u32 = 1;
@@ -72,7 +73,7 @@ impl Node {
 async fn reached(others: &[Arc<peers::Peer>]) -> usize {
     let mut there = 1;
     for peer in others {
-        let request = crate::proto::peer::ConfirmRequest { envelope: peer.envelope(), shown: None };
+        let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
         there += usize::from(peer.control(POLL_INTERVAL * 50, &request).await.is_ok());
     }
     there

@@ -8,13 +8,15 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use openraft::errors::{ClientWriteError, RaftError};
+use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
 use super::batch::Delivered;
 use super::error::Error;
-use super::types::{Proposal, TypeConfig};
-use super::{Leadership, Node};
+use super::types::{Proposal, TypeConfig, Vote};
+use super::{Leadership, Node, wire};
 use crate::proto::peer;
 
 /// Pause before a batch that was not accepted is tried again.
@@ -97,12 +99,33 @@ impl Node {
         let Some(peer) = self.peers.get(leader) else { return Err(NotAccepted::Refused) };
         let request = peer::ProposeRequest { envelope: peer.envelope(), proposal: proposal.bytes().clone() };
         match self.while_led_by(leader, peer.entries(self.leader_deadline() * 2, &request)).await {
-            Some(Ok(peer::ProposeResponse { accepted: true })) => Ok(Delivered::Committed),
-            Some(Ok(peer::ProposeResponse { accepted: false })) | None => Err(NotAccepted::Unknown),
+            Some(Ok(peer::ProposeResponse { accepted: true, committed })) => {
+                self.hear_of_commit(leader, committed);
+                Ok(Delivered::Committed)
+            }
+            Some(Ok(peer::ProposeResponse { accepted: false, .. })) | None => Err(NotAccepted::Unknown),
             Some(Err(failure)) => {
                 tracing::debug!(%failure, leader = format!("{leader:x}"), "no answer to a forwarded batch");
                 Err(NotAccepted::Unknown)
             }
+        }
+    }
+
+    /// Lets Raft know how far its leader has committed, as that one says in an answer: the same as in a message without entries. What has
+    /// yet to come of these is applied when it does.
+    pub(super) fn hear_of_commit(&self, leader: u64, committed: Option<peer::LogId>) {
+        let Some(vote) = self.log_store.vote() else { return };
+        // Nobody else, and no other term, is followed for what is said in an answer.
+        let committed = committed.filter(|committed| vote == Vote::new_committed(committed.term, leader));
+        if committed.is_none() {
+            return;
+        }
+        let told = peer::AppendRequest { vote: Some(wire::vote(&vote)), committed, ..peer::AppendRequest::default() };
+        if let Ok(told) = wire::to_append(told)
+            && self.past.check_append(&told).is_ok()
+        {
+            // Raft has it when this returns. It answers when the disk has all that came before, and nobody waits for that.
+            drop(unconstrained(self.raft.append_entries(told)).now_or_never());
         }
     }
 

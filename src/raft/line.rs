@@ -4,8 +4,11 @@
 //! client has layers for each call, with a queue and a task of their own, that cost more than the message; this one has none.
 //! The other end cannot tell the difference.
 
+mod talk;
+
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -22,6 +25,7 @@ use tonic::{Code, Status};
 
 use super::wires::Wire;
 use crate::proto::peer;
+use talk::Talk;
 
 /// Silence after which a connection is tried for life, and how long the other end may take to answer.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -112,7 +116,14 @@ asks! {
 pub type Open = Box<dyn Fn() -> BoxFuture<'static, Result<Wire, String>> + Send + Sync>;
 
 /// A connection that is there or being made, or why there is none.
-type Connection = Shared<BoxFuture<'static, Result<SendRequest<Bytes>, String>>>;
+type Connection = Shared<BoxFuture<'static, Result<Link, String>>>;
+
+/// A connection that is there.
+#[derive(Clone)]
+struct Link {
+    sender: SendRequest<Bytes>,
+    talk: Arc<Talk>,
+}
 
 /// One connection, made when it is first needed, and anew when it has broken.
 pub struct Line {
@@ -139,6 +150,23 @@ impl Line {
         answers.only().await.map_err(CallError::Unknown)
     }
 
+    /// The same; small questions share a call, where the other end knows that (`talk`).
+    ///
+    /// # Errors
+    /// As [`Line::ask`].
+    pub async fn talk<Q: Ask>(&self, request: &Q) -> Result<Q::Answer, CallError> {
+        if talk::METHODS.contains(&Q::METHOD) {
+            let Link { mut sender, talk } = self.link().await.map_err(CallError::NotSent)?;
+            let replied = talk.put(request, &self.runtime, || begin(&mut sender, talk::METHOD))?;
+            if let Some(replied) = replied
+                && let Ok(reply) = replied.await
+            {
+                return reply.and_then(talk::answer).map_err(CallError::Unknown);
+            }
+        }
+        self.ask(request).await
+    }
+
     /// Sends many requests, and gives what comes back.
     ///
     /// # Errors
@@ -157,25 +185,18 @@ impl Line {
     }
 
     async fn call<A>(&self, method: &str) -> Result<(Requests, Answers<A>), CallError> {
-        let mut sender = self.sender().await.map_err(CallError::NotSent)?;
-        let request = Request::post(format!("http://peer/kelson_peer.Peer/{method}"))
-            .header(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
-            .header(header::TE, HeaderValue::from_static("trailers"))
-            .body(())
-            .expect("a method's name is part of a URL");
-        let (answer, requests) =
-            sender.send_request(request, false).map_err(|error| CallError::NotSent(error.to_string()))?;
-        let answers = Answers { sending: None, at: At::Head(answer), read: BytesMut::new(), answer: PhantomData };
-        Ok((Requests(requests), answers))
+        begin(&mut self.link().await.map_err(CallError::NotSent)?.sender, method)
     }
 
-    /// The way into a connection that has room for a request.
-    async fn sender(&self) -> Result<SendRequest<Bytes>, String> {
+    /// A connection that has room for a request.
+    async fn link(&self) -> Result<Link, String> {
         loop {
             let connection = self.newest.lock().get_or_insert_with(|| self.connect()).clone();
             let was_there = connection.peek().is_some();
             let ready = match connection.clone().await {
-                Ok(sender) => sender.ready().await.map_err(|error| error.to_string()),
+                Ok(Link { sender, talk }) => {
+                    sender.ready().await.map(|sender| Link { sender, talk }).map_err(|error| error.to_string())
+                }
                 Err(error) => Err(error),
             };
             if ready.is_err() {
@@ -216,10 +237,23 @@ impl Line {
                     tracing::debug!(error, "the connection to a member broke");
                 }
             });
-            Ok(sender)
+            Ok(Link { sender, talk: Arc::default() })
         });
         connecting.map(|made| made.unwrap_or_else(|_| Err("this member stops".to_owned()))).boxed().shared()
     }
+}
+
+/// Begins a call.
+fn begin<A>(sender: &mut SendRequest<Bytes>, method: &str) -> Result<(Requests, Answers<A>), CallError> {
+    let request = Request::post(format!("http://peer/kelson_peer.Peer/{method}"))
+        .header(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
+        .header(header::TE, HeaderValue::from_static("trailers"))
+        .body(())
+        .expect("a method's name is part of a URL");
+    let (answer, requests) =
+        sender.send_request(request, false).map_err(|error| CallError::NotSent(error.to_string()))?;
+    let answers = Answers { sending: None, at: At::Head(answer), read: BytesMut::new(), answer: PhantomData };
+    Ok((Requests(requests), answers))
 }
 
 /// Returns when the other end does not answer any more.

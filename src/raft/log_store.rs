@@ -16,8 +16,10 @@ use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::quickest::Feed;
 use super::receipts::Receipts;
 use super::types::{Entry, LogId, Membership, Payload, Proposal, TypeConfig, Vote, log_id};
+use crate::clock::Clock;
 use crate::mutants::{Mutant, planted};
 use crate::storage::log::{Done, Log, LogEntry, Recovered};
 
@@ -41,6 +43,8 @@ pub struct LogStore {
     cache: Arc<Mutex<Cache>>,
     /// Says when openraft hears that entries are on the disk.
     receipts: Arc<Receipts<IOFlushed<TypeConfig>>>,
+    /// Where it is noted how long the disk takes.
+    timing: Option<Arc<(Feed, Clock)>>,
     #[cfg(feature = "simulation")]
     observer: Option<Arc<dyn super::observe::Observer>>,
 }
@@ -109,9 +113,16 @@ impl LogStore {
             log,
             cache: Arc::new(Mutex::new(cache)),
             receipts: Arc::default(),
+            timing: None,
             #[cfg(feature = "simulation")]
             observer: None,
         })
+    }
+
+    /// Notes how long the disk takes for entries.
+    #[must_use]
+    pub fn timed_by(self, disk: Feed, clock: Clock) -> Self {
+        Self { timing: Some(Arc::new((disk, clock))), ..self }
     }
 
     /// Tells somebody of every append.
@@ -294,13 +305,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             callback.io_completed(Ok(()));
             return Ok(());
         }
-        let receipts = self.receipts.clone();
-        let done = move |result: io::Result<()>| match (result, last) {
-            // Of these openraft looks at the newest only.
-            (Ok(()), Some(last)) if matches!(callback, IOFlushed::Notify(_)) => {
-                tell(receipts.written(last, callback));
+        let (receipts, timing) = (self.receipts.clone(), self.timing.clone());
+        if let (Some((disk, clock)), Some(last)) = (timing.as_deref(), last) {
+            disk.sent(last, clock.now());
+        }
+        let done = move |result: io::Result<()>| {
+            if let Some((disk, clock)) = timing.as_deref() {
+                disk.answered(last, clock.now());
             }
-            (result, _) => callback.io_completed(result),
+            match (result, last) {
+                // Of these openraft looks at the newest only.
+                (Ok(()), Some(last)) if matches!(callback, IOFlushed::Notify(_)) => {
+                    tell(receipts.written(last, callback));
+                }
+                (result, _) => callback.io_completed(result),
+            }
         };
         self.log.append(entries, Box::new(done));
         Ok(())

@@ -62,8 +62,16 @@ impl Meter {
         if fate.is_err() {
             server.read_indexes_failed.inc();
         }
-        if self.since(started) > SLOW_READ_INDEX {
+        let took = self.since(started);
+        if took > SLOW_READ_INDEX {
             server.slow_read_indexes.inc();
+            tracing::warn!(?took, "waiting for ReadIndex response took too long, retrying");
+        }
+        if matches!(fate, Err(Error::Timeout)) {
+            tracing::warn!(
+                timeout = ?took,
+                "timed out waiting for read index response (local node might have slow network)"
+            );
         }
     }
 
@@ -267,6 +275,7 @@ pub fn op(command: &Command) -> Op {
 mod tests {
     use super::*;
     use crate::config::Config;
+    use crate::config::logging::logged;
 
     #[test]
     fn only_what_takes_longer_than_expected_is_a_slow_apply() {
@@ -278,6 +287,18 @@ mod tests {
         clock.skew(Duration::from_secs(2000).as_nanos() as i64);
         entry.end(2, 0);
         assert_eq!(metrics.server.slow_apply.get(), 1);
+    }
+
+    #[test]
+    fn a_read_that_waits_long_is_told_in_etcds_words() {
+        let clock = Clock::system();
+        let meter = Meter::new(Arc::new(Metrics::new(&Config::for_test())), clock.clone(), Duration::MAX);
+        let started = clock.now();
+        assert_eq!(logged(|| meter.read_index(started + Duration::from_secs(1000), &Ok(()))), "");
+        clock.skew(Duration::from_secs(2000).as_nanos() as i64);
+        let said = logged(|| meter.read_index::<()>(started, &Err(Error::Timeout)));
+        assert!(said.contains("waiting for ReadIndex response took too long, retrying"), "{said}");
+        assert!(said.contains("timed out waiting for read index response"), "{said}");
     }
 
     #[test]

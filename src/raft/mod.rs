@@ -13,6 +13,7 @@ mod bootstrap;
 pub mod checkpoint;
 pub mod compaction;
 pub mod copy;
+mod dial;
 mod directories;
 pub mod error;
 pub mod fetch;
@@ -30,6 +31,7 @@ mod notices;
 pub mod observe;
 pub mod past;
 pub mod peers;
+pub mod quickest;
 pub mod quota;
 mod read_index;
 mod receipts;
@@ -300,6 +302,7 @@ impl Node {
         let (identity, metrics) = (parts.identity.clone(), parts.metrics.clone());
         let heartbeat_interval = Duration::from_millis(options.heartbeat_interval_ms);
         let peers = Arc::new(Peers::new(identity, parts.dial, parts.links, metrics, clock.clone(), heartbeat_interval));
+        let log_store = log_store.timed_by(peers.own_disk(), clock.clone());
         peers.update(applied_state.membership.membership(), |_| false);
         if applied_state.membership.nodes().next().is_none() {
             // They speak to this member before it has a membership.

@@ -1,12 +1,14 @@
 //! openraft's calls to other members, over [`Peers`].
 //!
 //! Log entries go as one stream with many requests under way, bounded in bytes, so that a follower's disk and the way to
-//! it are both kept busy and a slow one holds back nobody else. A request without entries goes by the control connection
-//! instead: a heartbeat must not wait behind a megabyte of entries.
+//! it are both kept busy and a slow one holds back nobody else. Who is not needed for a quorum gets several at once
+//! ([`super::quickest`]). A request without entries goes by the control connection instead: a heartbeat must not wait behind a
+//! megabyte of entries.
 
 use std::collections::VecDeque;
 use std::future::{Future, pending, poll_fn, ready};
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
@@ -24,11 +26,14 @@ use openraft::{AnyError, OptionalSend};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, Sleep};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
 
 use super::line::Answers;
 use super::log_store::LogStore;
 use super::peers::{CallError, Peer, Peers};
+use super::quickest::{Feed, REST};
 use super::snapshot::SnapshotFile;
 use super::types::{LogId, MemberInfo, TypeConfig, Vote};
 use super::wire::{self, Malformed};
@@ -151,6 +156,11 @@ impl UnderWay {
         sizes.committed = sizes.committed.max(request.committed.map(wire::to_id));
     }
 
+    /// Whether the log was sent up to here.
+    fn has_sent(&self, index: u64) -> bool {
+        self.sizes.lock().newest.is_some_and(|newest| newest.index >= index)
+    }
+
     /// Notes that there is no other request.
     fn end(&self) {
         self.sizes.lock().is_over = true;
@@ -229,21 +239,28 @@ const COMMIT_PATIENCE: Duration = Duration::from_millis(10);
 
 /// What is sent next. openraft gives the news of a commit as soon as there are any, in a request without entries, and the next
 /// entries, which know of it too, a moment later in another; the first is left out when the second comes in time.
-async fn next_request<S>(input: &mut S, peer: &Peer) -> Option<AppendEntriesRequest<TypeConfig>>
+///
+/// `patience` is the stream's own. A timer that is new and due before all others has the runtime wake itself, for each commit.
+async fn next_request<S>(
+    input: &mut S,
+    mut patience: Pin<&mut Sleep>,
+    peer: &Peer,
+) -> Option<AppendEntriesRequest<TypeConfig>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
     let mut request = input.next().await?;
-    let patience = tokio::time::sleep(COMMIT_PATIENCE);
-    tokio::pin!(patience);
+    if request.entries.is_empty() {
+        patience.as_mut().reset(Instant::now() + COMMIT_PATIENCE);
+    }
     while request.entries.is_empty() {
-        let next = if peer.haste.is_great(peer.now()) {
+        let next = if peer.haste.wants_news(peer.now()) {
             within_turns(input, TURNS_BEHIND_COMMIT).await
         } else {
             tokio::select! {
                 biased;
                 next = input.next() => next,
-                () = peer.haste.comes() => None,
+                () = peer.haste.reads() => None,
                 () = &mut patience => None,
             }
         };
@@ -268,6 +285,18 @@ async fn within_turns<T>(input: &mut (impl Stream<Item = T> + Unpin), turns: u32
     .await
 }
 
+/// Lets a moment pass where nobody waits for the next entries, so that more go together.
+async fn rest(peer: &Peer, feed: &Feed) {
+    let now = peer.now();
+    if feed.rests(peer.haste.is_great(now), now) {
+        tokio::select! {
+            biased;
+            () = peer.haste.comes() => {}
+            () = tokio::time::sleep(REST) => {}
+        }
+    }
+}
+
 type Appended<'s> = BoxStream<'s, Rpc<StreamAppendResult<TypeConfig>>>;
 
 /// Opens a stream that carries all of `input`.
@@ -278,26 +307,38 @@ where
     let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
     // That was about another stream.
     peer.is_left_behind.store(false, Ordering::Relaxed);
-    let under_way = Arc::new(UnderWay::default());
+    let (under_way, feed) = (Arc::new(UnderWay::default()), Arc::new(peer.quickest.feed(peer.id)));
     let requests = {
-        let (peer, under_way) = (peer.clone(), under_way.clone());
+        let (peer, under_way, feed, log_store) = (peer.clone(), under_way.clone(), feed.clone(), log_store.clone());
         let input = stream::once(ready(first)).chain(input).fuse();
-        stream::unfold((input, true), move |(mut input, is_first)| {
-            let (peer, under_way) = (peer.clone(), under_way.clone());
+        let patience = Box::pin(tokio::time::sleep(COMMIT_PATIENCE));
+        stream::unfold((input, patience, true), move |(mut input, mut patience, is_first)| {
+            let (peer, under_way, feed) = (peer.clone(), under_way.clone(), feed.clone());
+            let has_all = under_way.has_sent(log_store.last_index());
             async move {
                 under_way.room().await;
-                let Some(request) = next_request(&mut input, &peer).await.filter(|_| peer.reaches()) else {
+                if has_all {
+                    rest(&peer, &feed).await;
+                } else {
+                    feed.note_behind();
+                }
+                let next = next_request(&mut input, patience.as_mut(), &peer).await;
+                let Some(request) = next.filter(|_| peer.reaches()) else {
                     under_way.end();
+                    feed.note_behind();
                     return None;
                 };
                 let request = wire::append(peer.envelope().filter(|_| is_first), request);
                 under_way.sent(&request);
-                Some((request, (input, false)))
+                if let Some(last) = wire::last(&request).filter(|_| !request.entries.is_empty()) {
+                    feed.sent(last, peer.now());
+                }
+                Some((request, (input, patience, false)))
             }
         })
     };
     let answers = peer.append(APPEND_DEADLINE, requests).await.map_err(failed)?;
-    let progress = Progress { answers, peer, under_way, log_store, told: None };
+    let progress = Progress { answers, peer, under_way, feed, log_store, told: None };
     let results = stream::unfold(Some(progress), |progress| async {
         let mut progress = progress?;
         let result = progress.next().await?;
@@ -312,6 +353,7 @@ struct Progress {
     answers: Answers<peer::AppendResponse>,
     peer: Arc<Peer>,
     under_way: Arc<UnderWay>,
+    feed: Arc<Feed>,
     log_store: LogStore,
     /// When Raft was last told.
     told: Option<Duration>,
@@ -328,6 +370,7 @@ impl Progress {
             let Ok(Ok(matching)) = result else { return Some(result) };
             self.log_store.note_answer(matching);
             let (now, committed) = (self.peer.now(), self.log_store.committed());
+            self.feed.answered(matching, now);
             let is_news = self.told.is_none_or(|told| now.saturating_sub(told) >= PROGRESS_PATIENCE);
             if is_news || matching > committed || !self.under_way.expects_more(committed) {
                 self.told = Some(now);
@@ -427,11 +470,11 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
-        self.ballot(rpc, false, option.soft_ttl()).await
+        self.ballot(rpc, false, ballot_deadline(&option)).await
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
-        self.ballot(rpc, true, option.soft_ttl()).await
+        self.ballot(rpc, true, ballot_deadline(&option)).await
     }
 
     async fn full_snapshot(
@@ -482,27 +525,31 @@ impl Connection {
         // There may be a newer one when it has arrived, and this file goes with its last reader.
         let snapshot = Later::new(snapshot);
         // All of the file is read before any of it is sent, and openraft tries again twice a second for as long as a member is away.
-        let request = peer::ConfirmRequest { envelope: self.0.envelope(), shown: None };
+        let request = peer::ConfirmRequest { envelope: self.0.envelope(), ..peer::ConfirmRequest::default() };
         if let Err(failure) = self.0.control(self.0.answer_deadline * 2, &request).await {
             return Err(StreamingError::Unreachable(unreachable(&failure)));
         }
         let unreadable = |error: io::Error| {
             StreamingError::Unreachable(unreachable(&format!("{}: {error}", snapshot.snapshot.path().display())))
         };
+        let head = |bytes| {
+            let (envelope, vote) = (self.0.envelope(), Some(wire::vote(&vote)));
+            let head = peer::SnapshotHead { envelope, vote, last: snapshot.meta.last_log_id.map(wire::id), bytes };
+            peer::SnapshotRequest { head: Some(head), chunk: Bytes::new() }
+        };
+        if self.0.lacks_room.load(Ordering::Relaxed) {
+            let file = snapshot.snapshot.clone();
+            let bytes = crate::blocking::spawn(move || file.open()?.len()).await.map_err(io::Error::other);
+            self.ask_for_room(head(bytes.and_then(|bytes| bytes).map_err(unreadable)?)).await?;
+        }
         let file = snapshot.snapshot.open_checked().await.map_err(unreadable)?;
         let bytes = file.len().map_err(unreadable)?;
-        let head = peer::SnapshotHead {
-            envelope: self.0.envelope(),
-            vote: Some(wire::vote(&vote)),
-            last: snapshot.meta.last_log_id.map(wire::id),
-            bytes,
-        };
         tracing::info!(to = format!("{:x}", self.0.id), bytes, "sending a snapshot");
         let (transfer, started) = (self.0.metrics.snapshots_sent.begin(), self.0.now());
-        let head = peer::SnapshotRequest { head: Some(head), chunk: Bytes::new() };
         let (reading, parts) = stream_file(file);
-        let requests = stream::once(ready(head)).chain(parts);
+        let requests = stream::once(ready(head(bytes))).chain(parts);
         let answer = self.0.send_file(file_deadline(bytes), requests).await;
+        self.0.lacks_room.store(is_refused_with(&answer, Code::ResourceExhausted), Ordering::Relaxed);
         // Ends with the stream, whichever way that ended; an unreadable file cut the stream short.
         reading.await.map_err(io::Error::other).and_then(|read| read).map_err(unreadable)?;
         let answer = answer.map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))?;
@@ -512,6 +559,26 @@ impl Connection {
         tracing::info!(to = format!("{:x}", self.0.id), bytes, "snapshot sent");
         Ok(SnapshotResponse::new(vote))
     }
+
+    /// Announces a file to a member that had no room for the one before, and sends nothing of it: all of it would be read for that.
+    async fn ask_for_room(&self, head: peer::SnapshotRequest) -> Result<(), StreamingError<TypeConfig>> {
+        let answer = self.0.send_file(self.0.answer_deadline * 2, stream::once(ready(head))).await;
+        if is_refused_with(&answer, Code::InvalidArgument) {
+            // It has room, and waited for the rest.
+            return Ok(());
+        }
+        answer.map(drop).map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))
+    }
+}
+
+fn is_refused_with<T>(answer: &Result<T, CallError>, code: Code) -> bool {
+    matches!(answer, Err(CallError::Unknown(status)) if status.code() == code)
+}
+
+/// How long a vote may take, with the way there and back and the voter's disk: nearly as long as Raft waits, so that one which is lost is
+/// still counted.
+fn ballot_deadline(option: &RPCOption) -> Duration {
+    option.hard_ttl() / 20 * 19
 }
 
 /// By when a member has a file of so many bytes, and has answered.
@@ -644,6 +711,14 @@ mod tests {
     fn a_large_snapshot_has_the_time_that_ten_megabits_a_second_take() {
         let bytes = 8 << 30;
         assert!(file_deadline(bytes) >= Duration::from_secs(bytes / (10_000_000 / 8)));
+    }
+
+    /// A quarter of the time was left unused, and behind a slow disk or a long way nobody was elected.
+    #[test]
+    fn a_vote_has_nearly_all_the_time_that_raft_waits_for_it() {
+        let waits = Duration::from_millis(400);
+        let deadline = ballot_deadline(&RPCOption::new(waits));
+        assert!(deadline < waits && deadline > waits / 10 * 9, "{deadline:?}");
     }
 
     #[test]

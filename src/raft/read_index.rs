@@ -175,7 +175,7 @@ impl Node {
     }
 
     /// The term in which this member leads, as far as it can know without asking anybody.
-    fn term_led(&self) -> Option<u64> {
+    pub(super) fn term_led(&self) -> Option<u64> {
         let Leadership { term, is_leading, .. } = self.leadership();
         let is_own =
             |vote: Vote| *vote.leader_id().node_id() == self.identity.member_id && vote.leader_id().term() == term;
@@ -259,7 +259,7 @@ impl Node {
     /// The voter's id when its newest vote is for this member in `term`.
     async fn confirm(&self, voter: u64, term: u64) -> Option<u64> {
         let peer = self.peers.get(voter)?;
-        let request = peer::ConfirmRequest { envelope: peer.envelope(), shown: None };
+        let request = peer::ConfirmRequest { envelope: peer.envelope(), ..peer::ConfirmRequest::default() };
         let vote = peer.control(peer.answer_deadline, &request).await.ok()?.vote?;
         is_for(vote, self.identity.member_id, term).then_some(voter)
     }
@@ -268,7 +268,7 @@ impl Node {
 /// What a leader knows of itself.
 #[derive(Debug)]
 pub(super) struct Leading {
-    term: u64,
+    pub term: u64,
     pub committed: u64,
     pub membership: Arc<StoredMembership>,
 }

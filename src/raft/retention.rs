@@ -73,7 +73,8 @@ impl Node {
         Ok(())
     }
 
-    async fn keep_short(&self, attempts: &mut Attempts, is_asked: bool) {
+    /// One look at the log: writes a snapshot if one is asked for or due, and purges what is worth nothing behind it.
+    pub(super) async fn keep_short(&self, attempts: &mut Attempts, is_asked: bool) {
         let clock = &self.meter().clock;
         let may_try = if attempts.lacked_room {
             self.snapshots.has_room(self.state_bytes())

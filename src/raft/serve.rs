@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::error::Error;
+use super::haste::Haste;
 use super::membership::{self, from_wire};
 use super::past::Parted;
 use super::peers;
@@ -301,17 +302,19 @@ impl Node {
         self.log_store.vote().as_ref().map(wire::vote)
     }
 
-    /// Says whom it has voted for, and whether it has shown a secret to the member that asks.
+    /// Says whom it has voted for, and which secret it has shown to the member that asks, if that is one of these.
     pub fn confirm_for_peer(&self, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
-        let asker = request.envelope.map_or(0, |envelope| envelope.from);
-        let is_own = request.shown.map(|shown| shown == self.peers.secret_for(asker));
-        peer::ConfirmResponse { vote: self.newest_vote(), is_own }
+        let answer = peer::ConfirmResponse { vote: self.newest_vote(), ..peer::ConfirmResponse::default() };
+        let Some(shown) = request.shown else { return answer };
+        let own = self.peers.secret_for(request.envelope.map_or(0, |envelope| envelope.from));
+        let is_other = request.others.contains(&own);
+        peer::ConfirmResponse { is_own: Some(shown == own), own: if is_other { own } else { 0 }, ..answer }
     }
 
-    /// Clients wait at another member for what is committed.
-    fn hurry(&self, id: u64) {
+    /// Clients wait at another member.
+    fn note_haste(&self, id: u64, note: impl FnOnce(&Haste, Duration)) {
         if let Some(peer) = self.peers.get(id) {
-            peer.haste.ask(peer.now());
+            note(&peer.haste, peer.now());
         }
     }
 
@@ -324,7 +327,7 @@ impl Node {
             return Err(Error::NotLeader);
         }
         let from = request.envelope.map_or(0, |envelope| envelope.from);
-        self.hurry(from);
+        self.note_haste(from, Haste::note_read);
         if let Some(index) = self.index_confirmed_by(from, request.vote).await {
             return Ok(peer::ReadIndexResponse { index });
         }
@@ -338,12 +341,13 @@ impl Node {
     /// # Errors
     /// Malformed; its fate is unknown.
     pub async fn propose_for_peer(&self, request: peer::ProposeRequest) -> Result<peer::ProposeResponse, RequestError> {
-        self.hurry(request.envelope.map_or(0, |envelope| envelope.from));
+        self.note_haste(request.envelope.map_or(0, |envelope| envelope.from), Haste::note_write);
         let proposal = Proposal::from_bytes(request.proposal)
             .ok_or_else(|| Malformed("a proposal without its header".to_owned()))?;
         let (_, _, batch) = proposal.parts();
         crate::state::Command::decode_batch(batch).map_err(|error| Malformed(error.to_string()))?;
-        Ok(peer::ProposeResponse { accepted: self.accept(proposal).await? })
+        let accepted = self.accept(proposal).await?;
+        Ok(peer::ProposeResponse { accepted, committed: self.log_store.committed().filter(|_| accepted).map(wire::id) })
     }
 
     /// Changes the membership for another member.

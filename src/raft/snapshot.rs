@@ -3,11 +3,12 @@
 //! The file is written from memory and not from the checkpoint, so that a fault in one never reaches the other. It
 //! holds what etcd's tools read, and a bucket of ours with the applied index and the state's meta. It is also what a leader sends
 //! to a member whose log ends before its own begins: the bytes of the file as they are. [`files`] keeps the files, [`build`]
-//! has them written.
+//! has them written, and [`transcript`] makes one of another file.
 
 pub mod build;
 pub mod files;
 mod pace;
+pub mod transcript;
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -25,7 +26,7 @@ use crate::proto::{Record, leasepb};
 use crate::state::meta::Meta;
 use crate::state::{Keep, Revision, Store, View};
 use crate::storage::engine::RevisionKey;
-use crate::storage::etcd_file::{self, Bucket, ConfState, Finished, Layout, SnapshotReader, SnapshotWriter};
+use crate::storage::etcd_file::{self, Bucket, ConfState, Finished, Layout, Manner, SnapshotReader, SnapshotWriter};
 use crate::storage::fs::{Disk, File};
 
 /// A snapshot as openraft knows it: its meta, and a hold on its file.
@@ -36,6 +37,18 @@ const APPLIED_STATE_KEY: &[u8] = b"mark";
 const META_KEY: &[u8] = b"state";
 /// Records that are asked of the disk together, when memory is short.
 const CALLED_AHEAD: usize = 256;
+
+/// What a snapshot file is made of.
+pub trait Content {
+    /// How far the log is applied to it.
+    fn applied_state(&self) -> &AppliedState;
+
+    /// Writes the file, where the process does nothing else; it appears under its name when it is whole and durable.
+    ///
+    /// # Errors
+    /// The file's.
+    fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<Finished, etcd_file::Error>;
+}
 
 /// A state of one instant, to be written to a file.
 pub struct StateView {
@@ -63,29 +76,19 @@ impl StateView {
     /// # Errors
     /// The file's.
     pub fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<Finished, etcd_file::Error> {
-        self.write_with(disk, path, true, |_, _| Ok(()))
+        self.write_noting(disk, path, Manner { is_alone: true, ..Manner::default() }, |_, _| Ok(()))
     }
 
-    /// As [`StateView::write`], beside everything else that a member does; `note` is told of each record and of its bytes, and
-    /// ends it with an error.
+    /// As [`StateView::write`], in any manner; `note` is told of each record and of its bytes, and ends it with an error.
     fn write_noting(
         &self,
         disk: &Arc<dyn Disk>,
         path: &Path,
-        note: impl FnMut(&Record, u64) -> io::Result<()>,
-    ) -> Result<Finished, etcd_file::Error> {
-        self.write_with(disk, path, false, note)
-    }
-
-    fn write_with(
-        &self,
-        disk: &Arc<dyn Disk>,
-        path: &Path,
-        is_alone: bool,
+        manner: Manner,
         mut note: impl FnMut(&Record, u64) -> io::Result<()>,
     ) -> Result<Finished, etcd_file::Error> {
         let records = self.view.records();
-        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.measure(&records), is_alone)?;
+        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.measure(&records), manner)?;
         let write_error = etcd_file::io("write", path);
         self.put_into(&mut file, &records, true, |record, bytes| note(record, bytes).map_err(&write_error))?;
         file.finish()
@@ -99,50 +102,19 @@ impl StateView {
         reads: bool,
         mut note: impl FnMut(&Record, u64) -> Result<(), etcd_file::Error>,
     ) -> Result<(), etcd_file::Error> {
-        file.alarms(&self.meta.alarms)?;
-        if let Some(auth) = &self.meta.auth {
-            file.auth(&etcd_file::Auth {
-                enabled: auth.enabled,
-                revision: auth.revision,
-                users: auth.users.iter().filter_map(|user| user.user.clone()).collect(),
-                roles: auth.roles.clone(),
-            })?;
-        }
-        file.cluster(self.meta.cluster_version(), self.meta.downgrade.as_deref())?;
-        file.start(Bucket::Kelson)?;
-        file.put(APPLIED_STATE_KEY, &self.applied_state.encode())?;
-        file.put(META_KEY, &self.meta.encode())?;
-        file.start(Bucket::Key)?;
-        for (place, (revision, tombstone, record)) in records.iter().enumerate() {
-            if reads && paging::is_crowded() && place.is_multiple_of(CALLED_AHEAD) {
-                records[place..].iter().take(CALLED_AHEAD).for_each(|(.., record)| record.call_for());
+        put(file, &self.applied_state, &self.meta, |file| {
+            for (place, (revision, tombstone, record)) in records.iter().enumerate() {
+                if reads && paging::is_crowded() && place.is_multiple_of(CALLED_AHEAD) {
+                    records[place..].iter().take(CALLED_AHEAD).for_each(|(.., record)| record.call_for());
+                }
+                let key = RevisionKey { main: revision.main, sub: revision.sub, tombstone: *tombstone };
+                // etcd's record of a deletion is the bare key.
+                let bare = tombstone.then(|| Record::tombstone(record.key(), 0));
+                let bytes = bare.as_ref().unwrap_or(record).as_bytes();
+                file.record(key, bytes)?;
+                note(record, bytes.len() as u64)?;
             }
-            let key = RevisionKey { main: revision.main, sub: revision.sub, tombstone: *tombstone };
-            // etcd's record of a deletion is the bare key.
-            let bare = tombstone.then(|| Record::tombstone(record.key(), 0));
-            let bytes = bare.as_ref().unwrap_or(record).as_bytes();
-            file.record(key, bytes)?;
-            note(record, bytes.len() as u64)?;
-        }
-        file.leases(self.meta.leases.iter().map(|lease| leasepb::Lease {
-            id: lease.id,
-            ttl: lease.ttl,
-            remaining_ttl: lease.remaining_ttl,
-        }))?;
-        file.members(&self.members())?;
-        let compacted = (self.meta.compact_revision > 0).then_some(RevisionKey {
-            main: self.meta.compact_revision,
-            sub: 0,
-            tombstone: false,
-        });
-        let voters = self.applied_state.membership.voter_ids().collect();
-        file.meta(&etcd_file::Meta {
-            consistent_index: self.applied_state.log_id.map_or(0, |id| id.index),
-            term: self.applied_state.log_id.map_or(0, |id| id.leader_id.term),
-            conf_state: ConfState { voters, ..ConfState::default() },
-            storage_version: self.meta.cluster_version().to_owned(),
-            scheduled_compact: compacted,
-            finished_compact: compacted,
+            Ok(())
         })
     }
 
@@ -171,21 +143,72 @@ impl StateView {
         let layout = self.put_into(&mut measured, records, false, |_, _| Ok(())).and_then(|()| measured.end());
         layout.expect("nothing is written yet")
     }
+}
 
-    fn members(&self) -> Vec<etcd_file::Member> {
-        let membership = self.applied_state.membership.membership();
-        let members = membership.nodes().map(|(&id, info)| {
-            let published = self.meta.members.iter().find(|member| member.id == id).cloned().unwrap_or_default();
-            etcd_file::Member {
-                id,
-                peer_urls: info.peer_urls.clone(),
-                is_learner: membership.learner_ids().any(|learner| learner == id),
-                name: published.name,
-                client_urls: published.client_ur_ls,
-            }
-        });
-        members.collect()
+impl Content for StateView {
+    fn applied_state(&self) -> &AppliedState {
+        &self.applied_state
     }
+
+    fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<Finished, etcd_file::Error> {
+        StateView::write(self, disk, path)
+    }
+}
+
+/// Writes everything into a file or a stream; `put_records` adds the records to their bucket.
+fn put(
+    file: &mut SnapshotWriter,
+    applied_state: &AppliedState,
+    meta: &Meta,
+    put_records: impl FnOnce(&mut SnapshotWriter) -> Result<(), etcd_file::Error>,
+) -> Result<(), etcd_file::Error> {
+    file.alarms(&meta.alarms)?;
+    if let Some(auth) = &meta.auth {
+        file.auth(&etcd_file::Auth {
+            enabled: auth.enabled,
+            revision: auth.revision,
+            users: auth.users.iter().filter_map(|user| user.user.clone()).collect(),
+            roles: auth.roles.clone(),
+        })?;
+    }
+    file.cluster(meta.cluster_version(), meta.downgrade.as_deref())?;
+    file.start(Bucket::Kelson)?;
+    file.put(APPLIED_STATE_KEY, &applied_state.encode())?;
+    file.put(META_KEY, &meta.encode())?;
+    file.start(Bucket::Key)?;
+    put_records(file)?;
+    file.leases(meta.leases.iter().map(|lease| leasepb::Lease {
+        id: lease.id,
+        ttl: lease.ttl,
+        remaining_ttl: lease.remaining_ttl,
+    }))?;
+    file.members(&members(applied_state, meta))?;
+    let compacted =
+        (meta.compact_revision > 0).then_some(RevisionKey { main: meta.compact_revision, sub: 0, tombstone: false });
+    let voters = applied_state.membership.voter_ids().collect();
+    file.meta(&etcd_file::Meta {
+        consistent_index: applied_state.log_id.map_or(0, |id| id.index),
+        term: applied_state.log_id.map_or(0, |id| id.leader_id.term),
+        conf_state: ConfState { voters, ..ConfState::default() },
+        storage_version: meta.cluster_version().to_owned(),
+        scheduled_compact: compacted,
+        finished_compact: compacted,
+    })
+}
+
+fn members(applied_state: &AppliedState, meta: &Meta) -> Vec<etcd_file::Member> {
+    let membership = applied_state.membership.membership();
+    let members = membership.nodes().map(|(&id, info)| {
+        let published = meta.members.iter().find(|member| member.id == id).cloned().unwrap_or_default();
+        etcd_file::Member {
+            id,
+            peer_urls: info.peer_urls.clone(),
+            is_learner: membership.learner_ids().any(|learner| learner == id),
+            name: published.name,
+            client_urls: published.client_ur_ls,
+        }
+    });
+    members.collect()
 }
 
 /// Reads a snapshot file whole; the records will lie where `keep` puts them.

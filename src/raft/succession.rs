@@ -16,6 +16,8 @@ use super::membership::{ChangeError, Changed, Error, HEALTH_INTERVAL};
 const TRANSFER_ELECTIONS: u32 = 3;
 /// It is offered so often in one election timeout.
 const OFFERS_PER_ELECTION: u32 = 3;
+/// How often a leader that stops looks whether anybody is left.
+const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Node {
     /// Hands the leadership over and returns when the other member has it.
@@ -78,10 +80,29 @@ impl Node {
             }
             Ok(())
         };
+        let given_up = async {
+            tokio::select! {
+                biased;
+                given_up = given_up => given_up,
+                () = self.until_alone() => {
+                    tracing::info!("the other members have ended, too; nobody is to lead");
+                    Ok(())
+                }
+            }
+        };
         match tokio::time::timeout(at_most, given_up).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "leadership not handed over"),
             Err(_) => tracing::warn!(?at_most, "nobody leads yet in this member's place"),
+        }
+    }
+
+    /// Returns when no other voter is connected any more, as when all members are stopped at the same time.
+    async fn until_alone(&self) {
+        let me = self.identity.member_id;
+        let is_there = |id: u64| id != me && self.peers.get(id).is_some_and(|peer| peer.is_connected());
+        while self.voters().into_iter().any(is_there) {
+            tokio::time::sleep(LOOK_INTERVAL).await;
         }
     }
 

@@ -239,6 +239,29 @@ async fn what_was_answered_is_there_after_the_log_is_all_that_is_left() {
     again.shutdown().await;
 }
 
+/// Its clock ran over, and every leader spun for ever, after restarts, too.
+#[tokio::test]
+async fn a_lease_without_end_that_a_peer_asks_for_has_one_here_and_after_a_restart() {
+    let disk = Arc::new(SimDisk::new());
+    let first = node(disk.clone(), 1).await;
+    let others = Batcher::new(99);
+    let endless = Command::LeaseGrant(pb::LeaseGrantRequest { id: 5, ttl: i64::MAX });
+    let waiting = others.add(&endless, 1).unwrap();
+    let (_, proposal) = others.next().await.unwrap();
+    let request = peer::ProposeRequest { envelope: None, proposal: proposal.bytes().clone() };
+    assert!(first.propose_for_peer(request).await.unwrap().accepted);
+    drop(waiting);
+    until("it is granted", || !first.store().leases().is_empty()).await;
+    let longest = [(5, crate::state::TTL_SECONDS_MAX)];
+    assert_eq!(first.store().leases(), longest);
+    first.shutdown().await;
+    drop(first);
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    let again = node(disk, 2).await;
+    assert_eq!(again.store().leases(), longest);
+    again.shutdown().await;
+}
+
 /// A leader sends entries before its own disk has them. One that was killed in between came back as the leader of its old
 /// term and gave the ids of the entries that it had lost to others: members that held the lost ones differed for ever.
 #[tokio::test]
@@ -360,6 +383,33 @@ async fn no_log_comes_to_a_snapshot_count_without_end() {
         tokio::time::sleep(Duration::from_millis(1500)).await;
         assert_eq!(member.snapshot_index(), written, "nobody asked for another");
     }
+    member.shutdown().await;
+}
+
+/// All members hold the same log, and would write at the same time. Here another one comes first, and this one when there is half as much
+/// log again.
+#[tokio::test]
+async fn members_write_their_first_snapshots_one_after_the_other() {
+    const LOG_BYTES: u64 = 100_000;
+    let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
+        options.snapshot_log_bytes = LOG_BYTES;
+        options.snapshot_count = 1;
+    })
+    .await;
+    let both = BTreeMap::from([3, 7].map(|id| (id, MemberInfo::default())));
+    let with_learner = types::Membership::new(vec![[7].into()], both).unwrap();
+    member.raft.append_membership(with_learner, openraft::EntryPayload::Blank, []).await.unwrap();
+    let value = "v".repeat(LOG_BYTES as usize / 10);
+    let write_up_to = async |bytes: u64| {
+        while member.log().bytes_behind(0) < bytes {
+            member.propose(put("k", &value)).await.unwrap();
+        }
+    };
+    write_up_to(LOG_BYTES * 5 / 4).await;
+    member.keep_short(&mut retention::Attempts::default(), false).await;
+    assert_eq!(member.snapshot_index(), 0, "its time has not come");
+    write_up_to(LOG_BYTES * 7 / 4).await;
+    until("it is written", || member.snapshot_index() > 0).await;
     member.shutdown().await;
 }
 

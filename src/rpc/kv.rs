@@ -101,9 +101,10 @@ impl Kv {
         if !request.serializable && self.node.is_learner() {
             return Err(Error::Learner);
         }
+        let is_let_in = planted(Mutant::LetInEarly) && self.lets_read(who, request);
         let view = self.view(request.serializable).await?;
         // Behind the view, so that nothing is shown that was written after a permission was taken.
-        let caller = self.access.reader(who, |guard| guard.range(request)).await?;
+        let caller = if is_let_in { None } else { self.access.reader(who, |guard| guard.range(request)).await? };
         *looked = Some(self.node.meter().clock.now());
         let budget = self.budget();
         let answer = view.range_within(request, &budget);
@@ -122,6 +123,12 @@ impl Kv {
         let mut response = answer?;
         response.header = header::at(&self.node, revision - i64::from(planted(Mutant::HeaderOffByOne)));
         Ok(response)
+    }
+
+    /// Whether a client may read this as far as this member knows, which may be the last to hear that he may not.
+    fn lets_read(&self, who: &Credentials, request: &pb::RangeRequest) -> bool {
+        let Ok(caller) = self.access.identify(who) else { return false };
+        self.node.store().permit(caller.as_ref(), |guard| guard.range(request)).is_ok()
     }
 
     /// Keys of a range, piece by piece; refusals come at once, not in the stream.

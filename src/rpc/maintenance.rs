@@ -236,8 +236,8 @@ fn bytes(size: u64) -> i64 {
 fn describe(alarm: &pb::AlarmMember) -> String {
     // As Go prints a message: what is zero is not printed.
     match alarm.member_id {
-        0 => format!("alarm:{} ", alarm.alarm().as_str_name()),
-        id => format!("memberID:{id} alarm:{} ", alarm.alarm().as_str_name()),
+        0 => format!("alarm:{}", alarm.alarm().as_str_name()),
+        id => format!("memberID:{id} alarm:{}", alarm.alarm().as_str_name()),
     }
 }
 
@@ -337,6 +337,6 @@ mod tests {
     #[test]
     fn an_alarm_is_described_as_etcd_does() {
         let alarm = pb::AlarmMember { member_id: 7, alarm: pb::AlarmType::Nospace.into() };
-        assert_eq!(describe(&alarm), "memberID:7 alarm:NOSPACE ");
+        assert_eq!(describe(&alarm), "memberID:7 alarm:NOSPACE");
     }
 }

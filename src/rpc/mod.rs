@@ -12,6 +12,7 @@ pub mod depth;
 pub mod election;
 pub mod header;
 pub mod health;
+pub mod intake;
 pub mod kv;
 pub mod lease;
 pub mod lent;

@@ -24,6 +24,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::backlog::Streams;
 use super::pings::Pings;
 use hpack::Headers;
 
@@ -32,11 +33,13 @@ const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Before each frame: length, type, flags, stream.
 const HEAD_BYTES: usize = 9;
+const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
 const ACK: u8 = 1;
+const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 32;
@@ -61,13 +64,20 @@ impl<S> Lenient<S> {
     /// Over a connected socket. `greeted` turns true when the client has shown that it speaks HTTP: by its first request,
     /// or by agreeing to our settings.
     pub fn new(socket: S, greeted: Arc<AtomicBool>) -> Self {
-        let frames = Frames { stage: Stage::Preface, rest: 0, headers: Headers::default(), greeted, pings: None };
+        let (stage, headers) = (Stage::Preface, Headers::default());
+        let frames = Frames { stage, rest: 0, headers, greeted, pings: None, streams: None, heard: None };
         Self { socket, frames, held: BytesMut::new(), ready: BytesMut::new() }
     }
 
-    /// The same, with somebody who counts the client's pings.
-    pub(super) fn counted_by(mut self, pings: Option<Pings>) -> Self {
-        self.frames.pings = pings;
+    /// The same, with those who count the client's pings, and what comes on streams that go on.
+    pub(super) fn counted_by(mut self, pings: Option<Pings>, streams: Option<Streams>) -> Self {
+        (self.frames.pings, self.frames.streams) = (pings, streams);
+        self
+    }
+
+    /// The same; `heard` turns true whenever something comes by HTTP/1.
+    pub(super) fn heard_by(mut self, heard: Arc<AtomicBool>) -> Self {
+        self.frames.heard = Some(heard);
         self
     }
 
@@ -178,6 +188,8 @@ struct Frames {
     headers: Headers,
     greeted: Arc<AtomicBool>,
     pings: Option<Pings>,
+    streams: Option<Streams>,
+    heard: Option<Arc<AtomicBool>>,
 }
 
 impl Frames {
@@ -201,7 +213,12 @@ impl Frames {
                 Ok(Next::Pass(PREFACE.len()))
             }
             Stage::Frames => self.frame(bytes),
-            Stage::Open => Ok(Next::Pass(bytes.len())),
+            Stage::Open => {
+                if let Some(heard) = &self.heard {
+                    heard.store(true, Ordering::Relaxed);
+                }
+                Ok(Next::Pass(bytes.len()))
+            }
         }
     }
 
@@ -222,6 +239,13 @@ impl Frames {
                 && let Some(pings) = &mut self.pings
             {
                 pings.count();
+            }
+            // What is whole is asked for at once.
+            if head.kind == DATA
+                && head.flags & END_STREAM == 0
+                && let Some(streams) = &self.streams
+            {
+                streams.came(head.len);
             }
             self.rest = HEAD_BYTES + head.len;
             return self.next(bytes);

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use super::places::Places;
 use crate::metrics::{Metrics, Part};
 use crate::raft::Node;
-use crate::rpc::untaken::Untaken;
+use crate::rpc::intake::Intake;
 use crate::state::Footprint;
 use crate::watch::Hub;
 
@@ -15,7 +15,7 @@ const CONNECTION_BYTES: u64 = 20 << 10;
 const WATCHER_BYTES: u64 = 470;
 
 /// Lets the metrics say what takes how much.
-pub fn show(metrics: &Metrics, node: &Arc<Node>, hub: &Arc<Hub>, untaken: Untaken, clients: Places) {
+pub fn show(metrics: &Metrics, node: &Arc<Node>, hub: &Arc<Hub>, intake: Intake, clients: Places) {
     let clock = node.meter().clock.clone();
     let (node, hub): (Weak<Node>, Weak<Hub>) = (Arc::downgrade(node), Arc::downgrade(hub));
     metrics.set_measure(clock, move || {
@@ -31,7 +31,8 @@ pub fn show(metrics: &Metrics, node: &Arc<Node>, hub: &Arc<Hub>, untaken: Untake
             ("checkpoint", node.checkpoint().held_bytes()),
             ("watchers", hub.watchers() as u64 * WATCHER_BYTES),
             ("connections", clients.taken() as u64 * CONNECTION_BYTES),
-            ("answers", untaken.bytes() as u64),
+            ("requests", intake.bytes() as u64),
+            ("answers", intake.untaken().bytes() as u64),
         ];
         parts.map(|(name, bytes)| Part { name, bytes }).to_vec()
     });

@@ -23,7 +23,9 @@ use tokio::sync::watch as channel;
 use tonic::body::Body;
 
 use super::authority::Lenient;
+use super::backlog::{Backlog, TWO_WAY};
 use super::gather::{Gathered, Traffic};
+use super::head_timer::HeadTimer;
 use super::load::{Load, Registration};
 use super::pace::Pace;
 use super::pings::{self, Pings};
@@ -34,9 +36,9 @@ use super::workers::{Home, Workers};
 use crate::clock::Clock;
 use crate::config::tls::Side;
 use crate::gateway::websocket::Afterwards;
+use crate::rpc::intake::Intake;
 use crate::rpc::lent::PATIENCE;
 use crate::rpc::session;
-use crate::rpc::untaken::Untaken;
 use crate::tls::{self, Begun, ClientIdentity, Encrypted, TlsStream, Visitor};
 
 /// Flow-control windows: a stream may have this much under way, a connection so much in all. Large enough that a page
@@ -47,15 +49,17 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
 /// Bytes of answers that HTTP/2 may buffer for one stream beyond its window.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
-/// Bytes of a request's headers.
+/// Bytes of a request's headers. By HTTP/1 a connection keeps as much of them while the rest does not come.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Calls that a client has given up before anybody looked at them. More than a connection reads in a turn, which is the real limit: the
 /// library's own, 20, ends the connection of whoever gives up many calls at once, and his watches with it.
 const GIVEN_UP_MAX: usize = 1 << 14;
 /// Headers of a request by HTTP/1, where Go counts bytes only.
 const HEADERS_MAX: usize = 1024;
-/// How long a client may take to show that it speaks HTTP, over TLS from the end of the handshake on.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(20);
+/// [`Options::greeting_timeout`] for everybody.
+pub const GREETING_TIMEOUT: Duration = Duration::from_secs(20);
+/// [`Options::head_timeout`] for everybody.
+pub const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a connection by HTTP/1 may wait for its next request. Go's server waits for ever, and pools keep theirs for minutes.
 const IDLE_MAX: Duration = Duration::from_secs(60 * 60);
 /// Pause after an accept that failed for want of file descriptors.
@@ -82,6 +86,10 @@ pub struct Options {
     pub keepalive_timeout: Duration,
     /// `--grpc-keepalive-min-time`, where pings are counted.
     pub pings_least: Option<Duration>,
+    /// How long a client may take to show that it speaks HTTP, over TLS from the end of the handshake on.
+    pub greeting_timeout: Duration,
+    /// How long a request by HTTP/1 may take from its first byte to the end of its head.
+    pub head_timeout: Duration,
     /// Counts the bytes of the connections.
     pub traffic: Option<Traffic>,
     /// Where it is seen which of them do most.
@@ -96,8 +104,8 @@ pub struct Options {
     pub places: Places,
     /// By which a connection's turns are measured.
     pub clock: Clock,
-    /// What answers hold of the memory.
-    pub untaken: Untaken,
+    /// What requests and answers hold of the memory.
+    pub intake: Intake,
 }
 
 /// Accepts connections until `draining` turns true, and serves each on the worker whose turn it is.
@@ -119,16 +127,29 @@ pub async fn accept<H: Handler>(
         };
         match accepted {
             Ok(accepted) => {
-                let Some(place) = options.places.take() else {
+                let Some(mut place) = options.places.take(accepted.ip()) else {
                     tracing::warn!(max = options.places.count, "too many connections; more are turned away");
                     continue;
                 };
                 let (handler, options, draining) = (handler.clone(), options.clone(), draining.clone());
-                let (open, home) = (workers.opened(), workers.home());
+                let (open, home) = (workers.opened(), workers.home(&place.known));
                 let streams = home.clone();
                 home.execute(async move {
+                    let revoked = place.revoked.take();
                     let _open = (open, place);
-                    if let Err(error) = take_over(accepted, streams, handler, &options, draining).await {
+                    let served = take_over(accepted, streams, handler, &options, draining);
+                    let served = match revoked {
+                        None => served.await,
+                        Some(revoked) => tokio::select! {
+                            served = served => served,
+                            _ = revoked => {
+                                let max = options.places.count;
+                                tracing::warn!(max, "too many connections; whoever has most makes room");
+                                Ok(())
+                            }
+                        },
+                    };
+                    if let Err(error) = served {
                         tracing::warn!(%error, "connection could not be taken over");
                     }
                 });
@@ -184,8 +205,8 @@ async fn connected<S, H>(
         if !options.is_plain_too {
             return acceptor.accept(stream, &mut visitor).await.map(|stream| Met::Encrypted(Box::new(stream)));
         }
-        let begun = tokio::time::timeout(GREETING_TIMEOUT, Begun::read(stream)).await;
-        let begun = begun.map_err(|_| tls::Error::Timeout(GREETING_TIMEOUT))?.map_err(tls::Error::Handshake)?;
+        let begun = tokio::time::timeout(options.greeting_timeout, Begun::read(stream)).await;
+        let begun = begun.map_err(|_| tls::Error::Timeout(options.greeting_timeout))?.map_err(tls::Error::Handshake)?;
         if !begun.is_tls() {
             return Ok(Met::Plain(begun));
         }
@@ -268,7 +289,7 @@ async fn serve<S, H>(
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     H: Handler,
 {
-    let timer = TurnTimer::new();
+    let (timer, home) = (TurnTimer::new(), streams.clone());
     let mut builder = auto::Builder::new(streams);
     builder
         .http2()
@@ -288,11 +309,21 @@ async fn serve<S, H>(
     if !options.keepalive_interval.is_zero() && !options.keepalive_timeout.is_zero() {
         builder.http2().keep_alive_interval(options.keepalive_interval).keep_alive_timeout(options.keepalive_timeout);
     }
-    builder.http1().timer(timer.clone()).header_read_timeout(IDLE_MAX).max_headers(HEADERS_MAX);
-    let pace = Pace::new(options.untaken.clone());
+    let heard = Arc::<AtomicBool>::default();
+    builder
+        .http1()
+        .timer(HeadTimer::new(timer.clone(), options.head_timeout, heard.clone()))
+        .header_read_timeout(IDLE_MAX)
+        .max_headers(HEADERS_MAX)
+        .max_buf_size(HEADER_BYTES_MAX as usize);
+    let untaken = options.intake.untaken();
+    let pace = Pace::new(untaken.clone());
     let (held, mut in_the_way) = (pace.held(), None);
     let pings = options.pings_least.map(|least| Pings::new(least, options.clock.clone(), pace.clone()));
     let (pings, are_too_many) = pings.unzip();
+    // Nobody holds up other members.
+    let mut backlog = (options.side == Side::Client).then(|| Backlog::new(options.intake.clone()));
+    let streams = backlog.as_ref().map(Backlog::streams);
     let (caller, afterwards) = (session::Connection::new(address), Afterwards::default());
     let then = afterwards.clone();
     let registration = options.load.as_ref().map(|load| load.connected(address));
@@ -313,6 +344,14 @@ async fn serve<S, H>(
             request.extensions_mut().insert(caller.caller());
             request.extensions_mut().insert(afterwards.clone());
         }
+        if let Some(known) = home.unknown() {
+            request.extensions_mut().insert(known.clone());
+        }
+        if let Some(streams) = &streams
+            && TWO_WAY.contains(&request.uri().path())
+        {
+            request.extensions_mut().insert(streams.clone());
+        }
         let pace = pace.clone();
         let answer = match is_without_host(&request) {
             true => Either::Left(std::future::ready(host_is_missing())),
@@ -321,15 +360,15 @@ async fn serve<S, H>(
         answer.map(move |answer| Ok::<_, Infallible>(answer.map(|body| pace.body(body))))
     });
     let has_greeted = Arc::<AtomicBool>::default();
-    let socket = Lenient::new(stream, has_greeted.clone()).counted_by(pings);
-    let socket = Gathered::new(socket, traffic, options.clock.clone());
+    let socket = Lenient::new(stream, has_greeted.clone()).counted_by(pings, backlog.as_ref().map(Backlog::streams));
+    let socket = Gathered::new(socket.heard_by(heard), traffic, options.clock.clone());
     let connection = builder.serve_connection_with_upgrades(socket.clone(), service);
     tokio::pin!(connection);
     let drain = async move { draining.wait_for(|&draining| draining).await.is_ok() };
     tokio::pin!(drain);
     let are_too_many = || are_too_many.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed));
     let mut is_draining = false;
-    let silence = tokio::time::sleep(GREETING_TIMEOUT);
+    let silence = tokio::time::sleep(options.greeting_timeout);
     tokio::pin!(silence);
     let turn = std::future::poll_fn(|cx| {
         if !is_draining && drain.as_mut().poll(cx).is_ready() {
@@ -347,7 +386,7 @@ async fn serve<S, H>(
             return Poll::Ready(Err("the client pings too often".into()));
         }
         // Whoever fills the room has his turn then, and is looked at every minute from then on.
-        if (in_the_way.is_some() || options.untaken.is_full())
+        if (in_the_way.is_some() || untaken.is_full())
             && in_the_way
                 .get_or_insert_with(|| Box::pin(held.clone().gets_in_the_way(PATIENCE)))
                 .as_mut()
@@ -355,6 +394,11 @@ async fn serve<S, H>(
                 .is_ready()
         {
             return Poll::Ready(Err("the client does not read, and others wait for the room".into()));
+        }
+        if backlog.as_mut().is_some_and(|backlog| backlog.poll_too_much(cx).is_ready()) {
+            return Poll::Ready(
+                Err("the client sends more than it lets anybody read, and others need the room".into()),
+            );
         }
         match drained {
             Poll::Ready(Err(error)) if turn.is_pending() => Poll::Ready(Err(error.into())),

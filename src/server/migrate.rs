@@ -360,16 +360,17 @@ impl Cluster {
                 return Ok(cluster);
             }
         };
-        let mut in_raft = Self::new(known.first, cluster.removed.clone());
+        let mut in_raft = Self::new(known.first, cluster.removed);
         known.changes.into_iter().try_for_each(|change| in_raft.apply(change.data.unwrap_or_default()))?;
-        cluster.members.retain(|id, member| {
-            let Some(Member { peer_urls, is_learner, .. }) = in_raft.members.remove(id) else { return false };
-            member.peer_urls = peer_urls;
+        for (id, member) in &mut in_raft.members {
+            let Some(known) = cluster.members.remove(id) else { continue };
             // From 3.6 on the snapshot is written from what the database says.
-            member.is_learner &= is_learner;
-            true
-        });
-        Ok(cluster)
+            member.is_learner &= known.is_learner;
+            (member.name, member.client_urls) = (known.name, known.client_urls);
+        }
+        // A database that etcd 3.4 restored has the lists of the cluster before, whose members may be here again.
+        in_raft.removed.retain(|id| !in_raft.members.contains_key(id));
+        Ok(in_raft)
     }
 
     fn new(members: Vec<Member>, removed: BTreeSet<u64>) -> Self {
@@ -436,7 +437,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::storage::etcd_file::{ConfState, SnapshotWriter};
+    use crate::storage::etcd_file::{Bucket, ConfState, SnapshotWriter};
     use crate::storage::etcd_wal::{HardState, Snapshot};
 
     fn member(id: u64, url: &str, is_learner: bool) -> Member {
@@ -500,5 +501,30 @@ mod tests {
         let snapshot = etcd_wal::encode_members(&[member(1, "http://new", false), member(2, "http://b", true)]);
         std::fs::write(dir.path().join("0000000000000001-0000000000000005.snap"), snapshot).unwrap();
         assert_eq!(read(&[1, 2]).members, expected, "as etcd 3.6 writes it after an upgrade");
+    }
+
+    /// Other members were taken for removed ones, or had the old cluster's in their place.
+    #[test]
+    fn who_was_in_a_cluster_before_its_restore_counts_for_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        // As etcd 3.4 leaves it, whose first member had once been removed, and has the same id now.
+        let db = dir.path().join("db");
+        let mut file = SnapshotWriter::create(&db).unwrap();
+        file.members(&[member(3, "http://c", false)]).unwrap();
+        file.start(Bucket::MembersRemoved).unwrap();
+        file.put(b"1", b"removed").unwrap();
+        file.finish().unwrap();
+        let entries = [1, 2].map(|id| change(id, ConfChange::ADD, id, "{}"));
+        let state = HardState { term: 1, vote: 1, commit: 2 };
+        let log = etcd_wal::encode(1, 7, &entries, state, &Snapshot::default());
+        std::fs::write(dir.path().join(etcd_wal::FIRST_FILE), log).unwrap();
+        let members = [member(1, "http://a", false), member(2, "http://b", false)];
+        let snapshot = etcd_wal::encode_members(&members);
+        std::fs::write(dir.path().join("0000000000000001-0000000000000002.snap"), snapshot).unwrap();
+        let file = SnapshotReader::open(&db).unwrap();
+        let meta = Meta { consistent_index: 2, ..Meta::default() };
+        let cluster = Cluster::read(&RealDisk, &file, &meta, dir.path(), dir.path()).unwrap();
+        assert_eq!(cluster.members.into_values().collect::<Vec<_>>(), members);
+        assert!(cluster.removed.is_empty(), "{:?}", cluster.removed);
     }
 }

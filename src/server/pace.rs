@@ -3,7 +3,8 @@
 //!
 //! HTTP/2 gives every stream a buffer of its own, and a client may open any number of streams and read none. So what all
 //! streams of a connection have encoded is counted, from when it is made until it is written or dropped; and over all
-//! connections in [`Untaken`]. No stream waits for another one: a client may read them in any order.
+//! connections in [`Untaken`]. No stream waits for another one, for a client may read them in any order, unless their connection
+//! holds much and others need the room: there may be any number of streams with a frame each, and a watch's has up to a megabyte.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -14,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -21,6 +23,8 @@ use crate::rpc::untaken::{Charge, Untaken};
 
 /// Bytes that a connection may hold before its streams have one frame each.
 const CONNECTION_BYTES_MAX: usize = 1 << 20;
+/// … and before they have none while all connections hold too much.
+const CONNECTION_BYTES_END: usize = 4 * CONNECTION_BYTES_MAX;
 /// A smaller frame costs less than counting it. So it counts with the next of its stream, which leaves behind it, when they are so
 /// much together: a watch may have thousands of small ones.
 const COUNTED_BYTES_MIN: usize = 4 << 10;
@@ -40,6 +44,8 @@ struct Connection {
     gone_bytes: AtomicUsize,
     /// Something of an answer was made since somebody asked.
     has_answered: AtomicBool,
+    /// Told when it holds less than at its end.
+    left_end: Notify,
 }
 
 /// What a stream holds of it.
@@ -53,8 +59,8 @@ struct Stream {
 impl Pace {
     /// Of a new connection.
     pub fn new(untaken: Untaken) -> Self {
-        let (bytes, gone_bytes, has_answered) = Default::default();
-        Self(Arc::new(Connection { untaken, bytes, gone_bytes, has_answered }))
+        let (bytes, gone_bytes, has_answered, left_end) = Default::default();
+        Self(Arc::new(Connection { untaken, bytes, gone_bytes, has_answered, left_end }))
     }
 
     /// For whoever ends the connection.
@@ -75,7 +81,30 @@ impl Pace {
     /// The same body, at the pace of the connection.
     pub fn body(&self, body: Body) -> Paced {
         self.0.has_answered.store(true, Ordering::Relaxed);
-        Paced { body, connection: self.0.clone(), stream: None, frames: 0, small_bytes: 0 }
+        Paced { body, connection: self.0.clone(), stream: None, frames: 0, small_bytes: 0, waiting: None }
+    }
+}
+
+impl Connection {
+    /// Whether none of its streams gets a frame, though it had none before.
+    fn is_at_end(&self) -> bool {
+        self.bytes.load(Ordering::Acquire) >= CONNECTION_BYTES_END && self.untaken.is_full()
+    }
+
+    /// Returns when that is over: its client has read, or others have left room.
+    async fn leaves_end(self: Arc<Self>) {
+        loop {
+            let left = self.left_end.notified();
+            tokio::pin!(left);
+            left.as_mut().enable();
+            if !self.is_at_end() {
+                return;
+            }
+            tokio::select! {
+                () = left => {}
+                () = self.untaken.room() => {}
+            }
+        }
     }
 }
 
@@ -122,7 +151,10 @@ impl AsRef<[u8]> for Counted {
 impl Drop for Counted {
     fn drop(&mut self) {
         let held_bytes = self.held_bytes;
-        self.connection.bytes.fetch_sub(held_bytes, Ordering::AcqRel);
+        let before = self.connection.bytes.fetch_sub(held_bytes, Ordering::AcqRel);
+        if before >= CONNECTION_BYTES_END && before - held_bytes < CONNECTION_BYTES_END {
+            self.connection.left_end.notify_waiters();
+        }
         self.connection.gone_bytes.fetch_add(held_bytes, Ordering::Relaxed);
         if self.stream.bytes.fetch_sub(held_bytes, Ordering::AcqRel) == held_bytes {
             let waiting = self.stream.waiting.lock().take();
@@ -143,6 +175,8 @@ pub struct Paced {
     frames: u32,
     /// Of frames that are not counted yet.
     small_bytes: usize,
+    /// There while the connection is at its end.
+    waiting: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
 impl http_body::Body for Paced {
@@ -155,6 +189,7 @@ impl http_body::Body for Paced {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+        ready!(self.poll_end(cx));
         ready!(self.poll_room(cx));
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         self.frames = if polled.is_pending() { 0 } else { self.frames + 1 };
@@ -174,6 +209,17 @@ impl http_body::Body for Paced {
 }
 
 impl Paced {
+    /// Ready unless the connection is at its end.
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.waiting.is_none() && !self.connection.is_at_end() {
+            return Poll::Ready(());
+        }
+        let waiting = self.waiting.get_or_insert_with(|| Box::pin(self.connection.clone().leaves_end()));
+        ready!(waiting.as_mut().poll(cx));
+        self.waiting = None;
+        Poll::Ready(())
+    }
+
     fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
         let Some(stream) = &self.stream else { return Poll::Ready(()) };
         let has_room = self.connection.bytes.load(Ordering::Acquire) < CONNECTION_BYTES_MAX;
@@ -279,5 +325,32 @@ mod tests {
         let mut body = body(&Pace::new(untaken), COUNTED_BYTES_MIN);
         let _frame = next(&mut body).unwrap();
         assert!(next(&mut body).is_none());
+    }
+
+    /// A client had a megabyte of the past encoded for each of as many watches as he liked, and read none.
+    #[tokio::test]
+    async fn while_all_connections_hold_too_much_one_comes_to_its_end() {
+        let untaken = Untaken::new(2 * CONNECTION_BYTES_END);
+        let others = untaken.charge(2 * CONNECTION_BYTES_END);
+        let pace = Pace::new(untaken);
+        let mut frames = Vec::new();
+        while let Some(frame) = next(&mut body(&pace, CONNECTION_BYTES_MAX)) {
+            frames.push(frame);
+        }
+        assert_eq!(frames.len(), CONNECTION_BYTES_END / CONNECTION_BYTES_MAX);
+        let next_one = || {
+            let mut body = body(&pace, CONNECTION_BYTES_MAX);
+            tokio::spawn(async move { body.frame().await.unwrap().unwrap() })
+        };
+        let waiting = next_one();
+        tokio::task::yield_now().await;
+        assert!(!waiting.is_finished());
+        frames.pop();
+        let _frame = waiting.await.unwrap();
+        let waiting = next_one();
+        tokio::task::yield_now().await;
+        assert!(!waiting.is_finished());
+        drop(others);
+        waiting.await.unwrap();
     }
 }

@@ -80,7 +80,7 @@ impl Server {
                  https:// in the peers' URLs, keep them out"
             );
         }
-        let on_raft = Arc::new(Workers::for_members(self.raft.handle()));
+        let on_raft = Arc::new(Workers::for_members(self.raft.handle(), &options.clock));
         let handler =
             Dispatch { services: Some(self.assembly.peer_services()), pages: Some(self.assembly.peer_pages()) };
         for url in &config.listen_peer_urls {
@@ -168,6 +168,8 @@ impl Server {
             keepalive_interval: config.grpc_keepalive_interval,
             keepalive_timeout: config.grpc_keepalive_timeout,
             pings_least: None,
+            greeting_timeout: listen::GREETING_TIMEOUT,
+            head_timeout: listen::HEAD_TIMEOUT,
             traffic: None,
             load: None,
             tls: None,
@@ -175,17 +177,18 @@ impl Server {
             side: Side::Client,
             places: places.clone(),
             clock: self.node.meter().clock.clone(),
-            untaken: self.assembly.untaken(),
+            intake: self.assembly.intake(),
         }
     }
 
     fn accept(&self, bound: Bound, workers: &Arc<Workers>, handler: Dispatch, options: listen::Options) {
-        let doors = match options.side {
-            Side::Client => &self.client_doors,
-            Side::Peer => &self.peer_doors,
+        let (doors, thread) = match options.side {
+            Side::Client => (&self.client_doors, workers.next()),
+            // Strangers may knock there without end, and Raft's thread does not open to them.
+            Side::Peer => (&self.peer_doors, self.workers.aside()),
         };
         let accept = listen::accept(bound, workers.clone(), handler, options, doors.closed.subscribe());
-        let task = workers.next().spawn(async move {
+        let task = thread.spawn(async move {
             if let Err(error) = accept.await {
                 tracing::error!(%error, "listener ended");
             }

@@ -41,6 +41,8 @@ use crate::storage::sled::{SledConfig, SledEngine};
 const CHECKPOINT_CACHE_BYTES: usize = 32 << 20;
 /// The checkpoint must open, load and pass its checks within this, else it is rebuilt.
 const CHECKPOINT_DEADLINE: Duration = Duration::from_secs(300);
+/// A sync of the log that takes longer is told, as by etcd.
+const SLOW_FSYNC: Duration = Duration::from_secs(1);
 /// A checkpoint that is opened while the member serves is read no faster than this; the deadline allows for 19 GB.
 const RECOUNT_BYTES_PER_SECOND: u64 = 64 << 20;
 
@@ -98,6 +100,9 @@ fn log_options(config: &Config, metrics: &Arc<Metrics>, clock: &Clock) -> LogOpt
         unsafe_no_fsync: config.unsafe_no_fsync,
         observe_fsync: Some(Arc::new(move |took: Duration| {
             metrics.disk.wal_fsync_seconds.observe(took.as_secs_f64());
+            if took > SLOW_FSYNC {
+                tracing::warn!(?took, "expected-duration" = ?SLOW_FSYNC, "slow fdatasync");
+            }
         })),
         ..base
     }

@@ -4,6 +4,8 @@
 //! Only what etcd knows is read, also from files that kelson wrote: etcd carries our bucket along without keeping it
 //! up to date, so that after a detour through etcd it would speak of the past.
 //!
+//! No state is made of the records: they go from file to file, while the first one is compared with its hash.
+//!
 //! The directory is marked before anything is in it and until everything is there, durably; on one that a killed restore has
 //! left, no member starts.
 
@@ -19,7 +21,8 @@ use crate::proto::Record;
 use crate::raft::applied_state::AppliedState;
 use crate::raft::log_store;
 use crate::raft::past::terms_left_out;
-use crate::raft::snapshot::{Snapshots, StateView};
+use crate::raft::snapshot::transcript::{Records, Transcript};
+use crate::raft::snapshot::{Content, Snapshots};
 use crate::raft::types::{Entry, LogId, MemberInfo, Membership, StoredMembership, log_id};
 use crate::state::meta::{AuthMeta, FORMAT, LeaseMeta, Meta, REVISION_MAX, RestoreError, UserMeta};
 use crate::state::{Revision, Store};
@@ -132,7 +135,15 @@ pub enum Error {
 /// # Errors
 /// [`Error`]; nothing was made, unless it is [`Error::Incomplete`].
 pub fn restore(config: &Config, source: &Source) -> Result<Restored, Error> {
-    restore_on(Arc::new(RealDisk), config, source)
+    restore_noting(config, source, &|_, _| ())
+}
+
+/// As [`restore`], for whoever wants to know how far it is: `note` hears with each record how many bytes are done, and of how many.
+///
+/// # Errors
+/// The same.
+pub fn restore_noting(config: &Config, source: &Source, note: &dyn Fn(u64, u64)) -> Result<Restored, Error> {
+    restore_on(Arc::new(RealDisk), config, source, note)
 }
 
 /// Says what stands in the way of a restore, whatever it is from; for those who have much to do before.
@@ -156,57 +167,70 @@ fn check_on<'a>(disk: &dyn Disk, config: &'a Config) -> Result<&'a PathBuf, Erro
 }
 
 /// On any disk; the source is a file of this machine.
-fn restore_on(disk: Arc<dyn Disk>, config: &Config, source: &Source) -> Result<Restored, Error> {
+fn restore_on(
+    disk: Arc<dyn Disk>,
+    config: &Config,
+    source: &Source,
+    note: &dyn Fn(u64, u64),
+) -> Result<Restored, Error> {
     let data_dir = check_on(&*disk, config)?;
-    // Before the file is read, which may take long.
+    // Before the file is read, which may take long: nobody else is to fill these directories meanwhile.
     let is_made = data_dir::begin_restore(&*disk, data_dir)?;
-    let content = match Content::read(config, source) {
-        Ok(content) => content,
-        Err(error) => {
-            data_dir::give_up_restore(&*disk, data_dir, is_made)?;
-            return Err(error);
+    let opened = DataDir::open_restoring(disk.clone(), data_dir, config.wal_dir.as_deref()).map_err(Error::from);
+    let made = opened.and_then(|dir| with_file(config, source, |file| make(&disk, config, dir, file, source, note)));
+    match made {
+        Ok((mut dir, restored)) => {
+            dir.end_restore().map_err(|error| incomplete(data_dir, error.to_string()))?;
+            Ok(restored)
         }
-    };
-    let Content { state, applied, mut restored } = content;
-    restored.data_dir.clone_from(data_dir);
-    let dir = DataDir::open_restoring(disk.clone(), data_dir, config.wal_dir.as_deref())?;
-    let mut dir = dir.unlock(&config.encryption)?;
-    let incomplete = |reason: String| Error::Incomplete { dir: data_dir.clone(), reason };
-    identify::keep(&dir, config.member_id(), config.cluster_id()).map_err(|error| incomplete(error.to_string()))?;
-    dir.set_restored(true).map_err(|error| incomplete(error.to_string()))?;
-    let behind = Behind::restored(applied.leader_id.term);
-    fill(&mut dir, disk, config.member_id(), &state, behind).map_err(incomplete)?;
-    dir.end_restore().map_err(|error| incomplete(error.to_string()))?;
-    Ok(restored)
-}
-
-/// What is put into the directory.
-struct Content {
-    state: StateView,
-    /// The entry that it is said to end with.
-    applied: LogId,
-    restored: Restored,
-}
-
-impl Content {
-    fn read(config: &Config, source: &Source) -> Result<Self, Error> {
-        let (store, applied) = read_file(config, source)?;
-        let applied_state =
-            AppliedState { log_id: Some(applied), membership: membership(config, applied)?, ..AppliedState::default() };
-        let meta = store.meta();
-        let restored = Restored {
-            data_dir: PathBuf::new(),
-            revision: store.revision(),
-            compact_revision: store.compact_revision(),
-            // From the first key that has a byte: the record that marks a raised revision is no key of anybody.
-            keys: store.view().count(&[0], &[0]),
-            leases: meta.leases.len(),
-            alarms: meta.alarms.len(),
-            users: meta.auth.as_ref().map_or(0, |auth| auth.users.len()),
-            roles: meta.auth.as_ref().map_or(0, |auth| auth.roles.len()),
-        };
-        Ok(Self { state: StateView { applied_state, meta, view: store.view() }, applied, restored })
+        // What another process has open is not for this one to remove.
+        Err(error @ (Error::Incomplete { .. } | Error::DataDir(data_dir::Error::InUse { .. }))) => Err(error),
+        Err(error) => {
+            data_dir::give_up_restore(&*disk, data_dir, config.wal_dir.as_deref(), is_made)?;
+            Err(error)
+        }
     }
+}
+
+fn incomplete(data_dir: &Path, reason: String) -> Error {
+    Error::Incomplete { dir: data_dir.to_owned(), reason }
+}
+
+/// Fills the directory from a file; what then says that it is whole is for the caller.
+fn make(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    dir: DataDir,
+    file: &SnapshotReader,
+    source: &Source,
+    note: &dyn Fn(u64, u64),
+) -> Result<(DataDir, Restored), Error> {
+    let data_dir = dir.root().to_owned();
+    let Frame { meta, applied, marked } = Frame::read(file, source)?;
+    // As a state has it.
+    let meta = store_of(meta, std::iter::empty(), source)?.meta();
+    let applied_state =
+        AppliedState { log_id: Some(applied), membership: membership(config, applied)?, ..AppliedState::default() };
+    let mut restored = Restored {
+        data_dir: data_dir.clone(),
+        revision: meta.revision,
+        compact_revision: meta.compact_revision,
+        keys: 0,
+        leases: meta.leases.len(),
+        alarms: meta.alarms.len(),
+        users: meta.auth.as_ref().map_or(0, |auth| auth.users.len()),
+        roles: meta.auth.as_ref().map_or(0, |auth| auth.roles.len()),
+    };
+    let content = Transcript::new(applied_state, meta, Records { file, marked, note })?;
+    restored.keys = content.keys() as i64;
+    let mut dir = dir.unlock(&config.encryption)?;
+    identify::keep(&dir, config.member_id(), config.cluster_id())
+        .map_err(|error| incomplete(&data_dir, error.to_string()))?;
+    dir.set_restored(true).map_err(|error| incomplete(&data_dir, error.to_string()))?;
+    let behind = Behind::restored(applied.leader_id.term);
+    fill(&mut dir, disk.clone(), config.member_id(), &content, behind)
+        .map_err(|reason| incomplete(&data_dir, reason))?;
+    Ok((dir, restored))
 }
 
 /// Refuses a directory in which there is anything but what a file system keeps in a new volume.
@@ -222,6 +246,16 @@ pub(super) fn refuse_occupied(disk: &dyn Disk, flag: &'static str, dir: &Path) -
 
 /// The state in a snapshot file, which may be encrypted, and the log entry that it is said to end with.
 pub(super) fn read_file(config: &Config, source: &Source) -> Result<(Store, LogId), Error> {
+    with_file(config, source, |file| read(file, source))
+}
+
+/// Does something with a snapshot file, which may be encrypted, while that is compared with its hash. If it does not fit, nothing
+/// was done that counts.
+fn with_file<T>(
+    config: &Config,
+    source: &Source,
+    act: impl FnOnce(&SnapshotReader) -> Result<T, Error>,
+) -> Result<T, Error> {
     let disk = encrypted::disk_for(&config.encryption).map_err(|error| Error::Config(error.to_string()))?;
     let is_absent = |error: &etcd_file::Error| match error {
         etcd_file::Error::Io { source, .. } => source.kind() == io::ErrorKind::NotFound,
@@ -234,64 +268,86 @@ pub(super) fn read_file(config: &Config, source: &Source) -> Result<(Store, LogI
     if source.skip_hash_check {
         // Pages of one moment and of another make a tree now and then. Where a file system knows no locks, nobody can tell.
         let lock = RealDisk.lock_to_read(&source.file);
-        return if matches!(lock, Ok(None)) { Err(Error::InUse(source.file.clone())) } else { read(&file, source) };
+        return if matches!(lock, Ok(None)) { Err(Error::InUse(source.file.clone())) } else { act(&file) };
     }
     if !file.has_hash() {
         return Err(Error::NoHash(source.file.clone()));
     }
-    let (whole, found) = file.while_verifying(&*disk, || read(&file, source))?;
+    let (whole, done) = file.while_verifying(&*disk, || act(&file))?;
     whole?;
-    found
+    done
+}
+
+/// What a file says beside its records.
+struct Frame {
+    meta: Meta,
+    /// The log entry that it is said to end with.
+    applied: LogId,
+    /// Where etcd marks a raised revision, with a record without a key; the hash of the state covers it, so ours must have it.
+    marked: Option<i64>,
+}
+
+impl Frame {
+    fn read(file: &SnapshotReader, source: &Source) -> Result<Self, Error> {
+        let found = file.meta()?;
+        let compact_revision = [found.scheduled_compact, found.finished_compact];
+        let compact_revision = compact_revision.into_iter().flatten().map(|revision| revision.main).max().unwrap_or(0);
+        // When everything was removed and compacted, the compacted revision alone says how far the revisions had come.
+        let newest = last_revision(file, &source.file)?.max(compact_revision).max(1);
+        let bump = source.bump_revision;
+        let revision = i64::try_from(bump)
+            .ok()
+            .and_then(|more| newest.checked_add(more))
+            .filter(|&revision| revision <= REVISION_MAX)
+            .ok_or(Error::Bump { bump, revision: newest })?;
+        let leases = file.leases()?.into_iter();
+        let etcd_file::Auth { enabled, revision: auth_revision, users, roles } = file.auth()?;
+        let users = users.into_iter().map(|user| UserMeta { user: Some(user), since: 0 }).collect();
+        let meta = Meta {
+            format: FORMAT,
+            revision,
+            compact_revision: if bump > 0 { revision } else { compact_revision },
+            leases: leases
+                .map(|lease| LeaseMeta { id: lease.id, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl })
+                .collect(),
+            alarms: file.alarms()?,
+            // They were members of another cluster.
+            members: Vec::new(),
+            auth: Some(AuthMeta { enabled, revision: auth_revision, logins_since: 0, users, roles }),
+            // So was whoever wanted to go back to an older release.
+            downgrade: None,
+        };
+        if found.term.max(found.consistent_index) > INDEX_MAX {
+            let reason = format!("entry {} of term {}, which no log comes to", found.consistent_index, found.term);
+            return Err(Error::Records { file: source.file.clone(), reason });
+        }
+        // Entry and term go on from those of the file: whoever watches them sees no step back.
+        let applied = log_id(found.term.max(1), found.consistent_index.max(1));
+        Ok(Self { meta, applied, marked: (bump > 0).then_some(revision) })
+    }
 }
 
 /// The state in the file, and the log entry that it is said to end with.
 pub(super) fn read(file: &SnapshotReader, source: &Source) -> Result<(Store, LogId), Error> {
-    let found = file.meta()?;
-    let compact_revision = [found.scheduled_compact, found.finished_compact];
-    let compact_revision = compact_revision.into_iter().flatten().map(|revision| revision.main).max().unwrap_or(0);
-    // When everything was removed and compacted, the compacted revision alone says how far the revisions had come.
-    let newest = last_revision(file, &source.file)?.max(compact_revision).max(1);
-    let bump = source.bump_revision;
-    let revision = i64::try_from(bump)
-        .ok()
-        .and_then(|more| newest.checked_add(more))
-        .filter(|&revision| revision <= REVISION_MAX)
-        .ok_or(Error::Bump { bump, revision: newest })?;
-    let leases = file.leases()?.into_iter();
-    let etcd_file::Auth { enabled, revision: auth_revision, users, roles } = file.auth()?;
-    let users = users.into_iter().map(|user| UserMeta { user: Some(user), since: 0 }).collect();
-    let meta = Meta {
-        format: FORMAT,
-        revision,
-        compact_revision: if bump > 0 { revision } else { compact_revision },
-        leases: leases
-            .map(|lease| LeaseMeta { id: lease.id, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl })
-            .collect(),
-        alarms: file.alarms()?,
-        // They were members of another cluster.
-        members: Vec::new(),
-        auth: Some(AuthMeta { enabled, revision: auth_revision, logins_since: 0, users, roles }),
-        // So was whoever wanted to go back to an older release.
-        downgrade: None,
-    };
-    // etcd marks the raised revision with a record without a key; the hash of the state covers it, so ours must have it.
-    let empty = Record::from_bytes(&[]).expect("a KeyValue with only defaults has no bytes");
-    let bumped = (bump > 0).then_some(Ok((Revision { main: revision, sub: 0 }, false, empty)));
+    let Frame { meta, applied, marked } = Frame::read(file, source)?;
+    let mark = |main| Ok((Revision { main, sub: 0 }, false, Record::default()));
     let records = file
         .records()?
         .map(|record| record.map(|(key, record)| (Revision { main: key.main, sub: key.sub }, key.tombstone, record)));
-    let store = Store::restore(meta, records.chain(bumped)).map_err(|error| match error {
+    Ok((store_of(meta, records.chain(marked.map(mark)), source)?, applied))
+}
+
+fn store_of(
+    meta: Meta,
+    records: impl Iterator<Item = Result<(Revision, bool, Record), etcd_file::Error>>,
+    source: &Source,
+) -> Result<Store, Error> {
+    Store::restore(meta, records).map_err(|error| match error {
         RestoreError::Source(error) => Error::File(error),
         RestoreError::Order { .. } | RestoreError::Revision(_) => {
             Error::Records { file: source.file.clone(), reason: error.to_string() }
         }
-    })?;
-    if found.term.max(found.consistent_index) > INDEX_MAX {
-        let reason = format!("entry {} of term {}, which no log comes to", found.consistent_index, found.term);
-        return Err(Error::Records { file: source.file.clone(), reason });
-    }
-    // Entry and term go on from those of the file: whoever watches them sees no step back.
-    Ok((store, log_id(found.term.max(1), found.consistent_index.max(1))))
+    })
 }
 
 /// The largest revision of a record; 0 without any.
@@ -339,18 +395,18 @@ pub(super) fn fill(
     dir: &mut DataDir,
     disk: Arc<dyn Disk>,
     member_id: u64,
-    state: &StateView,
+    content: &impl Content,
     behind: Behind,
 ) -> Result<(), String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let (log, _) = open_log(dir, disk.clone()).map_err(|error| text(&error))?;
-    let applied = state.applied_state.log_id.ok_or("the state ends with no entry")?;
+    let applied = content.applied_state().log_id.ok_or("the state ends with no entry")?;
     log_store::begin_behind(&log, member_id, applied, behind.term).map_err(|error: io::Error| text(&error))?;
     log_store::append(&log, behind.entries).map_err(|error: io::Error| text(&error))?;
     // The log's thread ends before the directory is said to be whole.
     drop(log);
     let snapshots = Snapshots::open_encrypted(disk, dir.snapshot_dir(), dir.cipher()).map_err(|error| text(&error))?;
-    snapshots.save_first(state).map_err(|error| text(&error))?;
+    snapshots.save_first(content).map_err(|error| text(&error))?;
     Ok(())
 }
 
@@ -363,7 +419,17 @@ fn open_log(dir: &DataDir, disk: Arc<dyn Disk>) -> Result<(Log, log::Recovered),
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Encryption;
+    use crate::raft::snapshot::StateView;
     use crate::storage::fs::{Faults, SimDisk};
+
+    /// Writes a snapshot without keys.
+    fn write(file: &Path) {
+        let applied_state = AppliedState { log_id: Some(log_id(1, 7)), ..AppliedState::default() };
+        let store = Store::new();
+        let state = StateView { applied_state, meta: store.meta(), view: store.view() };
+        state.write(&(Arc::new(RealDisk) as Arc<dyn Disk>), file).unwrap();
+    }
 
     #[test]
     fn a_volume_of_its_own_is_empty_though_only_root_can_empty_it() {
@@ -380,10 +446,7 @@ mod tests {
     fn the_database_of_an_etcd_that_runs_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (file, config) = (dir.path().join("db"), Config::default());
-        let applied_state = AppliedState { log_id: Some(log_id(1, 7)), ..AppliedState::default() };
-        let store = Store::new();
-        let state = StateView { applied_state, meta: store.meta(), view: store.view() };
-        state.write(&(Arc::new(RealDisk) as Arc<dyn Disk>), &file).unwrap();
+        write(&file);
         let source = Source { file: file.clone(), skip_hash_check: true, ..Source::default() };
         let etcds = RealDisk.lock(&file).unwrap().unwrap();
         assert!(matches!(read_file(&config, &source), Err(Error::InUse(found)) if found == file));
@@ -391,15 +454,37 @@ mod tests {
         assert!(read_file(&config, &source).is_ok());
     }
 
+    /// One that could not read its own file removed the log that another member had there by then.
+    #[test]
+    fn nobody_else_fills_a_directory_while_the_file_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        write(&path("backup.db"));
+        let (keys, mode) = (path("keys"), rustix::fs::Mode::RWXU);
+        rustix::fs::mknodat(rustix::fs::CWD, &keys, rustix::fs::FileType::Fifo, mode, 0).unwrap();
+        let restore_to = |name: &str, key_file: Option<PathBuf>| {
+            let (data_dir, wal_dir) = (Some(path(name)), Some(path("wal")));
+            let encryption = Encryption { key_file, ..Encryption::default() };
+            let config = Config { data_dir, wal_dir, encryption, ..Config::default() };
+            restore(&config, &Source { file: path("backup.db"), ..Source::default() })
+        };
+        std::thread::scope(|scope| {
+            let first = scope.spawn(|| restore_to("a", Some(keys.clone())).is_err());
+            // Opens when somebody reads there, who waits until it is closed.
+            let no_keys = std::fs::File::options().write(true).open(&keys).unwrap();
+            assert!(matches!(restore_to("b", None), Err(Error::NotEmpty { flag: "--wal-dir", .. })));
+            drop(no_keys);
+            assert!(first.join().unwrap());
+        });
+        assert!(restore_to("b", None).is_ok());
+    }
+
     /// Six of 24 restores that were killed left a member that started, healthy and empty.
     #[test]
     fn a_restore_that_is_cut_off_anywhere_leaves_nothing_that_starts() {
         let backup = tempfile::tempdir().unwrap();
         let file = backup.path().join("backup.db");
-        let applied_state = AppliedState { log_id: Some(log_id(1, 7)), ..AppliedState::default() };
-        let store = Store::new();
-        let state = StateView { applied_state, meta: store.meta(), view: store.view() };
-        state.write(&(Arc::new(RealDisk) as Arc<dyn Disk>), &file).unwrap();
+        write(&file);
         let source = Source { file, ..Source::default() };
         let data_dir = PathBuf::from("/data");
         let config = Config { data_dir: Some(data_dir.clone()), ..Config::default() };
@@ -407,12 +492,16 @@ mod tests {
             for steps in 0.. {
                 let disk = SimDisk::new();
                 disk.set_faults(Faults { power_off_after: Some(steps), ..Faults::default() });
-                let restored = restore_on(Arc::new(disk.clone()), &config, &source);
+                let restored = restore_on(Arc::new(disk.clone()), &config, &source, &|_, _| ());
                 disk.crash(keep, steps);
                 let is_there = disk.exists(&data_dir).unwrap();
                 let opened = DataDir::open(Arc::new(disk.clone()), &data_dir, None);
                 let is_whole = opened.as_ref().is_ok_and(|dir| !dir.is_new());
                 assert!(!is_there || is_whole || opened.is_err(), "after {steps} steps, {keep} of the rest kept");
+                if let Some(dir) = opened.as_ref().ok().filter(|_| is_whole) {
+                    let snapshots = Snapshots::open(Arc::new(disk.clone()), dir.snapshot_dir()).unwrap();
+                    assert!(snapshots.newest_applied_state().unwrap().is_some(), "it is whole, and empty");
+                }
                 if restored.is_ok() {
                     assert!(steps > 20 && is_whole);
                     break;

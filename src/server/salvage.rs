@@ -62,7 +62,7 @@ pub fn recover(config: &Config, from: &Path, from_wal_dir: Option<&Path>) -> Res
     let (state, recovered) = match read(config, &dir, &data_dir) {
         Ok(found) => found,
         Err(reason) => {
-            return Err(match data_dir::give_up_restore(&*disk, &data_dir, is_made) {
+            return Err(match data_dir::give_up_restore(&*disk, &data_dir, None, is_made) {
                 Ok(()) => reason,
                 Err(error) => format!("{reason}; {error}"),
             });

@@ -27,6 +27,7 @@ use tonic::codegen::{Service, StdError as BoxError};
 use tonic_health::pb::health_server::HealthServer;
 
 use super::audit::Audit;
+use super::backlog::{Streams, TWO_WAY};
 use super::dispatch::{Answer, PageHandler, Services, service_name, unknown};
 use super::events::{self, Events, trailers};
 use super::exchange;
@@ -37,7 +38,7 @@ use super::private::PrivatePages;
 use super::rates::Rates;
 use super::slowest::Slowest;
 use super::stopwatch::{Ended, Stats, Stopwatch};
-use super::tally::{self, Tally};
+use super::tally::{self, Incomplete, Tally};
 use super::traces::{Open, Traces};
 use super::unary::{self, Asked};
 use super::{leaderless, pages};
@@ -52,7 +53,7 @@ use crate::metrics::{GrpcMethod, Metrics};
 use crate::proto::Codec;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_server::Watch as _;
-use crate::proto::peer::AppendRequest;
+use crate::proto::peer::Question;
 use crate::proto::peer::peer_server::{self, Peer as _};
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
@@ -64,7 +65,9 @@ use crate::reserve;
 use crate::reserve::memory::{Memory, limit_bytes};
 use crate::rpc::access::Access;
 use crate::rpc::access::token::Tokens;
+use crate::rpc::intake::Intake;
 use crate::rpc::maintenance::snapshot::{Copy, SnapshotSource};
+use crate::rpc::peer::{Known, Sealed};
 use crate::rpc::session::Caller;
 use crate::rpc::size_limit::GRPC_STATUS;
 use crate::rpc::untaken::Untaken;
@@ -90,29 +93,56 @@ struct PeerServices {
     peer: peer_server::PeerServer<rpc::peer::Peer>,
     /// The same service, for the calls that nearly every write and read of a client makes.
     itself: rpc::peer::Peer,
-    untaken: Untaken,
+    /// What strangers may have sent here of messages that are not whole.
+    intake: Intake,
 }
 
+/// The longest of other members' messages that may not carry entries: a piece of a snapshot, or renewals.
+const PLAIN_BYTES_MAX: usize = 512 << 10;
+
 impl Services for PeerServices {
-    fn call(&self, request: Request<Incoming>, _: Option<SocketAddr>) -> Answer {
-        let peer = self.itself.clone();
-        match request.uri().path() {
-            "/kelson_peer.Peer/Append" => follow(peer, request),
-            "/kelson_peer.Peer/Propose" => self.unary(request, async move |asked| peer.propose(asked).await),
-            "/kelson_peer.Peer/ReadIndex" => self.unary(request, async move |asked| peer.read_index(asked).await),
-            "/kelson_peer.Peer/Confirm" => self.unary(request, async move |asked| peer.confirm(asked).await),
-            "/kelson_peer.Peer/Renew" => self.unary(request, async move |asked| peer.renew(asked).await),
-            path if service_name(path) == "kelson_peer.Peer" => serve(&self.peer, request, None),
-            _ => refuse(unknown(&request, false)),
+    fn call(&self, mut request: Request<Incoming>, _: Option<SocketAddr>) -> Answer {
+        match request.extensions_mut().remove::<Known>() {
+            None => self.answer(request),
+            // Nobody but strangers may have spoken on this connection.
+            Some(known) => Self::new(self.itself.telling(known), self.intake.clone()).answer(request),
         }
     }
 }
 
 impl PeerServices {
+    fn new(itself: rpc::peer::Peer, intake: Intake) -> Self {
+        let peer = peer_server::PeerServer::new(itself.clone())
+            .max_decoding_message_size(PLAIN_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        Self { peer, itself, intake }
+    }
+
+    fn answer(&self, request: Request<Incoming>) -> Answer {
+        let peer = self.itself.clone();
+        let request = request.map(|body| Incomplete::new(body, self.intake.clone()));
+        let (long, plain) = (MESSAGE_BYTES_MAX, PLAIN_BYTES_MAX);
+        match request.uri().path() {
+            "/kelson_peer.Peer/Append" => follow(peer, request),
+            "/kelson_peer.Peer/Talk" => talk(&peer, request),
+            "/kelson_peer.Peer/Propose" => {
+                self.unary(request, long, async move |asked| peer.take_proposal(asked).await)
+            }
+            "/kelson_peer.Peer/ReadIndex" => {
+                self.unary(request, plain, async move |asked| peer.read_index(asked).await)
+            }
+            "/kelson_peer.Peer/Confirm" => self.unary(request, plain, async move |asked| peer.confirm(asked).await),
+            "/kelson_peer.Peer/Renew" => self.unary(request, plain, async move |asked| peer.renew(asked).await),
+            path if service_name(path) == "kelson_peer.Peer" => serve(&self.peer, request, None),
+            _ => refuse(unknown(&request, false)),
+        }
+    }
+
     /// As [`Grpc::unary`].
     fn unary<Q, A, R>(
         &self,
-        request: Request<Incoming>,
+        request: Request<Incomplete<Incoming>>,
+        bytes_max: usize,
         handle: impl FnOnce(tonic::Request<Q>) -> R + Send + 'static,
     ) -> Answer
     where
@@ -120,13 +150,13 @@ impl PeerServices {
         A: unary::Answer,
         R: Future<Output = Result<tonic::Response<A>, tonic::Status>> + Send,
     {
-        let (mut service, untaken) = (self.peer.clone(), self.untaken.clone());
+        let mut service = self.peer.clone();
         let (parts, mut body) = request.into_parts();
         Box::pin(async move {
-            match unary::read(&mut body, MESSAGE_BYTES_MAX).await {
+            match unary::read(&mut body, bytes_max).await {
                 Asked::Message(asked, _) => {
                     let answer = handle(tonic::Request::new(asked)).await;
-                    unary::answer(answer.map(tonic::Response::into_inner), &untaken)
+                    unary::answer(answer.map(tonic::Response::into_inner), body.untaken())
                 }
                 Asked::Other(read) => {
                     let request = Request::from_parts(parts, Body::new(read.and(body)));
@@ -139,14 +169,20 @@ impl PeerServices {
 }
 
 /// Takes another member's entries.
-fn follow(peer: rpc::peer::Peer, request: Request<Incoming>) -> Answer {
-    let requests = exchange::Messages::<AppendRequest, _>::new(request.into_body(), MESSAGE_BYTES_MAX);
+fn follow(peer: rpc::peer::Peer, request: Request<Incomplete<Incoming>>) -> Answer {
+    let requests = exchange::Messages::<Sealed, _>::new(request.into_body(), MESSAGE_BYTES_MAX);
     Box::pin(async move {
         match peer.follow(requests).await {
             Ok(answers) => exchange::answer(answers),
             Err(refusal) => refusal.into_http(),
         }
     })
+}
+
+/// Answers another member's questions.
+fn talk(peer: &rpc::peer::Peer, request: Request<Incomplete<Incoming>>) -> Answer {
+    let questions = exchange::Messages::<Question, _>::new(request.into_body(), QUESTION_BYTES_MAX);
+    Box::pin(std::future::ready(exchange::answer(peer.reply_to_all(questions))))
 }
 
 struct Grpc {
@@ -160,7 +196,7 @@ struct Grpc {
     /// The same service, for calls of the usual shape.
     kv_itself: Arc<rpc::kv::Kv>,
     message_bytes_max: usize,
-    untaken: Untaken,
+    intake: Intake,
     watch: rpc::watch::WatchService,
     events: Arc<events::Encoder>,
     lease: pb::lease_server::LeaseServer<rpc::lease::Lease>,
@@ -198,9 +234,12 @@ impl Assembly {
         let quota = Arc::new(rpc::quota::Quota::new(node.clone(), limits.quota_bytes));
         let (serving, served) = channel::channel(true);
         let (lost, leader_lost) = channel::channel(false);
-        let untaken = Untaken::new(unread_answer_bytes(config));
+        let unread_bytes = unread_bytes(config);
+        let untaken = Untaken::new(unread_bytes);
+        let intake =
+            Intake::new(unread_bytes.max(message_bytes_max.saturating_mul(LONG_REQUESTS_MIN)), untaken.clone());
         let access = Arc::new(Access::new(node.clone(), tokens, config));
-        let kv = Arc::new(rpc::kv::Kv::new(access.clone(), quota.clone(), limits, untaken.clone()));
+        let kv = Arc::new(rpc::kv::Kv::new(access.clone(), quota.clone(), limits, untaken));
         let lease = rpc::lease::Lease::new(access.clone(), lessor.clone(), quota).while_serving(served.clone());
         let sessions = rpc::session::Sessions::new(kv.clone(), lease.clone(), hub.clone());
         let maintenance = rpc::maintenance::Maintenance::new(access.clone(), limits, snapshot_source(node));
@@ -229,7 +268,7 @@ impl Assembly {
             kv: sized!(pb::kv_server::KvServer::from_arc(kv.clone())),
             kv_itself: kv,
             message_bytes_max,
-            untaken,
+            intake: intake.clone(),
             watch: rpc::watch::WatchService::new(hub.clone(), Some(access.clone())),
             events: Arc::default(),
             lease: sized!(pb::lease_server::LeaseServer::new(lease)),
@@ -286,15 +325,14 @@ impl Assembly {
         });
         pages::mirror(metrics, node, hub);
         let probe = Arc::new(pages::NodeProbe::new(node.clone(), backups));
-        let itself = rpc::peer::Peer::new(node.clone(), lessor.clone());
-        let peer = peer_server::PeerServer::new(itself.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        // Messages that are not whole have the room of the others, too, which do not count there.
+        let of_peers = Intake::new(unread_bytes.max(MESSAGE_BYTES_MAX * 2) / 2, intake.untaken().clone());
         let grpc = Arc::new(grpc);
-        let gateway = config.enable_grpc_gateway.then(|| Arc::new(Gateway::new(grpc.clone(), message_bytes_max)));
+        let gateway = || Arc::new(Gateway::new(grpc.clone(), message_bytes_max, intake.clone()));
+        let gateway = config.enable_grpc_gateway.then(gateway);
         let client_pages = Arc::new(http::Pages::for_clients(config, probe.clone(), metrics.clone()));
         Ok(Self {
-            peer: Arc::new(PeerServices { peer, itself, untaken: grpc.untaken.clone() }),
+            peer: Arc::new(PeerServices::new(rpc::peer::Peer::new(node.clone(), lessor.clone()), of_peers)),
             grpc,
             client_pages: pages::ClientPages {
                 pages: client_pages,
@@ -314,9 +352,9 @@ impl Assembly {
         &self.probe
     }
 
-    /// What answers hold of the memory, for the connections to add to.
-    pub fn untaken(&self) -> Untaken {
-        self.grpc.untaken.clone()
+    /// What requests and answers hold of the memory, for the connections to add to.
+    pub fn intake(&self) -> Intake {
+        self.grpc.intake.clone()
     }
 
     /// Where the clients' connections count, if anybody wants to know.
@@ -358,8 +396,11 @@ impl Assembly {
     }
 }
 
-/// What clients may leave unread, all together.
-fn unread_answer_bytes(config: &Config) -> usize {
+/// The longest question of another member: it has some thousand leases renewed.
+const QUESTION_BYTES_MAX: usize = 1 << 20;
+
+/// What clients may leave unread of answers, and unfinished of requests, all together.
+fn unread_bytes(config: &Config) -> usize {
     match config.unread_answer_bytes {
         0 => usize::try_from(limit_bytes(config.memory_limit_bytes) / 8).unwrap_or(usize::MAX),
         bytes => bytes,
@@ -466,12 +507,20 @@ impl Grpc {
                 self.unary(request, call, async move |asked| kv.delete_range(&who, asked).await)
             }
             "/etcdserverpb.KV/Txn" => self.unary(request, call, async move |asked| kv.txn(&who, asked).await),
-            _ => serve(&self.kv, request.map(|body| heard(body, call.as_ref())), call),
+            _ => serve(&self.kv, request.map(|body| heard(self.intake.entering(body), call.as_ref())), call),
         }
     }
 
     /// The request as tonic's services take it.
     fn uncompressed<B: Asking>(&self, mut request: Request<B>, head: Head, call: Option<&Call>) -> Request<Body> {
+        let streams = request.extensions_mut().remove::<Streams>();
+        let is_two_way = TWO_WAY.contains(&request.uri().path());
+        let mut request = request.map(|body| match streams {
+            Some(streams) => streams.body(body),
+            // The gateway asks for what it has.
+            None if is_two_way => Body::new(body),
+            None => Body::new(self.intake.entering(body)),
+        });
         if !head.is_gzip {
             return request.map(|body| heard(body, call));
         }
@@ -507,8 +556,10 @@ impl Grpc {
         F: FnOnce(Q) -> R + Send + 'static,
         R: Future<Output = Result<A, rpc::Error>> + Send,
     {
-        let (bytes_max, mut service, untaken) = (self.message_bytes_max, self.kv.clone(), self.untaken.clone());
-        let (parts, mut body) = request.into_parts();
+        let (bytes_max, mut service) = (self.message_bytes_max, self.kv.clone());
+        let (parts, body) = request.into_parts();
+        // It counts until the call is answered.
+        let mut body = self.intake.entering(body);
         let watch = call.as_ref().map(|call| (call.stopwatch.clone(), call.started));
         let answer = async move {
             match unary::read(&mut body, bytes_max).await {
@@ -520,7 +571,7 @@ impl Grpc {
                             .is_noted(now.saturating_sub(started), now)
                             .then(|| Box::new(stats(request, answer.as_ref().ok())))
                     });
-                    let mut response = unary::answer(answer, &untaken);
+                    let mut response = unary::answer(answer, body.untaken());
                     if let Some(stats) = stats {
                         response.extensions_mut().insert(stats);
                     }
@@ -610,6 +661,9 @@ const SERVICES: [&str; 9] = [
     "v3electionpb.Election",
     "grpc.health.v1.Health",
 ];
+
+/// However little memory there is, so many of the longest requests may be under way.
+const LONG_REQUESTS_MIN: usize = 8;
 
 /// What a member without a vote answers: its own health, copies of its data, and reads that do not ask the leader (`rpc::kv`
 /// looks at those).

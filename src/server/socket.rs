@@ -151,6 +151,16 @@ pub enum Accepted {
     Unix(unix::UnixStream),
 }
 
+impl Accepted {
+    /// The other end's address, if it has one.
+    pub fn ip(&self) -> Option<IpAddr> {
+        match self {
+            Self::Tcp(_, address) => Some(address.ip()),
+            Self::Unix(_) => None,
+        }
+    }
+}
+
 impl Listener {
     /// The next connection.
     ///

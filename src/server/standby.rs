@@ -6,7 +6,7 @@
 //! revision is compared as it comes. What lies on the disk is what every member has, a snapshot and a log behind it, so that
 //! whoever is killed here goes on where its log ends.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -221,6 +221,40 @@ impl Standby {
     /// As [`Standby::write`].
     pub fn grant(&mut self, id: i64, ttl: i64) -> Result<(), Error> {
         self.apply(Command::LeaseGrant(pb::LeaseGrantRequest { id, ttl })).map(|_| ())
+    }
+
+    /// Lets leases last as long as the source has granted them, by id, and grants those that are not here. One that was revoked there and
+    /// granted anew may last another time. Here neither can be done with its keys, so that everything is written once more then;
+    /// blocks.
+    ///
+    /// # Errors
+    /// As [`Standby::write`].
+    pub fn grant_as_there(&mut self, ttls: &BTreeMap<i64, i64>) -> Result<(), Error> {
+        let mut others = BTreeMap::new();
+        for (&id, &ttl) in ttls {
+            match self.state().and_then(|store| store.lease_ttl(id)) {
+                None => self.grant(id, ttl)?,
+                Some(here) if here == ttl => {}
+                Some(_) => {
+                    others.insert(id, ttl);
+                }
+            }
+        }
+        if others.is_empty() {
+            return Ok(());
+        }
+        self.commit()?;
+        let Some(state) = &self.state else { return Ok(()) };
+        let (source, mut meta) = (state.source, state.store.meta());
+        for lease in &mut meta.leases {
+            if let Some(&ttl) = others.get(&lease.id) {
+                (lease.ttl, lease.remaining_ttl) = (ttl, 0);
+            }
+        }
+        let image = StateView { applied_state: state.applied_state.clone(), meta, view: state.store.view() };
+        image.write(&self.image_disk(), &self.image_path()).map_err(failed)?;
+        drop(image);
+        self.begin(source)
     }
 
     /// Revokes the leases without keys that are not among these; whoever has keys goes with the revision that removes them.

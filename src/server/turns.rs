@@ -10,16 +10,19 @@
 //! How long one poll takes is not in the power of this file: `gather` ends a connection's, `rpc` sends long reads away.
 //!
 //! **Heavy connections go aside.** A thread that always has something to do waits for the processor like every other
-//! busy one, and so does whatever is on it. So a connection with many long polls is served by a second thread, of a
-//! lower priority, until it has become light again. Calls that are short stay together, however many there are: a command
-//! that changes threads costs a third more.
+//! busy one, and so does whatever is on it. So while clients keep it busy, a connection with many long polls is served by a second
+//! thread, of a lower priority, until it has become light again. Calls that are short stay together, however many there are, and so does
+//! a client that is nearly alone: a command that changes threads costs a third more.
+//!
+//! **Strangers at the peers' port** take turns, too, on the thread that runs Raft and apart from clients. Anybody can come there in any number,
+//! and nobody has to be served: all together they have one [`STRANGERS_ONE_IN`]th of the thread, whatever they do.
 
 use std::collections::VecDeque;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
@@ -40,10 +43,19 @@ const SHORT_POLL_MAX: Duration = Duration::from_micros(50);
 /// are short.
 const WINDOW: Duration = Duration::from_millis(200);
 const LONG_TIME_MAX: Duration = Duration::from_millis(5);
+/// Clients keep a thread busy that have had it for so long in the present [`WINDOW`], and half of what they had in those before.
+const BUSY_TIME_MIN: Duration = Duration::from_millis(100);
 /// Tasks that run between two looks at the clock: a turn may last so many polls longer than [`TURN_MAX`].
 const TASKS_PER_LOOK: u32 = 4;
 
-/// The clients of one thread.
+/// Of the time of Raft's thread strangers have this part …
+const STRANGERS_ONE_IN: u32 = 10;
+/// … and the one that is theirs in so long at once, when there were none before: members that start are strangers for a moment.
+const STRANGERS_ADVANCE: Duration = Duration::from_secs(1);
+/// A round of theirs counts no more than this, for the thread may have had to wait for the processor meanwhile.
+const STRANGERS_ROUND_MAX: Duration = Duration::from_millis(20);
+
+/// The clients of one thread, or the strangers there.
 #[derive(Clone)]
 pub struct Turns {
     usual: Arc<Thread>,
@@ -53,10 +65,18 @@ pub struct Turns {
 
 struct Thread {
     clock: Clock,
+    share: Share,
     // Guards who waits for a turn. Locked by whoever wakes a task, from any thread, for a push or a pop.
     waiting: Mutex<Waiting>,
     // Guards the tasks there are, so that they can be dropped with the runtime. Never locked while one is polled.
     tasks: Mutex<Tasks>,
+}
+
+/// How long clients have had a thread of late, in microseconds. Only that thread writes it.
+#[derive(Default)]
+struct Share {
+    since: AtomicU64,
+    had: AtomicU64,
 }
 
 #[derive(Default)]
@@ -121,6 +141,13 @@ impl Turns {
         Self { usual, aside }
     }
 
+    /// Gives turns on the runtime that runs Raft to those who may be strangers, and a small part of its time.
+    pub fn for_strangers(runtime: &Handle, clock: &Clock) -> Self {
+        let thread = Arc::new(Thread::new(clock.clone()));
+        drop(runtime.spawn(tokio::task::coop::unconstrained(serve_strangers(Runs(thread.clone())))));
+        Self { usual: thread.clone(), aside: thread }
+    }
+
     /// Drops all tasks. What was aside has timers of that thread's runtime, which must not end before them.
     pub fn end(&self) {
         self.usual.end();
@@ -160,8 +187,12 @@ impl Thread {
         drop(waiting);
     }
 
+    fn new(clock: Clock) -> Self {
+        Self { clock, share: Share::default(), waiting: Mutex::default(), tasks: Mutex::default() }
+    }
+
     fn start(runtime: &Handle, clock: Clock) -> Arc<Self> {
-        let thread = Arc::new(Self { clock, waiting: Mutex::default(), tasks: Mutex::default() });
+        let thread = Arc::new(Self::new(clock));
         let runs = Runs(thread.clone());
         // The runtime's own budget for a task would be one for all clients together.
         drop(runtime.spawn(tokio::task::coop::unconstrained(async move {
@@ -206,6 +237,58 @@ impl Thread {
     }
 }
 
+/// Gives strangers their turns until the runtime ends.
+async fn serve_strangers(runs: Runs) {
+    let (thread, mut allowance) = (&runs.0, Allowance::default());
+    loop {
+        let rest = std::future::poll_fn(|cx| {
+            let started = thread.clock.now();
+            let round = thread.poll_round(cx);
+            let rest = allowance.spend(started, thread.clock.now());
+            if rest.is_zero() { round.map(|()| rest) } else { Poll::Ready(rest) }
+        })
+        .await;
+        if rest.is_zero() {
+            tokio::task::yield_now().await;
+        } else {
+            tokio::time::sleep(rest).await;
+        }
+    }
+}
+
+/// What strangers may have of a thread's time.
+#[derive(Default)]
+struct Allowance {
+    /// When all that they had will be theirs by right.
+    earned_at: Duration,
+}
+
+impl Allowance {
+    /// Notes a round, and says for how long they are to rest.
+    fn spend(&mut self, started: Duration, now: Duration) -> Duration {
+        let took = now.saturating_sub(started).min(STRANGERS_ROUND_MAX);
+        self.earned_at = self.earned_at.max(started) + took * STRANGERS_ONE_IN;
+        // No longer than that round was worth, should the clock have gone back.
+        self.earned_at.saturating_sub(now + STRANGERS_ADVANCE).min(STRANGERS_ROUND_MAX * STRANGERS_ONE_IN)
+    }
+}
+
+impl Share {
+    /// Notes a turn that has ended, and says whether clients keep the thread busy.
+    fn note(&self, took: Duration, now: Duration) -> bool {
+        let (now, window) = (now.as_micros() as u64, WINDOW.as_micros() as u64);
+        let mut had = self.had.load(Ordering::Relaxed);
+        let windows = now.saturating_sub(self.since.load(Ordering::Relaxed)) / window;
+        if windows > 0 {
+            had = had.checked_shr(u32::try_from(windows).unwrap_or(u32::MAX)).unwrap_or(0);
+            self.since.store(now, Ordering::Relaxed);
+        }
+        had += took.as_micros() as u64;
+        self.had.store(had, Ordering::Relaxed);
+        had >= BUSY_TIME_MIN.as_micros() as u64
+    }
+}
+
 impl Connection {
     /// Polls tasks until none can run or the turn is over; returns the time.
     fn take_turn(self: Arc<Self>, started: Duration) -> Duration {
@@ -247,13 +330,17 @@ impl Connection {
         let took = now.saturating_sub(started);
         let is_long = took > SHORT_POLL_MAX * polls;
         let is_aside = self.is_aside.load(Ordering::Relaxed);
+        let thread = if is_aside { &self.turns.aside } else { &self.turns.usual };
+        let is_busy = thread.share.note(took.min(TURN_MAX * 10), now);
         if !is_long && !is_aside {
             return;
         }
         *(if is_long { &mut load.long } else { &mut load.short }) += took.min(TURN_MAX);
         let is_over = now.saturating_sub(load.since) >= WINDOW;
-        let goes_aside =
-            if is_aside { !is_over || load.long > load.short } else { !is_over && load.long > LONG_TIME_MAX };
+        let goes_aside = match is_aside {
+            true => !is_over || (is_busy && load.long > load.short),
+            false => !is_over && is_busy && load.long > LONG_TIME_MAX,
+        };
         if is_over || goes_aside != is_aside {
             *load = Load { since: now, ..Load::default() };
         }
@@ -440,20 +527,49 @@ mod tests {
     fn only_long_polls_for_some_time_are_heavy() {
         let (started, took) = (Duration::from_secs(1), TURN_MAX);
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let lane = Turns::start(runtime.handle(), runtime.handle(), &Clock::system()).lane();
-        let goes_aside = |turns: u32, gap: Duration, polls: u32| {
-            let (mut load, mut now) = (Load::default(), started);
-            lane.0.is_aside.store(false, Ordering::Relaxed);
-            (0..turns).any(|_| {
+        let turns = Turns::start(runtime.handle(), runtime.handle(), &Clock::system());
+        let goes_aside = |count: u32, gap: Duration, polls: u32| {
+            let (lane, mut load, mut now) = (turns.lane(), Load::default(), started);
+            turns.usual.share.had.store(0, Ordering::Relaxed);
+            (0..count).any(|_| {
                 now += gap + took;
                 lane.0.note_turn(&mut load, now - took, now, polls);
                 lane.0.is_aside.load(Ordering::Relaxed)
             })
         };
-        assert!(goes_aside(100, Duration::ZERO, 1));
+        assert!(goes_aside(1000, Duration::ZERO, 1));
         assert!(!goes_aside(5, Duration::ZERO, 1), "not for long");
+        assert!(!goes_aside(1000, TURN_MAX * 4, 1), "the thread has time");
         assert!(!goes_aside(1000, WINDOW / 5, 1), "not much of the thread");
         assert!(!goes_aside(1000, Duration::ZERO, 100), "many small calls");
+    }
+
+    /// A flood of calls at the peers' port had all of the thread that answers heartbeats.
+    #[test]
+    fn strangers_have_a_small_part_of_the_thread_and_little_in_advance() {
+        let (mut allowance, began) = (Allowance::default(), Duration::from_secs(100));
+        let (mut now, mut had) = (began, Duration::ZERO);
+        while now < began + 10 * STRANGERS_ADVANCE {
+            let rest = allowance.spend(now, now + ROUND_MAX);
+            had += ROUND_MAX;
+            now += ROUND_MAX + rest;
+        }
+        let part = (now - began) / STRANGERS_ONE_IN;
+        assert!(had >= part && had <= part + STRANGERS_ADVANCE / STRANGERS_ONE_IN + ROUND_MAX, "{had:?}");
+        let later = now + Duration::from_secs(3600);
+        allowance.spend(now, later);
+        assert!(allowance.spend(later, later + ROUND_MAX).is_zero(), "the machine slept, and they did not work");
+    }
+
+    #[tokio::test]
+    async fn strangers_are_served() {
+        let turns = Turns::for_strangers(&Handle::current(), &Clock::system());
+        let (lane, (done, served)) = (turns.lane(), oneshot::channel());
+        lane.spawn(async move {
+            tokio::task::yield_now().await;
+            done.send(()).unwrap();
+        });
+        served.await.unwrap();
     }
 
     struct Told(Arc<AtomicBool>);

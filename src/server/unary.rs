@@ -3,7 +3,7 @@
 //! that every refusal is tonic's.
 //!
 //! tonic reads a unary request as a stream of messages through a buffer of its own and writes the answer as one; measured
-//! in `benches/README.md`, that costs more than looking up a key does.
+//! in `benches/HISTORY.md`, that costs more than looking up a key does.
 
 use std::collections::VecDeque;
 use std::pin::Pin;

@@ -1,10 +1,14 @@
 //! The threads that serve connections: one single-threaded runtime each, connections handed out in turn.
 //!
 //! A work-stealing runtime costs 1.3 to 2 times the CPU per call, nearly all of it wake-ups across threads.
+//!
+//! Other members are served by the thread that runs Raft, and wait for nobody there. Whoever connects to their port is a stranger until a
+//! member has spoken on that connection, and strangers take [turns](super::turns).
 
 use std::future::Future;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 use std::thread::JoinHandle;
 
 use hyper::rt::Executor;
@@ -14,6 +18,7 @@ use tokio::sync::{oneshot, watch as channel};
 use super::turns::{Lane, Turns};
 use crate::blocking::{SECOND_NICE, become_helper, give_way};
 use crate::clock::Clock;
+use crate::rpc::peer::Known;
 
 /// The runtimes that serve connections.
 pub struct Workers {
@@ -22,8 +27,10 @@ pub struct Workers {
     handles: Vec<Handle>,
     /// Serves clients that are heavy.
     aside: Option<Worker>,
-    /// For clients, the turns on each thread; other members have none and wait for none.
+    /// The turns on each thread, of clients or of strangers.
     turns: Vec<Turns>,
+    /// They are those of strangers.
+    are_for_strangers: bool,
     next: AtomicUsize,
     open: channel::Sender<usize>,
 }
@@ -31,18 +38,42 @@ pub struct Workers {
 /// Where a connection runs, and all its streams.
 #[derive(Clone)]
 pub enum Home {
-    /// Among the tasks of the runtime, Raft's perhaps: another member's.
-    Runtime(Handle),
     /// Where connections take turns: a client's.
-    Lane(Lane),
+    Client(Lane),
+    /// Among the tasks of the runtime that runs Raft: another member's. As long as it is not known to be one, where strangers take turns.
+    Peer { runtime: Handle, lane: Lane, known: Known },
+}
+
+impl Home {
+    /// By which it becomes known that a member is there, while that is not known.
+    pub fn unknown(&self) -> Option<&Known> {
+        match self {
+            Self::Client(_) => None,
+            Self::Peer { known, .. } => Some(known).filter(|known| !known.is_member()),
+        }
+    }
 }
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Home {
     fn execute(&self, future: F) {
         match self {
-            Self::Runtime(runtime) => drop(runtime.spawn(future)),
-            Self::Lane(lane) => lane.spawn(future),
+            Self::Client(lane) => lane.spawn(future),
+            Self::Peer { runtime, known, .. } if known.is_member() => drop(runtime.spawn(future)),
+            Self::Peer { runtime, lane, known } => lane.spawn(until_known(future, runtime.clone(), known.clone())),
         }
+    }
+}
+
+/// Runs a task here until a member is known to be at its connection, and from then on among the others of the runtime.
+async fn until_known(future: impl Future<Output = ()> + Send + 'static, runtime: Handle, known: Known) {
+    let mut future = Box::pin(future);
+    let has_ended = std::future::poll_fn(|cx| match future.as_mut().poll(cx) {
+        Poll::Ready(()) => Poll::Ready(true),
+        Poll::Pending if known.is_member() => Poll::Ready(false),
+        Poll::Pending => Poll::Pending,
+    });
+    if !has_ended.await {
+        drop(runtime.spawn(future));
     }
 }
 
@@ -135,13 +166,14 @@ impl Workers {
         drop(aside.handle().spawn(async { give_way(SECOND_NICE) }));
         let turns = handles.iter().map(|handle| Turns::start(handle, aside.handle(), clock)).collect();
         let (next, open) = (AtomicUsize::new(0), channel::channel(0).0);
-        Ok(Self { own, handles, aside: Some(aside), turns, next, open })
+        Ok(Self { own, handles, aside: Some(aside), turns, are_for_strangers: false, next, open })
     }
 
-    /// Serves other members on `raft`.
-    pub fn for_members(raft: &Handle) -> Self {
-        let (handles, next) = (vec![raft.clone()], AtomicUsize::new(0));
-        Self { own: Vec::new(), handles, aside: None, turns: Vec::new(), next, open: channel::channel(0).0 }
+    /// Serves other members on `raft`, and strangers who speak at their port.
+    pub fn for_members(raft: &Handle, clock: &Clock) -> Self {
+        let (handles, turns) = (vec![raft.clone()], vec![Turns::for_strangers(raft, clock)]);
+        let (next, open) = (AtomicUsize::new(0), channel::channel(0).0);
+        Self { own: Vec::new(), handles, aside: None, turns, are_for_strangers: true, next, open }
     }
 
     /// Where to spawn on each thread that these have for themselves.
@@ -168,16 +200,63 @@ impl Workers {
         &self.handles[self.next_index()]
     }
 
-    /// Where a new connection runs.
-    pub fn home(&self) -> Home {
+    /// For what must not run on the thread that runs Raft, and is not urgent.
+    pub fn aside(&self) -> &Handle {
+        self.aside.as_ref().map_or_else(|| self.next(), Worker::handle)
+    }
+
+    /// Where a new connection runs, on which `known` tells whether a member speaks.
+    pub fn home(&self, known: &Known) -> Home {
         let index = self.next_index();
-        match self.turns.get(index) {
-            Some(turns) => Home::Lane(turns.lane()),
-            None => Home::Runtime(self.handles[index].clone()),
+        let lane = self.turns[index].lane();
+        match self.are_for_strangers {
+            false => Home::Client(lane),
+            true => Home::Peer { runtime: self.handles[index].clone(), lane, known: known.clone() },
         }
     }
 
     fn next_index(&self) -> usize {
         self.next.fetch_add(1, Ordering::Relaxed) % self.handles.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_leaves_the_strangers_when_a_member_speaks_there() {
+        let workers = Workers::for_members(&Handle::current(), &Clock::system());
+        let known = Known::default();
+        let home = workers.home(&known);
+        // All strangers are one task of the runtime.
+        let run = async |home: &Home, until: oneshot::Receiver<()>| {
+            let (done, tasks) = oneshot::channel();
+            home.execute(async move {
+                let before = tokio::task::id();
+                until.await.unwrap();
+                tokio::task::yield_now().await;
+                done.send([before, tokio::task::id()]).unwrap();
+            });
+            tasks.await.unwrap()
+        };
+        let at_once = || {
+            let (go, until) = oneshot::channel();
+            go.send(()).unwrap();
+            until
+        };
+        let strangers = run(&home, at_once()).await;
+        assert_eq!(strangers[0], strangers[1]);
+        assert!(home.unknown().is_some());
+        let (go, until) = oneshot::channel();
+        let (moved, ()) = tokio::join!(run(&home, until), async {
+            tokio::task::yield_now().await;
+            known.note();
+            go.send(()).unwrap();
+        });
+        assert!(moved[0] == strangers[0] && moved[1] != strangers[0], "{moved:?}");
+        assert!(home.unknown().is_none());
+        let member = run(&home, at_once()).await;
+        assert!(member[0] == member[1] && member[0] != strangers[0]);
     }
 }

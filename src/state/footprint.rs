@@ -1,6 +1,7 @@
 //! How much memory the state takes, and for what. Called by whoever shows it.
 
 use super::store::Store;
+use super::volume::Volume;
 
 /// Bytes of memory. Those of records in files are not among them: the system decides what of these is in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,19 +21,22 @@ impl Store {
     /// caller.
     pub fn footprint(&self) -> Footprint {
         let lease_bytes = self.leases.read().about_bytes();
-        let (index, history_bytes) = {
+        let (index, history_bytes, volume_bytes) = {
             let data = self.data.read();
-            (data.index.clone(), data.history.batch_bytes())
+            let volume_bytes: u64 = data.volumes.iter().map(Volume::heap_bytes).sum();
+            (data.index.clone(), data.history.batch_bytes(), volume_bytes)
         };
-        let (index_bytes, record_bytes) = index.bytes();
-        Footprint { index_bytes, record_bytes, history_bytes, lease_bytes }
+        let (index_bytes, lone_bytes) = index.bytes();
+        Footprint { index_bytes, record_bytes: lone_bytes + volume_bytes, history_bytes, lease_bytes }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use crate::proto::etcdserverpb as pb;
-    use crate::state::{Command, Store};
+    use crate::state::{Command, Packing, Store};
 
     fn put(store: &Store, key: String) {
         let request = pb::PutRequest { key: key.into(), value: "v".into(), ..Default::default() };
@@ -53,6 +57,25 @@ mod tests {
             let request = pb::RangeRequest { key: "0".into(), range_end: "g".into(), revision, ..Default::default() };
             assert_eq!(store.view().range(&request).unwrap().count, revision - 1);
         }
+    }
+
+    /// A member that encrypts has all of its records there after a restart, and they were nobody's.
+    #[test]
+    fn records_that_lie_together_in_memory_are_counted_as_those_that_lie_alone() {
+        let store = Store::new();
+        (0..1000).for_each(|key| put(&store, format!("{key:05}")));
+        let alone = store.footprint().record_bytes;
+        assert!(store.put_all_away(1 << 14, &mut |packing| Some(packing.in_memory())));
+        let together = store.footprint().record_bytes;
+        assert!((alone / 2..alone * 2).contains(&together), "{alone} alone, {together} together");
+        let in_files = Store::new();
+        (0..1000).for_each(|key| put(&in_files, format!("{key:05}")));
+        let mut file = |packing: Packing| {
+            let bytes = Bytes::copy_from_slice(packing.as_bytes());
+            Some(packing.at(bytes))
+        };
+        assert!(in_files.put_all_away(1 << 14, &mut file));
+        assert_eq!(in_files.footprint().record_bytes, 0);
     }
 
     #[test]

@@ -40,6 +40,8 @@ struct Contents {
     /// Main revision of the last item.
     last: i64,
     record_bytes: u64,
+    /// Whether there is no file behind the block.
+    is_in_memory: bool,
 }
 
 /// A volume being written.
@@ -70,7 +72,7 @@ pub struct Item {
 impl Listing {
     /// Notes a record of so many bytes, whose item begins at `at`, behind those before.
     fn add(&mut self, main: i64, at: usize, bytes: usize) {
-        let Contents { offsets, last, record_bytes } = &mut self.contents;
+        let Contents { offsets, last, record_bytes, .. } = &mut self.contents;
         if offsets.is_empty() || self.items_since_offset >= ITEMS_PER_OFFSET && main > *last {
             offsets.push((main, at));
             self.items_since_offset = 0;
@@ -139,6 +141,7 @@ impl Packing {
     /// The volume, in memory.
     pub fn in_memory(mut self) -> Volume {
         let bytes = std::mem::take(&mut self.bytes);
+        self.listing.contents.is_in_memory = true;
         Volume { block: Block::new(bytes.into()), contents: self.listing.finish() }
     }
 }
@@ -163,7 +166,7 @@ impl Volume {
 
     /// Writes where what lies here.
     pub fn write_to(&self, output: &mut Output<'_>) {
-        let Contents { offsets, last, record_bytes } = &*self.contents;
+        let Contents { offsets, last, record_bytes, .. } = &*self.contents;
         output.number(*last as u64);
         output.number(*record_bytes);
         output.number(offsets.len() as u64);
@@ -185,7 +188,8 @@ impl Volume {
             at = at.checked_add(usize::try_from(input.number()?).ok()?)?;
             offsets.push((main, at));
         }
-        Some(Self { block: block.clone(), contents: Arc::new(Contents { offsets, last, record_bytes }) })
+        let contents = Contents { offsets, last, record_bytes, is_in_memory: false };
+        Some(Self { block: block.clone(), contents: Arc::new(contents) })
     }
 
     /// Where the records lie.
@@ -206,6 +210,11 @@ impl Volume {
     /// Bytes of all records in it.
     pub fn record_bytes(&self) -> u64 {
         self.contents.record_bytes
+    }
+
+    /// What it takes on the heap: nothing, if the system can take its memory back.
+    pub fn heap_bytes(&self) -> u64 {
+        if self.contents.is_in_memory { self.block.unread().len() as u64 } else { 0 }
     }
 
     /// Bytes of records in it that the index has.

@@ -560,10 +560,33 @@ pub fn is_restoring(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
     Ok(kind(disk, data_dir)?.is_some() && kind(disk, &data_dir.join(RESTORING_FILE))?.is_some())
 }
 
-/// Takes back [`begin_restore`], when nothing was put into the directory.
-pub fn give_up_restore(disk: &dyn Disk, data_dir: &Path, is_made: bool) -> Result<(), Error> {
+/// Takes back [`begin_restore`], with whatever was put since into the directory and into the log's own, where nobody has them open.
+pub fn give_up_restore(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>, is_made: bool) -> Result<(), Error> {
+    for dir in [wal_dir, Some(data_dir)].into_iter().flatten() {
+        if kind(disk, dir)?.is_some() {
+            remove_within(disk, dir).map_err(at("empty", dir))?;
+        }
+    }
+    // Durably the last: what is left of a member is none.
     remove_marker(disk, data_dir)?;
     if is_made { disk.remove_dir(data_dir).map_err(at("remove", data_dir)) } else { Ok(()) }
+}
+
+/// Removes everything in a directory but the marker, durably.
+fn remove_within(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    for name in disk.read_dir(dir)? {
+        let path = dir.join(&name);
+        if name == RESTORING_FILE || name == LOST_AND_FOUND {
+            continue;
+        }
+        if disk.kind(&path)? == Some(Kind::Dir) {
+            remove_within(disk, &path)?;
+            disk.remove_dir(&path)?;
+        } else {
+            disk.remove(&path)?;
+        }
+    }
+    disk.sync_dir(dir)
 }
 
 fn remove_marker(disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {

@@ -35,11 +35,13 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 pub use self::check::HashCheck;
 pub use self::hash_kv::{HashError, HashKv};
+pub use self::live_keys::LiveKeys;
 use self::read::BoltFile;
 pub use self::read::{Cursor, Entry};
 pub use self::rewrite::rewrite;
 use self::write::BoltWriter;
 pub use self::write::Layout;
+use super::compressed;
 use super::engine::RevisionKey;
 use super::fs::{Disk, File, Open, RealDisk, parent_of};
 use crate::proto::Record;
@@ -50,6 +52,7 @@ use crate::proto::leasepb::Lease;
 mod check;
 mod hash_kv;
 mod layout;
+mod live_keys;
 mod read;
 mod rewrite;
 #[cfg(test)]
@@ -65,6 +68,8 @@ const HASH_BYTES: u64 = 32;
 const STREAM: &str = "snapshot stream";
 /// Suffix of a file that is not finished.
 const TMP_SUFFIX: &str = ".tmp";
+/// Shorter images are not worth compressing.
+const COMPRESSED_BYTES_MIN: u64 = if cfg!(any(test, feature = "simulation")) { 1 << 20 } else { 8 << 20 };
 
 /// Why a snapshot file could not be written or read.
 #[derive(Debug, thiserror::Error)]
@@ -268,10 +273,19 @@ pub struct Auth {
 /// What [`SnapshotWriter::finish`] made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Finished {
-    /// Bytes of the file, hash included.
+    /// Bytes of the file, hash included, as its readers see them.
     pub bytes: u64,
     /// The hash behind the image.
     pub sha256: [u8; 32],
+}
+
+/// How a file is written whose content was measured.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Manner {
+    /// Whether the process does nothing else: the hash is computed beside the writing then.
+    pub is_alone: bool,
+    /// Whether a long image may be [`compressed`]. [`SnapshotReader`] reads such files; etcd's tools do not.
+    pub is_compressed: bool,
 }
 
 /// Writes a snapshot: one bucket after the other in any order, each with ascending keys. A file appears under its
@@ -308,7 +322,7 @@ impl SnapshotWriter {
     }
 
     /// As [`SnapshotWriter::create_on`], for the content that was measured. The hash is then that of what was to be written, and
-    /// nothing is read for it; where the process does nothing else (`is_alone`), it is computed beside the writing.
+    /// nothing is read for it.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -316,9 +330,13 @@ impl SnapshotWriter {
         disk: Arc<dyn Disk>,
         path: &Path,
         layout: &Layout,
-        is_alone: bool,
+        manner: Manner,
     ) -> Result<Self, Error> {
-        Self::create_with(disk, path, |file, path| BoltWriter::measured(file, path, layout, is_alone))
+        Self::create_with(disk, path, |file, path| {
+            let is_compressed = manner.is_compressed && layout.bytes() >= COMPRESSED_BYTES_MIN;
+            let file = if is_compressed { compressed::write(file).map_err(io("write", path))? } else { file };
+            BoltWriter::measured(file, path, layout, manner.is_alone)
+        })
     }
 
     fn create_with(
@@ -735,7 +753,8 @@ impl SnapshotReader {
         Ok(())
     }
 
-    fn corrupt(&self, reason: impl Into<String>) -> Error {
+    /// Says that something in this file makes no sense.
+    pub fn corrupt(&self, reason: impl Into<String>) -> Error {
         Error::corrupt(&self.path, reason)
     }
 }

@@ -34,7 +34,8 @@ pub enum Open {
     /// An existing file, to be read and written.
     Write,
     /// As [`Open::Write`], past the system's cache: whoever writes gives whole pages, from a [`PageBuffer`], and waits until the
-    /// disk has them. Others who have the file open see what was written. `InvalidInput` or `Unsupported` where there is
+    /// disk has them. Others who have the file open see what was written. Whoever reads whole pages gets what the disk has, which is
+    /// less than others see after a failed sync. `InvalidInput` or `Unsupported` where there is
     /// no such thing; `InvalidInput` from a write, of which nothing was done, where pages are larger.
     WritePages,
     /// To be read and written; made if absent (mode 0600), emptied if present.
@@ -201,7 +202,7 @@ pub struct PageBuffer {
 
 impl PageBuffer {
     /// The parts behind each other, and zeroes up to the end of a page.
-    pub fn of(&mut self, parts: &[&[u8]]) -> &[u8] {
+    pub fn of(&mut self, parts: &[&[u8]]) -> &mut [u8] {
         let len = parts.iter().map(|part| part.len()).sum::<usize>().next_multiple_of(PAGE_BYTES);
         if self.bytes.len() < len + PAGE_BYTES {
             self.bytes = vec![0; len.next_power_of_two() + PAGE_BYTES];

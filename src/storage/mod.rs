@@ -1,5 +1,7 @@
 //! Bytes on disk. Knows no clients, no Raft and no meaning of what it keeps; `state` and `raft` use it.
 
+#[cfg_attr(not(feature = "full"), path = "compressed/absent.rs")]
+pub mod compressed;
 pub mod data_dir;
 pub mod encrypted;
 pub mod engine;

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::fs::{Disk, File, Map, Open};
+use super::fs::{self, Disk, File, Map, Open};
 use crate::paging::{self, Mapped};
 
 /// Fewer bytes than this may stay in memory.
@@ -197,12 +197,21 @@ impl Shelf {
     /// The bytes of such a file that is there already. All of it is read before it is mapped: at a place that the disk cannot read,
     /// a look at the map would end the process, and each one after it that finds the file.
     ///
+    /// The system maps only so many files for a process (`vm.max_map_count`). What is beyond that lies on the heap, as whatever cannot be
+    /// [put](Shelf::put) here, or no start would succeed any more.
+    ///
     /// # Errors
     /// The file system's.
     pub fn share(&self, path: &Path) -> io::Result<Bytes> {
         let file = self.place.disk.open(path, Open::Read)?;
         let crc = read_through(&*file)?;
-        let map = file.map()?;
+        let map = match file.map() {
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
+                tracing::warn!(%error, "the system maps no more files (vm.max_map_count); records stay in memory");
+                return fs::read(&*self.place.disk, path).map(Bytes::from);
+            }
+            map => map?,
+        };
         let number = self.number();
         let is_named = self.place.disk.link(path, &self.place.path(number)).is_ok();
         Ok(self.hold(map, is_named.then(|| (self.place.clone(), number)), crc))
@@ -427,6 +436,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         what_is_put_there_is_read_and_leaves_nothing(Arc::new(RealDisk), &dir.path().join("shelf"));
         what_is_put_there_is_read_and_leaves_nothing(Arc::new(SimDisk::new()), Path::new("/shelf"));
+    }
+
+    /// A start needs as many maps as the process before had, and each one failed.
+    #[test]
+    fn what_cannot_be_mapped_any_more_is_read_into_memory() {
+        let disk = SimDisk::new();
+        let shelf = Shelf::open(Arc::new(disk.clone()), "/shelf".into()).unwrap();
+        let path = Path::new("/another's");
+        drop(shelf.put_at(path, &[7; 9000]).unwrap());
+        disk.set_faults(Faults { refuse_maps: true, ..Faults::default() });
+        assert!(shelf.put(&[8; 9000]).is_err(), "whoever puts it there still has it");
+        assert_eq!(shelf.share(path).unwrap(), [7; 9000][..]);
     }
 
     /// A checkpoint has such files. The member died of one bad sector, and again at each start, though snapshot and log had all that

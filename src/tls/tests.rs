@@ -132,9 +132,13 @@ async fn only_whom_the_authority_vouches_for_is_let_in() {
     assert_eq!(&*visit(&acceptor, &files.authority, Some(&known)).await.unwrap().common_name, "someone");
     let stranger = Authority::new("theirs").issue("someone", &[]);
     let expired = files.authority.issue_expired("someone", &[]);
-    for (leaf, part) in [(None, "no certificates"), (Some(&stranger), "UnknownIssuer"), (Some(&expired), "expired")] {
+    for (leaf, text) in [
+        (None, "tls: client didn't provide a certificate"),
+        (Some(&stranger), "tls: failed to verify certificate: x509: certificate signed by unknown authority"),
+        (Some(&expired), "tls: failed to verify certificate: x509: certificate has expired or is not yet valid: "),
+    ] {
         let error = visit(&acceptor, &files.authority, leaf).await.unwrap_err().to_string();
-        assert!(error.contains(part), "{error}");
+        assert!(error.starts_with(text), "{error}");
     }
 }
 
@@ -144,7 +148,7 @@ async fn a_dialer_believes_only_its_authority_and_the_name_it_asked_for() {
     let acceptor = others.open().peer.unwrap();
     let (connected, _) = meet(&files.open().dialer, &acceptor).await;
     let error = connected.map(drop).unwrap_err().to_string();
-    assert!(error.starts_with("invalid peer certificate"), "{error}");
+    assert!(error.ends_with("x509: certificate signed by unknown authority"), "{error}");
     let (connected, accepted) = sockets().await;
     let dialer = others.open().dialer;
     let (connected, _) = tokio::join!(dialer.connect("example.com", connected), accept(&acceptor, accepted));
@@ -166,7 +170,17 @@ async fn a_dialer_of_its_own_certificate_shows_that_and_without_a_ca_asks_the_sy
     let (connected, _) = meet(&self::open(&open).unwrap().dialer, &acceptor).await;
     // Whether the system has CAs or not, ours is none of them.
     let error = connected.map(drop).unwrap_err().to_string();
-    assert!(error.contains("UnknownIssuer") || error.starts_with("no CA vouches"), "{error}");
+    assert!(error.contains("unknown authority") || error.starts_with("no CA vouches"), "{error}");
+}
+
+#[test]
+fn what_the_other_side_says_is_told_in_gos_words() {
+    let told = |alert: u8| {
+        let alert = rustls::Error::AlertReceived(AlertDescription::from(alert));
+        Error::Handshake(io::Error::new(io::ErrorKind::InvalidData, alert)).to_string()
+    };
+    assert_eq!(told(42), "remote error: tls: bad certificate");
+    assert_eq!(told(201), "remote error: tls: alert(201)");
 }
 
 #[tokio::test]
@@ -179,6 +193,13 @@ async fn names_are_let_in_by_common_name_or_by_host_name() {
     let other = files.authority.issue("other", &[]);
     let error = visit(&acceptor, &files.authority, Some(&other)).await.unwrap_err().to_string();
     assert!(error.starts_with("client certificate authentication failed: the certificate of \"other\""), "{error}");
+
+    // Whoever is connected to has to have one as well, and hears of it.
+    files.tls.allowed_cns = vec!["a".into()];
+    let (connected, accepted) = meet(&files.open().dialer, &acceptor).await;
+    let error = connected.map(drop).unwrap_err().to_string();
+    assert!(error.starts_with("client certificate authentication failed"), "{error}");
+    assert_eq!(accepted.map(drop).unwrap_err().to_string(), "remote error: tls: bad certificate");
 
     (files.tls.allowed_cns, files.tls.allowed_hostnames) = (vec![], vec!["b.example.com".into()]);
     files.tls.skip_client_san_verification = true;

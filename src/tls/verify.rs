@@ -53,24 +53,20 @@ impl Allowed {
         })
     }
 
-    fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
+    fn admit(&self, certificate: &CertificateDer<'_>) -> Result<bool, rustls::Error> {
         if self.common_names.is_empty() && self.host_names.is_empty() && self.wildcards.is_empty() {
-            return Ok(());
+            return Ok(true);
         }
-        let name = common_name(certificate);
-        if name.as_ref().is_some_and(|name| self.common_names.contains(name))
+        if common_name(certificate).is_some_and(|name| self.common_names.contains(&name))
             || self.wildcards.iter().any(|wildcard| names::carries(certificate, wildcard))
         {
-            return Ok(());
+            return Ok(true);
         }
-        if !self.host_names.is_empty() {
-            let parsed = ParsedCertificate::try_from(certificate)?;
-            if self.host_names.iter().any(|host| verify_server_name(&parsed, host).is_ok()) {
-                return Ok(());
-            }
+        if self.host_names.is_empty() {
+            return Ok(false);
         }
-        let refusal = OtherError(Arc::new(NotAllowed(name.unwrap_or_default())));
-        Err(rustls::Error::InvalidCertificate(CertificateError::Other(refusal)))
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        Ok(self.host_names.iter().any(|host| verify_server_name(&parsed, host).is_ok()))
     }
 }
 
@@ -84,11 +80,17 @@ pub struct Policy {
 }
 
 impl Policy {
-    fn check(&self, certificate: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+    /// Refuses who is revoked; who has none of the names for the reason that is given.
+    fn check(
+        &self,
+        certificate: &CertificateDer<'_>,
+        rest: &[CertificateDer<'_>],
+        nameless: impl FnOnce() -> CertificateError,
+    ) -> Result<(), rustls::Error> {
         if std::iter::once(certificate).chain(rest).any(|certificate| self.revoked.has(certificate)) {
             return Err(rustls::Error::InvalidCertificate(CertificateError::Revoked));
         }
-        self.allowed.check(certificate)
+        if self.allowed.admit(certificate)? { Ok(()) } else { Err(rustls::Error::InvalidCertificate(nameless())) }
     }
 }
 
@@ -187,7 +189,9 @@ impl ClientCertVerifier for Connecting {
                 .and_then(|chain| chain.verify_client_cert(end_entity, intermediates, now)),
         };
         let verified = self.trust.judge(verdict, end_entity, intermediates, now, Use::Client)?;
-        self.policy.check(end_entity, intermediates)?;
+        self.policy.check(end_entity, intermediates, || {
+            CertificateError::Other(OtherError(Arc::new(NotAllowed(common_name(end_entity).unwrap_or_default()))))
+        })?;
         Ok(verified.unwrap_or_else(ClientCertVerified::assertion))
     }
 
@@ -254,7 +258,8 @@ impl ServerCertVerifier for Connected {
         if verified.is_none() {
             verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
         }
-        self.policy.check(end_entity, intermediates)?;
+        // For this reason the other side is told that its certificate is bad, as by Go.
+        self.policy.check(end_entity, intermediates, || CertificateError::NotValidForName)?;
         Ok(verified.unwrap_or_else(ServerCertVerified::assertion))
     }
 

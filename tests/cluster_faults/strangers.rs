@@ -10,6 +10,7 @@ use kelson::proto::peer;
 use kelson::state::Command;
 use kelson::testing::State;
 use peer::peer_client::PeerClient;
+use prost::Message;
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -110,14 +111,52 @@ async fn nothing_that_is_said_in_a_members_name_is_believed() {
     assert!(cluster.member(leader).server().node().store().lease(9).is_none());
 }
 
+/// Members put many in one call.
+#[tokio::test]
+async fn each_question_of_a_call_is_answered_or_refused_by_itself() {
+    let cluster = steady().await;
+    let Stranger { mut client, envelope } = Stranger::connect(&cluster, cluster.member(1).id(), 0).await;
+    let question = |number, method: &str, shown| {
+        let message = peer::ConfirmRequest { envelope, shown, ..Default::default() }.encode_to_vec().into();
+        peer::Question { number, method: method.to_owned(), message }
+    };
+    // Whether a secret is its own a member says to anybody.
+    let questions = [question(1, "Confirm", None), question(2, "Confirm", Some(7)), question(3, "None", None)];
+    let mut replies = client.talk(futures_util::stream::iter(questions)).await.unwrap().into_inner();
+    let mut codes = Vec::new();
+    while let Some(peer::Reply { number, code, .. }) = replies.message().await.unwrap() {
+        codes.push((number, Code::from(code)));
+    }
+    codes.sort_unstable_by_key(|(number, _)| *number);
+    assert_eq!(codes, [(1, Code::Unauthenticated), (2, Code::Ok), (3, Code::Unimplemented)]);
+}
+
+/// The longest message held thirty million entries of two bytes each, which took gigabytes, and a second of the thread that runs Raft.
+#[tokio::test]
+async fn what_a_stranger_sends_is_not_read() {
+    let cluster = steady().await;
+    let Stranger { envelope, .. } = Stranger::connect(&cluster, cluster.member(1).id(), 0).await;
+    let endpoint = Endpoint::from_shared(peer_url(&cluster, 0)).expect("a URL");
+    let mut client = tonic::client::Grpc::new(endpoint.connect().await.expect("it listens"));
+    for method in ["Append", "Propose"] {
+        client.ready().await.expect("it is connected");
+        // Whoever reads this as what it is sent for refuses it for that.
+        let nonsense = tonic::Request::new(peer::HashKvRequest { envelope, revision: 1 });
+        let path = format!("/kelson_peer.Peer/{method}").parse().expect("a path");
+        let codec = kelson::proto::Codec::<peer::HashKvRequest, peer::ProposeResponse>::default();
+        let refusal = client.unary(nonsense, path, codec).await.expect_err("it is no member");
+        assert_eq!(refusal.code(), Code::Unauthenticated, "{method}: {refusal}");
+    }
+}
+
 /// It became one of the others to itself, whom it asks whether it was removed: its own word was enough to stay for ever.
 #[tokio::test]
 async fn nobody_speaks_to_a_member_in_its_own_name() {
     let cluster = steady().await;
     let id = cluster.member(0).id();
     let Stranger { mut client, envelope } = Stranger::connect(&cluster, id, 0).await;
-    let refusal =
-        client.confirm(peer::ConfirmRequest { envelope, shown: None }).await.expect_err("it is somebody else");
+    let request = peer::ConfirmRequest { envelope, ..peer::ConfirmRequest::default() };
+    let refusal = client.confirm(request).await.expect_err("it is somebody else");
     assert_eq!(refusal.code(), Code::Unauthenticated);
     assert!(cluster.member(0).server().node().peers().get(id).is_none());
 }

@@ -1,4 +1,4 @@
-//! A server that speaks as much of S3 as backups need, holds its objects in memory, and fails on purpose: it refuses, hangs up
+//! A server that speaks as much of S3 as backups need, which is what Google's store takes, too, holds its objects in memory, and fails on purpose: it refuses, hangs up
 //! before or after it has done what it was asked for, sends half an answer, or keeps half of what it was sent and says that
 //! all is well.
 
@@ -122,7 +122,7 @@ fn read(reader: &mut impl BufRead) -> Option<Request> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let query = query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (key.to_owned(), value.replace("%2F", "/"))
+        (key.to_owned(), decode(value))
     });
     let number = |header: &str| {
         lines.iter().find_map(|line| {
@@ -134,8 +134,20 @@ fn read(reader: &mut impl BufRead) -> Option<Request> {
     };
     let mut body = vec![0; number("content-length").unwrap_or(0)];
     reader.read_exact(&mut body).ok()?;
-    let (path, query) = (path.trim_start_matches('/').to_owned(), query.collect());
+    let (path, query) = (decode(path.trim_start_matches('/')), query.collect());
     Some(Request { method, path, query, from: number("range"), body })
+}
+
+/// What is written `%2F` and so on; for Google's store that is everything but letters and digits.
+fn decode(text: &str) -> String {
+    let mut parts = text.split('%');
+    let mut decoded = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (code, rest) = part.split_at(2);
+        decoded.push(char::from(u8::from_str_radix(code, 16).expect("two hex digits")));
+        decoded += rest;
+    }
+    decoded
 }
 
 /// Whether the connection may go on.

@@ -168,10 +168,12 @@ async fn connect(endpoint: &str) -> Channel {
     let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("a URL");
     let connected = async {
         loop {
-            if let Ok(channel) = endpoint.connect().await
-                && MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await.is_ok()
-            {
-                return channel;
+            if let Ok(channel) = endpoint.connect().await {
+                let answer = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await;
+                // Where there are users, nobody is refused in these words.
+                if answer.map_or_else(|status| status.code() == Code::InvalidArgument, |_| true) {
+                    return channel;
+                }
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -31,6 +31,8 @@ pub struct Member {
     log: PathBuf,
     /// Given at every start, beside those that every member has.
     flags: Vec<String>,
+    /// Files that it may have open, where that is less than usual.
+    pub files_max: Option<u64>,
     /// What its environment holds besides `PATH`.
     pub environment: Vec<(&'static str, String)>,
     /// `--initial-cluster` and `--initial-cluster-state` of the last start.
@@ -55,6 +57,7 @@ impl Member {
             route: Route::default(),
             log: root.join(format!("{name}.log")),
             flags: Vec::new(),
+            files_max: None,
             environment: Vec::new(),
             beginning: Default::default(),
             child: None,
@@ -87,9 +90,14 @@ impl Member {
         assert!(self.child.is_none(), "{} runs", self.name);
         let [cluster, state] = &self.beginning;
         let log = File::create(&self.log).unwrap();
-        let mut command = match &self.route.namespace {
-            None => Command::new(KELSON),
-            Some(namespace) => {
+        let mut command = match (&self.route.namespace, self.files_max) {
+            (None, None) => Command::new(KELSON),
+            (None, Some(files)) => {
+                let mut command = Command::new("sh");
+                command.args(["-c", &format!("ulimit -n {files} && exec \"$0\" \"$@\""), KELSON]);
+                command
+            }
+            (Some(namespace), _) => {
                 let mut command = Command::new("ip");
                 command.args(["netns", "exec", namespace, KELSON]);
                 command

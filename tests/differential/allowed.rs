@@ -227,10 +227,13 @@ fn range_stream_target(step: &Step, etcd: &mut Value, kelson: &mut Value) -> boo
 
 fn range_without_keys(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool {
     let message = match step {
-        Step::RangeStream(message) => Some(message),
+        Step::RangeStream(message) | Step::WatchCreate { message, .. } => Some(message),
         _ => step.call().map(|(_, message)| message),
     };
-    let is_refused = |answer: &Value| answer["error"]["code"] == "PermissionDenied";
+    let is_refused = |answer: &Value| {
+        let reason = answer["cancel_reason"].as_str().unwrap_or_default();
+        answer["error"]["code"] == "PermissionDenied" || reason.contains("code = PermissionDenied")
+    };
     if is_refused(etcd) == is_refused(kelson) || !message.is_some_and(ends_before_it_begins) {
         return false;
     }

@@ -703,6 +703,38 @@ async fn times_are_told_apart_also_while_the_place_is_slow() {
 const SENT_IN_PARTS: usize = 20;
 const PART_OF_THEM_BYTES: usize = 1 << 20;
 
+/// Whether a list names a revision by a snapshot, before which nothing torn is left, and by the log, which has what lies between two.
+fn holds(list: &str, revision: i64) -> bool {
+    let has =
+        |what: &str| list.lines().any(|line| line.contains(what) && line.contains(&format!("revision {revision} ")));
+    has("snapshot ") && has("log until ")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_of_googles_holds_backups_as_well() {
+    let scratch = tempfile::tempdir().unwrap();
+    let store = BucketServer::start(0x5eed);
+    let environment = [("GOOGLE_BASE_URL", store.url.clone()), ("GOOGLE_BEARER_TOKEN", "token".to_owned())];
+    let from = "gs://bucket/some/prefix";
+    let flags = ["--backup-url=gs://bucket/some/prefix", "--backup-interval=1s", "--backup-log-interval=20ms"];
+    let mut member = Member::new(scratch.path(), "m").with(&flags.map(str::to_owned));
+    member.environment = environment.to_vec();
+    member.start(&initial_cluster([&member]), "new");
+    member.ready().await;
+    let mut last = 0;
+    for number in 0..SENT_IN_PARTS {
+        (last, _) = member.client().put(&format!("/large/{number}"), &"x".repeat(PART_OF_THEM_BYTES)).await;
+    }
+    let ask = |args: &[&str]| kelson_knowing(&environment, args);
+    until("all to be kept", async || holds(&ask(&["backup", "list", "--from", from]).1, last)).await;
+    member.stop().await;
+    assert!(store.paths().iter().all(|path| path.starts_with("bucket/some/prefix/")), "{:?}", store.paths());
+    let (code, said) = ask(&["backup", "verify", "--from", from]);
+    assert!(code == 0 && said.contains("all are good"), "{said}");
+    let (code, said) = ask(&["backup", "drill", "--from", from]);
+    assert!(code == 0 && said.contains("as in the backup"), "{said}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_fails_and_tears_loses_nothing_and_holds_nothing_torn() {
     let scratch = tempfile::tempdir().unwrap();
@@ -723,14 +755,7 @@ async fn a_store_that_fails_and_tears_loses_nothing_and_holds_nothing_torn() {
         client.put(&format!("/large/{number}"), &"x".repeat(PART_OF_THEM_BYTES)).await;
     }
     let ask = |args: &[&str]| kelson_knowing(&environment, args);
-    // By a snapshot, before which nothing torn is left, and by the log, which has what lies between two.
-    let holds = |revision: i64| {
-        let (_, list) = ask(&["backup", "list", "--from", from]);
-        let has = |what: &str| {
-            list.lines().any(|line| line.contains(what) && line.contains(&format!("revision {revision} ")))
-        };
-        has("snapshot ") && has("log until ")
-    };
+    let holds = |revision| holds(&ask(&["backup", "list", "--from", from]).1, revision);
     let (first, _) = client.put("/begun", "now").await;
     until("a first snapshot", async || holds(first)).await;
 

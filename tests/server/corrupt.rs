@@ -69,7 +69,7 @@ async fn a_follower_that_differs_is_found_and_all_writes_stop() {
     }
     let mut maintenance = MaintenanceClient::new(channel(&servers[leader]).await);
     let status = maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner();
-    assert_eq!(status.errors, [format!("memberID:{} alarm:CORRUPT ", id(&servers[follower]))]);
+    assert_eq!(status.errors, [format!("memberID:{} alarm:CORRUPT", id(&servers[follower]))]);
     shutdown(servers).await;
 }
 

@@ -7,9 +7,11 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures_util::future::join_all;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
+use kelson::config::Encryption;
 use kelson::proto::kms::key_management_service_server::{KeyManagementService, KeyManagementServiceServer};
 use kelson::proto::kms::{
     DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, StatusRequest, StatusResponse,
@@ -115,11 +117,13 @@ fn flags(backups: &Path) -> Vec<String> {
 }
 
 async fn has_backup(member: &Member, writes: u32) {
-    until("everything in the backup", async || {
-        metric(member, "kelson_backup_snapshot_timestamp_seconds").await > Some(0.0)
-            && metric(member, "kelson_backup_kept_revision").await > Some(f64::from(writes))
-    })
-    .await;
+    until("everything in the backup", async || is_in_backup(member, writes).await).await;
+}
+
+/// Whether this member leads, and has kept so many writes.
+async fn is_in_backup(member: &Member, writes: u32) -> bool {
+    metric(member, "kelson_backup_snapshot_timestamp_seconds").await > Some(0.0)
+        && metric(member, "kelson_backup_kept_revision").await > Some(f64::from(writes))
 }
 
 #[tokio::test]
@@ -430,6 +434,39 @@ async fn a_member_is_sent_a_snapshot_by_one_with_another_key() {
         assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());
     }
     assert!(members[away].log().contains("received and saved database snapshot"), "it was sent one");
+}
+
+/// Each new leader began a timeline, and what had been written just before was in none.
+#[tokio::test]
+async fn a_new_leader_goes_on_with_a_backup_that_another_key_has_encrypted() {
+    let directory = tempfile::tempdir().unwrap();
+    let backups = directory.path().join("backups");
+    let mut members = Vec::new();
+    for (name, key) in ["a", "b", "c"].into_iter().zip(KEYS) {
+        fs::create_dir(directory.path().join(name)).unwrap();
+        let file = KeyFile::new(&directory.path().join(name), &[key]);
+        let flags = [format!("--backup-dir={}", backups.display()), "--backup-log-interval=50ms".to_owned()];
+        members.push(Member::new(directory.path(), name).with(&flags).with(&[file.flag()]));
+    }
+    start_all(&mut members).await;
+    for writes in [20, 40] {
+        // The one that led is gone the second time.
+        let led = leader(&members).await;
+        write(&members[0], writes - 20..writes).await;
+        until("everything in the backup", async || {
+            join_all(members.iter().map(|member| is_in_backup(member, writes))).await.contains(&true)
+        })
+        .await;
+        members.remove(led).kill();
+    }
+    drop(members);
+
+    let from = backups.to_str().unwrap();
+    let (_, catalogue) = kelson::backup::open(from, &Encryption::default()).unwrap();
+    assert_eq!(catalogue.timelines.len(), 1, "{catalogue:#?}");
+    let all = KeyFile::new(directory.path(), &KEYS).flag();
+    let (is_whole, said) = run(&["backup", "verify", "--from", from, &all]);
+    assert!(is_whole && said.contains("all are good"), "{said}");
 }
 
 /// A KMS that is worth nothing: it turns the bits over, and adds the name of its key.

@@ -219,6 +219,19 @@ fn settings_that_only_look_protected_stop_the_start() {
     }
 }
 
+/// A list that a hardening guide gives for etcd did not let a member start.
+#[test]
+fn of_the_cipher_suites_that_are_named_those_are_used_that_there_are() {
+    let kept = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384";
+    let (one, other) = ("TLS_RSA_WITH_AES_256_GCM_SHA384", "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA");
+    let (config, warnings) = read(&[&format!("--cipher-suites={one},{kept},{other}")], &[]);
+    assert_eq!(config.cipher_suites, kept.split(',').collect::<Vec<_>>());
+    let missing = format!("--cipher-suites: there is no {one}, {other} here; what else is named is used");
+    assert_eq!(warnings, [missing]);
+    let Error::Invalid(refusal) = refuse(&[&format!("--cipher-suites={one}")]) else { panic!("a usage error") };
+    assert!(refusal.starts_with(&format!("--cipher-suites: there is no {one} here, and nothing else")), "{refusal}");
+}
+
 #[test]
 fn what_has_no_effect_warns_once_and_only_when_asked_for() {
     let (_, warnings) = read(&["--max-wals=5", "--backend-batch-limit=0", "--downgrade-check-time=5000ms"], &[]);

@@ -16,11 +16,11 @@ use crate::common::*;
 const OWN: [&str; 6] = ["cluster_id", "member_id", "raft_term", "memberID", "leader", "token"];
 
 /// One HTTP/1.1 connection.
-struct Http(BufReader<TcpStream>);
+pub struct Http(BufReader<TcpStream>);
 
 /// The head of an answer.
 #[derive(Debug, Default)]
-struct Head {
+pub struct Head {
     status: u16,
     headers: Vec<(String, String)>,
 }
@@ -33,11 +33,15 @@ impl Head {
 
 impl Http {
     async fn connect(member: &Member) -> Self {
-        let address = member.endpoint.trim_start_matches("http://");
+        Self::to(&member.endpoint).await
+    }
+
+    pub async fn to(endpoint: &str) -> Self {
+        let address = endpoint.trim_start_matches("http://");
         Self(BufReader::new(TcpStream::connect(address).await.unwrap()))
     }
 
-    async fn send(&mut self, line: &str, headers: &[(&str, &str)], body: &str) {
+    pub async fn send(&mut self, line: &str, headers: &[(&str, &str)], body: &str) {
         let mut request = format!("{line} HTTP/1.1\r\nhost: localhost\r\n");
         for (name, value) in headers {
             write!(request, "{name}: {value}\r\n").unwrap();
@@ -55,7 +59,7 @@ impl Http {
         line.trim_end().to_owned()
     }
 
-    async fn head(&mut self) -> Head {
+    pub async fn head(&mut self) -> Head {
         let status = self.line().await.split(' ').nth(1).expect("a status").parse().unwrap();
         let mut head = Head { status, headers: Vec::new() };
         loop {
@@ -66,14 +70,14 @@ impl Http {
     }
 
     /// The next chunk of a body; empty at its end.
-    async fn chunk(&mut self) -> String {
+    pub async fn chunk(&mut self) -> String {
         let len = usize::from_str_radix(&self.line().await, 16).unwrap();
         let mut chunk = vec![0; len + 2];
         self.0.read_exact(&mut chunk).await.unwrap();
         text(&chunk[..len])
     }
 
-    async fn body(&mut self, head: &Head) -> String {
+    pub async fn body(&mut self, head: &Head) -> String {
         if let Some(len) = head.header("content-length") {
             let mut body = vec![0; len.parse().unwrap()];
             self.0.read_exact(&mut body).await.unwrap();
@@ -90,7 +94,7 @@ impl Http {
     }
 }
 
-async fn ask(member: &Member, line: &str, headers: &[(&str, &str)], body: &str) -> (Head, String) {
+pub async fn ask(member: &Member, line: &str, headers: &[(&str, &str)], body: &str) -> (Head, String) {
     let mut http = Http::connect(member).await;
     http.send(line, headers, body).await;
     let head = http.head().await;
@@ -178,7 +182,7 @@ async fn apisix_gets_what_etcd_gave_it() {
     assert_eq!((&refused["created"], &refused["canceled"]), (&json!(true), &json!(true)));
 }
 
-fn result(line: &str) -> Value {
+pub fn result(line: &str) -> Value {
     assert!(line.ends_with("}\n"), "a document and a line feed: {line:?}");
     serde_json::from_str::<Value>(line).unwrap()["result"].take()
 }
@@ -275,6 +279,38 @@ async fn a_websocket_that_is_closed_ends_its_call_whatever_was_said_last() {
     http.0.write_all(&[0x88, 0x80, 0, 0, 0, 0]).await.unwrap();
     let mut end = Vec::new();
     tokio::time::timeout(PATIENCE, http.0.read_to_end(&mut end)).await.expect("the member closes, too").unwrap();
+}
+
+/// Each could keep four megabytes of the memory for ever.
+#[tokio::test]
+async fn messages_that_never_end_cost_whoever_sends_them_the_websocket() {
+    const BYTES: usize = 4 << 20;
+    // Room for sixteen requests of half the length.
+    let config = kelson::Config { unread_answer_bytes: 1 << 20, ..kelson::Config::for_test() };
+    let member = Member::start_with(config).await;
+    let headers = [
+        ("connection", "Upgrade"),
+        ("upgrade", "websocket"),
+        ("sec-websocket-version", "13"),
+        ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ=="),
+    ];
+    let half = [&[0x82, 0xff][..], &(BYTES as u64).to_be_bytes(), &[0; 4], &vec![b' '; BYTES - 1]].concat();
+    let mut attackers = Vec::new();
+    for _ in 0..12 {
+        let mut http = Http::connect(&member).await;
+        http.send("GET /v3/watch", &headers, "").await;
+        assert_eq!(http.head().await.status, 101);
+        let half = half.clone();
+        attackers.push(Box::pin(async move {
+            // Who is sent away in the middle may see that it was broken off.
+            let written = http.0.write_all(&half).await;
+            written.is_err() || !matches!(http.0.read(&mut [0]).await, Ok(1))
+        }));
+    }
+    let (is_sent_away, ..) =
+        tokio::time::timeout(PATIENCE, futures_util::future::select_all(attackers)).await.expect("one ends");
+    assert!(is_sent_away);
+    member.put("k", "v").await;
 }
 
 #[tokio::test]

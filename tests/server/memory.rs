@@ -29,14 +29,20 @@ impl Split {
 
     #[track_caller]
     fn part(&self, name: &str) -> u64 {
-        let parts = self.0["parts"].as_array().unwrap();
-        let part = parts.iter().find(|part| part["part"] == name);
-        part.and_then(|part| part["bytes"].as_u64()).unwrap_or_else(|| panic!("no part {name} in {}", self.0))
+        let part = self.parts().find(|(part, _)| *part == name);
+        part.unwrap_or_else(|| panic!("no part {name} in {}", self.0)).1
     }
 
-    /// What is the process's own: the system takes back the rest when it needs it.
-    fn own(&self) -> u64 {
-        self.0["resident_bytes"].as_u64().unwrap() - self.part("files")
+    fn parts(&self) -> impl Iterator<Item = (&str, u64)> {
+        let parts = self.0["parts"].as_array().unwrap();
+        parts.iter().map(|part| (part["part"].as_str().unwrap(), part["bytes"].as_u64().unwrap()))
+    }
+
+    /// Whether it is said of all but a seventh what it is for, and not of much more than there is.
+    fn is_known(&self) -> bool {
+        let resident = self.0["resident_bytes"].as_u64().unwrap();
+        let all: u64 = self.parts().map(|(_, bytes)| bytes).sum();
+        self.part("other") * 100 <= resident * 15 && all * 100 <= resident * 115
     }
 }
 
@@ -56,11 +62,6 @@ async fn what_memory_is_used_for_is_known() {
     let keys = (TXNS * PUTS) as u64;
     let grown = full.part("index") - idle.part("index");
     assert!((keys * 32..keys * 128).contains(&grown), "{}", full.0);
-    // The kernel's figure and ours are taken apart from each other; what nobody counts is mostly the allocator's. The
-    // checkpoint says what it holds when it has ended a round.
-    until("what nobody counts to be the smaller part", async || {
-        let full = Split::of(&member).await;
-        full.part("other") * 10 <= full.own() * 6
-    })
-    .await;
+    // The kernel's figure and ours are taken apart from each other. The checkpoint says what it holds when it has ended a round.
+    until("it is known what memory is used for", async || Split::of(&member).await.is_known()).await;
 }

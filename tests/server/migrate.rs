@@ -11,12 +11,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use kelson::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tonic::Status;
+use tonic::body::Body;
+use tower::ServiceExt;
 
 use crate::port::free_url;
 use crate::stores::{
@@ -358,6 +365,10 @@ async fn follow(program: &Path) {
     let client = source.client().await;
     client.fill().await;
     client.goes_on_behind(client.see().await.revision).await;
+    let grant = async |id, ttl| drop(client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await.unwrap());
+    grant(101, 900).await;
+    grant(102, 900).await;
+    client.put("/leased/again", b"1", 101).await;
     let args = ["--from", &source.url, "--data-dir", &new];
     let follower = Follower::start(&args);
     for number in 0..LAST_PUTS {
@@ -368,12 +379,17 @@ async fn follow(program: &Path) {
 
     // What happens meanwhile is taken up at the next start: all kinds of changes, and leases that came and went.
     client.delete("/while/100", "/while/200").await;
-    client.lease().lease_grant(pb::LeaseGrantRequest { ttl: 900, id: 99 }).await.unwrap();
-    client.lease().lease_grant(pb::LeaseGrantRequest { ttl: 900, id: 100 }).await.unwrap();
+    grant(99, 900).await;
+    grant(100, 900).await;
     client.put("/leased/three", b"3", 99).await;
     client.put("/leased/four", b"4", 100).await;
-    client.lease().lease_revoke(pb::LeaseRevokeRequest { id: 100 }).await.unwrap();
-    client.lease().lease_revoke(pb::LeaseRevokeRequest { id: 77 }).await.unwrap();
+    for id in [100, 77, 101, 102] {
+        client.lease().lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap();
+    }
+    // Under the same ids, for another time.
+    grant(101, 300).await;
+    grant(102, 300).await;
+    client.put("/leased/again", b"2", 101).await;
     let follower = Follower::start(&args);
     let last = client.put("/a/03", b"again", 0).await;
     let compact = pb::CompactionRequest { revision: last - 50, physical: true };
@@ -383,7 +399,7 @@ async fn follow(program: &Path) {
     assert!(said.contains(&format!("revision {last} ")), "{said}");
 
     let before = client.see().await;
-    assert_eq!(before.leases.iter().map(|lease| lease.0).collect::<Vec<_>>(), [99, LEASE]);
+    assert_eq!(before.leases.iter().map(|lease| lease.0).collect::<Vec<_>>(), [99, 101, 102, LEASE]);
     let member = Member::start(KELSON, &new, None).await;
     assert_eq!(member.client().await.see().await, before);
     assert_eq!(member.client().await.put("/after", b"the move", 0).await, last + 1);
@@ -538,6 +554,72 @@ async fn begin_anew(program: &Path) {
     text(KELSON, &["migrate", "--data-dir", &site, "--finish", "--without-source"]);
     let member = Member::start(KELSON, &site, None).await;
     assert_eq!(member.client().await.see().await, last);
+}
+
+/// In front of a member, as which an etcd 3.4 does not say whether users count, nor how often they were changed.
+struct Old {
+    url: String,
+    _serving: JoinSet<()>,
+}
+
+impl Old {
+    async fn before(member: &Member) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let member = member.client().await.0;
+        let service = service_fn(move |request: http::Request<Incoming>| {
+            let member = member.clone();
+            async move {
+                if request.uri().path() == "/etcdserverpb.Auth/AuthStatus" {
+                    return Ok(Status::unimplemented("unknown method AuthStatus").into_http());
+                }
+                member.oneshot(request.map(Body::new)).await
+            }
+        });
+        let mut serving = JoinSet::new();
+        serving.spawn(async move {
+            let mut connections = JoinSet::new();
+            while let Ok((socket, _)) = listener.accept().await {
+                let connection = http2::Builder::new(TokioExecutor::new());
+                connections.spawn(connection.serve_connection(TokioIo::new(socket), service.clone()));
+            }
+        });
+        Self { url, _serving: serving }
+    }
+}
+
+/// A new member let in everybody where users had counted only since the last snapshot, or had come from an etcd 3.4.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn users_come_along_and_so_does_whether_they_count() {
+    for is_old in [false, true] {
+        let scratch = Scratch::new();
+        let (new, early) = (scratch.path("new"), scratch.path("early"));
+        let source = Member::start(KELSON, &scratch.path("old"), None).await;
+        source.client().await.put("/a", b"1", 0).await;
+        let old = Old::before(&source).await;
+        let from = if is_old { &old.url } else { &source.url };
+        let follow = |dir| ["--from", from, "--data-dir", dir];
+        drop(Follower::start(&follow(&early)));
+        drop(Follower::start(&follow(&new)));
+        let change = |args: &[&str]| drop(text(KELSON, &[&["ctl", "--endpoints", &source.url], args].concat()));
+        change(&["user", "add", "root:secret"]);
+        change(&["role", "add", "root"]);
+        change(&["user", "grant-role", "root", "root"]);
+        drop(Follower::start(&follow(&new)));
+        change(&["auth", "enable"]);
+        let finish = |dir, more: &[&str]| {
+            text(KELSON, &[&["migrate", "--finish", "--user", "root:secret"], &follow(dir)[..], more].concat())
+        };
+        finish(&new, &[]);
+        let member = Member::start(KELSON, &new, None).await;
+        let refused = member.client().await.all_at(0).await.unwrap_err();
+        assert!(refused.message().contains("user name is empty"), "{is_old}: {refused}");
+
+        // Where a call that was cut off had made the fence, it stands, and no users come with it.
+        assert!(finish(&early, &["--fence"]).contains("auth disable"));
+        let member = Member::start(KELSON, &early, None).await;
+        assert_eq!(member.client().await.all_at(0).await.unwrap().count, 1);
+    }
 }
 
 /// Between a client and a server, and can be cut without either hearing of it.
@@ -765,6 +847,7 @@ async fn damaged_files_and_members_that_differ_are_named() {
     for data in [&first, &second] {
         let looked = text(KELSON, &["inspect", data]);
         assert!(looked.contains(&format!("revision   {},", last + 1)) && looked.contains(" /more/*"), "{looked}");
+        assert!(looked.contains("\nmemory     a member needs "), "{looked}");
         let whole = text(KELSON, &["verify", data]);
         assert!(whole.contains("whole    log: ") && !whole.contains("DAMAGED"), "{whole}");
     }
@@ -850,6 +933,12 @@ async fn an_etcd_follows_and_gets_the_same_revisions() {
     let client = source.client().await;
     client.fill().await;
     client.goes_on_behind(client.see().await.revision).await;
+    let grant = async |client: &Client, id, ttl| {
+        client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await.unwrap();
+    };
+    grant(&client, 101, 900).await;
+    grant(&client, 102, 900).await;
+    client.put("/leased/again", b"1", 101).await;
     text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.url]);
     let peer = free_url();
     let who = ["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("default={peer}")];
@@ -887,13 +976,22 @@ async fn an_etcd_follows_and_gets_the_same_revisions() {
     })
     .await;
     drop(follower);
-    // Nothing is written with it yet, so that no change tells of it.
-    let (id, ttl) = (78, 300);
-    source.client().await.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await.unwrap();
+    let client = source.client().await;
+    // Under the same ids, for another time.
+    for id in [101, 102] {
+        client.lease().lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap();
+        grant(&client, id, 300).await;
+    }
+    let last = client.put("/leased/again", b"2", 101).await;
+    // With these nothing is written yet, so that no change tells of them.
+    grant(&client, 78, 300).await;
     let said = text(KELSON, &[&["migrate"][..], &args, &["--finish"]].concat());
     assert!(said.contains(&format!("revision {last},")), "{said}");
-    let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
-    assert_eq!(target.client().await.lease().lease_time_to_live(asked).await.unwrap().into_inner().granted_ttl, ttl);
+    for id in [78, 101, 102] {
+        let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
+        let lease = target.client().await.lease().lease_time_to_live(asked).await.unwrap().into_inner();
+        assert_eq!(lease.granted_ttl, 300, "{id}");
+    }
     let (here, there) =
         (source.client().await.all_at(0).await.unwrap(), target.client().await.all_at(0).await.unwrap());
     assert_eq!((here.kvs, last), (there.kvs, there.header.unwrap().revision));

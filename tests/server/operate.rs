@@ -12,11 +12,13 @@ use pb::auth_client::AuthClient;
 use pb::downgrade_request::DowngradeAction;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
+use pb::watch_client::WatchClient;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 use traces::trace_service_server::{TraceService, TraceServiceServer};
 
@@ -86,6 +88,28 @@ async fn a_start_and_a_stop_say_what_tools_wait_for() {
     let again = lines(&member.log());
     assert_eq!(line(&again, "starting an etcd server")["member-initialized"], true);
     assert!(!member.log().contains("initial cluster version"), "it was set before");
+    assert!(!member.log().contains(IN_CLEAR), "nobody else can reach it");
+}
+
+/// Said of the way between members.
+const IN_CLEAR: &str = "members speak without TLS";
+
+#[tokio::test]
+async fn a_member_that_others_reach_in_clear_says_so_once_and_names_the_flags_that_mend_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = "http://0.0.0.0:0";
+    let mut member = Member::new(directory.path(), "m").with(&[format!("--listen-peer-urls={open}")]);
+    member.start("", "new");
+    member.ready().await;
+    member.stop().await;
+    let said = lines(&member.log());
+    let warnings: Vec<&Value> =
+        said.iter().filter(|line| line["msg"].as_str().is_some_and(|text| text.contains(IN_CLEAR))).collect();
+    let [warning] = warnings[..] else { panic!("{warnings:#?}") };
+    assert_eq!((&warning["level"], &warning["urls"]), (&json!("warn"), &json!(open)));
+    for flag in ["--peer-cert-file", "--peer-key-file", "--peer-trusted-ca-file", "--peer-client-cert-auth"] {
+        assert!(warning["msg"].as_str().unwrap().contains(flag), "{warning}");
+    }
 }
 
 fn member_id_in(said: &[Value]) -> &str {
@@ -242,6 +266,7 @@ async fn one_port_serves_those_with_tls_and_those_without() {
     until("the refusal in the log", async || member.log().contains(rejected)).await;
     let said = lines(&member.log());
     assert!(line(&said, rejected)["remote-addr"].as_str().unwrap().starts_with("127.0.0.1:"));
+    assert_eq!(line(&said, rejected)["error"], "remote error: tls: unknown certificate authority");
     let traffic: Vec<_> = said.iter().filter(|line| line["traffic"] == "grpc+http").collect();
     assert_eq!(traffic.len(), 2, "{traffic:?}");
 }
@@ -598,6 +623,44 @@ async fn the_grpc_proxy_asks_the_cluster_where_its_members_are() {
     proxy.wait().unwrap();
 }
 
+/// As with etcd's, which was refused.
+#[tokio::test]
+async fn the_grpc_proxy_keeps_its_clients_below_a_prefix_that_they_do_not_see() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut member = Member::new(directory.path(), "m");
+    member.start(&initial_cluster([&member]), "new");
+    member.ready().await;
+    let listen = format!("127.0.0.1:{}", common::port::free_port());
+    let log = directory.path().join("proxy.log");
+    let mut proxy = Command::new(KELSON)
+        .args(["grpc-proxy", "start", "--namespace=team/", "--listen-addr", &listen, "--endpoints", &member.client_url])
+        .stderr(std::fs::File::create(&log).unwrap())
+        .spawn()
+        .unwrap();
+    until("it to serve", async || std::fs::read_to_string(&log).unwrap().contains("started gRPC proxy")).await;
+    let channel = Route::default().channel(&format!("http://{listen}"));
+    let mut watches = WatchClient::new(channel.clone());
+    let watch = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+    let watch = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(watch)) };
+    let (ask, asked) = mpsc::channel(1);
+    ask.send(watch).await.unwrap();
+    let mut watched = watches.watch(ReceiverStream::new(asked)).await.unwrap().into_inner();
+    assert!(watched.message().await.unwrap().unwrap().created);
+    let (mut client, mut whole) = (KvClient::new(channel), member.client().kv(0));
+    whole.put(put("k", "theirs")).await.unwrap();
+    client.put(put("k", "v")).await.unwrap();
+    let keys = |answer: tonic::Response<pb::RangeResponse>| common::keys(answer.get_ref());
+    assert_eq!(keys(client.range(range("\0", "\0")).await.unwrap()), ["k"]);
+    assert_eq!(keys(whole.range(range("\0", "\0")).await.unwrap()), ["k", "team/k"]);
+    let events = watched.message().await.unwrap().unwrap().events;
+    assert_eq!(events.iter().map(|event| event.kv.as_ref().unwrap().key()).collect::<Vec<_>>(), [b"k"]);
+    assert_eq!(client.put(put("", "v")).await.unwrap_err().message(), "etcdserver: key is not provided");
+    let refusal = client.put(put("k", &"v".repeat(5 << 20))).await.unwrap_err();
+    assert_eq!(refusal.code(), tonic::Code::ResourceExhausted, "{refusal}");
+    proxy.kill().unwrap();
+    proxy.wait().unwrap();
+}
+
 #[tokio::test]
 async fn the_grpc_proxy_passes_calls_on_and_says_how_the_cluster_is() {
     let directory = tempfile::tempdir().unwrap();
@@ -636,7 +699,7 @@ async fn the_grpc_proxy_passes_calls_on_and_says_how_the_cluster_is() {
     assert_eq!(client.put(put("k", "v")).await.unwrap_err().code(), tonic::Code::Unavailable);
     rustix::process::kill_process(rustix::process::Pid::from_child(&proxy), Signal::TERM).unwrap();
     assert_eq!(proxy.wait().unwrap().code(), Some(0));
-    for flag in ["--namespace=a", "--cert=without-its-key", "--key-file=without-its-certificate"] {
+    for flag in ["--experimental-leasing-prefix=a", "--cert=without-its-key", "--key-file=without-its-certificate"] {
         let refused = Command::new(&etcd).args(["grpc-proxy", "start", flag]).output().unwrap();
         assert_eq!(refused.status.code(), Some(1), "{flag}");
     }

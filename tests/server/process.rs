@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -277,27 +278,49 @@ fn a_dev_member_ends_with_its_parent() {
     assert_eq!(rest, "");
 }
 
-#[test]
-fn the_service_manager_learns_that_a_member_is_ready_and_that_it_stops() {
-    let directory = tempfile::tempdir().unwrap();
-    let socket_path = directory.path().join("notify");
+/// A member that serves, and where its service manager hears of it.
+fn serving(directory: &Path) -> (Running, UnixDatagram) {
+    let socket_path = directory.join("notify");
     let socket = UnixDatagram::bind(&socket_path).unwrap();
     // Only so that a member that does not start fails the test instead of holding it.
     socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let mut command = Command::new(KELSON);
-    command.env_clear().env("NOTIFY_SOCKET", &socket_path).env("ETCD_DATA_DIR", directory.path().join("data")).args([
+    command.env_clear().env("NOTIFY_SOCKET", &socket_path).env("ETCD_DATA_DIR", directory.join("data")).args([
         "--listen-client-urls=http://127.0.0.1:0",
         "--advertise-client-urls=http://127.0.0.1:1",
         "--listen-peer-urls=http://127.0.0.1:0",
     ]);
-    let (mut member, _stdout) = start(&mut command);
+    let (member, _) = start(&mut command);
+    assert_eq!(heard(&socket), "READY=1");
+    (member, socket)
+}
+
+/// What the service manager is told next.
+fn heard(socket: &UnixDatagram) -> String {
     let mut buffer = [0; 64];
     let length = socket.recv(&mut buffer).unwrap();
-    assert_eq!(&buffer[..length], b"READY=1");
+    String::from_utf8(buffer[..length].to_vec()).unwrap()
+}
+
+#[test]
+fn the_service_manager_learns_that_a_member_is_ready_and_that_it_stops() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut member, socket) = serving(directory.path());
     kill_process(Pid::from_child(&member.0), Signal::TERM).unwrap();
-    let length = socket.recv(&mut buffer).unwrap();
-    assert_eq!(&buffer[..length], b"STOPPING=1");
+    assert_eq!(heard(&socket), "STOPPING=1");
     assert_eq!(member.0.wait().unwrap().code(), Some(0));
+}
+
+/// Whoever asks again does not want to wait for an orderly end.
+#[test]
+fn a_member_that_is_asked_to_stop_once_more_ends_at_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut member, _socket) = serving(directory.path());
+    // Both come while it stands still, so that it cannot be done before it hears the second.
+    for signal in [Signal::STOP, Signal::TERM, Signal::INT, Signal::CONT] {
+        kill_process(Pid::from_child(&member.0), signal).unwrap();
+    }
+    assert_eq!(member.0.wait().unwrap().code(), Some(1));
 }
 
 #[test]

@@ -16,10 +16,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
 
-use crate::common;
 use crate::common::*;
+use crate::{common, processes};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// An answer: its head, its bytes, and the trailers, or the head once more where there is nothing else.
 struct Answer {
@@ -183,6 +184,26 @@ async fn a_page_that_wants_no_body_reads_it_all_the_same() {
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
+/// Ten thousand connections could keep four gigabytes of heads that never end.
+#[tokio::test]
+async fn a_request_by_http_1_has_no_longer_head_than_one_by_http_2() {
+    let member = Member::start_with(Config::for_test()).await;
+    for (header_bytes, is_served) in [(48 << 10, true), (128 << 10, false)] {
+        let mut socket = socket(&member).await;
+        let header = "y".repeat(header_bytes);
+        let request = format!("GET /version HTTP/1.1\r\nhost: m\r\nconnection: close\r\nx: {header}\r\n\r\n");
+        let mut answer = Vec::new();
+        // Whoever is refused in the middle of his request may see that it was broken off, and not the answer.
+        let exchanged = async {
+            socket.write_all(request.as_bytes()).await?;
+            socket.read_to_end(&mut answer).await
+        };
+        let is_broken_off = exchanged.await.is_err();
+        assert_eq!(answer.starts_with(b"HTTP/1.1 200"), is_served, "{header_bytes} bytes");
+        assert!(!is_broken_off || !is_served);
+    }
+}
+
 /// Frames of HTTP/2, and how they are marked.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -307,7 +328,7 @@ async fn renewals_that_wait_do_not_end_the_connection() {
     frames_until(&mut socket, |kind, _| kind == WINDOW_UPDATE).await;
     let renewal = pb::LeaseKeepAliveRequest { id: i64::MAX }.encode_to_vec();
     let renewals = frame(DATA, 0, 1, &framed(0, &renewal)).repeat(RENEWALS);
-    let begun = [frame(SETTINGS, ACK, 0, &[]), head(1, "/etcdserverpb.Lease/LeaseKeepAlive", b"h")].concat();
+    let begun = [frame(SETTINGS, ACK, 0, &[]), head(1, KEEP_ALIVE, b"h")].concat();
     let sent = [begun, renewals, get(3, b"h")].concat();
     let (mut answers, mut requests) = socket.split();
     let answer = frames_until(&mut answers, |_, stream| stream == 3);
@@ -328,11 +349,114 @@ fn begin(
     path: &str,
     body: Bytes,
 ) -> h2::client::ResponseFuture {
+    send(member, client, path, body, true).0
+}
+
+/// Sends the bytes of a body, and its end only if `is_whole`. A call that goes on is given up with its sender.
+fn send(
+    member: &Member,
+    client: &mut h2::client::SendRequest<Bytes>,
+    path: &str,
+    body: Bytes,
+    is_whole: bool,
+) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
     let request = Request::builder().method(Method::POST).uri(format!("{}{path}", member.endpoint));
     let request = request.header("content-type", "application/grpc").body(()).unwrap();
     let (response, mut sender) = client.send_request(request, false).unwrap();
-    sender.send_data(body, true).unwrap();
-    response
+    sender.send_data(body, is_whole).unwrap();
+    (response, sender)
+}
+
+/// So little room for requests that are not whole, and for answers that nobody reads, that it is that of sixteen long requests.
+fn narrow() -> Config {
+    Config { unread_answer_bytes: 1 << 20, ..Config::for_test() }
+}
+
+/// More long requests than there is room for.
+const TOO_MANY: usize = 20;
+
+/// Each could keep two megabytes of the memory for ever.
+#[tokio::test]
+async fn requests_that_never_end_keep_nobody_from_writing() {
+    let member = Member::start_with(narrow()).await;
+    let (mut client, connection) = connect(&member).await;
+    let driver = tokio::spawn(connection);
+    let half = framed(0, &vec![0; 2 << 20]).slice(..1_900_000);
+    let calls = (0..TOO_MANY).map(|_| send(&member, &mut client, "/etcdserverpb.KV/Put", half.clone(), false));
+    let (answers, _senders): (Vec<_>, Vec<_>) = calls.unzip();
+    let refused = tokio::time::timeout(PATIENCE, futures_util::future::select_all(answers));
+    let (answer, ..) = refused.await.expect("one is refused");
+    assert_eq!(answer.unwrap().headers()["grpc-status"], "8");
+    member.put("k", &"v".repeat(1 << 20)).await;
+    driver.abort();
+}
+
+/// HTTP/2 could keep 64 MB of each connection for streams whose client takes no answers.
+#[tokio::test]
+async fn who_says_more_than_he_lets_anybody_read_loses_his_connection() {
+    let member = Member::start_with(narrow()).await;
+    // Without a window for answers nobody asks for requests.
+    let (mut client, connection) =
+        h2::client::Builder::new().initial_window_size(0).handshake::<_, Bytes>(socket(&member).await).await.unwrap();
+    let driver = tokio::spawn(connection);
+    let renewal = framed(0, &pb::LeaseKeepAliveRequest { id: i64::MAX }.encode_to_vec());
+    let renewals = Bytes::from(renewal.repeat((2 << 20) / renewal.len()));
+    let calls = (0..TOO_MANY).map(|_| send(&member, &mut client, KEEP_ALIVE, renewals.clone(), false));
+    let _calls: Vec<_> = calls.collect();
+    assert!(tokio::time::timeout(PATIENCE, driver).await.is_ok(), "the connection lasts");
+    member.put("k", "v").await;
+}
+
+/// A connection on which the member speaks; `None` when it is turned away.
+async fn served(member: &Member) -> Option<TcpStream> {
+    let mut socket = socket(member).await;
+    // Who is turned away may hear of it before he has said anything.
+    let has_spoken = socket.write_all(&greeting(&[])).await.is_ok();
+    (has_spoken && matches!(socket.read(&mut [0]).await, Ok(1))).then_some(socket)
+}
+
+#[tokio::test]
+async fn who_comes_when_all_places_are_taken_is_turned_away_and_the_others_are_served() {
+    const PLACES: usize = 4;
+    let member = Member::start_with(Config { max_connections: PLACES, ..Config::for_test() }).await;
+    let mut others = Vec::new();
+    while let Some(socket) = served(&member).await {
+        others.push(socket);
+        assert!(others.len() < PLACES, "the member's own client has one");
+    }
+    member.put("k", "v").await;
+    drop(others);
+    until("a place is free", async || served(&member).await.is_some()).await;
+}
+
+/// It used to end: its log found no file to open for its next segment.
+#[tokio::test]
+async fn connections_leave_a_member_the_files_that_its_log_needs() {
+    const FILES: u64 = 256;
+    const TURNED_AWAY: &str = "too many connections";
+    let directory = tempfile::tempdir().unwrap();
+    let mut member = processes::Member::new(directory.path(), "m");
+    member.files_max = Some(FILES);
+    member.start("", "new");
+    member.ready().await;
+    let client = member.client();
+    client.status(0).await.unwrap();
+    let address = member.client_url.strip_prefix("http://").unwrap();
+    let mut others = Vec::new();
+    for _ in 0..FILES {
+        let mut socket = TcpStream::connect(address).await.unwrap();
+        // Who is turned away may hear of it before he has said anything. The others have begun a request, and stay.
+        drop(socket.write_all(b"GET").await);
+        others.push(socket);
+    }
+    until("some are turned away", async || member.log().contains(TURNED_AWAY)).await;
+    // More than a segment of the log holds.
+    let value = "v".repeat(1 << 20);
+    for number in 0..24 {
+        client.kv(0).put(put(&number.to_string(), &value)).await.unwrap();
+    }
+    let said = member.log().matches(TURNED_AWAY).count();
+    assert!(said < 10, "{said} lines for as many who were turned away");
 }
 
 #[tokio::test]

@@ -200,6 +200,9 @@ async fn users_come_from_etcd_and_go_back() {
     assert_eq!(see(&etcd), theirs);
 }
 
+/// A lease that no server would have granted.
+const ENDLESS: i64 = LEASE + 1;
+
 /// A file of three keys at revisions 2 to 4, the last one without a key, as etcdutl raises revisions.
 fn write(path: &str, change: impl FnOnce(&mut SnapshotWriter)) {
     let mut writer = SnapshotWriter::create(Path::new(path)).unwrap();
@@ -217,7 +220,8 @@ fn write(path: &str, change: impl FnOnce(&mut SnapshotWriter)) {
     }
     writer.record(RevisionKey { main: 4, sub: 0, tombstone: false }, &[]).unwrap();
     writer.meta(&Meta { consistent_index: 9000, term: 30, ..Meta::default() }).unwrap();
-    writer.leases([Lease { id: LEASE, ttl: LEASE_TTL, remaining_ttl: 0 }]).unwrap();
+    let endless = Lease { id: ENDLESS, ttl: i64::MAX, remaining_ttl: i64::MAX };
+    writer.leases([Lease { id: LEASE, ttl: LEASE_TTL, remaining_ttl: 0 }, endless]).unwrap();
     change(&mut writer);
     writer.finish().unwrap();
 }
@@ -234,6 +238,9 @@ async fn revisions_terms_and_entries_go_on_from_those_in_the_file() {
     assert_eq!(client.put("c", b"v", 0).await, 5);
     let status = client.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert!(status.raft_term > 30 && status.raft_applied_index > 9000, "{status:?}");
+    let endless = pb::LeaseTimeToLiveRequest { id: ENDLESS, keys: false };
+    let endless = client.lease().lease_time_to_live(endless).await.unwrap().into_inner();
+    assert_eq!(endless.granted_ttl, 9_000_000_000, "the longest there is");
     drop(member);
 
     let bump = ["--bump-revision", "100", "--mark-compacted"];

@@ -96,6 +96,49 @@ async fn a_watch_goes_on_when_its_member_comes_back() {
     }
 }
 
+#[test]
+fn what_was_meant_is_told_where_no_script_expects_etcds_words() {
+    let ours = ours();
+    let etcdctl = ours.path().join("etcdctl");
+    let said = |program: &Path, words: &str| {
+        let output = Command::new(program).args(words.split(' ')).output().unwrap();
+        String::from_utf8(output.stderr).unwrap()
+    };
+    for (words, theirs, meant) in [
+        ("get --prefx a", "Error: unknown flag: --prefx", " (did you mean prefix?)"),
+        ("member lst", "", "unknown command \"lst\" for \"etcdctl member\" (did you mean list?)"),
+    ] {
+        let first = |said: String| said.lines().next().unwrap_or_default().to_owned();
+        assert_eq!(first(said(&etcdctl, words)), theirs);
+        assert_eq!(first(said(Path::new(KELSON), &format!("ctl {words}"))), format!("{theirs}{meant}"));
+    }
+    let said = said(Path::new(KELSON), "snapshot stauts");
+    assert!(said.starts_with("unknown command: snapshot stauts (did you mean status?)\n"), "{said}");
+}
+
+#[test]
+fn tables_are_drawn_again_and_again() {
+    let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
+    let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().to_owned();
+    for (command, endpoint, shown) in [
+        ("endpoint status", &*endpoint, "RAFT APPLIED INDEX"),
+        ("endpoint health --cluster", &endpoint, "TOOK"),
+        ("endpoint hashkv", &endpoint, "HASH REVISION"),
+        ("member list", &endpoint, "CLIENT ADDRS"),
+        ("alarm list", &endpoint, "ALARM"),
+        ("lease list -w table", &endpoint, "LEASE"),
+        ("endpoint status --command-timeout 100ms", "127.0.0.1:1", "127.0.0.1:1 is not reached"),
+        ("alarm list --command-timeout 100ms", "127.0.0.1:1", "127.0.0.1:1 is not reached"),
+    ] {
+        let words = command.split(' ').chain(["--watch", "0.1", "--endpoints", endpoint]);
+        let (_watch, tables) = start(Command::new(KELSON).arg("ctl").args(words));
+        let lines = tables.lines().map(Result::unwrap).filter(|line| line.contains(shown));
+        assert_eq!(lines.take(2).count(), 2, "{command}");
+    }
+    let refused = Command::new(KELSON).args(["ctl", "member", "list", "--watch", "-w", "json"]).output().unwrap();
+    assert_eq!((refused.status.code(), refused.stdout), (Some(4), Vec::new()));
+}
+
 /// They ended after `--command-timeout`, which etcdctl has for short commands only.
 #[tokio::test]
 async fn what_has_no_time_limit_in_etcdctl_waits_for_its_cluster() {

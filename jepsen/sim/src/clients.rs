@@ -163,7 +163,7 @@ async fn send(live: &Live, request: &Request) -> Result<Reply, Status> {
             keys.sort();
             Reply { ttl: answer.ttl, granted: answer.granted_ttl, keys, ..at(answer.header) }
         }
-        Request::Status | Request::HashKv(_) | Request::Hold(..) => {
+        Request::Status | Request::HashKv(_) | Request::Hold(..) | Request::Permit(..) => {
             return Err(Status::unimplemented("asked for by nobody here"));
         }
     })

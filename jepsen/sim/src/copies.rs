@@ -35,7 +35,7 @@ const LATER_MS_MAX: u64 = 3_000;
 /// Copies that may wait in a slot; no more are made then.
 const WAITING_MAX: usize = 1 << 12;
 /// Calls whose requests are streams.
-const STREAMS: [&str; 2] = ["/kelson_peer.Peer/Append", "/kelson_peer.Peer/Snapshot"];
+const STREAMS: [&str; 3] = ["/kelson_peer.Peer/Append", "/kelson_peer.Peer/Snapshot", "/kelson_peer.Peer/Talk"];
 const PROPOSE: &str = "/kelson_peer.Peer/Propose";
 /// What gRPC puts before a message: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;

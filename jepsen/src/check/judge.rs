@@ -2,7 +2,8 @@
 
 use super::finding::{Finding, Judgement};
 use super::{
-    append, calm, lease, liveness, lock, members, piece, reflector, revisions, search, served, set, totals, watch, wr,
+    append, calm, lease, liveness, lock, members, permissions, piece, reflector, revisions, search, served, set,
+    totals, watch, wr,
 };
 use crate::history::files::History;
 use crate::history::op::{Op, Request};
@@ -52,6 +53,7 @@ pub fn judge(history: &History) -> Vec<Finding> {
             findings.push(lease::check(ops, &log, &history.faults));
         }
         Some(Kind::Kubernetes) => findings.push(reflector::check(&history.streams, &log)),
+        Some(Kind::Permissions) => findings.push(permissions::check(ops)),
         Some(Kind::Watch) | None => {}
     }
     for finding in findings[common..].iter_mut().filter(|finding| finding.checked == 0) {

@@ -12,6 +12,7 @@ pub mod liveness;
 pub mod lock;
 pub mod members;
 pub mod order;
+pub mod permissions;
 pub mod piece;
 #[cfg(test)]
 mod proof;

@@ -120,6 +120,11 @@ fn leases_with_a_bug_are_invalid() {
 }
 
 #[test]
+fn doors_that_let_everybody_in_are_invalid() {
+    planted(Kind::Permissions, Bug::OpenDoor, 10, &["permissions"]);
+}
+
+#[test]
 fn locks_whose_fence_is_ignored_are_invalid() {
     planted(Kind::Lock, Bug::LostWrite, 3, &["revisions", "fenced-set"]);
     // Two holders that both add: beliefs and fences must both tell.

@@ -1,8 +1,6 @@
 //! Requests of operators: who leads, members, hand-over, defragmentation, snapshots. Sent once, like all others.
 
-use tonic::transport::Channel;
-
-use super::{ANSWER_BYTES_MAX, Client, Error, revision};
+use super::{ANSWER_BYTES_MAX, Client, Error, Wire, revision};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -32,11 +30,11 @@ pub struct Listed {
 }
 
 impl Client {
-    fn maintenance(&self) -> MaintenanceClient<Channel> {
+    fn maintenance(&self) -> MaintenanceClient<Wire> {
         MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    fn cluster(&self) -> ClusterClient<Channel> {
+    fn cluster(&self) -> ClusterClient<Wire> {
         ClusterClient::new(self.channel.clone())
     }
 

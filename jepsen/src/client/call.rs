@@ -56,6 +56,7 @@ impl Client {
                 keys.sort();
                 Reply { ttl: answer.ttl, granted: answer.granted_ttl, keys, ..at(answer.header) }
             }
+            Request::Permit(prefix, rights) => at(self.permit(prefix, *rights).await?),
             Request::Status => {
                 let answer = maintenance.status(pb::StatusRequest {}).await?.into_inner();
                 let member = Member {

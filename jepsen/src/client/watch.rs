@@ -4,7 +4,7 @@ use tokio::sync::mpsc;
 use tonic::Streaming;
 
 use super::call::kv_of;
-use super::{ANSWER_BYTES_MAX, Client, Error, bytes_of};
+use super::{ANSWER_BYTES_MAX, Client, Error, Login, bytes_of};
 use crate::history::stream::{Event, Message, Watch};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
@@ -17,6 +17,7 @@ const REQUESTS_MAX: usize = 8;
 pub struct Watcher {
     requests: mpsc::Sender<pb::WatchRequest>,
     answers: Streaming<pb::WatchResponse>,
+    login: Login,
 }
 
 impl Client {
@@ -31,7 +32,7 @@ impl Client {
         let mut client = WatchClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let answers = self.within(client.watch(stream)).await?.into_inner();
-        Ok(Watcher { requests, answers })
+        Ok(Watcher { requests, answers, login: self.login.clone() })
     }
 }
 
@@ -39,6 +40,7 @@ impl Watcher {
     /// The next message, without its time; `None` = the stream ended. Waits as long as the caller does.
     pub async fn next(&mut self) -> Result<Option<Message>, Error> {
         let Some(answer) = self.answers.message().await? else { return Ok(None) };
+        self.login.heed(&answer.cancel_reason);
         Ok(Some(message_of(answer)))
     }
 

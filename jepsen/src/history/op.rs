@@ -196,6 +196,22 @@ pub struct Txn {
     pub failure: Vec<Request>,
 }
 
+/// What guests may do with some keys, or what a request takes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rights {
+    /// Read, watch and compare them.
+    pub reads: bool,
+    /// Put and delete them.
+    pub writes: bool,
+}
+
+impl Rights {
+    /// Whether they are enough for what takes these.
+    pub fn cover(self, needed: Self) -> bool {
+        (self.reads || !needed.reads) && (self.writes || !needed.writes)
+    }
+}
+
 /// One request. As JSON: its name in `f`, the rest in `in`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "f", content = "in", rename_all = "snake_case")]
@@ -218,6 +234,9 @@ pub enum Request {
     KeepAlive(i64),
     /// Lease.LeaseTimeToLive with keys.
     TimeToLive(i64),
+    /// Auth.RoleGrantPermission, or RoleRevokePermission where nothing is left: what guests may do, from now on, with all keys
+    /// that begin so.
+    Permit(Key, Rights),
     /// Maintenance.Status.
     Status,
     /// Maintenance.HashKV; 0 = the newest revision.
@@ -378,6 +397,7 @@ impl Request {
             Self::Revoke(_) => "revoke",
             Self::KeepAlive(_) => "keep_alive",
             Self::TimeToLive(_) => "time_to_live",
+            Self::Permit(..) => "permit",
             Self::Status => "status",
             Self::HashKv(_) => "hash_kv",
             Self::Hold(..) => "hold",
@@ -487,9 +507,9 @@ mod tests {
         let err = Failure { code: "deadline".into(), msg: "3 s".into(), definite: false };
         let compare = vec![Compare::equal("k", Expected::Value("old".into()))];
         let txn = Txn { compare, success: vec![Request::Put(put)], failure: vec![Request::get("k")] };
-        for request in
-            [Request::Txn(txn), Request::Status, Request::Grant(1, 2), Request::Hold("l".into(), "k".into(), 4)]
-        {
+        let permit = Request::Permit("p/".into(), Rights { reads: true, writes: false });
+        let hold = Request::Hold("l".into(), "k".into(), 4);
+        for request in [Request::Txn(txn), Request::Status, Request::Grant(1, 2), permit, hold] {
             let line = round_trip(&Op { request, outcome: Outcome::Info { err: err.clone() }, ..op.clone() });
             assert!(line.contains(r#""ty":"info","err":{"code":"deadline""#), "{line}");
         }

@@ -21,13 +21,13 @@ const MEMORY_MB_MAX: u64 = 400;
 /// The attacks of a kind.
 fn attacks(kind: Kind) -> &'static [Attack] {
     use Attack::{
-        Compares, Connections, Lists, Metrics, ReadTxns, Settings, Snapshots, UnreadLists, UnreadMetrics,
-        UnreadStatuses, WriteTxns,
+        Compares, Connections, Lists, Metrics, ReadTxns, Settings, Snapshots, Unfinished, UnreadLists, UnreadMetrics,
+        UnreadStatuses, UnreadWatches, WriteTxns,
     };
     match kind {
         Kind::LongWork => &[ReadTxns, WriteTxns, Compares, Lists],
-        Kind::Unread => &[UnreadLists, UnreadMetrics, UnreadStatuses, Snapshots],
-        _ => &[Settings, Metrics, Connections],
+        Kind::Unread => &[UnreadLists, UnreadMetrics, UnreadStatuses, Snapshots, UnreadWatches],
+        _ => &[Settings, Metrics, Connections, Unfinished],
     }
 }
 

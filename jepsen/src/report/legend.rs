@@ -50,6 +50,7 @@ pub fn meaning(checker: &str) -> &'static str {
         "set-full" => "An element that was added is in every later read, once; none comes from nowhere.",
         "bank" => "The sum of all accounts is the same at every revision.",
         "counter" => "Each increment counts once.",
+        "permissions" => "Guests do what they may, and nothing else, from the answer to a change on, at every member.",
         _ => "",
     }
 }

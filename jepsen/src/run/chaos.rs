@@ -87,7 +87,12 @@ impl Options {
 }
 
 /// Starts a cluster, runs the workload, breaks, mends, judges.
-pub async fn run(options: Options) -> anyhow::Result<Verdict> {
+pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
+    let has_users = options.load.kind.has_users();
+    if has_users {
+        // Hostile clients are no users, and turned away.
+        options.kinds.retain(|kind| !kind.is_of_clients());
+    }
     let name = format!("{}-{}", options.load.kind.name(), options.members);
     let dir = RunDir::begin(options.load.out.as_deref(), &name, options.load.seed)?;
     let arguments = options.arguments(&dir);
@@ -100,7 +105,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let disks = kinds.iter().any(|kind| kind.needs_chaosfs()).then_some(directories);
     let is_on_chaosfs = disks.is_some();
     let (clocks, is_poor) = (kinds.contains(&Kind::Clock), kinds.iter().any(|kind| kind.is_of_clients()));
-    let options = cluster::Options { template, members, disks, clocks, is_poor, dir: dir.clone() };
+    let options = cluster::Options { template, members, disks, clocks, is_poor, has_users, dir: dir.clone() };
     let cluster = Arc::new(Cluster::new(options)?);
     cluster.start_all(START_MAX).await?;
     if is_poor {

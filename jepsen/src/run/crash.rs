@@ -372,16 +372,13 @@ impl Run {
         let sum = |of: fn(&CutReport) -> u64| self.reports.iter().chain([&self.creation]).map(of).sum::<u64>();
         let totals = self.ledger.totals();
         let pages_lost = sum(|report| report.pages_lost);
-        let (verdict, reason) = match &failure {
+        let cut = self.options.power.map(|_| pages_lost);
+        let why = proves_nothing(cut, self.reports.len() as u64, totals.writes_acknowledged);
+        let (verdict, reason) = match (&failure, why) {
             _ if !self.violations.is_empty() => (Verdict::Invalid, self.violations[0].to_string()),
-            Some(failure) => (Verdict::Inconclusive, format!("the harness failed: {failure}")),
-            None if self.options.power.is_some() && pages_lost == 0 => {
-                (Verdict::Inconclusive, "no power cut lost a page".into())
-            }
-            None if totals.writes_acknowledged < WRITES_PER_CRASH_MIN * self.reports.len() as u64 => {
-                (Verdict::Inconclusive, format!("only {} writes were answered", totals.writes_acknowledged))
-            }
-            None => (Verdict::Valid, String::new()),
+            (Some(failure), _) => (Verdict::Inconclusive, format!("the harness failed: {failure}")),
+            (None, Some(why)) => (Verdict::Inconclusive, why),
+            (None, None) => (Verdict::Valid, String::new()),
         };
         Summary {
             verdict,
@@ -402,6 +399,19 @@ impl Run {
             violations: self.violations.clone(),
             took_seconds: self.started.elapsed().as_secs(),
         }
+    }
+}
+
+/// Why a run in which nothing is wrong proves nothing, if that is so. `pages_lost`: by power cuts, where there were to be any;
+/// those of the first start alone are worth something.
+fn proves_nothing(pages_lost: Option<u64>, crashes_under_load: u64, writes_answered: u64) -> Option<String> {
+    match (pages_lost, crashes_under_load) {
+        (Some(0), _) => Some("no power cut lost a page".into()),
+        (None, 0) => Some("nothing was killed under load".into()),
+        (_, crashes) if writes_answered < WRITES_PER_CRASH_MIN * crashes => {
+            Some(format!("only {writes_answered} writes were answered"))
+        }
+        _ => None,
     }
 }
 
@@ -522,4 +532,17 @@ fn print_summary(summary: &Summary, dir: &RunDir) {
 fn shorten(text: &str) -> String {
     let line: String = text.chars().map(|c| if c == '\n' { ' ' } else { c }).take(SHOWN_CHARS).collect();
     if line.len() < text.len() { format!("{line} …") } else { line }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_without_crashes_losses_or_writes_proves_nothing() {
+        let proves = |pages_lost, crashes, writes| proves_nothing(pages_lost, crashes, writes).is_none();
+        assert!(!proves(None, 0, 0) && !proves(None, 2, 9) && proves(None, 2, 10));
+        assert!(!proves(Some(0), 0, 0) && !proves(Some(0), 2, 10) && proves(Some(1), 2, 10));
+        assert!(proves(Some(7), 0, 0), "of the first start alone");
+    }
 }

@@ -3,6 +3,7 @@
 //! Each check writes, does one thing to the disk, and says what was expected and what was seen. What is left afterwards
 //! is judged by the same ledger as after a crash.
 
+mod crowd;
 mod damage;
 mod device;
 mod membership;
@@ -73,11 +74,13 @@ pub enum Situation {
     RoomAgain,
     /// Three members on one disk, of which a sync takes longer than an election timeout.
     HungDisk,
+    /// No disk's: more connections than the process may have files open.
+    Crowded,
 }
 
 impl Situation {
     /// All of them.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::FullDisk,
         Self::OneFailedSync,
         Self::AllSyncsFail,
@@ -93,6 +96,7 @@ impl Situation {
         Self::StoppedAlone,
         Self::RoomAgain,
         Self::HungDisk,
+        Self::Crowded,
     ];
 
     /// As on the command line.
@@ -113,6 +117,7 @@ impl Situation {
             Self::StoppedAlone => "stopped-alone",
             Self::RoomAgain => "room-again",
             Self::HungDisk => "hung-disk",
+            Self::Crowded => "crowded",
         }
     }
 
@@ -134,6 +139,7 @@ impl Situation {
             Self::StoppedAlone => "it ends within seconds",
             Self::RoomAgain => "without a restart it takes writes again, and its health has nothing to say",
             Self::HungDisk => "every write is answered in the end, and the leader stays",
+            Self::Crowded => "it goes on, answers every write of who was there before, and logs little of it",
         }
     }
 
@@ -155,6 +161,7 @@ impl Situation {
             Self::StoppedAlone => membership::stopped_alone(template, log).await,
             Self::RoomAgain => device::room_again(template, log).await,
             Self::HungDisk => several::hung_disk(template, log).await,
+            Self::Crowded => crowd::crowded(template, log).await,
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::check::judge::{explain, judge, worst};
 use crate::check::liveness::{self, RECOVERED};
 use crate::check::revisions::settle_refusals;
 use crate::check::watch::stands_still;
-use crate::client::Client;
+use crate::client::{Client, GUEST, ROOT};
 use crate::history::files::{History, Plan};
 use crate::history::op::{Op, Outcome, Range, Reply, Request};
 use crate::history::stream::first_gap;
@@ -29,7 +29,7 @@ use crate::siege;
 use crate::target::ServerFailed;
 use crate::tls::Credentials;
 use crate::workload::script::{Script, Step};
-use crate::workload::{Kind, reader};
+use crate::workload::{Kind, permissions, reader};
 
 /// A request without an answer after this long has an unknown outcome.
 pub const DEADLINE: Duration = Duration::from_secs(3);
@@ -199,7 +199,10 @@ struct Outcomes<'a> {
 
 /// Runs a workload and returns everything that was seen.
 pub async fn record(options: Options) -> anyhow::Result<History> {
-    let (mut clients, credentials) = (Vec::new(), options.credentials.as_ref());
+    let user = |name| options.credentials.clone().unwrap_or_default().of_user(name);
+    let users = options.kind.has_users().then(|| (user(ROOT), user(GUEST)));
+    let credentials = users.as_ref().map(|(root, _)| root).or(options.credentials.as_ref());
+    let mut clients = Vec::new();
     for endpoint in &options.endpoints {
         clients.push(Client::connect(endpoint, credentials, DEADLINE).await.with_context(|| endpoint.clone())?);
     }
@@ -207,6 +210,9 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
     let mut left = clients[0].everything_at(base).await?;
     left.retain(|kv| !kv.key.starts_with(siege::PREFIX));
     anyhow::ensure!(left.is_empty(), "the store has {} keys; a run needs an empty one", left.len());
+    if users.is_some() {
+        clients[0].begin_users().await.context("making users")?;
+    }
     let run_state = RunState {
         started: Instant::now(),
         ids: Arc::new(AtomicU64::new(1)),
@@ -251,7 +257,9 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
     for process in 0..options.clients.max(1) {
         let script = options.kind.script_on(process, rng.fork(1000 + u64::from(process)), options.keys);
         let node = process % nodes;
-        let client = own(node).await?.with_deadline(options.deadline);
+        let shown = users.as_ref().map(|(_, guest)| guest).filter(|_| permissions::is_guest(process)).or(credentials);
+        let client = Client::connect(&options.endpoints[node as usize], shown, DEADLINE).await?;
+        let client = client.with_deadline(options.deadline);
         drivers.spawn(drive(script, client, process, node, interval, run_state.clone()));
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A case is a target with its environment, a plan, and the checkers that are expected to find it. It is run with one seed
 //! after the other until it is found. What the harness fails at by itself, or a fault without effect, proves nothing: such
-//! a try counts, and says neither *found* nor *valid*. A server that does not come up is *found* only where that is what
+//! a try counts, and says neither *found* nor *missed*. A server that does not come up is *found* only where that is what
 //! the bug does.
 
 pub mod cases;
@@ -92,6 +92,8 @@ pub struct Row {
     pub proven: bool,
     /// A good target.
     pub is_good: bool,
+    /// No try said anything: the harness failed, or faults had no effect.
+    pub is_undecided: bool,
     /// The plan.
     pub plan: &'static str,
     /// The seed of the last try,
@@ -104,6 +106,17 @@ pub struct Row {
     pub seconds_altogether: u64,
     /// What the last try said.
     pub seen: Seen,
+}
+
+impl Row {
+    /// Valid when it is as it had to be.
+    fn verdict(&self) -> Verdict {
+        match self.proven {
+            true => Verdict::Valid,
+            false if self.is_undecided => Verdict::Inconclusive,
+            false => Verdict::Invalid,
+        }
+    }
 }
 
 /// Runs all cases; valid when every bad target was found and every good one is valid.
@@ -126,7 +139,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     }
     println!("\n{}", rows.iter().map(table::line).collect::<Vec<_>>().join("\n"));
     println!("{}\n{}", table::totals(&rows), dir.join("prove.md").display());
-    Ok(if rows.iter().all(|row| row.proven) { Verdict::Valid } else { Verdict::Invalid })
+    Ok(rows.iter().map(Row::verdict).fold(Verdict::Valid, Verdict::worse))
 }
 
 /// One case, until it is found or out of tries.
@@ -135,24 +148,28 @@ async fn prove(case: &Case, binary: &Path, dir: &RunDir) -> anyhow::Result<Row> 
     let tries = if is_good { GOOD_TRIES } else { case.tries };
     let template = template(case, binary)?;
     let begun = Instant::now();
-    let mut row = None;
+    let (mut row, mut is_undecided) = (None, true);
     for number in 0..tries {
         let (seed, started) = (case.seed + number, Instant::now());
         let out = dir.join(&format!("{}-{seed}", case.name.replace('/', "-")));
         println!("-- {} (plan {}, seed {seed})", case.name, case.plan.name);
         let seen = match attempt(case, template.clone(), seed, &out).await {
             Ok(verdict) => read(&out, verdict).context("reading a run's verdict")?,
-            // It never counts, whatever the target did.
+            // By nobody whom the case names: a server that does not come up says nothing of its bug.
             Err(error) => {
-                Seen { verdict: Verdict::Inconclusive, by: Vec::new(), why: format!("the harness failed: {error:#}") }
+                let verdict = Verdict::of_error(&error);
+                let who = if verdict == Verdict::Invalid { "server" } else { "harness" };
+                Seen { verdict, by: Vec::new(), why: format!("the {who} failed: {error:#}") }
             }
         };
+        is_undecided &= seen.verdict == Verdict::Inconclusive;
         let proven = if is_good { seen.verdict == Verdict::Valid } else { is_expected(&seen, case.found_by) };
         let over = proven || (is_good && seen.verdict == Verdict::Invalid);
         row = Some(Row {
             name: case.name.clone(),
             proven,
             is_good,
+            is_undecided,
             plan: case.plan.name,
             seed,
             tries: number + 1,
@@ -278,4 +295,31 @@ fn read(out: &Path, verdict: Verdict) -> anyhow::Result<Seen> {
         list(&finding["undecided"]).iter().for_each(|undecided| why += &text(undecided));
     }
     Ok(Seen { verdict, by, why: why.chars().take(SHOWN_CHARS).collect() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_only_the_harness_failed_at_is_neither_missed_nor_wrong() {
+        let row = |is_good, proven, is_undecided| Row {
+            name: "one".into(),
+            proven,
+            is_good,
+            is_undecided,
+            plan: "kill",
+            seed: 1,
+            tries: 1,
+            seconds: 1,
+            seconds_altogether: 1,
+            seen: Seen { verdict: Verdict::Inconclusive, by: Vec::new(), why: "no mount".into() },
+        };
+        for (is_good, word) in [(false, "MISSED"), (true, "WRONG")] {
+            let (failed, missed) = (row(is_good, false, true), row(is_good, false, false));
+            assert_eq!((failed.verdict(), missed.verdict()), (Verdict::Inconclusive, Verdict::Invalid));
+            assert!(table::line(&failed).starts_with("UNKNOWN") && table::line(&missed).starts_with(word));
+        }
+        assert_eq!(row(false, true, false).verdict(), Verdict::Valid);
+    }
 }

@@ -12,8 +12,11 @@ mod settings;
 mod snapshots;
 mod statuses;
 mod store;
+mod strangers;
 mod txns;
+mod unfinished;
 mod victim;
+mod watches;
 mod wire;
 
 use std::net::SocketAddr;
@@ -65,11 +68,19 @@ pub enum Attack {
     UnreadStatuses,
     /// 1,500 connections on which nothing is asked for.
     Connections,
+    /// The same where members speak to each other.
+    PeersPort,
+    /// 64 connections there, with 100 votes each that are asked for in another member's name.
+    Strangers,
+    /// 8 connections with 64 puts each that never end.
+    Unfinished,
+    /// 4,000 watches of all that has happened to 100,000 keys, whose events nobody reads.
+    UnreadWatches,
 }
 
 impl Attack {
     /// All there are.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 15] = [
         Self::ReadTxns,
         Self::WriteTxns,
         Self::Compares,
@@ -81,6 +92,10 @@ impl Attack {
         Self::Snapshots,
         Self::UnreadStatuses,
         Self::Connections,
+        Self::PeersPort,
+        Self::Strangers,
+        Self::Unfinished,
+        Self::UnreadWatches,
     ];
 
     /// As the command line has it.
@@ -97,6 +112,10 @@ impl Attack {
             Self::Snapshots => "snapshots",
             Self::UnreadStatuses => "unread-statuses",
             Self::Connections => "connections",
+            Self::PeersPort => "peers-port",
+            Self::Strangers => "strangers",
+            Self::Unfinished => "unfinished",
+            Self::UnreadWatches => "unread-watches",
         }
     }
 
@@ -119,6 +138,10 @@ impl Attack {
             Self::Snapshots => snapshots::run(victim).await,
             Self::UnreadStatuses => statuses::run(victim).await,
             Self::Connections => connections::run(victim).await,
+            Self::PeersPort => connections::run_for_peers(victim).await,
+            Self::Strangers => strangers::run(victim).await,
+            Self::Unfinished => unfinished::run(victim).await,
+            Self::UnreadWatches => watches::run(victim).await,
         }
     }
 }

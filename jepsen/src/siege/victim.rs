@@ -31,6 +31,16 @@ impl Victim {
         Self { server, until, count: Arc::default() }
     }
 
+    /// Where it listens to clients.
+    pub fn server(&self) -> SocketAddr {
+        self.server
+    }
+
+    /// The same server at another of its ports.
+    pub fn at(&self, server: SocketAddr) -> Self {
+        Self { server, ..self.clone() }
+    }
+
     /// When the attack ends.
     pub fn until(&self) -> Instant {
         self.until

@@ -20,6 +20,8 @@ const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 const HEAD_BYTES: usize = 9;
+/// The largest frame that every server takes.
+const FRAME_BYTES_MAX: usize = 1 << 14;
 /// The largest window there is: no answer waits for the client.
 pub const WINDOW_MAX: u32 = (1 << 31) - 1;
 const WINDOW_FIRST: u32 = (1 << 16) - 1;
@@ -27,6 +29,8 @@ const WINDOW_FIRST: u32 = (1 << 16) - 1;
 const INITIAL_WINDOW: u16 = 4;
 /// After this many bytes the connection's window is opened again.
 const RENEWED_BYTES: u32 = 1 << 30;
+/// What messages that never end promise, which every server would take.
+const PROMISED_BYTES: u32 = 1_500_000;
 
 /// One connection. What is asked for is sent with [`Wire::send`].
 pub struct Wire {
@@ -38,6 +42,9 @@ pub struct Wire {
     /// Bytes of DATA since the window was last opened.
     taken: u32,
     input: Vec<u8>,
+    /// What the server still takes on this connection, and on each new stream of it.
+    room: u32,
+    stream_room: u32,
 }
 
 impl Wire {
@@ -47,7 +54,8 @@ impl Wire {
         socket.set_nodelay(true)?;
         let authority = server.to_string();
         let (out, input) = (PREFACE.to_vec(), Vec::new());
-        let mut wire = Self { socket, out, next_stream: 1, authority, victim, taken: 0, input };
+        let (room, stream_room) = (WINDOW_FIRST, WINDOW_FIRST);
+        let mut wire = Self { socket, out, next_stream: 1, authority, victim, taken: 0, input, room, stream_room };
         wire.set_window(WINDOW_MAX);
         wire.frame(WINDOW_UPDATE, 0, 0, &(WINDOW_MAX - WINDOW_FIRST).to_be_bytes());
         wire.send().await?;
@@ -92,17 +100,41 @@ impl Wire {
 
     /// Begins a gRPC call and leaves it open.
     pub fn open(&mut self, method: &str) -> u32 {
-        let path = format!("/etcdserverpb.{method}");
+        let package = if method.starts_with("Peer/") { "kelson_peer" } else { "etcdserverpb" };
+        let path = format!("/{package}.{method}");
         self.head(3, &path, &[("content-type", "application/grpc"), ("te", "trailers")], 0)
     }
 
     /// Calls a gRPC method with one message.
     pub fn call(&mut self, method: &str, message: &impl Message) {
+        self.say(method, message, END_STREAM);
+    }
+
+    /// The same, and there may be more to say.
+    pub fn begin(&mut self, method: &str, message: &impl Message) {
+        self.say(method, message, 0);
+    }
+
+    fn say(&mut self, method: &str, message: &impl Message, flags: u8) {
         let stream = self.open(method);
         let mut payload = vec![0];
         payload.extend_from_slice(&(message.encoded_len() as u32).to_be_bytes());
         payload.extend_from_slice(&message.encode_to_vec());
-        self.frame(DATA, END_STREAM, stream, &payload);
+        self.frame(DATA, flags, stream, &payload);
+    }
+
+    /// Calls a gRPC method with a part of a message, as much as the server takes at once; `false` when it takes too little.
+    pub fn call_in_part(&mut self, method: &str) -> bool {
+        let bytes = self.room.min(self.stream_room).min(PROMISED_BYTES);
+        if (bytes as usize) < FRAME_BYTES_MAX {
+            return false;
+        }
+        let stream = self.open(method);
+        let mut payload = vec![0; bytes as usize];
+        payload[1..5].copy_from_slice(&PROMISED_BYTES.to_be_bytes());
+        payload.chunks(FRAME_BYTES_MAX).for_each(|part| self.frame(DATA, 0, stream, part));
+        self.room -= bytes;
+        true
     }
 
     /// Writes everything that was asked for.
@@ -112,31 +144,26 @@ impl Wire {
         Ok(())
     }
 
-    /// Reads until some answers have ended, and says how many; refusals count, too. Answers what the protocol demands.
-    async fn ended(&mut self) -> std::io::Result<u64> {
-        let mut ended = 0;
-        let mut chunk = vec![0; 256 << 10];
-        while ended == 0 {
-            let read = self.socket.read(&mut chunk).await?;
-            if read == 0 {
-                return Err(std::io::ErrorKind::UnexpectedEof.into());
-            }
-            self.input.extend_from_slice(&chunk[..read]);
-            ended = self.take_frames();
-            if !self.out.is_empty() {
-                self.send().await?;
-            }
+    /// Reads once, by way of `chunk`, and says how many answers have ended; refusals count, too. Answers what the protocol demands.
+    pub async fn hear(&mut self, chunk: &mut [u8]) -> std::io::Result<u64> {
+        let read = self.socket.read(chunk).await?;
+        if read == 0 {
+            return Err(std::io::ErrorKind::UnexpectedEof.into());
+        }
+        self.input.extend_from_slice(&chunk[..read]);
+        let ended = self.take_frames();
+        self.victim.answered(ended);
+        if !self.out.is_empty() {
+            self.send().await?;
         }
         Ok(ended)
     }
 
     /// Reads until so many answers have ended.
     pub async fn read(&mut self, answers: u64) -> std::io::Result<()> {
-        let mut left = answers;
+        let (mut left, mut chunk) = (answers, vec![0; 256 << 10]);
         while left > 0 {
-            let ended = self.ended().await?;
-            self.victim.answered(ended);
-            left = left.saturating_sub(ended);
+            left = left.saturating_sub(self.hear(&mut chunk).await?);
         }
         Ok(())
     }
@@ -154,6 +181,13 @@ impl Wire {
         while matches!(self.socket.try_read(&mut chunk), Ok(read) if read > 0) {}
     }
 
+    fn take_settings(&mut self, payload: &[u8]) {
+        let window = payload.chunks_exact(6).rfind(|setting| setting[..2] == INITIAL_WINDOW.to_be_bytes());
+        if let Some(window) = window {
+            self.stream_room = number(&window[2..]);
+        }
+    }
+
     fn take_frames(&mut self) -> u64 {
         let input = std::mem::take(&mut self.input);
         let (mut rest, mut ended) = (&input[..], 0);
@@ -162,7 +196,14 @@ impl Wire {
             let Some((payload, tail)) = tail.split_at_checked(len) else { break };
             let (kind, flags) = (head[3], head[4]);
             match kind {
-                SETTINGS if flags & ACK == 0 => self.frame(SETTINGS, ACK, 0, &[]),
+                SETTINGS if flags & ACK == 0 => {
+                    self.take_settings(payload);
+                    self.frame(SETTINGS, ACK, 0, &[]);
+                }
+                // Of the connection; no stream has more to say.
+                WINDOW_UPDATE if head[5..] == [0; 4] => {
+                    self.room = self.room.saturating_add(number(payload));
+                }
                 PING if flags & ACK == 0 => self.frame(PING, ACK, 0, payload),
                 DATA => self.taken += len as u32,
                 _ => {}
@@ -177,4 +218,9 @@ impl Wire {
         }
         ended
     }
+}
+
+/// A number of four bytes; 0 where there are others.
+fn number(bytes: &[u8]) -> u32 {
+    bytes.try_into().map_or(0, u32::from_be_bytes)
 }

@@ -6,6 +6,7 @@ pub mod kubernetes;
 pub mod lease;
 pub mod lock;
 pub mod mix;
+pub mod permissions;
 pub mod reader;
 pub mod register;
 pub mod script;
@@ -46,11 +47,13 @@ pub enum Kind {
     Wide,
     /// Registers, nine requests of ten being reads.
     Reads,
+    /// Guests, and who lets them in and turns them away.
+    Permissions,
 }
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Register,
         Self::Append,
         Self::Wr,
@@ -64,6 +67,7 @@ impl Kind {
         Self::Kubernetes,
         Self::Wide,
         Self::Reads,
+        Self::Permissions,
     ];
 
     /// As on the command line and in `plan.json`.
@@ -82,6 +86,7 @@ impl Kind {
             Self::Kubernetes => "kubernetes",
             Self::Wide => "wide",
             Self::Reads => "reads",
+            Self::Permissions => "permissions",
         }
     }
 
@@ -122,7 +127,13 @@ impl Kind {
             Self::Lock => Box::new(lock::Lock::new(lock::LOCK, rng)),
             Self::Election => Box::new(lock::Lock::new(lock::ELECTION, rng)),
             Self::Kubernetes => Box::new(kubernetes::Kubernetes::new(process, rng)),
+            Self::Permissions => permissions::script(process, rng),
         }
+    }
+
+    /// Whether servers are told of users. Then the harness is root, and some clients are guests.
+    pub fn has_users(self) -> bool {
+        self == Self::Permissions
     }
 
     /// Where keys under leases begin, for workloads that have some.
@@ -148,6 +159,7 @@ impl Kind {
             Self::Lease => vec![Request::list(lease::PREFIX)],
             Self::Lock | Self::Election => vec![Request::list(lock::ELEMENTS)],
             Self::Kubernetes => vec![Request::list(kubernetes::PREFIX)],
+            Self::Permissions => vec![Request::list(permissions::PREFIX)],
         }
     }
 }

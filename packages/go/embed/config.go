@@ -53,6 +53,13 @@ type Config struct {
 
 	// LogLevel is warn without a value. Etcd.Log has what was logged.
 	LogLevel string `flag:"log-level"`
+	// Logger is etcd's only one, "zap".
+	Logger string `flag:"logger"`
+	// LogOutputs are files that get the log, too. "default", "stderr" and "stdout" are Etcd.Log.
+	LogOutputs []string
+	// ZapLoggerBuilder is what NewZapLoggerBuilder returns.
+	ZapLoggerBuilder func(*Config) error
+	logger           Sugared
 
 	// Flags are further ones of etcd's, such as "--cert-file=server.crt".
 	Flags []string
@@ -116,5 +123,18 @@ func (c Config) arguments() []string {
 			flags = append(flags, "--"+urls.flag+"="+strings.Join(texts, ","))
 		}
 	}
+	if files := c.logFiles(); len(files) > 0 {
+		flags = append(flags, "--log-outputs=stderr,"+strings.Join(files, ","))
+	}
 	return append(flags, c.Flags...)
+}
+
+func (c Config) logFiles() []string {
+	var files []string
+	for _, output := range c.LogOutputs {
+		if output != "default" && output != "stderr" && output != "stdout" {
+			files = append(files, output)
+		}
+	}
+	return files
 }

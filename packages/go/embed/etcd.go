@@ -3,6 +3,7 @@ package embed
 import (
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/url"
 	"os"
@@ -48,6 +49,11 @@ func StartEtcd(config *Config) (*Etcd, error) {
 	if err != nil {
 		return nil, err
 	}
+	if config.ZapLoggerBuilder != nil {
+		if err := config.ZapLoggerBuilder(config); err != nil {
+			return nil, err
+		}
+	}
 	etcd := &Etcd{config: *config, errs: make(chan error, 1)}
 	if err := etcd.choosePorts(); err != nil {
 		return nil, err
@@ -56,7 +62,11 @@ func StartEtcd(config *Config) (*Etcd, error) {
 	if err != nil {
 		return nil, err
 	}
-	started, err := process.Start(program, etcd.config.arguments(), log)
+	var listener io.Writer
+	if config.logger != nil {
+		listener = &lines{logger: config.logger}
+	}
+	started, err := process.Start(program, etcd.config.arguments(), log, listener)
 	if err != nil {
 		return nil, errors.Join(err, log.Close())
 	}

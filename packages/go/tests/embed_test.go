@@ -2,9 +2,14 @@ package tests
 
 import (
 	"net/url"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
+
+	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
 
 	"kelson.invalid/kelson/embed"
 )
@@ -65,5 +70,23 @@ func TestAWrongFieldIsAnError(t *testing.T) {
 	config.AutoCompactionMode = "sometimes"
 	if _, err := embed.StartEtcd(config); err == nil || !strings.Contains(err.Error(), "sometimes") {
 		t.Fatal(err)
+	}
+}
+
+func TestTheLogGoesToFilesAndToAZapLogger(t *testing.T) {
+	t.Parallel()
+	core, seen := observer.New(zap.InfoLevel)
+	file := filepath.Join(t.TempDir(), "log")
+	config := local(t)
+	config.Logger, config.LogLevel, config.LogOutputs = "zap", "info", []string{"stderr", file}
+	config.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.New(core))
+	etcd, err := embed.StartEtcd(config)
+	must(t, err)
+	etcd.Close()
+	const line = "ready to serve client requests"
+	text, err := os.ReadFile(file)
+	must(t, err)
+	if !strings.Contains(string(text), line) || !strings.Contains(etcd.Log(), line) || seen.FilterMessage(line).Len() == 0 {
+		t.Fatalf("in the file:\n%s\nin the logger: %v", text, seen.All())
 	}
 }

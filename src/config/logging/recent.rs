@@ -57,6 +57,15 @@ impl MakeWriter<'_> for Recent {
     }
 }
 
+/// What is logged on this thread while `act` runs.
+#[cfg(test)]
+pub fn logged(act: impl FnOnce()) -> String {
+    let recent = Recent::default();
+    let subscriber = tracing_subscriber::fmt().with_writer(recent.clone()).finish();
+    tracing::subscriber::with_default(subscriber, act);
+    recent.lines().join("\n")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,6 +13,7 @@ use tracing::callsite::Identifier;
 use tracing::{Level, Metadata};
 
 use super::{Fields, Line};
+use crate::mutants::{Mutant, planted};
 
 /// How long a message that was written speaks for those like it.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -58,7 +59,7 @@ impl Repeats {
 
     /// What is to be written when a message has come: it itself, unless it repeats, and what has repeated until a while ago.
     pub fn judge(&self, metadata: &Metadata<'_>, line: Line) -> Vec<Line> {
-        if *metadata.level() > Level::INFO {
+        if *metadata.level() > Level::INFO || planted(Mutant::RepeatsWritten) {
             return vec![line];
         }
         let now = (self.now)();

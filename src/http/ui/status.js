@@ -133,7 +133,7 @@ function showMembers() {
     const card = cardOf(member);
     const lag = newest - Number(status?.raftAppliedIndex ?? 0);
     // The members are asked one after the other, and the others go on meanwhile.
-    const facts = status && !trouble ? [lag > 1000 ? `${count(lag)} entries behind` : 'up to date', `${bytes(Number(status.dbSize ?? 0))} on disk`] : [];
+    const facts = status && !trouble ? [lag > 1000 ? `${count(lag)} entries behind` : 'up to date', `${bytes(Number(status.dbSize ?? 0))} of data`] : [];
     card.url = member.url;
     card.place.className = `panel member ${trouble ? 'bad' : lag > 1000 || status?.errors?.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
     card.name.textContent = member.name || 'not started';

@@ -1,10 +1,11 @@
 //! A cluster as etcd's own client sees it: several endpoints, of which one that answers is found. What Go's client repeats is asked for
 //! again elsewhere, and nothing else: a write whose answer is lost may have been done.
 
+use std::cell::Cell;
 use std::error::Error as _;
 use std::fmt;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -57,6 +58,8 @@ pub struct Settings {
     pub endpoints: Vec<String>,
     /// How they are met.
     pub access: Arc<Access>,
+    /// Whether its clients are: see [`Client::is_quiet`].
+    pub is_quiet: bool,
 }
 
 /// A cluster, or one member of it.
@@ -85,6 +88,10 @@ struct Members {
     // Guards the reason why there is no connection, for whoever waited in vain.
     trouble: Mutex<Option<String>>,
 }
+
+/// How something is asked for, whatever the answer is: see [`keep`].
+type Ask<'b, 'a> = &'b dyn Fn(Session) -> Asked<'a>;
+type Asked<'a> = Pin<Box<dyn Future<Output = Result<(), Status>> + 'a>>;
 
 /// Why there is no answer.
 #[derive(Clone, Debug)]
@@ -177,12 +184,13 @@ impl Settings {
         }
         let endpoints = endpoints(&given).await?;
         let access = Arc::new(access_of(&given)?);
-        Ok(Self { printer: Printer::new(&given)?, endpoints, access, given })
+        Ok(Self { printer: Printer::new(&given)?, endpoints, access, given, is_quiet: false })
     }
 
     /// A client of these endpoints.
     pub async fn client(&self, endpoints: &[String]) -> Result<Client, ExitError> {
-        Client::new(endpoints, self.access.clone(), &self.given).await
+        let client = Client::unconnected(endpoints, self.access.clone(), &self.given)?;
+        Client { is_quiet: self.is_quiet, ..client }.begin().await
     }
 
     /// The endpoints to ask each by itself: those of all members, if `--cluster` is given.
@@ -293,9 +301,12 @@ impl Members {
 impl Client {
     /// Of these endpoints; `given` has the times and sizes.
     pub async fn new(endpoints: &[String], access: Arc<Access>, given: &Given) -> Result<Self, ExitError> {
-        let client = Self::unconnected(endpoints, access, given)?;
-        client.log_in(client.access.dial_timeout).await.map_err(|error| ExitError::new(exit::CONNECTION, error))?;
-        Ok(client)
+        Self::unconnected(endpoints, access, given)?.begin().await
+    }
+
+    async fn begin(self) -> Result<Self, ExitError> {
+        self.log_in(self.access.dial_timeout).await.map_err(|error| ExitError::new(exit::CONNECTION, error))?;
+        Ok(self)
     }
 
     /// As [`Self::new`], before anybody has logged in.
@@ -381,16 +392,16 @@ impl Client {
         &self,
         ask: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Error> {
-        self.answer(self.ask(ask, true, ATTEMPTS_MAX)).await.map(tonic::Response::into_inner)
+        let told = Cell::new(None);
+        self.answer(self.ask(&keep(&ask, &told), true, ATTEMPTS_MAX)).await?;
+        Ok(kept(&told))
     }
 
     /// Asks for something that may be done once. Who was refused at the door asks again.
     pub async fn once<T>(&self, ask: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>) -> Result<T, Error> {
-        let asked = async {
-            self.meet().await;
-            self.ask(ask, false, ATTEMPTS_MAX).await
-        };
-        self.answer(asked).await.map(tonic::Response::into_inner)
+        let told = Cell::new(None);
+        self.answer(self.ask_once(&keep(&ask, &told))).await?;
+        Ok(kept(&told))
     }
 
     /// As [`Self::repeat`], for something that may take for ever.
@@ -398,23 +409,22 @@ impl Client {
         &self,
         ask: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Error> {
-        self.ask(ask, true, usize::MAX).await.map(tonic::Response::into_inner).map_err(Error::from)
+        let told = Cell::new(None);
+        self.ask(&keep(&ask, &told), true, usize::MAX).await?;
+        Ok(kept(&told))
     }
 
-    async fn ask<T>(
-        &self,
-        ask: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
-        is_repeatable: bool,
-        attempts_max: usize,
-    ) -> Result<tonic::Response<T>, Status> {
+    async fn ask_once(&self, ask: Ask<'_, '_>) -> Result<(), Status> {
+        self.meet().await;
+        self.ask(ask, false, ATTEMPTS_MAX).await
+    }
+
+    async fn ask(&self, ask: Ask<'_, '_>, is_repeatable: bool, attempts_max: usize) -> Result<(), Status> {
         let (mut attempts, mut logins, members) = (0, 0, self.members.all.len());
         loop {
-            let status = match ask(self.session()).await {
-                Err(status) => status,
-                answer => {
-                    self.is_met.store(true, Ordering::Relaxed);
-                    return answer;
-                }
+            let Err(status) = ask(self.session()).await else {
+                self.is_met.store(true, Ordering::Relaxed);
+                return Ok(());
             };
             attempts += 1;
             let is_outdated = self.is_outdated(&status) && logins < ATTEMPTS_MAX;
@@ -511,6 +521,23 @@ impl Client {
             }
         }
     }
+}
+
+/// Asks, and puts the answer aside. What goes on around it is then the same for all requests, and in the program once.
+fn keep<'a, T>(
+    ask: &'a impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
+    told: &'a Cell<Option<T>>,
+) -> impl Fn(Session) -> Asked<'a> {
+    move |session| {
+        Box::pin(async move {
+            told.set(Some(ask(session).await?.into_inner()));
+            Ok(())
+        })
+    }
+}
+
+fn kept<T>(told: &Cell<Option<T>>) -> T {
+    told.take().expect("whoever was not refused has an answer")
 }
 
 fn connect(members: &Arc<Members>, access: &Access) -> Channel {

@@ -8,8 +8,9 @@ use kelson::proto::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, HashKvResponse, RangeRequest, StatusResponse,
 };
 
-use super::client::{Client, Settings};
+use super::client::{Client, Error, Settings};
 use super::json;
+use super::live::{self, Sheet, WATCH};
 use super::print::{Format, Text};
 use crate::line::quote::quote;
 use crate::line::{Command, ExitError, Given, int, note, print, switch};
@@ -26,7 +27,8 @@ pub const ENDPOINT: Command = Command {
         &Command {
             name: "health",
             short: "Checks the healthiness of endpoints specified in `--endpoints` flag",
-            run: Some(|given| Box::pin(health(given))),
+            flags: &[WATCH],
+            run: Some(|given| Box::pin(live::run(given, health, look_at_health))),
             ..Command::EMPTY
         },
         &Command {
@@ -35,14 +37,15 @@ pub const ENDPOINT: Command = Command {
             long: "When --write-out is set to simple, this command prints out comma-separated status lists for each \
                    endpoint.\nThe items in the lists are endpoint, ID, version, db size, is leader, is learner, raft \
                    term, raft index, raft applied index, errors.\n",
-            run: Some(|given| Box::pin(status(given))),
+            flags: &[WATCH],
+            run: Some(|given| Box::pin(live::run(given, status, look_at_status))),
             ..Command::EMPTY
         },
         &Command {
             name: "hashkv",
             short: "Prints the KV history hash for each endpoint in --endpoints",
-            flags: &[int("rev", "0", "maximum revision to hash (default: latest revision)")],
-            run: Some(|given| Box::pin(hash_kv(given))),
+            flags: &[int("rev", "0", "maximum revision to hash (default: latest revision)"), WATCH],
+            run: Some(|given| Box::pin(live::run(given, hash_kv, look_at_hashes))),
             ..Command::EMPTY
         },
     ],
@@ -63,8 +66,7 @@ struct Health {
 
 async fn health(given: Given) -> Result<(), ExitError> {
     let settings = Settings::new(&given).await?;
-    let endpoints = settings.each().await?;
-    let checked = join_all(endpoints.into_iter().map(|endpoint| check(&settings, endpoint))).await;
+    let checked = check_all(&settings).await?;
     let mut text = Text::default();
     match settings.printer.format {
         Format::Simple => {
@@ -85,12 +87,7 @@ async fn health(given: Given) -> Result<(), ExitError> {
             }
         }
         Format::Json => text.line(json::list(checked.iter().map(Health::in_json))),
-        Format::Table => {
-            let row = |one: &Health| {
-                vec![one.endpoint.clone(), one.error.is_empty().to_string(), one.took.clone(), one.error.clone()]
-            };
-            text.add(table(&["endpoint", "health", "took", "error"], &checked.iter().map(row).collect::<Vec<_>>()));
-        }
+        Format::Table => text.add(table(&HEALTH_TITLES, &checked.iter().map(Health::row).collect::<Vec<_>>())),
         Format::Protobuf => return Err(settings.printer.unsupported()),
     }
     print(text.0)?;
@@ -98,7 +95,17 @@ async fn health(given: Given) -> Result<(), ExitError> {
     if is_healthy { Ok(()) } else { Err(ExitError::error("unhealthy cluster")) }
 }
 
+async fn look_at_health(settings: &Settings) -> Result<Sheet, ExitError> {
+    Ok(Sheet::new(&HEALTH_TITLES, check_all(settings).await?.iter().map(Health::row)))
+}
+
+const HEALTH_TITLES: [&str; 4] = ["endpoint", "health", "took", "error"];
+
 impl Health {
+    fn row(&self) -> Vec<String> {
+        vec![self.endpoint.clone(), self.error.is_empty().to_string(), self.took.clone(), self.error.clone()]
+    }
+
     fn in_json(&self) -> String {
         let mut fields = vec![
             ("endpoint", json::string(&self.endpoint)),
@@ -110,6 +117,11 @@ impl Health {
         }
         json::object(&fields)
     }
+}
+
+async fn check_all(settings: &Settings) -> Result<Vec<Health>, ExitError> {
+    let endpoints = settings.each().await?;
+    Ok(join_all(endpoints.into_iter().map(|endpoint| check(settings, endpoint))).await)
 }
 
 /// Whether a member can say what a key holds, and has no alarm.
@@ -150,7 +162,7 @@ async fn alarms(client: &Client) -> String {
 async fn ask_each<T>(
     settings: &Settings,
     what: &str,
-    ask: impl AsyncFn(&Client) -> Result<T, super::client::Error>,
+    ask: impl AsyncFn(&Client) -> Result<T, Error>,
 ) -> Result<(Vec<(String, T)>, Option<ExitError>), ExitError> {
     let (mut answers, mut failure) = (Vec::new(), None);
     for endpoint in settings.each().await? {
@@ -187,6 +199,10 @@ async fn status(given: Given) -> Result<(), ExitError> {
     print(text.0)?;
     // Who did not answer was named above.
     failure.map_or(Ok(()), |failure| Err(ExitError::silent(failure.code)))
+}
+
+async fn look_at_status(settings: &Settings) -> Result<Sheet, ExitError> {
+    live::ask_each(settings, &TITLES, async |client| client.status().await, status_row).await
 }
 
 const TITLES: [&str; 16] = [
@@ -253,19 +269,13 @@ fn status_fields(text: &mut Text, endpoint: &str, status: &StatusResponse) {
 
 async fn hash_kv(given: Given) -> Result<(), ExitError> {
     let settings = Settings::new(&given).await?;
-    let request = HashKvRequest { revision: given.int("rev") };
-    let ask = async |client: &Client| {
-        client.repeat(async |session| session.maintenance().hash_kv(session.ask(request)).await).await
-    };
-    let (answers, failure) = ask_each(&settings, "hash", ask).await?;
-    let row = |(endpoint, hash): &(String, HashKvResponse)| {
-        vec![endpoint.clone(), hash.hash.to_string(), hash.hash_revision.to_string()]
-    };
-    let rows: Vec<_> = answers.iter().map(row).collect();
+    let revision = given.int("rev");
+    let (answers, failure) = ask_each(&settings, "hash", async |client| hash(client, revision).await).await?;
+    let rows: Vec<_> = answers.iter().map(|(endpoint, hash)| hash_row(endpoint, hash)).collect();
     let mut text = Text::default();
     match settings.printer.format {
         Format::Simple => rows.iter().for_each(|row| text.line(row.join(", "))),
-        Format::Table => text.add(table(&["endpoint", "hash", "hash_revision"], &rows)),
+        Format::Table => text.add(table(&HASH_TITLES, &rows)),
         Format::Json => text.line(in_json(&answers, "HashKV", "etcdserverpb.HashKVResponse")),
         Format::Fields => {
             for (endpoint, hash) in &answers {
@@ -280,6 +290,22 @@ async fn hash_kv(given: Given) -> Result<(), ExitError> {
     }
     print(text.0)?;
     failure.map_or(Ok(()), Err)
+}
+
+async fn look_at_hashes(settings: &Settings) -> Result<Sheet, ExitError> {
+    let revision = settings.given.int("rev");
+    live::ask_each(settings, &HASH_TITLES, async |client| hash(client, revision).await, hash_row).await
+}
+
+const HASH_TITLES: [&str; 3] = ["endpoint", "hash", "hash_revision"];
+
+fn hash_row(endpoint: &str, hash: &HashKvResponse) -> Vec<String> {
+    vec![endpoint.to_owned(), hash.hash.to_string(), hash.hash_revision.to_string()]
+}
+
+async fn hash(client: &Client, revision: i64) -> Result<HashKvResponse, Error> {
+    let request = HashKvRequest { revision };
+    client.repeat(async |session| session.maintenance().hash_kv(session.ask(request)).await).await
 }
 
 /// A list of endpoints and their answers; nothing at all if nobody answered.

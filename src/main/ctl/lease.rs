@@ -6,13 +6,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use kelson::clock::Clock;
 use kelson::proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest, ResponseHeader,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseLeasesResponse,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, ResponseHeader,
 };
 use tonic::Status;
 
-use super::client::{self, Client, Error};
+use super::client::{self, Client, Error, Settings};
 use super::json;
+use super::live::{self, Sheet, WATCH};
 use super::print::{Format, Printer, Text};
 use crate::line::quote::quote;
 use crate::line::{Command, ExitError, Given, exit, note, number, print, switch};
@@ -50,7 +51,8 @@ pub const LEASE: Command = Command {
         &Command {
             name: "list",
             short: "List all active leases",
-            run: Some(|given| Box::pin(list(given))),
+            flags: &[WATCH],
+            run: Some(|given| Box::pin(live::run(given, list, look))),
             ..Command::EMPTY
         },
         &Command {
@@ -137,9 +139,7 @@ async fn time_to_live(given: Given) -> Result<(), ExitError> {
 
 async fn list(given: Given) -> Result<(), ExitError> {
     let (client, printer) = client::open_patiently(&given).await?;
-    let request = LeaseLeasesRequest {};
-    let answer = client.repeat(async |session| session.lease().lease_leases(session.ask(request)).await).await;
-    let answer = answer.map_err(unreachable)?;
+    let answer = leases(&client).await.map_err(unreachable)?;
     let in_json = || {
         let leases = answer.leases.iter().map(|lease| json::object(&[("id", lease.id.to_string())]));
         vec![("leases", json::list(leases))]
@@ -151,6 +151,16 @@ async fn list(given: Given) -> Result<(), ExitError> {
         }
         _ => answer.leases.iter().for_each(|lease| text.field("ID", printer.lease(lease.id))),
     })
+}
+
+async fn leases(client: &Client) -> Result<LeaseLeasesResponse, Error> {
+    let request = LeaseLeasesRequest {};
+    client.repeat(async |session| session.lease().lease_leases(session.ask(request)).await).await
+}
+
+async fn look(settings: &Settings) -> Result<Sheet, ExitError> {
+    let answer = live::ask(settings, &settings.endpoints, leases).await?;
+    Ok(Sheet::new(&["lease"], answer.leases.iter().map(|lease| vec![format!("{:016x}", lease.id)])))
 }
 
 async fn keep_alive(given: Given) -> Result<(), ExitError> {

@@ -6,8 +6,9 @@ use kelson::proto::etcdserverpb::alarm_request::AlarmAction;
 use kelson::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use kelson::proto::etcdserverpb::{AlarmMember, AlarmRequest, DefragmentRequest, DowngradeRequest, MoveLeaderRequest};
 
-use super::client::{self, Settings};
+use super::client::{self, Client, Settings};
 use super::endpoint::CLUSTER;
+use super::live::{self, Sheet, WATCH};
 use super::print::Text;
 use crate::line::{Command, ExitError, Given, exit, note, number, print};
 use crate::snapshot;
@@ -29,7 +30,8 @@ pub const ALARM: Command = Command {
         &Command {
             name: "list",
             short: "Lists all alarms",
-            run: Some(|given| Box::pin(alarms(given, "list", false))),
+            flags: &[WATCH],
+            run: Some(|given| Box::pin(live::run(given, async |given| alarms(given, "list", false).await, look))),
             ..Command::EMPTY
         },
     ],
@@ -153,6 +155,16 @@ async fn alarms(given: Given, name: &str, is_disarmed: bool) -> Result<(), ExitE
         }
     };
     printer.show("AlarmResponse", &answer, simple, Some(&fields))
+}
+
+async fn look(settings: &Settings) -> Result<Sheet, ExitError> {
+    let request = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
+    let ask = async |client: &Client| {
+        client.repeat(async |session| session.maintenance().alarm(session.ask(request)).await).await
+    };
+    let answer = live::ask(settings, &settings.endpoints, ask).await?;
+    let row = |one: &AlarmMember| vec![format!("{:x}", one.member_id), one.alarm().as_str_name().to_owned()];
+    Ok(Sheet::new(&["member", "alarm"], answer.alarms.iter().map(row)))
 }
 
 async fn save(given: Given) -> Result<(), ExitError> {

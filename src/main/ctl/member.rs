@@ -6,8 +6,10 @@ use kelson::proto::etcdserverpb::{
 };
 use prost::Message;
 
+use super::client::{self, Client, Settings};
+use super::live::{self, Sheet, WATCH};
 use super::print::{Format, Printer, Text};
-use super::{client, get, json};
+use super::{get, json};
 use crate::line::quote::quote;
 use crate::line::{Command, ExitError, Given, number, print, switch, text};
 use crate::table::table;
@@ -50,8 +52,8 @@ pub const MEMBER: Command = Command {
             short: "Lists all members in the cluster",
             long: "When --write-out is set to simple, this command prints out comma-separated member lists for each \
                    endpoint.\nThe items in the lists are ID, Status, Name, Peer Addrs, Client Addrs, Is Learner.\n",
-            flags: &[text("consistency", "l", "Linearizable(l) or Serializable(s)")],
-            run: Some(|given| Box::pin(list(given))),
+            flags: &[text("consistency", "l", "Linearizable(l) or Serializable(s)"), WATCH],
+            run: Some(|given| Box::pin(live::run(given, list, look))),
             ..Command::EMPTY
         },
         &Command {
@@ -154,6 +156,13 @@ async fn list(given: Given) -> Result<(), ExitError> {
         }
     }
     print(text.0)
+}
+
+async fn look(settings: &Settings) -> Result<Sheet, ExitError> {
+    let linearizable = !get::is_serializable(&settings.given)?;
+    let ask = async |client: &Client| client.members(linearizable).await;
+    let answer = live::ask(settings, &settings.endpoints, ask).await?;
+    Ok(Sheet::new(&TITLES, answer.members.iter().map(row)))
 }
 
 const TITLES: [&str; 6] = ["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"];

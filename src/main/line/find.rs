@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use kelson::config::near::is_near;
+use kelson::config::near::{is_near, meant};
 
 use super::{Command, ExitError, Flag, Kind, help, quote::quote};
 
@@ -93,6 +93,18 @@ fn suggestions(root: &Command, word: &str) -> String {
     if near.is_empty() { near } else { format!("\n\nDid you mean this?\n{near}") }
 }
 
+/// What may stand behind the complaint about a flag that there is not.
+pub fn meant_flag(path: &[&'static Command], complaint: &str) -> String {
+    let unknown = complaint.strip_prefix("unknown flag: --");
+    unknown.map_or_else(String::new, |name| meant(name, flags(path).iter().map(|flag| flag.name)))
+}
+
+/// That a command has none of this name below it.
+pub fn unknown_below(path: &[&'static Command], word: &str) -> String {
+    let names = path.last().into_iter().flat_map(|command| command.commands).map(|below| below.name);
+    format!("unknown command {} for {}{}", quote(word), quote(help::name(path)), meant(word, names))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,5 +147,14 @@ mod tests {
         assert_eq!(found(&["gte"]).unwrap_err(), slip);
         assert!(found(&["g"]).unwrap_err().contains("\tget\n\tgrant\n"), "one letter fits both");
         assert!(found(&["--long", "get", "a"]).unwrap_err().contains("\"a\""), "a flag of a command comes behind it");
+    }
+
+    #[test]
+    fn slips_in_flags_and_below_commands_are_known() {
+        let path = [&ROOT, ROOT.commands[2]];
+        assert_eq!(meant_flag(&path, "unknown flag: --hx"), " (did you mean hex?)");
+        assert_eq!(meant_flag(&path, "unknown flag: --nonsense"), "");
+        assert_eq!(meant_flag(&path, "flag needs an argument: --hex"), "");
+        assert_eq!(unknown_below(&path, "lst"), "unknown command \"lst\" for \"tool lease\" (did you mean list?)");
     }
 }

@@ -15,6 +15,8 @@ pub enum Kind {
     Uint,
     /// A time such as `5s`.
     Duration,
+    /// A time, in seconds unless it says otherwise; alone the flag means its default.
+    Interval,
     /// Texts separated by commas; given twice, it has all of them.
     List,
 }
@@ -67,6 +69,11 @@ pub const fn duration(name: &'static str, default: &'static str, help: &'static 
     flag(Kind::Duration, name, default, help)
 }
 
+/// A flag that may have a time.
+pub const fn interval(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+    flag(Kind::Interval, name, default, help)
+}
+
 /// A flag with several values.
 pub const fn list(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::List, name, default, help)
@@ -101,6 +108,7 @@ impl Flag {
             Kind::Int => number::any_int(value).map(drop),
             Kind::Uint => number::any_uint(value).map(drop),
             Kind::Duration => number::duration(value).map(drop),
+            Kind::Interval => number::interval(value).map(drop),
         };
         checked.map_err(|reason| {
             let short = self.short.map(|short| format!("-{short}, ")).unwrap_or_default();

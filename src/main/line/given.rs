@@ -153,6 +153,11 @@ impl Given {
         number::duration(self.text(name)).expect("it was read before")
     }
 
+    /// A time that may be missing behind its flag; `None` without the flag.
+    pub fn interval(&self, name: &str) -> Option<Duration> {
+        self.is_given(name).then(|| number::interval(self.text(name)).expect("it was read before"))
+    }
+
     fn flag(&self, name: &str) -> Option<&'static Flag> {
         find::flags(&self.path).into_iter().find(|flag| flag.name == name)
     }
@@ -200,10 +205,12 @@ pub fn variable(flag: &str) -> String {
     flag.to_uppercase().replace('-', "_")
 }
 
-/// A flag's value where none is joined to it: a switch needs none.
+/// A flag's value where none is joined to it: some need none.
 fn value_of(flag: &Flag, rest: &mut Rest) -> Option<String> {
+    let is_interval = |next: &OsString| next.to_str().is_some_and(|next| number::interval(next).is_ok());
     match flag.kind {
         Kind::Switch => Some("true".to_owned()),
+        Kind::Interval if !rest.as_slice().first().is_some_and(is_interval) => Some(flag.default.to_owned()),
         _ => rest.next().map(|value| value.to_string_lossy().into_owned()),
     }
 }
@@ -211,14 +218,16 @@ fn value_of(flag: &Flag, rest: &mut Rest) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::line::{int, list, text};
+    use crate::line::{int, interval, list, text};
 
     const ROOT: Command = Command {
         inherited: &[text("write-out", "simple", "").short('w'), list("endpoints", "a,b", "")],
         ..Command::EMPTY
     };
-    const TOOL: Command =
-        Command { flags: &[int("limit", "0", ""), super::super::switch("prefix", "").short('p')], ..Command::EMPTY };
+    const TOOL: Command = Command {
+        flags: &[int("limit", "0", ""), super::super::switch("prefix", "").short('p'), interval("watch", "2", "")],
+        ..Command::EMPTY
+    };
 
     fn read(args: &[&str]) -> Result<Given, String> {
         Given::read(&[&ROOT, &TOOL], args.iter().map(OsString::from).collect())
@@ -238,6 +247,23 @@ mod tests {
         assert_eq!(read(&["--endpoints=c,d", "--endpoints", "e"]).unwrap().list("endpoints"), ["c", "d", "e"]);
         assert_eq!(read(&["a", "--"]).unwrap().before_dashes, Some(1));
         assert_eq!(read(&["a", "-"]).unwrap().before_dashes, None);
+    }
+
+    #[test]
+    fn a_time_may_follow_or_not() {
+        for (args, seconds, rest) in [
+            (&["--watch"][..], Some(2.0), 0),
+            (&["--watch", "0.5", "k"], Some(0.5), 1),
+            (&["--watch", "k"], Some(2.0), 1),
+            (&["--watch", "--prefix"], Some(2.0), 0),
+            (&["--watch=1m"], Some(60.0), 0),
+            (&["5"], None, 1),
+        ] {
+            let given = read(args).unwrap();
+            let told = given.interval("watch").map(|interval| interval.as_secs_f64());
+            assert_eq!((told, given.args.len()), (seconds, rest), "{args:?}");
+        }
+        assert!(read(&["--watch=k"]).is_err());
     }
 
     #[test]

@@ -87,6 +87,7 @@ fn left(flag: &Flag) -> String {
         Kind::Int => " int",
         Kind::Uint => " uint",
         Kind::Duration => " duration",
+        Kind::Interval => " [seconds]",
         Kind::List => " strings",
     };
     format!("  {short}--{}{value}", flag.name)

@@ -57,6 +57,12 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).map_err(|_| unreadable(text))
 }
 
+/// A time, in seconds where no unit is given.
+pub fn interval(text: &str) -> Result<Duration, String> {
+    let seconds = text.parse::<f64>().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    seconds.map_or_else(|| duration(text), Ok)
+}
+
 fn unreadable(text: &str) -> String {
     let number = text.trim_start_matches(['-', '+']).trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
     let is_number = text.len() > number.len() && text.contains(|c: char| c.is_ascii_digit());
@@ -91,5 +97,7 @@ mod tests {
         assert_eq!(duration("x").unwrap_err(), "time: invalid duration \"x\"");
         assert_eq!(duration("5").unwrap_err(), "time: missing unit in duration \"5\"");
         assert_eq!(duration("5x").unwrap_err(), "time: unknown unit \"x\" in duration \"5x\"");
+        assert_eq!((interval("0.5"), interval("2m")), (Ok(Duration::from_millis(500)), Ok(Duration::from_secs(120))));
+        assert!(interval("get").is_err() && interval("nan").is_err());
     }
 }

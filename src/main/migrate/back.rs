@@ -18,13 +18,13 @@ use pb::request_op::Request as Op;
 use tokio::time::{Interval, MissedTickBehavior};
 use tonic::{Code, Status};
 
-use super::{KEYS_AT_ONCE, LOOK_INTERVAL, RETRY_PAUSE, TELL_INTERVAL, TTL_OF_THE_DEAD, place, tell, ttl, watch};
+use super::{
+    KEYS_AT_ONCE, LEASES_AT_ONCE, LOOK_INTERVAL, RETRY_PAUSE, TELL_INTERVAL, TTL_OF_THE_DEAD, place, tell, ttl, watch,
+};
 use crate::source::{Session, Source};
 
 /// A lease lasts at least two seconds with etcd; so often all are renewed that live on in the source.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Leases that are renewed by one call, and that are made together.
-const LEASES_AT_ONCE: usize = 1000;
 /// Operations of one transaction. etcd takes 128 by default, those of three transactions within each other together.
 const OPS_AT_ONCE: usize = 40;
 
@@ -115,6 +115,7 @@ impl Follower<'_> {
                         tell(&format!("revision {reached}, {behind} behind {}", self.from.endpoint));
                     }
                     if self.is_last && behind == 0 && self.renew(&mut renewal, &here, &there).await? {
+                        self.copy_all(&here, &there, &mut renewal).await?;
                         self.compare(&here, &there, &mut renewal).await?;
                         if self.newest(&here).await? == reached {
                             return Ok(reached);
@@ -140,7 +141,7 @@ impl Follower<'_> {
             changes.push(if event.r#type() == mvccpb::event::EventType::Put {
                 if record.lease() != 0 {
                     let granted = self.ttl(here, record.lease()).await?;
-                    self.grant(there, record.lease(), granted.unwrap_or(TTL_OF_THE_DEAD)).await?;
+                    self.grant(there, record.lease(), granted).await?;
                 }
                 let compare = is_older(key.clone(), revision);
                 let (value, lease) = (record.value().to_vec().into(), record.lease());
@@ -166,13 +167,49 @@ impl Follower<'_> {
         if reached == revision { Ok(()) } else { Err(self.unlike(revision, &format!("it went on to {reached}"))) }
     }
 
-    /// Makes a lease there, if it is not there yet.
-    async fn grant(&self, there: &Session, id: i64, ttl: i64) -> Result<(), Break> {
-        let grant = pb::LeaseGrantRequest { id, ttl };
-        match LeaseClient::new(there.channel.clone()).lease_grant(there.ask(grant)).await {
-            Err(status) if !status.message().contains("lease already exists") => Err(self.silent(self.to, &status)),
+    /// Makes a lease there, if it is not there yet; `granted` is for how long it is here, if it is alive. One that was revoked here and
+    /// granted anew, for another time, is there from before: it is replaced, unless it has keys, which would go with it.
+    async fn grant(&self, there: &Session, id: i64, granted: Option<i64>) -> Result<(), Break> {
+        let silent = |status: Status| self.silent(self.to, &status);
+        let mut client = LeaseClient::new(there.channel.clone()).max_decoding_message_size(usize::MAX);
+        if let Some(known) = ttl(there, id).await.map_err(silent)? {
+            if granted.is_none_or(|granted| granted == known) {
+                return Ok(());
+            }
+            let ask = pb::LeaseTimeToLiveRequest { id, keys: true };
+            if !client.lease_time_to_live(there.ask(ask)).await.map_err(silent)?.into_inner().keys.is_empty() {
+                return Ok(());
+            }
+            if let Err(status) = client.lease_revoke(there.ask(pb::LeaseRevokeRequest { id })).await
+                && !status.message().contains("lease not found")
+            {
+                return Err(silent(status));
+            }
+        }
+        let grant = pb::LeaseGrantRequest { id, ttl: granted.unwrap_or(TTL_OF_THE_DEAD) };
+        match client.lease_grant(there.ask(grant)).await {
+            Err(status) if !status.message().contains("lease already exists") => Err(silent(status)),
             _ => Ok(()),
         }
+    }
+
+    /// Makes leases there as they were granted here.
+    async fn copy(&self, ids: &[i64], here: &Session, there: &Session) -> Result<(), Break> {
+        let copies = ids.iter().map(|&id| async move {
+            let granted = self.ttl(here, id).await?;
+            if granted.is_some() { self.grant(there, id, granted).await } else { Ok(()) }
+        });
+        try_join_all(copies).await.map(drop)
+    }
+
+    /// The same for all of them: no change tells of one that was granted anew, and with which nothing was written since.
+    async fn copy_all(&self, here: &Session, there: &Session, renewal: &mut Renewal) -> Result<(), Break> {
+        let alive = leases(here).await.map_err(|status| self.silent(self.from, &status))?;
+        for ids in alive.into_iter().collect::<Vec<_>>().chunks(LEASES_AT_ONCE) {
+            self.renew_if_due(renewal, here, there).await?;
+            self.copy(ids, here, there).await?;
+        }
+        Ok(())
     }
 
     /// Keeps alive there what is alive here: the clients renew their leases only here. Then makes those that no change has told of,
@@ -191,13 +228,7 @@ impl Follower<'_> {
         }
         // Nothing is written to a cluster that may be another one.
         let missing: Vec<i64> = alive.difference(&known).copied().filter(|_| *self.has_followed).collect();
-        let copies = missing.iter().take(LEASES_AT_ONCE).map(|&id| async move {
-            match self.ttl(here, id).await? {
-                Some(granted) => self.grant(there, id, granted).await,
-                None => Ok(()),
-            }
-        });
-        try_join_all(copies).await?;
+        self.copy(&missing[..missing.len().min(LEASES_AT_ONCE)], here, there).await?;
         Ok(missing.len() <= LEASES_AT_ONCE)
     }
 

@@ -1,5 +1,6 @@
 //! `kelson snapshot restore`: a data directory from a snapshot file, with the flags of `etcdutl snapshot restore`.
 
+use std::cell::RefCell;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +12,7 @@ use kelson::{Config, backup};
 use super::CommandError;
 use super::flags::{self, Flag, Given};
 use crate::pages;
+use crate::source::Progress;
 
 /// Before the flags.
 pub const HELP: &str =
@@ -104,7 +106,7 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
     let mut source = source(given).map_err(CommandError::Usage)?;
     let config = config(given).map_err(CommandError::Usage)?;
     let Some(from) = given.value("from") else {
-        return Ok(describe(&restore::restore(&config, &source).map_err(CommandError::failed)?));
+        return Ok(describe(&restore(&config, &source)?));
     };
     restore::check(&config).map_err(CommandError::failed)?;
     // Beside the new directory, where there has to be room for as much.
@@ -115,8 +117,14 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
     source.file = scratch.path().join("snapshot.db");
     let rewound = backup::write_scratch(from, given.value("at"), &config.encryption, &source.file)
         .map_err(CommandError::Failed)?;
-    let restored = restore::restore(&config, &source).map_err(CommandError::failed)?;
+    let restored = restore(&config, &source)?;
     Ok(format!("Found {rewound}\n{}", describe(&restored)))
+}
+
+fn restore(config: &Config, source: &Source) -> Result<Restored, CommandError> {
+    let progress = RefCell::new(Progress::new());
+    let note = |bytes, of| progress.borrow_mut().note(bytes, of);
+    restore::restore_noting(config, source, &note).map_err(CommandError::failed)
 }
 
 /// The member that the flags describe.

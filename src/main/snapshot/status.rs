@@ -1,18 +1,18 @@
 //! `kelson snapshot status`: what is in a snapshot file, as `etcdutl snapshot status` prints it.
 
-use std::collections::HashSet;
 use std::path::Path;
 
 use kelson::config::number::byte_size;
-use kelson::proto::Record;
+use kelson::proto::Fields;
 use kelson::storage::encrypted::disk_for;
 use kelson::storage::engine::RevisionKey;
-use kelson::storage::etcd_file::{Bucket, Error, SnapshotReader};
+use kelson::storage::etcd_file::{Bucket, Error, LiveKeys, SnapshotReader};
 use kelson::storage::fs::Disk;
 
 use super::CommandError;
 use super::flags::{self, Flag, Given};
 use super::output::{self, Item};
+use crate::source::Progress;
 
 /// Before the flags.
 pub const HELP: &str =
@@ -90,28 +90,26 @@ fn read(disk: &dyn Disk, path: &Path) -> Result<Status, Error> {
 fn look(file: &SnapshotReader, path: &Path) -> Result<Status, Error> {
     let mut status =
         Status { total_size: file.used_bytes(), version: file.meta()?.storage_version, ..Status::default() };
-    let mut keys = HashSet::new();
+    let (mut keys, mut progress, mut looked_at) = (LiveKeys::default(), Progress::new(), 0);
     for name in file.buckets()? {
         status.hash = crc32c::crc32c_append(status.hash, &name);
         let is_key = name == Bucket::Key.name().as_bytes();
         let Some(mut entries) = file.bucket_named(&name)? else { continue };
         while let Some((key, value)) = entries.advance()? {
             status.hash = crc32c::crc32c_append(crc32c::crc32c_append(status.hash, key), value);
+            looked_at += (key.len() + value.len()) as u64;
+            progress.note(looked_at, status.total_size);
             if !is_key {
                 continue;
             }
             let bad = || Error::Corrupt { path: path.to_owned(), reason: format!("key/{}", key.escape_ascii()) };
             let revision = RevisionKey::decode(key).ok_or_else(bad)?;
-            let record = Record::from_bytes(value).map_err(|_| bad())?;
+            let fields = Fields::parse(value).map_err(|_| bad())?;
             status.revision = revision.main;
-            if revision.tombstone {
-                keys.remove(record.key());
-            } else if !keys.contains(record.key()) {
-                keys.insert(record.key().to_vec());
-            }
+            keys.note(&value[fields.key], (!revision.tombstone).then_some(0));
         }
     }
-    status.total_key = keys.len();
+    status.total_key = keys.count();
     Ok(status)
 }
 

@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use super::pace::{Pace, look_for_file};
-use super::{Fill, Snapshot, StateView, TemporaryFile, load, read_applied_state, verify};
+use super::{Content, Fill, Snapshot, StateView, TemporaryFile, load, read_applied_state, verify};
 use crate::cipher::Cipher;
 use crate::clock::Clock;
 use crate::config::DiskReserve;
@@ -22,8 +22,9 @@ use crate::raft::applied_state::{AppliedState, LoadedState};
 use crate::raft::shelving::keep_on;
 use crate::raft::types::SnapshotMeta;
 use crate::state::Keep;
+use crate::storage::compressed;
 use crate::storage::encrypted;
-use crate::storage::etcd_file::{self, HashCheck};
+use crate::storage::etcd_file::{self, HashCheck, Manner};
 use crate::storage::fs::{self, Disk, File, Kind, Open, RealDisk, parent_of};
 use crate::storage::room::reserve_of;
 use crate::storage::scratch::Scratch;
@@ -66,6 +67,8 @@ struct Dir {
     /// Shows the files as they are.
     bare: Arc<dyn Disk>,
     path: PathBuf,
+    /// Whether long snapshots are compressed. Not where they are encrypted: how long one is would say something of what is in it.
+    compresses: bool,
     workplace: Arc<Workplace>,
     /// Of a member in memory.
     _temporary: Option<Scratch>,
@@ -94,7 +97,7 @@ impl SnapshotFile {
     /// # Errors
     /// The disk's.
     pub fn open(&self) -> io::Result<Arc<dyn File>> {
-        self.0.dir.disk.open(&self.0.path, Open::Read)
+        self.0.dir.disk.open(&self.0.path, Open::Read).and_then(compressed::read)
     }
 
     /// Reads the file and compares its hash. One that is damaged is set aside, and a new one is due. Blocks.
@@ -305,7 +308,8 @@ impl Snapshots {
         }
         found.sort();
         let (disk, bare) = (encrypted::on(disk.clone(), cipher), disk);
-        let dir = Dir { disk, bare, path: dir, workplace: workplace.clone(), _temporary: None };
+        let compresses = cipher.is_none();
+        let dir = Dir { disk, bare, path: dir, compresses, workplace: workplace.clone(), _temporary: None };
         Ok(Self::with(Some(Arc::new(dir)), found, workplace))
     }
 
@@ -339,8 +343,9 @@ impl Snapshots {
         let path = temporary.path().to_owned();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         let workplace = self.0.workplace.clone();
-        let made = Arc::new(Dir { disk: disk.clone(), bare: disk, path, workplace, _temporary: Some(temporary) });
-        Ok(dir.insert(made).clone())
+        let made =
+            Dir { disk: disk.clone(), bare: disk, path, compresses: true, workplace, _temporary: Some(temporary) };
+        Ok(dir.insert(Arc::new(made)).clone())
     }
 
     /// How far the log is applied to the newest file that an earlier process left and that can be read; its records are
@@ -534,11 +539,11 @@ impl Snapshots {
     ///
     /// # Errors
     /// The disk's.
-    pub fn save_first(&self, state: &StateView) -> io::Result<Snapshot> {
-        let dir = self.dir()?;
-        let path = dir.named(&state.applied_state);
-        state.write(&dir.disk, &path)?;
-        Ok(self.keep(&dir, meta_of(&state.applied_state), path))
+    pub fn save_first(&self, content: &impl Content) -> io::Result<Snapshot> {
+        let (dir, applied_state) = (self.dir()?, content.applied_state());
+        let path = dir.named(applied_state);
+        content.write(&dir.disk, &path)?;
+        Ok(self.keep(&dir, meta_of(applied_state), path))
     }
 
     /// As [`Snapshots::save`] of a state with records of `bytes`, beside everything else that the member does: slowly, and
@@ -575,7 +580,9 @@ impl Snapshots {
         let has_stopped = || self.0.has_stopped.load(Ordering::Acquire);
         let mut pace = Pace::begin(clock, &**disk, parent_of(path), bytes, &has_stopped)?;
         let mut look = look_at_files(self.0.shelf.get().cloned());
-        state.write_noting(disk, path, |record, bytes| look(record).and_then(|()| pace.note(bytes)))?;
+        let noted = |record: &Record, bytes| look(record).and_then(|()| pace.note(bytes));
+        // Whoever has it may read it with etcd's tools.
+        state.write_noting(disk, path, Manner::default(), noted)?;
         Ok(())
     }
 
@@ -585,7 +592,8 @@ impl Snapshots {
         let path = dir.named(&state.applied_state);
         let mut look = look_at_files(self.0.shelf.get().cloned());
         let noted = |record: &Record, bytes| look(record).and_then(|()| note(bytes));
-        let finished = state.write_noting(&dir.disk, &path, noted)?;
+        let manner = Manner { is_compressed: dir.compresses, ..Manner::default() };
+        let finished = state.write_noting(&dir.disk, &path, manner, noted)?;
         self.read_back(&dir, &path).inspect_err(|error| self.give_up(&dir, &path, error))?;
         let index = state.applied_state.log_id.map_or(0, |id| id.index);
         tracing::info!("snapshot-index" = index, path = %path.display(), bytes = finished.bytes, "saved snapshot to disk");

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-/// A member that takes every call and answers none; gives its URL, and the methods that it is asked for.
+/// A member of a former version that takes every call and answers none; gives its URL, and the methods that it is asked for.
 async fn hanging() -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -18,8 +18,13 @@ async fn hanging() -> (String, mpsc::Receiver<String>) {
             tokio::spawn(async move {
                 let Ok(mut connection) = h2::server::handshake(stream).await else { return };
                 let mut unanswered = Vec::new();
-                while let Some(Ok((request, answer))) = connection.accept().await {
+                while let Some(Ok((request, mut answer))) = connection.accept().await {
                     let method = request.uri().path().trim_start_matches("/kelson_peer.Peer/").to_owned();
+                    if method == "Talk" {
+                        let unknown = http::Response::builder().header("grpc-status", "12").body(()).unwrap();
+                        answer.send_response(unknown, true).unwrap();
+                        continue;
+                    }
                     unanswered.push((request, answer));
                     // Whoever listens may have heard enough.
                     asked.try_send(method).ok();
@@ -70,4 +75,46 @@ async fn a_leader_that_hangs_is_waited_for_until_another_leads() {
     node.shutdown().await;
     write.await.unwrap();
     read.await.unwrap();
+}
+
+/// Whoever had sent the batch waited for the leader's next message.
+#[tokio::test]
+async fn the_answer_to_a_batch_says_that_it_is_committed() {
+    let node = node(Arc::new(SimDisk::new()), 1).await;
+    let (before, others) = (node.status().applied_index, Batcher::new(99));
+    let waiting = others.add(&put("k", "v"), 1).unwrap();
+    let (_, proposal) = others.next().await.unwrap();
+    let request = peer::ProposeRequest { envelope: None, proposal: proposal.bytes().clone() };
+    let answer = node.propose_for_peer(request).await.unwrap();
+    assert!(answer.accepted && answer.committed.is_some_and(|committed| committed.index > before), "{answer:?}");
+    drop(waiting);
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_follower_applies_what_its_leader_says_to_be_committed_in_an_answer() {
+    let node = started(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
+        // It stands for no election while this runs.
+        options.election_timeout_ms = 1_000_000;
+        options.initial_members.insert(5, MemberInfo::default());
+    })
+    .await;
+    let vote = Some(peer::Ballot { term: 1, member_id: 5, committed: true });
+    let entries = (0..3).map(|index| peer::Entry { term: 1, index, ..Default::default() }).collect();
+    node.heartbeat(peer::AppendRequest { vote, entries, ..Default::default() }).await.unwrap();
+    let committed = async || {
+        let committed = node.raft.with_raft_state(|state| state.cluster_committed().map(|id| id.index));
+        committed.await.unwrap()
+    };
+    let id = |term, index| Some(peer::LogId { term, index });
+    node.hear_of_commit(5, None);
+    node.hear_of_commit(5, id(2, 1));
+    node.hear_of_commit(6, id(1, 1));
+    assert_eq!(committed().await, None, "of another term, and of somebody who does not lead");
+    node.hear_of_commit(5, id(1, 1));
+    assert_eq!(committed().await, Some(1));
+    until("it is applied", || node.replica.applied_index() == 1).await;
+    node.hear_of_commit(5, id(1, u64::MAX));
+    assert_eq!(committed().await, Some(1), "no log comes so far");
+    node.shutdown().await;
 }

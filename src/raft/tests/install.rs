@@ -185,6 +185,29 @@ async fn an_installed_state_is_the_senders_and_goes_on_as_it_does() {
     assert_eq!(names(here.path()), [name(8)]);
 }
 
+/// While one is written the one before is there, too, and each took as much room as the member's data.
+#[test]
+fn a_long_snapshot_is_short_on_the_disk_and_is_sent_as_it_was() {
+    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let store = Store::new();
+    for key in 0..30 {
+        assert!(store.apply(&put(&key.to_string(), &"v".repeat(100 << 10))).0.response.is_ok());
+    }
+    let state = StateView { applied_state: applied_state(7), meta: store.meta(), view: store.view() };
+    let saved = on_disk(here.path()).save(&state).unwrap();
+    let stored = std::fs::metadata(saved.snapshot.path()).unwrap().len();
+    let sent_bytes = saved.snapshot.open().unwrap().len().unwrap();
+    assert!(sent_bytes > 2 << 20 && stored < sent_bytes / 10, "{stored} bytes for {sent_bytes}");
+    saved.snapshot.check().unwrap();
+
+    let follower = on_disk(there.path());
+    let sent = send(&saved, &follower).unwrap();
+    let loaded = follower.install(&sent.meta, &sent.snapshot).unwrap();
+    assert_eq!((sent.meta, loaded.store.hash_kv(0)), (saved.meta, store.hash_kv(0)));
+    let again = on_disk(here.path()).load().unwrap().unwrap();
+    assert_eq!(again.store.hash_kv(0), store.hash_kv(0), "a start reads it, too");
+}
+
 #[tokio::test]
 async fn proposals_on_their_way_are_unknown_after_an_install() {
     let mut leader = ahead(Snapshots::memory_only()).await;

@@ -56,8 +56,9 @@ async fn a_member_leads_no_longer_than_its_vote_is_its_own() {
     let mut request = VoteRequest::new(Vote::new(term + 1, 3), last);
     request.leadership_transfer = true;
     assert!(node.raft.vote(request).await.unwrap().vote_granted);
-    assert!(!node.leads_alone(), "somebody else may have been elected");
-    assert!(node.leading().await.is_none());
+    // As the only voter it may have been elected again by now.
+    assert!(node.term_led().is_none_or(|led| led > term + 1), "somebody else may have been elected");
+    assert!(node.leading().await.is_none_or(|leading| leading.term > term + 1));
     node.shutdown().await;
 }
 
@@ -109,4 +110,26 @@ async fn a_member_that_has_led_before_a_restart_does_not_lead_by_that() {
     let state = again.raft.with_raft_state(|state| state.server_state).await.unwrap();
     assert_ne!(state, ServerState::Leader);
     again.shutdown().await;
+}
+
+/// Somebody else may answer for what this member has yet to apply from the moment on at which he is in its log.
+#[tokio::test]
+async fn a_member_that_gets_company_asks_for_its_reads_before_it_has_applied_that() {
+    let node = node(Arc::new(SimDisk::new()), 1).await;
+    until("it leads", || node.answers_alone()).await;
+    node.read_barrier().await.unwrap();
+    // The other is nowhere, so that this is never committed.
+    let both = BTreeSet::from([7, 8]);
+    let nodes: BTreeMap<u64, MemberInfo> = both.iter().map(|&id| (id, MemberInfo::default())).collect();
+    let joint = Membership::new(vec![BTreeSet::from([7]), both], nodes).unwrap();
+    let raft = node.raft.clone();
+    let write = tokio::spawn(async move { raft.append_membership(joint, openraft::EntryPayload::Blank, []).await });
+    until("it is in the log", || node.log_store.names_others()).await;
+    assert!(node.leads_alone() && node.replica.is_alone.load(Ordering::Acquire), "nothing of it is applied");
+    assert!(!node.answers_alone());
+    let mut read = Box::pin(node.read_barrier());
+    assert!(futures_util::poll!(&mut read).is_pending());
+    drop(read);
+    write.abort();
+    node.shutdown().await;
 }

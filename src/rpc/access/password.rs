@@ -20,6 +20,9 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// Threads that hash, and passwords that wait for them.
 const HASHERS: usize = 2;
 const WAITING_MAX: usize = 1024;
+/// By how much the threads give way to those that serve, which have 60 % of a core beside two of them. It is less than what helpers
+/// usually do: where other programs keep all processors busy, a login would take longer than clients wait.
+const HASHERS_NICE: i32 = 5;
 /// Users whose password is remembered.
 const REMEMBERED_MAX: usize = 1 << 16;
 
@@ -58,8 +61,8 @@ impl Passwords {
         Self::look_at(&password)?;
         let cost = self.cost;
         let hash = move || bcrypt::hash_with_result(password, cost).map(|parts| parts.format_for_version(VERSION));
-        let hash = self.hashers.run(hash).await?.map_err(|error| Error::Bcrypt(error.to_string()))?;
-        Ok(BASE64.encode(hash))
+        let hash = self.hashers.run_apart("bcrypt", HASHERS_NICE, hash).await?;
+        Ok(BASE64.encode(hash.map_err(|error| Error::Bcrypt(error.to_string()))?))
     }
 
     /// Whether a user has this password; gives back the revision by which that is so.
@@ -83,7 +86,7 @@ impl Passwords {
             return Ok(revision);
         }
         let (passwords, name) = (self.clone(), user.to_owned());
-        let fits = self.hashers.run(move || {
+        let fits = self.hashers.run_apart("bcrypt", HASHERS_NICE, move || {
             // Whoever had the turn before may have shown the same.
             if passwords.remembers(&name, &seen) {
                 return true;

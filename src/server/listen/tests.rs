@@ -1,4 +1,4 @@
-//! What a handler learns about the connection that a request came over.
+//! What a handler learns about the connection that a request came over, and who has one when there are too many.
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -7,6 +7,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::config::{Address, Config, TlsConfig, Url};
+use crate::raft::peers::connect_from;
+use crate::rpc::untaken::Untaken;
 use crate::server::socket::bind;
 use crate::tls::tests::authority::Authority;
 
@@ -24,6 +26,25 @@ impl Handler for Mirror {
         let name = request.extensions().get::<ClientIdentity>().map(|identity| identity.common_name.clone());
         let text = format!("encrypted {is_encrypted}, name {name:?}");
         std::future::ready(Response::new(Body::new(http_body_util::Full::from(text))))
+    }
+}
+
+fn options(places: Places) -> Options {
+    Options {
+        max_concurrent_streams: 1,
+        keepalive_interval: Duration::ZERO,
+        keepalive_timeout: Duration::ZERO,
+        pings_least: None,
+        greeting_timeout: GREETING_TIMEOUT,
+        head_timeout: HEAD_TIMEOUT,
+        traffic: None,
+        load: None,
+        tls: None,
+        is_plain_too: false,
+        side: Side::Client,
+        places,
+        clock: Clock::system(),
+        intake: Intake::new(usize::MAX, Untaken::new(usize::MAX)),
     }
 }
 
@@ -51,20 +72,7 @@ async fn a_request_carries_the_name_in_the_clients_certificate() {
         ..Config::for_test()
     };
     let transports = tls::Transports::open(&config, &Clock::system()).unwrap();
-    let encrypted = Options {
-        max_concurrent_streams: 1,
-        keepalive_interval: Duration::ZERO,
-        keepalive_timeout: Duration::ZERO,
-        pings_least: None,
-        traffic: None,
-        load: None,
-        tls: transports.client,
-        is_plain_too: false,
-        side: Side::Client,
-        places: Places::new(8),
-        clock: Clock::system(),
-        untaken: Untaken::new(usize::MAX),
-    };
+    let encrypted = Options { tls: transports.client, ..options(Places::new(8)) };
     let plain = Options { tls: None, ..encrypted.clone() };
     let either = Options { is_plain_too: true, ..encrypted.clone() };
     let workers = Arc::new(Workers::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
@@ -103,5 +111,88 @@ async fn a_request_carries_the_name_in_the_clients_certificate() {
     for task in accepting {
         task.await.unwrap().unwrap();
     }
+    workers.idle().await;
+}
+
+/// Whoever opened so many connections to the port for peers, and said nothing, kept all members out.
+#[tokio::test]
+async fn whoever_has_all_places_makes_room_for_others() {
+    // All of 127.0.0.0/8 is the machine itself on Linux, and nowhere else.
+    if !cfg!(target_os = "linux") {
+        return;
+    }
+    let workers = Arc::new(Workers::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
+    let (drain, draining) = channel::channel(false);
+    let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
+    let url = Url::parse(&format!("http://{}", listener.address().unwrap())).unwrap();
+    let accepting = tokio::spawn(accept(listener, workers.clone(), Mirror, options(Places::shared(2)), draining));
+    let connect = |from: [u8; 4]| connect_from(Some(from.into()), &url);
+    let mut strangers = [connect([127, 0, 0, 2]).await.unwrap(), connect([127, 0, 0, 2]).await.unwrap()];
+    assert_eq!(ask(connect([127, 0, 0, 3]).await.unwrap()).await, "encrypted false, name None");
+    assert_eq!(strangers[1].read(&mut [0]).await.unwrap(), 0, "it has made room");
+
+    drop(strangers);
+    drain.send_replace(true);
+    accepting.await.unwrap().unwrap();
+    workers.idle().await;
+}
+
+/// Each takes a file that the log may need.
+#[tokio::test]
+async fn who_does_not_begin_to_ask_is_sent_away_and_who_has_begun_may_take_his_time() {
+    let workers = Arc::new(Workers::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
+    let (drain, draining) = channel::channel(false);
+    let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
+    let address = listener.address().unwrap();
+    let options = Options { greeting_timeout: Duration::from_millis(100), ..options(Places::new(8)) };
+    let accepting = tokio::spawn(accept(listener, workers.clone(), Mirror, options, draining));
+    let mut slow = TcpStream::connect(&address).await.unwrap();
+    slow.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
+    for said in [&b""[..], b"PRI * HT", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
+        let mut silent = TcpStream::connect(&address).await.unwrap();
+        silent.write_all(said).await.unwrap();
+        let mut heard = Vec::new();
+        let ended = tokio::time::timeout(Duration::from_secs(60), silent.read_to_end(&mut heard));
+        assert!(ended.await.is_ok(), "still there after {said:?}");
+    }
+    slow.write_all(b"Host: h\r\nConnection: close\r\n\r\n").await.unwrap();
+    let mut answer = String::new();
+    slow.read_to_string(&mut answer).await.unwrap();
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+
+    drain.send_replace(true);
+    accepting.await.unwrap().unwrap();
+    workers.idle().await;
+}
+
+/// One byte a minute kept a connection for an hour.
+#[tokio::test]
+async fn who_begins_a_request_and_does_not_go_on_is_sent_away_and_who_waits_with_the_next_is_not() {
+    const PATIENCE: Duration = Duration::from_millis(100);
+    let workers = Arc::new(Workers::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
+    let (drain, draining) = channel::channel(false);
+    let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
+    let address = listener.address().unwrap();
+    let options = Options { head_timeout: PATIENCE, ..options(Places::new(8)) };
+    let accepting = tokio::spawn(accept(listener, workers.clone(), Mirror, options, draining));
+    let new = TcpStream::connect(&address).await.unwrap();
+    let mut known = TcpStream::connect(&address).await.unwrap();
+    for _ in 0..2 {
+        known.write_all(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n").await.unwrap();
+        let mut answer = Vec::new();
+        while !answer.ends_with(b"name None") {
+            assert!(known.read_buf(&mut answer).await.unwrap() > 0, "closed between two requests");
+        }
+        tokio::time::sleep(3 * PATIENCE).await;
+    }
+    for mut slow in [new, known] {
+        slow.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
+        let mut heard = Vec::new();
+        let ended = tokio::time::timeout(Duration::from_secs(60), slow.read_to_end(&mut heard));
+        assert!(ended.await.is_ok(), "it is still there");
+    }
+
+    drain.send_replace(true);
+    accepting.await.unwrap().unwrap();
     workers.idle().await;
 }

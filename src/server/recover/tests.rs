@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::*;
+use crate::config::logging::logged;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::batch::Batcher;
 use crate::raft::log_store::vote_for_itself;
@@ -444,6 +445,40 @@ async fn a_state_that_was_not_left_whole_is_taken_from_the_checkpoint() {
     }
 }
 
+/// A member whose files all lie on `disk`, where there is never room to open a checkpoint.
+fn open_without_checkpoint(disk: &SimDisk) -> Result<Opened, Error> {
+    let disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let mut data_dir = DataDir::open(disk.clone(), Path::new("/data"), None)?;
+    let reopen: Reopen = Box::new(|_| Err(engine::Error::NoRoom { path: "/data".into(), free: 0, needed: 1 }));
+    let metrics = Arc::new(Metrics::new(&Config::for_test()));
+    let options = LogOptions::in_memory(Clock::system());
+    let opened = open_on(disk, &mut data_dir, options, &metrics, reopen, |_, _, _| Ok((None, None)))?;
+    Ok(Opened { data_dir: Some(data_dir), ..opened })
+}
+
+#[tokio::test]
+async fn a_whole_member_that_starts_on_a_full_disk_serves_reads() {
+    let disk = SimDisk::new();
+    let opened = open_without_checkpoint(&disk).unwrap();
+    append(&opened.log, 0..=OLD);
+    let store = store_at(OLD);
+    // Records of so many bytes go to a file when there is room.
+    let put = pb::PutRequest { key: "long".into(), value: vec![b'v'; 3000].into(), ..pb::PutRequest::default() };
+    assert!(store.apply(&Command::Put(put)).0.response.is_ok());
+    opened
+        .snapshots
+        .save(&StateView { applied_state: applied_state(OLD), meta: store.meta(), view: store.view() })
+        .unwrap();
+    drop(opened);
+
+    disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes()), ..Faults::default() });
+    let opened = open_without_checkpoint(&disk).unwrap();
+    let node = start(&opened).await;
+    node.read_barrier().await.unwrap();
+    assert_eq!(hash(node.store()), hash(&store));
+    node.shutdown().await;
+}
+
 /// Flips a bit in a snapshot: one near the start is in the bucket of our own, which every start reads.
 fn damage(dir: &Dir, name: &str, offset: u64) {
     let path = dir.state().join("snapshot").join(name);
@@ -509,4 +544,13 @@ fn a_log_that_ends_too_early_is_a_fault_only_where_nobody_else_has_the_rest() {
     let superseded = [(4, 9), (5, 9), (5, 10), (5, 11), (11, 11), (12, 11)];
     let superseded = superseded.map(|(applied, snapshot)| span.is_superseded(&applied_state(applied), snapshot));
     assert_eq!(superseded, [true, false, false, true, false, false]);
+}
+
+#[test]
+fn a_slow_sync_of_the_log_is_told_in_etcds_words() {
+    let config = Config::for_test();
+    let options = log_options(&config, &Arc::new(Metrics::new(&config)), &Clock::system());
+    let observe = options.observe_fsync.unwrap();
+    assert_eq!(logged(|| observe(Duration::from_millis(900))), "");
+    assert!(logged(|| observe(Duration::from_secs(2))).contains("slow fdatasync"));
 }

@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 
 use super::{Auth, Error, ROOT, User};
+use crate::mutants::{Mutant, planted};
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
 
@@ -239,7 +240,9 @@ impl Auth {
         if permissions.len() == before {
             return Err(Error::PermissionNotGranted);
         }
-        self.refresh(&request.role);
+        if !planted(Mutant::RevokedStays) {
+            self.refresh(&request.role);
+        }
         Ok(true)
     }
 }

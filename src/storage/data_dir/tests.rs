@@ -170,7 +170,8 @@ fn a_directory_that_is_filled_has_its_marker_from_the_beginning_on() {
         disk.create_dir_all(Path::new("/a")).unwrap();
         assert!(begin_restore(&disk, Path::new(path)).unwrap());
         assert!(is_restoring(&disk, Path::new(path)).unwrap(), "{path}");
-        give_up_restore(&disk, Path::new(path), true).unwrap();
+        disk.create_dir_all(&Path::new(path).join("member/state")).unwrap();
+        give_up_restore(&disk, Path::new(path), None, true).unwrap();
         assert_eq!(disk.read_dir(Path::new("/a")).unwrap(), Vec::<String>::new());
     }
 }

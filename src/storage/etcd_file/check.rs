@@ -9,6 +9,7 @@ use ring::digest::{Context, SHA256};
 use super::layout::HASH_BYTES;
 use super::write::end_hash;
 use super::{Error, io};
+use crate::storage::compressed;
 use crate::storage::fs::{Disk, File, Open};
 
 /// A comparison under way.
@@ -26,7 +27,7 @@ impl HashCheck {
     /// # Errors
     /// [`Error`]
     pub fn begin(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
-        let file = disk.open(path, Open::Read).map_err(io("open", path))?;
+        let file = disk.open(path, Open::Read).and_then(compressed::read).map_err(io("open", path))?;
         let bytes = file.len().map_err(io("stat", path))?;
         let Some(image_bytes) = bytes.checked_sub(HASH_BYTES as u64) else {
             return Err(Error::corrupt(path, format!("{bytes} bytes are no snapshot")));

@@ -10,6 +10,7 @@ use super::layout::{
 };
 use super::write::sha256;
 use super::{Error, io};
+use crate::storage::compressed;
 use crate::storage::fs::{Disk, File, Open, Stream};
 
 /// Longest page with its overflow that is read into memory; values in etcd are limited far below.
@@ -19,6 +20,8 @@ const DEPTH_MAX: usize = 64;
 /// Page sizes that exist on machines.
 const PAGE_BYTES_MIN: u64 = 512;
 const PAGE_BYTES_MAX: u64 = 1 << 16;
+/// As much of a page's overflow as is read with it, if the one before had so much.
+const READ_TOGETHER_BYTES: usize = 1 << 16;
 /// etcd's own test for a hash behind the image.
 const SECTOR: u64 = 512;
 
@@ -38,7 +41,7 @@ impl BoltFile {
     /// # Errors
     /// [`Error`]
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
-        let file = disk.open(path, Open::Read).map_err(io("open", path))?;
+        let file = disk.open(path, Open::Read).and_then(compressed::read).map_err(io("open", path))?;
         let bytes = file.len().map_err(io("stat", path))?;
         let has_hash = bytes % SECTOR == HASH_BYTES as u64;
         let image_bytes = if has_hash { bytes - HASH_BYTES as u64 } else { bytes };
@@ -139,13 +142,16 @@ impl BoltFile {
         Cursor::at_page(self, self.meta.root, BUCKET)
     }
 
-    fn node(&self, page: u64) -> Result<Node, Error> {
+    /// Reads a page with its overflow into the memory of another one, which is mostly as long.
+    fn node(&self, page: u64, mut bytes: Vec<u8>) -> Result<Node, Error> {
         let corrupt = |reason: &str| self.corrupt(format!("page {page}: {reason}"));
         let page_bytes = u64::from(self.meta.page_bytes);
         if page < 2 || page >= self.meta.pages {
             return Err(corrupt("outside of the file"));
         }
-        let mut bytes = vec![0; self.meta.page_bytes as usize];
+        let left = (self.meta.pages - page) * page_bytes;
+        let read = (bytes.len().min(READ_TOGETHER_BYTES) as u64).clamp(page_bytes, left) as usize;
+        bytes.resize(read, 0);
         self.read_at(&mut bytes, page * page_bytes)?;
         if u64_at(&bytes, 0) != Some(page) {
             return Err(corrupt("bears another number"));
@@ -154,14 +160,14 @@ impl BoltFile {
         if overflow >= self.meta.pages - page {
             return Err(corrupt("overflows the file"));
         }
-        if overflow > 0 {
-            let whole = (1 + overflow) * page_bytes;
-            let whole = usize::try_from(whole.min(NODE_BYTES_MAX + 1)).map_err(|_| corrupt("too long"))?;
-            if whole as u64 > NODE_BYTES_MAX {
-                return Err(corrupt("too long"));
-            }
-            bytes.resize(whole, 0);
-            self.read_at(&mut bytes[page_bytes as usize..], (page + 1) * page_bytes)?;
+        let whole = (1 + overflow) * page_bytes;
+        let whole = usize::try_from(whole.min(NODE_BYTES_MAX + 1)).map_err(|_| corrupt("too long"))?;
+        if whole as u64 > NODE_BYTES_MAX {
+            return Err(corrupt("too long"));
+        }
+        bytes.resize(whole, 0);
+        if whole > read {
+            self.read_at(&mut bytes[read..], page * page_bytes + read as u64)?;
         }
         Node::new(bytes).ok_or_else(|| corrupt("neither leaf nor branch"))
     }
@@ -232,15 +238,18 @@ pub struct Cursor<'a> {
     flags: u32,
     last_key: Option<Vec<u8>>,
     pages_left: u64,
+    /// The memory of the last leaf that was left behind.
+    spare: Vec<u8>,
 }
 
 impl<'a> Cursor<'a> {
     fn new(file: &'a BoltFile, root: Node, flags: u32) -> Self {
-        Self { file, path: vec![(root, 0)], flags, last_key: None, pages_left: file.meta.pages }
+        let pages_left = file.meta.pages;
+        Self { file, path: vec![(root, 0)], flags, last_key: None, pages_left, spare: Vec::new() }
     }
 
     fn at_page(file: &'a BoltFile, page: u64, flags: u32) -> Result<Self, Error> {
-        Ok(Self::new(file, file.node(page)?, flags))
+        Ok(Self::new(file, file.node(page, Vec::new())?, flags))
     }
 
     /// The next key and value; `None` at the end.
@@ -279,7 +288,7 @@ impl<'a> Cursor<'a> {
             let depth = self.path.len();
             let Some((node, next)) = self.path.last_mut() else { return Ok(false) };
             if *next == node.count {
-                self.path.pop();
+                self.spare = self.path.pop().map(|(node, _)| node.bytes).unwrap_or_default();
                 continue;
             }
             let index = *next;
@@ -294,7 +303,7 @@ impl<'a> Cursor<'a> {
 
     /// Goes to a node below the one at hand.
     fn descend(&mut self, page: u64, depth: usize) -> Result<(), Error> {
-        let node = self.file.node(page)?;
+        let node = self.file.node(page, std::mem::take(&mut self.spare))?;
         // With those that it overflows into: no page belongs to two nodes.
         let pages = node.bytes.len() as u64 / u64::from(self.file.meta.page_bytes);
         let left = self.pages_left.checked_sub(pages).filter(|_| depth < DEPTH_MAX);

@@ -183,14 +183,51 @@ fn a_stream_is_the_image_of_a_file_and_leaves_little_empty() {
     writer.finish().unwrap();
     let (file, streamed) = (fs::read(&path).unwrap(), fs::read(&streamed).unwrap());
     assert!(file[..file.len() - 32] == streamed);
+    let entries = || {
+        let mut entries = Vec::new();
+        let reader = SnapshotReader::open(&path).unwrap();
+        let take = |key: &[u8], value: &[u8]| {
+            entries.push((key.to_vec(), value.to_vec()));
+            Ok(())
+        };
+        reader.each(Bucket::Key, take).unwrap();
+        (reader.verify_hash().unwrap(), entries)
+    };
     for is_alone in [false, true] {
-        let mut writer = SnapshotWriter::create_measured_on(Arc::new(RealDisk), &path, &layout, is_alone).unwrap();
-        fill(&mut writer);
-        writer.finish().unwrap();
+        let write = |is_compressed| {
+            let manner = Manner { is_alone, is_compressed };
+            let mut writer = SnapshotWriter::create_measured_on(Arc::new(RealDisk), &path, &layout, manner).unwrap();
+            fill(&mut writer);
+            writer.finish().unwrap()
+        };
+        let finished = write(false);
         assert!(fs::read(&path).unwrap() == file);
+        let in_clear = entries();
+        assert_eq!(write(true), finished);
+        assert!(fs::metadata(&path).unwrap().len() < finished.bytes / 10);
+        assert!(entries() == in_clear, "it reads as the other");
     }
     assert_eq!(streamed.len() as u64, layout.bytes());
     assert!(layout.bytes() < 3000 * 2100 * 11 / 10, "{} bytes", layout.bytes());
+}
+
+#[test]
+fn pages_are_read_whole_whatever_the_one_before_had() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("snapshot");
+    let value = |main: i64| vec![main as u8; [10, 300_000, 5_000, 70_000, 4_000][main as usize % 5]];
+    let mut writer = SnapshotWriter::create(&path).unwrap();
+    writer.start(Bucket::Key).unwrap();
+    (1..=200).for_each(|main| writer.record(revision(main), &value(main)).unwrap());
+    writer.finish().unwrap();
+    let reader = SnapshotReader::open(&path).unwrap();
+    let mut main = 0;
+    let whole = reader.each(Bucket::Key, |key, found| {
+        main += 1;
+        assert!(key == &revision(main).encode()[..] && found == value(main), "{main}");
+        Ok(())
+    });
+    assert!(whole.is_ok() && main == 200);
 }
 
 #[test]

@@ -40,57 +40,74 @@ pub struct BoltWriter {
     /// Finished buckets: name and root page.
     buckets: Vec<(Vec<u8>, u64)>,
     open: Option<OpenBucket>,
+    /// What the first pages say already.
+    measured: Option<Layout>,
 }
 
 /// Where the image goes.
 enum Out {
     /// With the hash of what is written, unless the first pages are still to come.
-    File(Stream, Option<Hashing>),
+    File(Stream, Option<Box<Context>>),
+    Beside(Beside),
     Stream(Box<dyn Write + Send>),
 }
 
-/// The hash of what is written.
-enum Hashing {
-    /// By whoever writes.
-    Here(Box<Context>),
-    /// On a thread of its own, for nobody else needs the processor and writing takes as long.
-    Beside { parts: SyncSender<Vec<u8>>, hash: JoinHandle<[u8; HASH_BYTES]> },
+/// Parts of [`BUFFER_BYTES`] that may wait to be written, or hashed.
+const PARTS_MAX: usize = 8;
+
+/// A file that is written and hashed by a thread each, where nobody else needs the processor: either takes as long as all the rest.
+struct Beside {
+    /// To the one, and to the other; `None` at the end.
+    parts: Option<[SyncSender<Arc<Vec<u8>>>; 2]>,
+    writing: Option<JoinHandle<std::io::Result<Arc<dyn File>>>>,
+    hashing: Option<JoinHandle<[u8; HASH_BYTES]>>,
 }
 
-/// Parts of [`BUFFER_BYTES`] that may wait to be hashed.
-const PARTS_MAX: usize = 4;
-
-impl Hashing {
-    fn here() -> Self {
-        Self::Here(Box::new(Context::new(&SHA256)))
-    }
-
-    fn beside() -> Self {
-        let (parts, written) = sync_channel::<Vec<u8>>(PARTS_MAX);
-        let hash = std::thread::spawn(move || {
+impl Beside {
+    fn new(file: Arc<dyn File>) -> Self {
+        let (to_disk, written) = sync_channel::<Arc<Vec<u8>>>(PARTS_MAX);
+        let (to_hash, hashed) = sync_channel::<Arc<Vec<u8>>>(PARTS_MAX);
+        let writing = std::thread::spawn(move || -> std::io::Result<Arc<dyn File>> {
+            let mut out = Stream::new(file, 0, 0);
+            written.into_iter().try_for_each(|part| out.write_all(&part))?;
+            Ok(out.into_file())
+        });
+        let hashing = std::thread::spawn(move || {
             let mut hash = Context::new(&SHA256);
-            written.into_iter().for_each(|part| hash.update(&part));
+            hashed.into_iter().for_each(|part| hash.update(&part));
             end_hash(hash)
         });
-        Self::Beside { parts, hash }
+        Self { parts: Some([to_disk, to_hash]), writing: Some(writing), hashing: Some(hashing) }
     }
 
-    fn update(&mut self, bytes: &[u8]) {
-        match self {
-            Self::Here(hash) => hash.update(bytes),
-            Self::Beside { parts, .. } => parts.send(bytes.to_vec()).expect("it takes all that there is"),
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<()> {
+        let part = Arc::new(bytes.to_vec());
+        let takes = |to: &SyncSender<Arc<Vec<u8>>>| to.send(part.clone()).is_ok();
+        if self.parts.as_ref().is_some_and(|parts| parts.iter().all(takes)) {
+            return Ok(());
         }
+        // Whoever has ended early says why.
+        self.end().and(Err(not_written()))
     }
 
-    fn end(self) -> [u8; HASH_BYTES] {
-        match self {
-            Self::Here(hash) => end_hash(*hash),
-            Self::Beside { parts, hash } => {
-                drop(parts);
-                hash.join().expect("hashing does not fail")
-            }
-        }
+    /// The file with everything in it, and the hash of that.
+    fn end(&mut self) -> std::io::Result<(Arc<dyn File>, [u8; HASH_BYTES])> {
+        self.parts = None;
+        let hash = self.hashing.take().and_then(|hashing| hashing.join().ok());
+        let file = self.writing.take().and_then(|writing| writing.join().ok()).unwrap_or_else(|| Err(not_written()))?;
+        Ok((file, hash.ok_or_else(not_written)?))
     }
+}
+
+impl Drop for Beside {
+    fn drop(&mut self) {
+        // Nobody writes to a file any more that is removed.
+        drop(self.end());
+    }
+}
+
+fn not_written() -> std::io::Error {
+    std::io::Error::other("not all of it was written")
 }
 
 impl Write for Out {
@@ -103,6 +120,7 @@ impl Write for Out {
                 }
                 Ok(written)
             }
+            Self::Beside(file) => file.write(bytes).map(|()| bytes.len()),
             Self::Stream(stream) => stream.write(bytes),
         }
     }
@@ -110,6 +128,7 @@ impl Write for Out {
     fn flush(&mut self) -> std::io::Result<()> {
         match self {
             Self::File(file, _) => file.flush(),
+            Self::Beside(_) => Ok(()),
             Self::Stream(stream) => stream.flush(),
         }
     }
@@ -258,8 +277,11 @@ impl BoltWriter {
     /// # Errors
     /// [`Error::Io`]
     pub fn measured(file: Arc<dyn File>, path: &Path, layout: &Layout, is_alone: bool) -> Result<Self, Error> {
-        let hashing = if is_alone { Hashing::beside() } else { Hashing::here() };
-        Self::begin(Out::File(Stream::new(file, 0, 0), Some(hashing)), path, &layout.encode())
+        let out = match is_alone {
+            true => Out::Beside(Beside::new(file)),
+            false => Out::File(Stream::new(file, 0, 0), Some(Box::new(Context::new(&SHA256)))),
+        };
+        Ok(Self { measured: Some(*layout), ..Self::begin(out, path, &layout.encode())? })
     }
 
     fn begin(out: Out, path: &Path, first_pages: &[u8]) -> Result<Self, Error> {
@@ -270,7 +292,8 @@ impl BoltWriter {
 
     /// Writes nothing: [`BoltWriter::end`] says what an image of the same entries looks like.
     pub fn measuring(path: &Path) -> Self {
-        Self { out: None, path: path.to_owned(), next_page: FIRST_PAGE, buckets: Vec::new(), open: None }
+        let path = path.to_owned();
+        Self { out: None, path, next_page: FIRST_PAGE, buckets: Vec::new(), open: None, measured: None }
     }
 
     /// Writes to a stream the image of a layout, and so the entries that were measured for it.
@@ -348,18 +371,27 @@ impl BoltWriter {
     /// Ends a file: the image, its meta pages, SHA-256, fsync. Returns the file's length and the hash.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// [`Error::Io`]; [`Error::Corrupt`] when other entries were measured.
     ///
     /// # Panics
     /// When it is no file.
     pub fn finish(mut self) -> Result<(u64, [u8; HASH_BYTES]), Error> {
         let layout = self.end()?;
         let (bytes, path) = (layout.bytes(), self.path);
+        if self.measured.is_some_and(|measured| measured != layout) {
+            return Err(Error::corrupt(&path, "what is to be written has changed meanwhile"));
+        }
         let out = self.out.map(|out| out.into_inner().map_err(|error| io("write", &path)(error.into_error())));
-        let Some(Out::File(stream, hash)) = out.transpose()? else { panic!("only a file is finished") };
-        let file = stream.into_file();
+        let (file, hash) = match out.transpose()? {
+            Some(Out::File(stream, hash)) => (stream.into_file(), hash.map(|hash| end_hash(*hash))),
+            Some(Out::Beside(mut file)) => {
+                let (file, hash) = file.end().map_err(io("write", &path))?;
+                (file, Some(hash))
+            }
+            Some(Out::Stream(_)) | None => panic!("only a file is finished"),
+        };
         let hash = match hash {
-            Some(hash) => hash.end(),
+            Some(hash) => hash,
             None => {
                 file.write_at(0, &layout.encode()).map_err(io("write", &path))?;
                 sha256(&mut Stream::new(file.clone(), 0, bytes)).map_err(io("read", &path))?

@@ -4,7 +4,8 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags, fallocate, flock};
 use rustix::io::Errno;
@@ -21,7 +22,34 @@ pub struct RealDisk;
 
 struct RealFile(fs::File);
 
-struct RealMap(memmap2::Mmap);
+struct RealMap {
+    map: memmap2::Mmap,
+    _mapped: Mapped,
+}
+
+/// Files that this process has mapped.
+static MAPPED: AtomicU64 = AtomicU64::new(0);
+/// As many as it may have: the heap and each thread need maps, too, and the process ends where they get none.
+static MAPPED_MAX: LazyLock<u64> = LazyLock::new(|| {
+    let allowed = fs::read_to_string("/proc/sys/vm/max_map_count").ok();
+    allowed.and_then(|allowed| allowed.trim().parse::<u64>().ok()).map_or(u64::MAX, |allowed| allowed / 4 * 3)
+});
+
+/// Counts a mapped file for as long as it is there.
+struct Mapped;
+
+impl Mapped {
+    fn new() -> io::Result<Self> {
+        let (mapped, before) = (Self, MAPPED.fetch_add(1, Ordering::Relaxed));
+        if before < *MAPPED_MAX { Ok(mapped) } else { Err(Errno::NOMEM.into()) }
+    }
+}
+
+impl Drop for Mapped {
+    fn drop(&mut self) {
+        MAPPED.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 /// `flock` goes with the open file, so holding it open is holding the lock; it is released by the kernel if the
 /// process dies, so a stale lock file never blocks a start.
@@ -168,10 +196,11 @@ impl File for RealFile {
 
     #[expect(unsafe_code, reason = "a file as memory saves a copy of all that is stored; there is no safe way to it")]
     fn map(&self) -> io::Result<Arc<dyn Map>> {
+        let mapped = Mapped::new()?;
         // SAFETY: the bytes must not change while somebody reads them. By the contract of `File::map` nobody writes to the
         // file any more; who starts a process here holds the lock on the directory.
         let map = unsafe { memmap2::Mmap::map(&self.0)? };
-        Ok(Arc::new(RealMap(map)))
+        Ok(Arc::new(RealMap { map, _mapped: mapped }))
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -181,13 +210,13 @@ impl File for RealFile {
 
 impl Map for RealMap {
     fn bytes(&self) -> &[u8] {
-        &self.0
+        &self.map
     }
 
     #[expect(unsafe_code, reason = "the only way to give back memory of a file that is still being read")]
     fn forget(&self) {
         // SAFETY: of a shared mapping of a file that nobody changes, the same bytes are there again at the next look.
-        let given_back = unsafe { self.0.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
+        let given_back = unsafe { self.map.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
         if let Err(error) = given_back {
             tracing::debug!(%error, "memory of a mapped file was not given back");
         }
@@ -195,7 +224,7 @@ impl Map for RealMap {
 
     fn read_around(&self, is_on: bool) {
         let advice = if is_on { memmap2::Advice::Normal } else { memmap2::Advice::Random };
-        if let Err(error) = self.0.advise(advice) {
+        if let Err(error) = self.map.advise(advice) {
             tracing::debug!(%error, "the system reads a mapped file as it likes");
         }
     }

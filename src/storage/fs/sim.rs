@@ -49,6 +49,8 @@ pub struct Faults {
     pub lying_sync: bool,
     /// Writes past the cache fail with EINVAL, as on a file system that wants them in larger units.
     pub refuse_pages: bool,
+    /// Files are mapped no more, which fails with ENOMEM.
+    pub refuse_maps: bool,
 }
 
 /// A disk in memory; clones are the same disk.
@@ -483,14 +485,16 @@ impl File for SimFile {
         if is_bad || self.machine.fails(|faults| &mut faults.fail_read_after) {
             return Err(Errno::IO.into());
         }
-        Ok(self.inode.data.read().read_at(offset, buffer))
+        if self.whole_pages {
+            assert_whole(offset, buffer);
+        }
+        Ok(self.inode.data.read().read_at(offset, buffer, self.whole_pages))
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.before_change()?;
         if self.whole_pages {
-            let numbers = [offset as usize, bytes.len(), bytes.as_ptr().addr()];
-            assert!(numbers.iter().all(|number| number.is_multiple_of(PAGE_BYTES)), "whole pages, not {numbers:x?}");
+            assert_whole(offset, bytes);
             if self.machine.faults.lock().faults.refuse_pages {
                 return Err(Errno::INVAL.into());
             }
@@ -532,9 +536,12 @@ impl File for SimFile {
 
     fn map(&self) -> io::Result<Arc<dyn Map>> {
         self.alive()?;
+        if self.machine.faults.lock().faults.refuse_maps {
+            return Err(Errno::NOMEM.into());
+        }
         let data = self.inode.data.read();
         let mut bytes = vec![0; data.len as usize];
-        data.read_at(0, &mut bytes);
+        data.read_at(0, &mut bytes, false);
         Ok(Arc::new(SimMap(bytes)))
     }
 
@@ -542,6 +549,12 @@ impl File for SimFile {
         self.alive()?;
         Ok(self.inode.data.read().len)
     }
+}
+
+/// Past the cache there is nothing smaller than a page.
+fn assert_whole(offset: u64, bytes: &[u8]) {
+    let numbers = [offset as usize, bytes.len(), bytes.as_ptr().addr()];
+    assert!(numbers.iter().all(|number| number.is_multiple_of(PAGE_BYTES)), "whole pages, not {numbers:x?}");
 }
 
 /// A copy, for nobody changes the file.
@@ -584,13 +597,16 @@ impl Drop for Inode {
 }
 
 impl Data {
-    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> usize {
+    /// What others see; or, past the cache, what the disk has, which gets first what was written and not synced.
+    fn read_at(&self, offset: u64, buffer: &mut [u8], past_cache: bool) -> usize {
         let bytes = (self.len.saturating_sub(offset) as usize).min(buffer.len());
         let mut done = 0;
         while done < bytes {
             let (page, within) = ((offset as usize + done) / PAGE_BYTES, (offset as usize + done) % PAGE_BYTES);
             let part = (PAGE_BYTES - within).min(bytes - done);
-            match &self.slots[page].live {
+            let slot = &self.slots[page];
+            let seen = if past_cache && !self.dirty.contains(&page) { &slot.durable } else { &slot.live };
+            match seen {
                 Some(page) => buffer[done..done + part].copy_from_slice(&page[within..within + part]),
                 None => buffer[done..done + part].fill(0),
             }

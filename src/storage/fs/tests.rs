@@ -99,6 +99,24 @@ fn after_a_failed_sync_the_next_one_does_not_bring_the_bytes_back() {
 }
 
 #[test]
+fn past_the_cache_there_is_what_the_disk_has() {
+    let disk = SimDisk::new();
+    let path = Path::new("f");
+    let file = durable_file(&disk, path, &[1; PAGE_BYTES]);
+    let read = || {
+        let mut pages = PageBuffer::default();
+        let page = pages.of(&[&[0; PAGE_BYTES]]);
+        assert_eq!(disk.open(path, Open::WritePages).unwrap().read_at(0, page).unwrap(), PAGE_BYTES);
+        page[0]
+    };
+    file.write_at(0, &[2; PAGE_BYTES]).unwrap();
+    assert_eq!(read(), 2);
+    disk.set_faults(Faults { fail_sync_after: Some(0), ..Faults::default() });
+    assert!(file.sync_data().is_err());
+    assert_eq!((read(), super::read(&disk, path).unwrap()[0]), (1, 2));
+}
+
+#[test]
 fn space_is_counted_and_given_back() {
     let disk = SimDisk::new();
     disk.set_faults(Faults { capacity_bytes: Some(10_000), ..Faults::default() });

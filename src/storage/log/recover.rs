@@ -24,7 +24,7 @@ use super::segment::{self, FIRST_OFFSET, LOG, Maker, NEW, SPARE, Segment, open_h
 use super::{Error, INDEX_MAX, LogEntry, LogOptions, at, unread};
 use crate::cipher::{self, Cipher};
 use crate::mutants::{Mutant, planted};
-use crate::storage::fs::{Disk, File, PAGE_BYTES};
+use crate::storage::fs::{Disk, File, PAGE_BYTES, PageBuffer};
 use crate::storage::record::{
     HeaderError, Kind, Position, RECORD_ALIGN, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, STUBS, SegmentHeader,
     StreamState, Stub,
@@ -563,7 +563,7 @@ fn settle_tail(disk: &dyn Disk, found: &mut Found, ending: Ending, rest: &mut Re
             }
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 tracing::warn!(%error, file = %segment.path.display(), "no room to write the log's tail anew: it is written over");
-                write_over(&segment, &bytes, tail.stated).map_err(at("write", &segment.path))?;
+                write_over(disk, &segment, &bytes, tail.stated).map_err(at("write", &segment.path))?;
             }
             Err(error) => return Err(at("write anew", &segment.path)(error)),
         }
@@ -594,9 +594,10 @@ fn make_room(disk: &dyn Disk, stock: &mut Stock, rest: &mut Rest) -> Result<bool
     Ok(!paths.is_empty())
 }
 
-/// Writes everything behind `stated` again where it stands, with nothing behind it. Were the power to go in this very
-/// moment, what nobody states as durable might be lost.
-fn write_over(segment: &Segment, bytes: &[u8], stated: Position) -> io::Result<()> {
+/// Writes what the disk does not have behind `stated` where it belongs, with nothing behind it. Of a page that is written the power may
+/// leave garbage, so that those are left alone that are there as they should be: the rest holds nothing acknowledged that no stub has.
+/// Where nobody can look past the cache, all are written.
+fn write_over(disk: &dyn Disk, segment: &Segment, bytes: &[u8], stated: Position) -> io::Result<()> {
     let (file, header) = (&segment.file, segment.header);
     let from = if stated.segment() == segment.number() { stated.offset() } else { FIRST_OFFSET } as usize;
     let from = from / PAGE_BYTES * PAGE_BYTES;
@@ -615,7 +616,16 @@ fn write_over(segment: &Segment, bytes: &[u8], stated: Position) -> io::Result<(
     // The other stubs last: they have what is stated of the first of these pages.
     let mut records = bytes[from..].to_vec();
     records.resize(end - from, 0);
-    file.write_at(from as u64, &records)?;
+    let (past_cache, mut found) = (segment::open_pages(disk, &segment.path), PageBuffer::default());
+    let mut is_there = |at: u64, page: &[u8]| {
+        let found = found.of(&[&[0; PAGE_BYTES]]);
+        past_cache.as_ref().is_some_and(|file| file.read_at(at, found).is_ok_and(|read| found[..read] == *page))
+    };
+    for (page, at) in records.chunks(PAGE_BYTES).zip((from as u64..).step_by(PAGE_BYTES)) {
+        if !is_there(at, page) {
+            file.write_at(at, page)?;
+        }
+    }
     file.sync_data()?;
     if header.has_stubs() {
         file.write_at(header.records_end(), &[0; STUBS * PAGE_BYTES])?;

@@ -54,6 +54,27 @@ async fn a_leadership_is_offered_again_when_nobody_has_heard_of_it() {
     cluster.shutdown().await;
 }
 
+/// Their leader went on looking for somebody to lead after it.
+#[tokio::test]
+async fn members_that_stop_at_the_same_time_wait_for_no_leader() {
+    let mut cluster = without_elections().await;
+    let leader = cluster.leader().await;
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    // Nobody hears of the offer.
+    others.into_iter().for_each(|other| cluster.cut(leader, other));
+    let server = cluster.members[leader].take().unwrap();
+    let stopping = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        for other in others {
+            cluster.members[other].take().unwrap().stop().await;
+        }
+    };
+    let handing_over = tokio::time::timeout(PATIENCE, server.hand_over(2 * PATIENCE));
+    let (handed_over, ()) = tokio::join!(handing_over, stopping);
+    handed_over.expect("nobody is left");
+    server.stop().await;
+}
+
 /// The port for other members closed with that for clients, while the next leader was looking for where this member's log agrees with its
 /// own. So what these calls waited for did not come any more, and after a second they were refused.
 #[tokio::test]

@@ -150,6 +150,10 @@ fn mutants() -> Vec<Case> {
         mutant("snapshot-error-fatal", &plans::FULL_DISK_SNAPSHOTS, &["liveness/broken: ended by itself"]),
         mutant("checkpoint-not-reopened", &plans::ROOM_AGAIN, &["faults/room-again"]),
         mutant("renewed-unproven", &plans::LATE_KEEP_ALIVES, &["lease/early-end", "lease/ttl-too-low"]),
+        mutant("files-not-kept", &plans::CROWDED, &["faults/crowded"]),
+        mutant("repeats-written", &plans::CROWDED, &["faults/crowded"]),
+        mutant("let-in-early", &plans::PERMISSIONS, &["permissions/let-in"]),
+        mutant("revoked-stays", &plans::PERMISSIONS, &["permissions/let-in"]),
     ]
 }
 

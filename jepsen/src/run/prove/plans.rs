@@ -251,6 +251,9 @@ pub static FULL_DISK: Plan = on_kelson_and_etcd(
 /// Syncs that take longer than an election timeout, on the disk of all members.
 pub static HUNG_DISK: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("hung-disk", Shape::Faults(&[Situation::HungDisk])) };
+/// More connections than a member may have files open. etcd does not look at how many it has.
+pub static CROWDED: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("crowded", Shape::Faults(&[Situation::Crowded])) };
 /// A member that is told to end while it waits for others.
 pub static STOPPED_ALONE: Plan = on_kelson_and_etcd("stopped-alone", Shape::Faults(&[Situation::StoppedAlone]));
 /// Strangers on the peers' ports, and nothing else that could cost a leader.
@@ -320,6 +323,18 @@ pub static LATE_KEEP_ALIVES: Plan = on_kelson_and_etcd(
         clients: 60,
         deadline_ms: 9000,
         faults: &[(3000, Nemesis::Pause, Whom::Leader, 4500)],
+        ..LOAD
+    }),
+);
+/// Guests whose permissions come and go, while one member after the other is a little behind.
+pub static PERMISSIONS: Plan = on_kelson_and_etcd(
+    "permissions",
+    Shape::Load(Load {
+        workload: Kind::Permissions,
+        seconds: 20,
+        clients: 30,
+        rate: 1500,
+        faults: &[(1500, Nemesis::SlowSync, Whom::Follower, 4000)],
         ..LOAD
     }),
 );
@@ -417,7 +432,9 @@ pub static SOUND: &[&Plan] = &[
     &FULL_DISK_SNAPSHOTS,
     &ROOM_AGAIN,
     &HUNG_DISK,
+    &CROWDED,
     &LATE_KEEP_ALIVES,
+    &PERMISSIONS,
     &INSTALL_WATCH,
     &INSTALL_LEASE,
     &GHOST,

@@ -5,11 +5,12 @@ use crate::report::Verdict;
 
 /// One line.
 pub fn line(row: &Row) -> String {
-    let word = match (row.is_good, row.proven) {
-        (true, true) => "valid",
-        (true, false) => "WRONG",
-        (false, true) => "found",
-        (false, false) => "MISSED",
+    let word = match (row.verdict(), row.is_good) {
+        (Verdict::Valid, true) => "valid",
+        (Verdict::Valid, false) => "found",
+        (Verdict::Invalid, true) => "WRONG",
+        (Verdict::Invalid, false) => "MISSED",
+        (Verdict::Inconclusive, _) => "UNKNOWN",
     };
     format!(
         "{word:<7} {:<26} {:>3} s, try {}, seed {}, plan {}: {}",

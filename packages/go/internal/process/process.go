@@ -46,10 +46,13 @@ type Process struct {
 	err       error    // written before ended is closed
 }
 
-// Start runs the program with etcd's flags. What it logs is added to the file log.
-func Start(program string, flags []string, log *os.File) (*Process, error) {
+// Start runs the program with etcd's flags. What it logs is added to the file log, and told to a listener, if there is one.
+func Start(program string, flags []string, log *os.File, listener io.Writer) (*Process, error) {
 	command := exec.Command(program, append([]string{"dev"}, flags...)...)
 	command.Stderr = log
+	if listener != nil {
+		command.Stderr = io.MultiWriter(log, listener)
+	}
 	// Signals of a terminal are for the tests, which then end their members.
 	command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	stdout, err := command.StdoutPipe()

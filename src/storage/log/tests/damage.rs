@@ -369,15 +369,21 @@ fn killed_after(write: impl Fn(&Log)) -> SimDisk {
     disk
 }
 
+/// Starts a log on a full disk, and lets the power go at this step; whether it had come up by then.
+fn start_cut_off(disk: &SimDisk, steps: u64) -> bool {
+    let capacity_bytes = Some(disk.used_bytes());
+    disk.set_faults(Faults { capacity_bytes, power_off_after: Some(steps), ..Faults::default() });
+    let is_open = open_with(disk, options()).is_ok();
+    disk.crash_to_garbage(steps);
+    is_open
+}
+
 /// The last entries that are found when a disk is full, and the power goes at one step or another of a start.
 fn found_on_a_full_disk(left: impl Fn() -> SimDisk) -> Vec<Option<(u64, u64)>> {
     let mut found = Vec::new();
     for steps in 0.. {
         let disk = left();
-        let capacity_bytes = Some(disk.used_bytes());
-        disk.set_faults(Faults { capacity_bytes, power_off_after: Some(steps), ..Faults::default() });
-        let is_open = open_with(&disk, options()).is_ok();
-        disk.crash_to_garbage(steps);
+        let is_open = start_cut_off(&disk, steps);
         found.push(open(&disk).1.last);
         if is_open {
             break;
@@ -400,12 +406,27 @@ fn a_start_on_a_full_disk_risks_nothing_acknowledged_for_what_is_kept_for_later(
     assert!(found.iter().all(|last| *last == Some((24, 1))), "{found:?}");
 }
 
-/// It took the stubs with it, and so all that the first of these pages had held.
+/// Without such files it wrote over pages that were whole, and over the stubs that had held their beginnings. When the power went, and once more
+/// at the next start, they were garbage.
 #[test]
-fn nor_does_one_that_writes_over_the_end_risk_what_was_known_to_be_durable() {
+fn nor_does_one_that_writes_over_the_end_however_often_it_is_cut_off() {
     let write = |log: &Log| (0..5).for_each(|index| append(log, vec![entry(index, 1, 900)]).unwrap());
-    let found = found_on_a_full_disk(|| killed_after(write));
-    assert!(found.iter().all(|last| *last >= Some((3, 1))), "{found:?}");
+    for first in 0.. {
+        let mut is_open = false;
+        for second in 0.. {
+            let disk = killed_after(write);
+            is_open = start_cut_off(&disk, first);
+            let is_open_then = start_cut_off(&disk, second);
+            assert_eq!(open(&disk).1.last, Some((4, 1)), "after {first} and {second} steps");
+            if is_open_then {
+                break;
+            }
+        }
+        if is_open {
+            assert!(first > 5);
+            break;
+        }
+    }
 }
 
 #[test]

@@ -18,6 +18,8 @@ public final class EtcdCluster implements AutoCloseable {
 
     private final Etcd.Builder how;
     private final List<Member> members = new ArrayList<>();
+    /** Closes the cluster when the JVM ends and nobody has. One that is killed leaves the directory behind. */
+    private final Thread last = new Thread(this::close, "kelson-close");
     private Server server;
     private Path directory;
 
@@ -29,7 +31,7 @@ public final class EtcdCluster implements AutoCloseable {
     }
 
     /** Starts all members, again after a {@link #stop}, and returns when they serve. */
-    public void start() {
+    public synchronized void start() {
         if (server != null) {
             restart(members);
             return;
@@ -48,6 +50,7 @@ public final class EtcdCluster implements AutoCloseable {
     private void create() throws IOException {
         String program = Program.find(how.program);
         directory = Files.createTempDirectory("kelson-");
+        Runtime.getRuntime().addShutdownHook(last);
         List<String> command = new ArrayList<>(List.of(program, "dev", "--members=" + how.nodes));
         if (how.isMounted) {
             // A killed process loses nothing by it, and the machine's end ends the test.
@@ -107,7 +110,7 @@ public final class EtcdCluster implements AutoCloseable {
 
     /** Ends all members at once and removes their data. A second call does nothing. */
     @Override
-    public void close() {
+    public synchronized void close() {
         if (server != null) {
             server.kill();
             server = null;
@@ -115,6 +118,11 @@ public final class EtcdCluster implements AutoCloseable {
         }
         if (directory == null) {
             return;
+        }
+        try {
+            Runtime.getRuntime().removeShutdownHook(last);
+        } catch (IllegalStateException ending) {
+            // The JVM has begun to end, and does not take it back.
         }
         try (var files = Files.walk(directory)) {
             for (Path file : files.sorted(Comparator.reverseOrder()).collect(Collectors.toList())) {

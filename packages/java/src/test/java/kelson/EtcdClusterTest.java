@@ -15,13 +15,16 @@ import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.net.http.HttpTimeoutException;
+import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.TimeUnit;
+import java.util.stream.Collectors;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
+import org.junit.jupiter.api.io.TempDir;
 import org.junit.platform.engine.discovery.DiscoverySelectors;
 import org.junit.platform.testkit.engine.EngineTestKit;
 
@@ -130,6 +133,25 @@ class EtcdClusterTest {
         assertThrows(IllegalArgumentException.class, () -> Etcd.builder().withNodes(8).build());
         var missing = Etcd.builder().withProgram(Path.of("/no/such/program")).build();
         assertThrows(RuntimeException.class, missing::start);
+    }
+
+    /** A program that ends without closing its cluster. */
+    static final class Forgetful {
+        public static void main(String[] arguments) {
+            Etcd.builder().build().start();
+        }
+    }
+
+    @Test
+    void whatNobodyClosesGoesWithTheJvm(@TempDir Path directory) throws Exception {
+        Process forgetful = new ProcessBuilder(Path.of(System.getProperty("java.home"), "bin", "java").toString(),
+            "-Djava.io.tmpdir=" + directory, "-cp", System.getProperty("java.class.path"), Forgetful.class.getName())
+            .redirectErrorStream(true).start();
+        String said = new String(forgetful.getInputStream().readAllBytes(), UTF_8);
+        assertEquals(0, forgetful.waitFor(), said);
+        try (var left = Files.list(directory)) {
+            assertEquals(List.of(), left.collect(Collectors.toList()), said);
+        }
     }
 
     /** Not found by its name: it fails on purpose. */

@@ -1,0 +1,52 @@
+//! More connections than a process may have files open: its log needs new ones all the same.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+
+use super::Finding;
+use super::stage::START_MAX;
+use crate::history::{Action, Outcome, Value};
+use crate::target::{Launch, Template};
+
+/// Files that the member may have open,
+const FILES_MAX: &str = "--nofile=256:256";
+/// and connections that each want one.
+const CONNECTIONS: usize = 600;
+/// One that comes to nothing within this waits for a server that takes none any more.
+const CONNECT_MAX: Duration = Duration::from_millis(200);
+/// Puts meanwhile, and their size: more than two segments of any log that prepares one ahead.
+const PUTS: u64 = 48;
+const PUT_BYTES: u32 = 1_000_000;
+const PUT_DEADLINE: Duration = Duration::from_secs(10);
+/// Lines of the log that may speak of connections, where one for each that is turned away would fill a disk.
+const LINES_MAX: usize = 20;
+
+pub async fn crowded(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
+    let inside = ["prlimit", FILES_MAX, "--"].map(str::to_owned).to_vec();
+    let mut server = template.start_as(&Launch { inside, ..template.alone() }, &dir.path().join("data"), &log)?;
+    let client = server.ready(START_MAX).await?.with_deadline(PUT_DEADLINE);
+    let mut crowd = Vec::new();
+    while crowd.len() < CONNECTIONS {
+        let connecting = TcpStream::connect(("127.0.0.1", template.port));
+        let Ok(connected) = tokio::time::timeout(CONNECT_MAX, connecting).await else { break };
+        crowd.push(connected?);
+    }
+    let mut answered = 0;
+    for operation in 0..PUTS {
+        let value = Value { operation, part: 0, length: PUT_BYTES };
+        let put = Action::Put { key: format!("crowd/{}", operation % 4), value, lease: 0 };
+        answered += u64::from(matches!(client.perform(&put).await, Outcome::Acknowledged(_)));
+        if let Some(status) = server.ended()? {
+            return Ok(Finding::invalid(format!("the process ended ({status}): {}", server.log_tail())));
+        }
+    }
+    let lines = server.log_text()?.lines().filter(|line| line.contains("connections")).count();
+    let how = format!(
+        "{answered} of {PUTS} puts were answered beside {} connections, of which {lines} lines of the log speak",
+        crowd.len()
+    );
+    Ok(if answered == PUTS && lines <= LINES_MAX { Finding::valid(how) } else { Finding::invalid(how) })
+}

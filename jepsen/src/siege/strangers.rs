@@ -1,0 +1,54 @@
+//! Strangers who speak in another member's name where members speak to each other. Whoever gets such a message has to ask that member.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tonic::transport::Endpoint;
+
+use super::connections::peers_port;
+use super::victim::Victim;
+use super::wire::Wire;
+use crate::proto::kelson_peer::peer_client::PeerClient;
+use crate::proto::kelson_peer::{Ballot, Envelope, MembersRequest, VoteRequest};
+
+const CONNECTIONS: usize = 64;
+/// Messages under way on each.
+const CALLS: u64 = 100;
+
+/// They ask for votes, each time with another secret, which a member shows that was started again.
+pub async fn run(victim: &Victim) {
+    match addressed(victim.server()).await {
+        Ok((port, envelope)) => speak(&victim.at(port), envelope).await,
+        Err(error) => eprintln!("jepsen: nobody says who the members are: {error:#}"),
+    }
+}
+
+/// Where the server listens to others, and how they would address it.
+async fn addressed(server: SocketAddr) -> anyhow::Result<(SocketAddr, Envelope)> {
+    let port = peers_port(server).await?;
+    let mut client = PeerClient::new(Endpoint::from_shared(format!("http://{port}"))?.connect().await?);
+    let known = client.members(MembersRequest::default()).await?.into_inner();
+    let another = known.members.iter().map(|member| member.id).find(|id| *id != known.member_id);
+    let (cluster_id, from, to) = (known.cluster_id, another.unwrap_or(1), known.member_id);
+    Ok((port, Envelope { cluster_id, from, to, ..Envelope::default() }))
+}
+
+async fn speak(victim: &Victim, envelope: Envelope) {
+    let secrets = Arc::new(AtomicU64::new(1));
+    let asks = move |mut wire: Wire| {
+        let secrets = secrets.clone();
+        async move {
+            loop {
+                for _ in 0..CALLS {
+                    let envelope = Some(Envelope { secret: secrets.fetch_add(1, Ordering::Relaxed), ..envelope });
+                    let vote = Some(Ballot { term: 1, ..Ballot::default() });
+                    wire.call("Peer/Vote", &VoteRequest { envelope, vote, ..VoteRequest::default() });
+                }
+                wire.send().await?;
+                wire.read(CALLS).await?;
+            }
+        }
+    };
+    victim.over(CONNECTIONS, asks).await;
+}

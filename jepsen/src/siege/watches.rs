@@ -1,0 +1,32 @@
+//! Watches of all that ever happened, whose events nobody reads.
+
+use super::store::{SMALL_END, small};
+use super::victim::Victim;
+use super::wire::Wire;
+use crate::proto::etcdserverpb as pb;
+use pb::watch_request::RequestUnion;
+
+const CONNECTIONS: usize = 4;
+/// Each on a stream of its own.
+const WATCHES: usize = 1_000;
+
+/// Begins all of them and reads nothing.
+pub async fn run(victim: &Victim) {
+    let watch = pb::WatchCreateRequest {
+        key: small(0),
+        range_end: SMALL_END.into(),
+        start_revision: 1,
+        prev_kv: true,
+        ..Default::default()
+    };
+    let watch = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) };
+    let asks = move |mut wire: Wire| {
+        let watch = watch.clone();
+        async move {
+            (0..WATCHES).for_each(|_| wire.begin("Watch/Watch", &watch));
+            wire.send().await?;
+            wire.linger().await
+        }
+    };
+    victim.over(CONNECTIONS, asks).await;
+}

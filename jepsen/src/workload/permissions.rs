@@ -1,0 +1,169 @@
+//! Users and roles: keepers, who are root, let guests read and write behind a door, and take it from them again. Guests try
+//! the doors all the time, by all members.
+
+use super::script::{MILLISECOND, SECOND, Script, Step};
+use crate::history::op::{Compare, Delete, Expected, Op, Outcome, Request, Rights, Txn};
+use crate::rng::Rng;
+
+/// Keys begin so. A key's door is what it has up to its last slash.
+pub const PREFIX: &str = "door/";
+/// Clients of one door: its keeper and his guests.
+const GROUP: u32 = 5;
+/// Numbers of clients end here; whoever asks for the harness is root.
+const CLIENTS_BELOW: u32 = 10_000;
+/// A door is left for another one after this long: then nobody cares what a request without an outcome may still do to it.
+const DOOR_LASTS: u64 = 4 * SECOND;
+/// Keys behind a door.
+const KEYS: u64 = 3;
+/// Milliseconds between two changes. Whoever logs in meanwhile has to do it between two, of whichever keeper.
+const PAUSE_MS: (u64, u64) = (20, 150);
+
+/// The script of one client.
+pub fn script(process: u32, rng: Rng) -> Box<dyn Script> {
+    match is_guest(process) {
+        true => Box::new(Guest { process, rng }),
+        false => Box::new(Keeper::new(process, rng)),
+    }
+}
+
+/// Whether a client is a guest. All others are root.
+pub fn is_guest(process: u32) -> bool {
+    process < CLIENTS_BELOW && !process.is_multiple_of(GROUP)
+}
+
+/// The door that a request is made behind, and what that takes. Guests' transactions compare, read and write one key.
+pub fn needs(request: &Request) -> Option<(&str, Rights)> {
+    let (key, reads, writes) = match request {
+        Request::Range(range) => (&range.key, true, false),
+        Request::Put(put) => (&put.key, put.prev_kv, true),
+        Request::Delete(delete) => (&delete.key, delete.prev_kv, true),
+        Request::Txn(txn) => (&txn.compare.first()?.key, true, true),
+        _ => return None,
+    };
+    let door = &key[..=key.rfind('/')?];
+    door.starts_with(PREFIX).then_some((door, Rights { reads, writes }))
+}
+
+/// A client's door at this time.
+fn door_of(process: u32, now: u64) -> String {
+    format!("{PREFIX}{}/{}/", now / DOOR_LASTS, process / GROUP)
+}
+
+/// Changes what guests may do behind his door, one thing after the other.
+struct Keeper {
+    process: u32,
+    rng: Rng,
+    door: String,
+    /// What guests may do there,
+    rights: Rights,
+    /// unless that is not known.
+    is_lost: bool,
+    rests: bool,
+}
+
+impl Keeper {
+    fn new(process: u32, rng: Rng) -> Self {
+        Self { process, rng, door: String::new(), rights: Rights::default(), is_lost: false, rests: false }
+    }
+}
+
+impl Script for Keeper {
+    fn next(&mut self, _: u64, now: u64) -> Step {
+        let door = door_of(self.process, now);
+        if door != self.door {
+            (self.door, self.rights, self.is_lost) = (door, Rights::default(), false);
+        }
+        self.rests = !self.rests;
+        if self.rests || self.is_lost {
+            return Step::Wait(self.rng.between(PAUSE_MS.0, PAUSE_MS.1) * MILLISECOND);
+        }
+        let Rights { reads, writes } = self.rights;
+        // Always something else than now.
+        let rights = match self.rng.below(3) {
+            0 => Rights { reads: !reads, writes },
+            1 => Rights { reads, writes: !writes },
+            _ => Rights { reads: !reads, writes: !writes },
+        };
+        Step::Send(Request::Permit(self.door.clone(), rights))
+    }
+
+    fn learn(&mut self, op: &Op) {
+        match (&op.request, &op.outcome) {
+            (Request::Permit(_, rights), Outcome::Ok { .. }) => self.rights = *rights,
+            (_, Outcome::Info { .. }) => self.is_lost = true,
+            _ => {}
+        }
+    }
+}
+
+/// Tries to read and to write, whatever he may.
+struct Guest {
+    process: u32,
+    rng: Rng,
+}
+
+impl Script for Guest {
+    fn next(&mut self, id: u64, now: u64) -> Step {
+        let door = door_of(self.process, now);
+        let key = format!("{door}{}", self.rng.below(KEYS));
+        Step::Send(match self.rng.below(100) {
+            0..45 => Request::get(key),
+            45..60 => Request::list(&door),
+            60..85 => Request::put(key, id.to_string()),
+            85..92 => Request::Delete(Delete { key, ..Delete::default() }),
+            _ => Request::Txn(Txn {
+                compare: vec![Compare::equal(key.clone(), Expected::Version(0))],
+                success: vec![Request::put(key.clone(), id.to_string())],
+                failure: vec![Request::get(key)],
+            }),
+        })
+    }
+
+    fn learn(&mut self, _: &Op) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::op::{Failure, Reply};
+
+    /// The keeper's next request, in this second.
+    fn change(keeper: &mut Keeper, second: u64) -> Option<(String, Rights)> {
+        (0..2).find_map(|_| match keeper.next(1, second * SECOND) {
+            Step::Send(Request::Permit(door, rights)) => Some((door, rights)),
+            _ => None,
+        })
+    }
+
+    #[test]
+    fn a_keeper_who_does_not_know_what_guests_may_leaves_the_door_alone() {
+        let mut keeper = Keeper::new(5, Rng::new(1));
+        let told = |keeper: &mut Keeper, (door, rights): (String, Rights), outcome| {
+            let request = Request::Permit(door, rights);
+            keeper.learn(&Op { id: 1, process: 5, node: 0, start: 0, end: 1, request, outcome });
+        };
+        let first = change(&mut keeper, 0).unwrap();
+        assert!(first.0 == "door/0/1/" && first.1 != Rights::default());
+        told(&mut keeper, first.clone(), Outcome::Ok { out: Reply::default() });
+        let second = change(&mut keeper, 1).unwrap();
+        assert_ne!(second, first);
+        told(&mut keeper, second, Outcome::Info { err: Failure::default() });
+        assert_eq!(change(&mut keeper, 3), None);
+        assert_eq!(change(&mut keeper, 4).unwrap().0, "door/1/1/");
+    }
+
+    #[test]
+    fn every_request_of_a_guest_says_what_it_takes() {
+        let mut guest = Guest { process: 7, rng: Rng::new(1) };
+        let mut met = Vec::new();
+        for id in 0..200 {
+            let Step::Send(request) = guest.next(id, 0) else { panic!("a guest never rests") };
+            let (door, rights) = needs(&request).unwrap();
+            assert_eq!(door, "door/0/1/");
+            met.push((rights.reads, rights.writes));
+        }
+        assert!([(true, false), (false, true), (true, true)].iter().all(|rights| met.contains(rights)));
+        assert!(is_guest(7) && !is_guest(10) && !is_guest(30_001));
+        assert_eq!(needs(&Request::get("reg/3")), None);
+    }
+}

@@ -1,0 +1,93 @@
+//! A message of which nothing but the sender is read before it is known who that is.
+//!
+//! Two bytes may be an entry of a log, so that the longest message is thirty million of them: gigabytes, and a second of the thread that runs
+//! Raft. Anybody can send that to the peers' port. Only messages with entries may be long, and those come sealed.
+
+use bytes::{Buf, BufMut, Bytes};
+use prost::encoding::{DecodeContext, WireType, skip_field};
+use prost::{DecodeError, Message};
+use tonic::Status;
+
+use crate::proto::peer::Envelope;
+
+/// How every message of a member begins: field 1, of so many bytes, which one byte tells.
+const ENVELOPE: u8 = 0x0a;
+
+/// Its bytes.
+#[derive(Clone, Debug, Default)]
+pub struct Sealed(Bytes);
+
+impl Sealed {
+    /// Of a message that was read already.
+    pub fn of(message: &impl Message) -> Self {
+        Self(message.encode_to_vec().into())
+    }
+
+    /// From whom it is, as it says.
+    pub fn envelope(&self) -> Option<Envelope> {
+        let (head, rest) = self.0.split_first_chunk::<2>()?;
+        let [ENVELOPE, len] = *head else { return None };
+        Envelope::decode(rest.get(..usize::from(len))?).ok()
+    }
+
+    /// Reads it.
+    ///
+    /// # Errors
+    /// It makes no sense.
+    pub fn open<M: Message + Default>(self) -> Result<M, Status> {
+        M::decode(self.0).map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+impl Message for Sealed {
+    fn decode(mut bytes: impl Buf) -> Result<Self, DecodeError> {
+        Ok(Self(bytes.copy_to_bytes(bytes.remaining())))
+    }
+
+    fn encode_raw(&self, buf: &mut impl BufMut) {
+        buf.put_slice(&self.0);
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// It has none of its own.
+    fn merge_field(
+        &mut self,
+        field: u32,
+        wire_type: WireType,
+        buf: &mut impl Buf,
+        ctx: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        skip_field(wire_type, field, buf, ctx)
+    }
+
+    fn clear(&mut self) {
+        self.0.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::peer::{AppendRequest, Entry};
+
+    #[test]
+    fn the_sender_is_known_before_the_rest_is_read() {
+        let envelope = Envelope { cluster_id: 1, from: u64::MAX, to: 3, group: u32::MAX, secret: u64::MAX };
+        let request =
+            AppendRequest { envelope: Some(envelope), entries: vec![Entry::default(); 9], ..AppendRequest::default() };
+        let sealed = Sealed::decode(&*request.encode_to_vec()).unwrap();
+        assert_eq!((sealed.envelope(), sealed.encoded_len()), (Some(envelope), request.encoded_len()));
+        assert_eq!(sealed.open::<AppendRequest>().unwrap(), request);
+
+        let said = Sealed::of(&AppendRequest { envelope: Some(envelope), ..AppendRequest::default() });
+        let sealed = Sealed([&said.0[..], &[0xff]].concat().into());
+        assert_eq!(sealed.envelope(), Some(envelope));
+        assert!(sealed.open::<AppendRequest>().is_err());
+        for nobodys in [&b""[..], &[ENVELOPE], &[ENVELOPE, 9, 9], &[0x12, 0]] {
+            assert_eq!(Sealed(nobodys.into()).envelope(), None);
+        }
+    }
+}

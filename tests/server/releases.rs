@@ -1,0 +1,173 @@
+//! Data directories of earlier releases: this one goes on with them, and answers what they did.
+//!
+//! `tests/fixtures/record.py` packs them; its last lines say which questions there are.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use kelson::config::{DiskReserve, Encryption};
+use kelson::{Config, Server};
+use serde_json::Value;
+
+use crate::gateway::{Http, result};
+
+/// What no two starts share.
+const OWN: [&str; 4] = ["TTL", "clientURLs", "raft_term", "token"];
+/// What a tar file consists of, and how much of it is read at a time.
+const BLOCK_BYTES: usize = 512;
+const PIECE_BYTES: usize = 64 << 10;
+
+/// Those of all releases.
+fn fixtures() -> Vec<PathBuf> {
+    let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").read_dir().unwrap();
+    let ours = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "zst");
+    let found: Vec<_> = all.map(|entry| entry.unwrap().path()).filter(ours).collect();
+    assert!(!found.is_empty());
+    found
+}
+
+/// Unpacks a tar file of directories and plain files. Zeroes, of which a log mostly consists, take no room.
+fn unpack(fixture: &Path, into: &Path) {
+    let mut packed = zstd::Decoder::new(File::open(fixture).unwrap()).unwrap();
+    let zeroes = vec![0_u8; PIECE_BYTES];
+    let mut buffer = zeroes.clone();
+    loop {
+        packed.read_exact(&mut buffer[..BLOCK_BYTES]).unwrap();
+        let field = |from: usize, to: usize| std::str::from_utf8(&buffer[from..to]).unwrap().trim_end_matches('\0');
+        let name = field(0, 100);
+        if name.is_empty() {
+            return;
+        }
+        let path = into.join(name);
+        if buffer[156] == b'5' {
+            fs::create_dir(path).unwrap();
+            continue;
+        }
+        let bytes = usize::from_str_radix(field(124, 135), 8).unwrap();
+        let (file, padded) = (File::create(path).unwrap(), bytes.next_multiple_of(BLOCK_BYTES));
+        for at in (0..padded).step_by(PIECE_BYTES) {
+            let piece = &mut buffer[..PIECE_BYTES.min(padded - at)];
+            packed.read_exact(piece).unwrap();
+            if *piece != zeroes[..piece.len()] {
+                file.write_all_at(piece, at as u64).unwrap();
+            }
+        }
+        file.set_len(bytes as u64).unwrap();
+    }
+}
+
+fn settle(answer: &mut Value) {
+    match answer {
+        Value::Object(fields) => {
+            fields.retain(|name, _| !OWN.contains(&name.as_str()));
+            fields.values_mut().for_each(settle);
+        }
+        Value::Array(items) => items.iter_mut().for_each(settle),
+        _ => {}
+    }
+}
+
+/// Asks what the release was asked, each time with the token that came last.
+async fn compare(server: &Server, recorded: &str) {
+    let mut http = Http::to(&server.client_endpoint()).await;
+    let mut token = String::new();
+    for line in recorded.lines() {
+        let mut line: Value = serde_json::from_str(line).unwrap();
+        let mut then = line["answer"].take();
+        let (path, body) = (line["ask"].as_str().unwrap(), &line["body"]);
+        // As with etcd, a compaction leaves the hash of what was there before it, for as long as the process runs. Who replays it has it, too.
+        if !then["hash_revision"].is_null() && then["hash_revision"] == then["compact_revision"] {
+            continue;
+        }
+        let request = format!("POST /v3/{path}");
+        let shown = [("authorization", &*token)];
+        let headers = &shown[..usize::from(!token.is_empty())];
+        let mut answer = if path == "watch" {
+            http.send(&request, headers, &format!(r#"{{"create_request":{body}}}"#)).await;
+            events(&mut http, then.as_array().unwrap().len()).await
+        } else {
+            http.send(&request, headers, &body.to_string()).await;
+            let head = http.head().await;
+            serde_json::from_str(&http.body(&head).await).unwrap()
+        };
+        if let Some(given) = answer["token"].as_str() {
+            token = given.to_owned();
+        }
+        settle(&mut answer);
+        settle(&mut then);
+        assert!(answer == then, "{path} {body}:\nthen: {then}\nnow:  {answer}");
+    }
+}
+
+/// So many events of a watch.
+async fn events(http: &mut Http, count: usize) -> Value {
+    http.head().await;
+    let mut events = Vec::new();
+    while events.len() < count {
+        if let Value::Array(more) = result(&http.chunk().await)["events"].take() {
+            events.extend(more);
+        }
+    }
+    events.into()
+}
+
+/// What a member found that it could not read.
+fn set_aside(data: &Path) -> Vec<PathBuf> {
+    let dirs = ["member/state", "member/state/snapshot"].map(|dir| data.join(dir).read_dir().unwrap());
+    let paths = dirs.into_iter().flatten().map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.to_str().unwrap().contains(".bad")).collect()
+}
+
+/// Starts on what a release left under this name, without the part of the state that is `lost`.
+async fn goes_on(fixture: &Path, name: &str, lost: Option<&str>) {
+    let directory = tempfile::tempdir().unwrap();
+    unpack(fixture, directory.path());
+    let data = directory.path().join(name);
+    if let Some(lost) = lost {
+        fs::remove_dir_all(data.join("member/state").join(lost)).unwrap();
+    }
+    let key_file = (name == "encrypted").then(|| directory.path().join("keys"));
+    let config = Config {
+        data_dir: Some(data.clone()),
+        disk_reserve: DiskReserve::Off,
+        encryption: Encryption { key_file, ..Encryption::default() },
+        ..Config::for_test()
+    };
+    let recorded = fs::read_to_string(directory.path().join(format!("{name}.jsonl"))).unwrap();
+    let server = Server::start(config.clone()).await.unwrap();
+    compare(&server, &recorded).await;
+    assert!(server.node().checkpoint().flush().await);
+    server.kill();
+    // What this release has made of it.
+    let server = Server::start(config).await.unwrap();
+    compare(&server, &recorded).await;
+    server.shutdown().await;
+    assert_eq!(set_aside(&data), Vec::<PathBuf>::new());
+}
+
+#[tokio::test]
+async fn what_a_release_leaves_when_it_is_stopped_the_next_one_goes_on_with() {
+    for fixture in fixtures() {
+        goes_on(&fixture, "stopped", None).await;
+        // The state that it left, and the files of records.
+        goes_on(&fixture, "stopped", Some("records")).await;
+    }
+}
+
+#[tokio::test]
+async fn what_a_killed_release_leaves_the_next_one_goes_on_with() {
+    for fixture in fixtures() {
+        goes_on(&fixture, "killed", None).await;
+        goes_on(&fixture, "killed", Some("checkpoint")).await;
+    }
+}
+
+#[tokio::test]
+async fn what_a_release_has_encrypted_the_next_one_goes_on_with() {
+    for fixture in fixtures() {
+        goes_on(&fixture, "encrypted", None).await;
+        goes_on(&fixture, "encrypted", Some("checkpoint")).await;
+    }
+}
