@@ -168,7 +168,7 @@ impl Peers {
     /// listens to nobody of that name ever again, so that one word is enough, unless another member still listens. What has come to
     /// be at the address of one that is down ends nobody whose removal no leader has begun, nor one that others count on.
     pub async fn ask_for_removal(&self) {
-        let asked = self.listed().into_iter().map(async |peer| {
+        let asked = self.listed().into_iter().map(|peer| async move {
             let request = peer::ConfirmRequest { envelope: peer.envelope(), ..peer::ConfirmRequest::default() };
             peer.control(peer.answer_deadline, &request).await
         });
@@ -185,7 +185,7 @@ impl Peers {
     /// Asks every member something that it answers from memory, so that each knows how far away the others are, as
     /// etcd's prober.
     pub async fn probe(&self) {
-        let probes = self.all().into_iter().map(async |peer| {
+        let probes = self.all().into_iter().map(|peer| async move {
             let request = peer::ConfirmRequest { envelope: peer.envelope(), ..peer::ConfirmRequest::default() };
             let started = self.clock.now();
             match peer.control(peer.answer_deadline * 2, &request).await {
