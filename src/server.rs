@@ -47,6 +47,7 @@ mod turn_timer;
 mod turns;
 mod unary;
 pub mod verify;
+mod vouch;
 mod workers;
 
 use std::collections::BTreeMap;
@@ -354,11 +355,11 @@ impl Server {
         });
         let opened = match (open().await.map_err(io::Error::other)?, &config.data_dir) {
             (Err(Error::StateLost { index, reason }), Some(dir)) => {
-                refetch::refetch(&config, dir, index, reason, &dial).await?;
+                refetch::refetch(&config, dir, index, reason, &dial, &transports).await?;
                 open().await.map_err(io::Error::other)??
             }
             (Err(error), Some(dir)) if config.resync_from_peers && error.is_damage() => {
-                refetch::refetch_all(&config, dir, error.to_string(), &dial).await?;
+                refetch::refetch_all(&config, dir, error.to_string(), &dial, &transports).await?;
                 open().await.map_err(io::Error::other)??
             }
             (opened, _) => opened?,

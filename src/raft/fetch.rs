@@ -14,6 +14,7 @@
 //!   refused D. So X may vote in that term again.
 //! - Up to T, X votes for nobody any more.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,11 +24,12 @@ use futures_util::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::Node;
 use super::error::Error;
 use super::network::stream_file;
 use super::peers::{self, Dial, GROUP};
+use super::serve::vouch;
 use super::snapshot::Snapshots;
-use super::{Identity, Node};
 use crate::blocking::Later;
 use crate::proto::peer::{self, Envelope};
 use crate::state::Command;
@@ -35,7 +37,7 @@ use crate::state::Command;
 /// How long a member may take to send the next part of the file.
 const PART_DEADLINE: Duration = Duration::from_secs(30);
 
-/// At most so often a snapshot is written because a peer asks for one, whoever that is.
+/// At most so often a snapshot is written because a peer asks for one.
 const WRITE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// And so often an entry.
@@ -114,66 +116,83 @@ impl Node {
     }
 }
 
-/// Has an entry committed that is newer than this call, while this member is silent; its index, or a later one.
-///
-/// # Errors
-/// Nobody of the cluster is there, or they are no quorum.
-pub async fn barrier(dial: Arc<dyn Dial>, urls: Vec<String>, identity: &Identity) -> io::Result<u64> {
-    let envelope = Some(envelope_to(dial.clone(), urls.clone(), identity).await?);
-    let (line, request) = (peers::line_to(dial, urls), peer::BarrierRequest { envelope });
-    let asked = tokio::time::timeout(PART_DEADLINE, line.ask(&request)).await;
-    let answer = asked.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?.map_err(failed)?;
-    Ok(answer.index)
+/// A member that has no data, and asks for it.
+pub struct Fetcher {
+    member_id: u64,
+    cluster_id: u64,
+    dial: Arc<dyn Dial>,
+    /// Shown to whoever is asked, who asks back at this member's address whether it is its own.
+    secret: u64,
+}
+
+impl Fetcher {
+    /// The member of these ids. Its peers' port has to answer by [`Fetcher::confirm`] while it asks.
+    pub fn new(member_id: u64, cluster_id: u64, dial: Arc<dyn Dial>) -> Self {
+        Self { member_id, cluster_id, dial, secret: RandomState::new().hash_one(member_id) | 1 }
+    }
+
+    /// Whether a secret is its own; `None` to every other question, for it has no vote to tell of.
+    pub fn confirm(&self, request: &peer::ConfirmRequest) -> Option<peer::ConfirmResponse> {
+        let envelope = request.envelope?;
+        let is_addressed = (envelope.cluster_id, envelope.to) == (self.cluster_id, self.member_id);
+        (is_addressed && request.shown.is_some()).then(|| vouch(self.secret, request))
+    }
+
+    /// Has an entry committed that is newer than this call, while this member is silent; its index, or a later one.
+    ///
+    /// # Errors
+    /// Nobody of the cluster is there, or they are no quorum.
+    pub async fn barrier(&self, urls: Vec<String>) -> io::Result<u64> {
+        let envelope = Some(self.envelope_to(urls.clone()).await?);
+        let (line, request) = (peers::line_to(self.dial.clone(), urls), peer::BarrierRequest { envelope });
+        let asked = tokio::time::timeout(PART_DEADLINE, line.ask(&request)).await;
+        let answer = asked.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?.map_err(failed)?;
+        Ok(answer.index)
+    }
+
+    /// What a message to the member behind `urls` begins with, if it is of this cluster.
+    async fn envelope_to(&self, urls: Vec<String>) -> io::Result<Envelope> {
+        let deadline = peers::first_answer_deadline(&*self.dial);
+        let other = peers::ask_members(self.dial.clone(), urls, false, deadline).await.map_err(failed)?;
+        if other.cluster_id != self.cluster_id {
+            return Err(io::Error::other(format!("it is of another cluster, {:x}", other.cluster_id)));
+        }
+        let Self { cluster_id, member_id: from, secret, .. } = *self;
+        Ok(Envelope { cluster_id, from, to: other.member_id, group: GROUP, secret })
+    }
+
+    /// Gets a snapshot that holds the entry at `index` from the member behind `urls`, and makes it this member's newest.
+    ///
+    /// # Errors
+    /// Nobody of the cluster is there, or it has none yet; the disk's.
+    pub async fn fetch(&self, urls: Vec<String>, index: u64, snapshots: &Snapshots) -> io::Result<()> {
+        let envelope = Some(self.envelope_to(urls.clone()).await?);
+        let request = peer::FetchRequest { envelope, index };
+        let asking = futures_util::stream::once(std::future::ready(request));
+        let mut parts = peers::line_to(self.dial.clone(), urls).exchange("Fetch", asking).await.map_err(failed)?;
+        let mut file = snapshots.receive()?;
+        loop {
+            let part = tokio::time::timeout(PART_DEADLINE, parts.next()).await;
+            let part: Option<Result<peer::SnapshotRequest, _>> =
+                part.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
+            let Some(part) = part else { break };
+            let part = part.map_err(io::Error::other)?;
+            let write = move || file.write_all(&part.chunk).map(|()| file);
+            file = crate::blocking::spawn(write).await.map_err(io::Error::other)??;
+        }
+        let snapshots = snapshots.clone();
+        let install = move || {
+            let file = file.finish()?;
+            let meta = file.meta()?;
+            if meta.last_log_id.is_none_or(|last| last.index < index) {
+                return Err(io::Error::other(format!("it reaches {meta}, not entry {index}")));
+            }
+            snapshots.install(&meta, &file).map(drop)
+        };
+        crate::blocking::spawn(install).await.map_err(io::Error::other)?
+    }
 }
 
 fn failed(failure: peers::CallError) -> io::Error {
     io::Error::other(failure.to_string())
-}
-
-/// What a message to the member behind `urls` begins with, if it is of this cluster.
-async fn envelope_to(dial: Arc<dyn Dial>, urls: Vec<String>, identity: &Identity) -> io::Result<Envelope> {
-    let deadline = peers::first_answer_deadline(&*dial);
-    let other = peers::ask_members(dial, urls, false, deadline).await.map_err(failed)?;
-    if other.cluster_id != identity.cluster_id {
-        return Err(io::Error::other(format!("it is of another cluster, {:x}", other.cluster_id)));
-    }
-    let Identity { cluster_id, member_id: from, .. } = *identity;
-    Ok(Envelope { cluster_id, from, to: other.member_id, group: GROUP, secret: 0 })
-}
-
-/// Gets a snapshot that holds the entry at `index` from the member behind `urls`, and makes it this member's newest.
-///
-/// # Errors
-/// Nobody of the cluster is there, or it has none yet; the disk's.
-pub async fn fetch(
-    dial: Arc<dyn Dial>,
-    urls: Vec<String>,
-    identity: &Identity,
-    index: u64,
-    snapshots: &Snapshots,
-) -> io::Result<()> {
-    let envelope = Some(envelope_to(dial.clone(), urls.clone(), identity).await?);
-    let request = peer::FetchRequest { envelope, index };
-    let asking = futures_util::stream::once(std::future::ready(request));
-    let mut parts = peers::line_to(dial, urls).exchange("Fetch", asking).await.map_err(failed)?;
-    let mut file = snapshots.receive()?;
-    loop {
-        let part = tokio::time::timeout(PART_DEADLINE, parts.next()).await;
-        let part: Option<Result<peer::SnapshotRequest, _>> =
-            part.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
-        let Some(part) = part else { break };
-        let part = part.map_err(io::Error::other)?;
-        let write = move || file.write_all(&part.chunk).map(|()| file);
-        file = crate::blocking::spawn(write).await.map_err(io::Error::other)??;
-    }
-    let snapshots = snapshots.clone();
-    let install = move || {
-        let file = file.finish()?;
-        let meta = file.meta()?;
-        if meta.last_log_id.is_none_or(|last| last.index < index) {
-            return Err(io::Error::other(format!("it reaches {meta}, not entry {index}")));
-        }
-        snapshots.install(&meta, &file).map(drop)
-    };
-    crate::blocking::spawn(install).await.map_err(io::Error::other)?
 }

@@ -266,6 +266,8 @@ pub struct Node {
     snapshot_asked: Arc<tokio::sync::Notify>,
     room: Arc<Room>,
     fetches: fetch::Fetches,
+    /// Held while a snapshot that has come is read and installed: each is a whole state in memory.
+    installing: Arc<tokio::sync::Semaphore>,
     /// Last entry of the log that the disk has damaged; 0 = none.
     damaged_index: AtomicU64,
     peers: Arc<Peers>,
@@ -343,6 +345,7 @@ impl Node {
             snapshot_asked: Arc::default(),
             room: parts.room,
             fetches: fetch::Fetches::default(),
+            installing: Arc::new(tokio::sync::Semaphore::new(1)),
             damaged_index: AtomicU64::new(0),
             identity: parts.identity,
             peers,

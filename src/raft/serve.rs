@@ -10,7 +10,6 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
 use openraft::raft::AppendEntriesRequest;
-use openraft::storage::Snapshot;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -19,6 +18,7 @@ use super::haste::Haste;
 use super::membership::{self, from_wire};
 use super::past::Parted;
 use super::peers;
+use super::snapshot::Snapshot;
 use super::types::{LogId, Proposal, TypeConfig, Vote};
 use super::wire::{self, Malformed};
 use super::{Leadership, Node};
@@ -86,6 +86,18 @@ impl From<Malformed> for RequestError {
     fn from(error: Malformed) -> Self {
         Self::Rejected(error.into())
     }
+}
+
+/// Reads a snapshot that has come, and not on a helper thread: the member is of no use to anybody until that is done, and helpers give way to
+/// all that runs on the machine.
+async fn read_at_once<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    crate::blocking::apart("install", read).await?.ok_or_else(|| io::Error::other("reading it panicked"))?
+}
+
+/// Says which of the secrets that a request asks about is `own`.
+pub(super) fn vouch(own: u64, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
+    let is_own = request.shown.map(|shown| shown == own);
+    peer::ConfirmResponse { vote: None, is_own, own: if request.others.contains(&own) { own } else { 0 } }
 }
 
 impl Node {
@@ -267,11 +279,11 @@ impl Node {
             return Err(Malformed(format!("{received} bytes of a snapshot of {}", head.bytes)).into());
         }
         let file = file.take();
-        let received = crate::blocking::spawn(move || {
+        let received = read_at_once(move || {
             let snapshot = file.finish()?;
-            Ok::<_, io::Error>(Snapshot { meta: snapshot.meta()?, snapshot })
+            Ok(Snapshot { meta: snapshot.meta()?, snapshot })
         });
-        let snapshot = received.await.map_err(|error| failed(io::Error::other(error)))?.map_err(|error| {
+        let snapshot = received.await.map_err(|error| {
             tracing::warn!(from = format!("{from:x}"), bytes = head.bytes, %error, "a peer's snapshot is refused");
             failed(error)
         })?;
@@ -283,14 +295,33 @@ impl Node {
             "download-took" = ?self.meter().since(started),
             "received and saved database snapshot"
         );
-        // Raft may have no use for it.
-        let _removed_later = Later::new(snapshot.snapshot.clone());
-        let installed = self.raft.install_full_snapshot(vote, snapshot).await;
-        let vote = installed.map_err(|error| Error::Fatal(error.to_string()))?.vote;
+        // On its own: a large state may take longer than the sender waits, who would send it again and again.
+        let vote = tokio::spawn(self.live_on_from(snapshot, vote)).await.map_err(|_| Error::Stopped)??;
         if let Some(transfer) = transfer {
             transfer.succeeded(self.meter().since(started).as_secs_f64());
         }
         Ok(peer::SnapshotResponse { vote: Some(wire::vote(&vote)) })
+    }
+
+    /// Reads the state in a snapshot that has come, and gives it to Raft; whom this member has voted for then. What cannot be read is refused
+    /// here, for an error behind Raft is the end of the member.
+    fn live_on_from(&self, snapshot: Snapshot, vote: Vote) -> impl Future<Output = Result<Vote, Error>> + Send + use<> {
+        let (raft, replica, snapshots) = (self.raft.clone(), self.replica.clone(), self.snapshots.clone());
+        let installing = self.installing.clone();
+        async move {
+            // Raft may have no use for it.
+            let _removed_later = Later::new(snapshot.snapshot.clone());
+            let _one_at_a_time = installing.acquire().await.map_err(|_| Error::Stopped)?;
+            if snapshot.meta.last_log_id.is_some_and(|last| last.index > replica.applied_index()) {
+                let received = snapshot.clone();
+                read_at_once(move || snapshots.read_ahead(&received)).await.map_err(|error| {
+                    tracing::warn!(%error, "a peer's snapshot is refused");
+                    Error::Fatal(format!("snapshot: {error}"))
+                })?;
+            }
+            let installed = raft.install_full_snapshot(vote, snapshot).await;
+            Ok(installed.map_err(|error| Error::Fatal(error.to_string()))?.vote)
+        }
     }
 
     fn hear(&self) {
@@ -304,11 +335,10 @@ impl Node {
 
     /// Says whom it has voted for, and which secret it has shown to the member that asks, if that is one of these.
     pub fn confirm_for_peer(&self, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
-        let answer = peer::ConfirmResponse { vote: self.newest_vote(), ..peer::ConfirmResponse::default() };
-        let Some(shown) = request.shown else { return answer };
-        let own = self.peers.secret_for(request.envelope.map_or(0, |envelope| envelope.from));
-        let is_other = request.others.contains(&own);
-        peer::ConfirmResponse { is_own: Some(shown == own), own: if is_other { own } else { 0 }, ..answer }
+        let vouched = request
+            .shown
+            .map(|_| vouch(self.peers.secret_for(request.envelope.map_or(0, |envelope| envelope.from)), request));
+        peer::ConfirmResponse { vote: self.newest_vote(), ..vouched.unwrap_or_default() }
     }
 
     /// Clients wait at another member.

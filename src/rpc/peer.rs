@@ -200,7 +200,7 @@ where
     Ok(answer(Request::new(asked)).await?.into_inner().encode_to_vec().into())
 }
 
-/// The parts of a snapshot, and the only place for such, for as long as somebody takes them: anybody can ask for it.
+/// The parts of a snapshot, and the only place for such, for as long as somebody takes them.
 fn lend(parts: fetch::Parts, patience: Duration) -> Parts {
     let lent = Lent::new(parts, patience, || false);
     Box::pin(futures_util::stream::poll_fn(move |cx| {
@@ -293,8 +293,7 @@ impl peer_server::Peer for Peer {
     }
 
     async fn fetch(&self, request: Request<peer::FetchRequest>) -> Result<Response<Parts>, Status> {
-        // Whoever asks has no state yet, and no open port at which it could be asked whether it is a member.
-        self.node.check_envelope(request.get_ref().envelope.as_ref()).map_err(|refused| refusal(&refused))?;
+        self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
         // The whole file is hashed before it is sent.
         let _one_at_a_time = self.fetching.acquire().await.map_err(|_| Status::unavailable("no hashes any more"))?;
         let parts = self.node.snapshot_for_peer(request.get_ref().index).await.map_err(|error| failure(&error))?;
@@ -302,8 +301,7 @@ impl peer_server::Peer for Peer {
     }
 
     async fn barrier(&self, request: Request<peer::BarrierRequest>) -> Result<Response<peer::BarrierResponse>, Status> {
-        // As with `fetch`.
-        self.node.check_envelope(request.get_ref().envelope.as_ref()).map_err(|refused| refusal(&refused))?;
+        self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
         let index = self.node.barrier_for_peer().await.map_err(|error| failure(&error))?;
         Ok(Response::new(peer::BarrierResponse { index }))
     }

@@ -6,16 +6,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Error, identify};
+use super::{Error, identify, vouch};
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::raft::fetch::{barrier, fetch};
+use crate::raft::fetch::Fetcher;
+use crate::raft::log_store;
 use crate::raft::peers::Dial;
 use crate::raft::snapshot::Snapshots;
-use crate::raft::{Identity, log_store};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::RealDisk;
 use crate::storage::log::{Log, LogOptions};
+use crate::tls::Transports;
 
 /// How often all members are asked, and the pause between.
 const ROUNDS: u32 = 60;
@@ -31,16 +32,20 @@ pub async fn refetch(
     index: u64,
     reason: String,
     dial: &Arc<dyn Dial>,
+    transports: &Transports,
 ) -> Result<(), Error> {
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
     let Some((member_id, cluster_id)) = identify::kept(&data_dir)? else { return Err(Error::Recovery(reason)) };
-    let identity = Identity::new(member_id, cluster_id);
+    let fetcher = Arc::new(Fetcher::new(member_id, cluster_id, dial.clone()));
     let snapshots = Snapshots::open_encrypted(data_dir.disk().clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
-    let fetched = ask_around(config, &reason, |urls| fetch(dial.clone(), urls, &identity, index, &snapshots)).await;
-    let (from, ()) =
-        fetched.map_err(|why| Error::Recovery(format!("{reason}; no other member has sent its state ({why})")))?;
-    tracing::warn!(from, reason, "the state was damaged and is another member's now");
-    Ok(())
+    let fetching = async {
+        let fetched = ask_around(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
+        let (from, ()) =
+            fetched.map_err(|why| Error::Recovery(format!("{reason}; no other member has sent its state ({why})")))?;
+        tracing::warn!(from, reason, "the state was damaged and is another member's now");
+        Ok(())
+    };
+    vouch::during(config, transports, &fetcher, fetching).await
 }
 
 /// `--resync-from-peers`: sets log and state aside, and gets everything from the other members that `--initial-cluster` names. The
@@ -48,23 +53,39 @@ pub async fn refetch(
 ///
 /// # Errors
 /// `reason`, why it is needed, and why it could not be done. Nothing was touched then, or the next start goes on with it.
-pub async fn refetch_all(config: &Config, dir: &Path, reason: String, dial: &Arc<dyn Dial>) -> Result<(), Error> {
+pub async fn refetch_all(
+    config: &Config,
+    dir: &Path,
+    reason: String,
+    dial: &Arc<dyn Dial>,
+    transports: &Transports,
+) -> Result<(), Error> {
     let data_dir = DataDir::open_damaged(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
     data_dir.set_damaged_keys_aside()?;
     let data_dir = data_dir.unlock(&config.encryption)?;
     let Some((member_id, cluster_id)) = identify::kept(&data_dir)? else { return Err(Error::Recovery(reason)) };
-    let identity = Identity::new(member_id, cluster_id);
+    let fetcher = Arc::new(Fetcher::new(member_id, cluster_id, dial.clone()));
+    vouch::during(config, transports, &fetcher, replace_all(config, &data_dir, member_id, reason, &fetcher)).await
+}
+
+/// Puts what the others have in the place of log and state.
+async fn replace_all(
+    config: &Config,
+    data_dir: &DataDir,
+    member_id: u64,
+    reason: String,
+    fetcher: &Fetcher,
+) -> Result<(), Error> {
     let failed = |why: String| {
         Error::Recovery(format!(
             "{reason}. --resync-from-peers needs more than half of the members of the cluster without this one: {why}"
         ))
     };
     // The others go first: without them what is here is all there is.
-    let (_, index) =
-        ask_around(config, &reason, |urls| barrier(dial.clone(), urls, &identity)).await.map_err(failed)?;
+    let (_, index) = ask_around(config, &reason, |urls| fetcher.barrier(urls)).await.map_err(failed)?;
     let aside = data_dir.begin_refetch()?;
     let snapshots = Snapshots::open_encrypted(data_dir.disk().clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
-    let fetched = ask_around(config, &reason, |urls| fetch(dial.clone(), urls, &identity, index, &snapshots)).await;
+    let fetched = ask_around(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
     let (from, ()) = fetched.map_err(failed)?;
     let fetched = snapshots.finished().and_then(|snapshot| snapshot.meta.last_log_id);
     let last = fetched.ok_or_else(|| Error::Recovery("a snapshot has come that ends with no entry".to_owned()))?;

@@ -48,7 +48,7 @@ fn grant_for_ever() -> bytes::Bytes {
 }
 
 /// Each of these did what it says: deposed the leader, gave a follower entries that no other has, raised the term so far that
-/// nobody could be elected any more, removed a member.
+/// nobody could be elected any more, removed a member, gave away all data.
 #[tokio::test]
 async fn nothing_that_is_said_in_a_members_name_is_believed() {
     let cluster = steady().await;
@@ -90,6 +90,8 @@ async fn nothing_that_is_said_in_a_members_name_is_believed() {
                     }]))
                     .await
                     .map(drop),
+                client.fetch(peer::FetchRequest { envelope, index: 0 }).await.map(drop),
+                client.barrier(peer::BarrierRequest { envelope }).await.map(drop),
                 client.propose(peer::ProposeRequest { envelope, proposal: grant_for_ever() }).await.map(drop),
                 client
                     .change(peer::ChangeRequest {

@@ -58,6 +58,8 @@ struct Handle {
     goes: AtomicBool,
     /// Whether there is no file, or none that can be read: it was set aside, or is still to be written.
     is_owed: AtomicBool,
+    // Guards the state in it, from when it is read ahead until it is installed.
+    state: Mutex<Option<LoadedState>>,
 }
 
 /// A directory of snapshot files. Whoever holds a file holds it, so that a temporary one outlives its readers.
@@ -83,7 +85,7 @@ impl std::fmt::Debug for SnapshotFile {
 impl SnapshotFile {
     fn new(dir: &Arc<Dir>, path: PathBuf, goes: bool) -> Self {
         let (goes, is_owed) = (AtomicBool::new(goes), AtomicBool::new(false));
-        Self(Arc::new(Handle { dir: dir.clone(), path, goes, is_owed }))
+        Self(Arc::new(Handle { dir: dir.clone(), path, goes, is_owed, state: Mutex::default() }))
     }
 
     /// Where it is, as long as this lives and is not installed.
@@ -658,6 +660,18 @@ impl Snapshots {
         Ok(IncomingSnapshot { snapshot: SnapshotFile::new(&dir, path, true), file, bytes: 0 })
     }
 
+    /// Reads the state in a finished file, so that [`Snapshots::install`] has nothing to read. Blocks.
+    ///
+    /// # Errors
+    /// The disk's; [`io::ErrorKind::InvalidData`] when the file is damaged.
+    pub fn read_ahead(&self, received: &Snapshot) -> io::Result<()> {
+        let _present = self.0.workplace.enter()?;
+        let file = &received.snapshot.0;
+        let loaded = load(&*file.dir.disk, &file.path, self.records_go_to())?;
+        *file.state.lock() = Some(loaded);
+        Ok(())
+    }
+
     /// Reads a finished file that Raft says is at `meta`, and makes it the current snapshot, durably, under its final
     /// name. The caller then puts the state in place of the old one. Blocks.
     ///
@@ -668,7 +682,8 @@ impl Snapshots {
     /// The disk's; [`io::ErrorKind::InvalidData`] when the file is damaged or does not hold the state at `meta`.
     pub fn install(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> io::Result<LoadedState> {
         let _present = self.0.workplace.enter()?;
-        let loaded = load(&*file.0.dir.disk, file.path(), self.records_go_to())?;
+        let read = file.0.state.lock().take();
+        let loaded = read.map_or_else(|| load(&*file.0.dir.disk, file.path(), self.records_go_to()), Ok)?;
         if meta_of(&loaded.applied_state) != *meta {
             let reason = format!("{}: holds {}, not {meta}", file.path().display(), meta_of(&loaded.applied_state));
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));

@@ -11,6 +11,7 @@ use super::*;
 use crate::raft::snapshot::{Snapshot, SnapshotFile, StateView};
 use crate::raft::types::{Entry, Membership, Payload, Proposal, SnapshotMeta, StoredMembership, log_id};
 use crate::state::{LeaseChange, Packing};
+use crate::storage::fs::{Faults, Open};
 use crate::storage::shelf::{Left, Shelf};
 
 /// Bytes sent at a time: no divisor of a page.
@@ -268,6 +269,38 @@ async fn a_file_changed_or_cut_on_its_way_is_refused_where_it_can_be_sent_again(
     assert_eq!(names(dir.path()), [""; 0], "and so is what Raft did not want");
     drop(snapshots.receive().unwrap());
     assert_eq!(names(dir.path()), [""; 0], "and what was given up");
+}
+
+/// What failed once the file had come and fitted its hash was an error of Raft's, and the end of the member.
+#[tokio::test]
+async fn a_snapshot_is_refused_whichever_read_of_it_fails_and_taken_when_it_comes_again() {
+    let Snapshot { meta, snapshot } = ahead(Snapshots::memory_only()).await.build().await;
+    let file = snapshot.open().unwrap();
+    let mut sent = vec![0; file.len().unwrap() as usize];
+    assert_eq!(file.read_at(0, &mut sent).unwrap(), sent.len());
+    let (last, sent) = (meta.last_log_id.map(wire::id), bytes::Bytes::from(sent));
+    let vote = Some(peer::Ballot { term: 3, member_id: 1, committed: true });
+    let head = peer::SnapshotHead { envelope: None, vote, last, bytes: sent.len() as u64 };
+
+    for reads in 0.. {
+        let disk = SimDisk::new();
+        let snapshots = Snapshots::open(Arc::new(disk.clone()), "/snapshot".into()).unwrap();
+        // It cannot elect itself.
+        let both = |options: &mut Options| drop(options.initial_members.insert(1, MemberInfo::default()));
+        let node = started(Arc::new(SimDisk::new()), 1, snapshots, both).await;
+        let install = || node.install(head, Box::pin(stream::iter([sent.clone()])));
+        disk.set_faults(Faults { fail_read_after: Some(reads), ..Faults::default() });
+        if install().await.is_err() {
+            assert!(install().await.is_ok(), "ended by read {reads}");
+        }
+        assert_eq!((node.status().applied_index, node.store().revision()), (8, 4));
+        node.shutdown().await;
+        let other = disk.open(Path::new("/other"), Open::Create).unwrap();
+        let was_not_met = (0..=reads).any(|_| other.read_at(0, &mut [0]).is_err());
+        if was_not_met {
+            return assert!(reads > 3, "it is hashed, and read");
+        }
+    }
 }
 
 #[test]
