@@ -265,7 +265,11 @@ fn serve(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
         tracing::error!("{warning}");
     }
     warn_of_danger(&config);
-    block_on(async { run(*config, |_| tell_manager("READY=1"), stop::asked()).await })
+    block_on(async {
+        let asked = stop::asked();
+        stop::at_the_latest();
+        run(*config, |_| tell_manager("READY=1"), asked).await
+    })
 }
 
 /// Runs a member until `asked` says why to stop, or until it fails.

@@ -3,6 +3,7 @@
 //! Ending without ado is always safe: whatever was acknowledged is in the log. An orderly end only spares others time, so
 //! it may take [`ORDERLY_STOP_MAX`] and no more, and a member that does not serve yet has nobody to spare.
 
+use std::io;
 use std::time::Duration;
 
 use kelson::mutants::{Mutant, planted};
@@ -14,12 +15,46 @@ use crate::tell_manager;
 const TOLD_TWICE: i32 = 1;
 /// How long the leadership may take to be handed over, calls to finish and the checkpoint to be brought up to date, in all.
 const ORDERLY_STOP_MAX: Duration = Duration::from_millis(1800);
+/// When the process ends whatever it does, from the first signal on, and from the second.
+const STOP_MAX: Duration = Duration::from_millis(1950);
+const SECOND_STOP_MAX: Duration = Duration::from_millis(100);
+
+/// Ends the process in time also where nothing else runs any more: whoever writes a line of the log waits for as long as nobody reads it.
+/// That takes a thread which writes none. To be called behind [`asked`], or a signal between the two is heard here alone.
+pub fn at_the_latest() {
+    if planted(Mutant::DeafUntilReady) {
+        return;
+    }
+    let warn = |error: io::Error| tracing::warn!(%error, "a stop may take longer than two seconds");
+    let watch = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.and_then(|runtime| runtime.block_on(last_moment())).map_or_else(warn, |code| std::process::exit(code));
+    };
+    if let Err(error) = std::thread::Builder::new().name("signals".to_owned()).spawn(watch) {
+        warn(error);
+    }
+}
+
+/// Returns when the process should have ended, and with which exit code.
+async fn last_moment() -> io::Result<i32> {
+    let (mut terminate, mut interrupt) = signals()?;
+    next(&mut terminate, &mut interrupt).await;
+    if tokio::time::timeout(STOP_MAX, next(&mut terminate, &mut interrupt)).await.is_err() {
+        return Ok(0);
+    }
+    tokio::time::sleep(SECOND_STOP_MAX).await;
+    Ok(TOLD_TWICE)
+}
+
+fn signals() -> io::Result<(Signal, Signal)> {
+    Ok((signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?))
+}
 
 /// Resolves to the name, as Go has it, of the first SIGTERM or SIGINT after the call, even if nobody waits yet. From then on a second
 /// one ends the process at once: whoever sends it does not want to wait. To be called within a runtime.
 pub fn asked() -> impl Future<Output = &'static str> {
     // Here and not at the first poll: a signal that comes while the member starts must not be lost.
-    let signals = signal(SignalKind::terminate()).and_then(|term| Ok((term, signal(SignalKind::interrupt())?)));
+    let signals = signals();
     async {
         let (mut terminate, mut interrupt) = match signals {
             Ok(signals) => signals,

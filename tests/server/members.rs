@@ -90,6 +90,20 @@ async fn a_member_without_a_leader_stops_when_it_is_asked_to() {
     stops_after(&mut b, "serving peer traffic").await;
 }
 
+#[tokio::test]
+async fn members_that_do_not_find_each_other_say_who_is_missing_and_which_flag_may_be_wrong() {
+    let directory = tempfile::tempdir().unwrap();
+    let [mut a, b, c] = ["a", "b", "c"].map(|name| Member::new(directory.path(), name));
+    let mut b = b.with(&["--initial-cluster-token=another".to_owned()]);
+    let cluster = initial_cluster([&a, &b, &c]);
+    a.start(&cluster, "new");
+    b.start(&cluster, "new");
+    let missing = format!("c at {}", c.peer_url);
+    until("c is missed", async || a.log().contains(&missing)).await;
+    until("the flag is named", async || a.log().contains("the same --initial-cluster and --initial-cluster-token"))
+        .await;
+}
+
 /// As operators do who are told that the cluster is not healthy: its members have not been connected for long enough yet.
 async fn when_healthy<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
     let patience = tokio::time::Instant::now() + common::PATIENCE;

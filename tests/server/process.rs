@@ -2,11 +2,13 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process};
 
 const KELSON: &str = env!("CARGO_BIN_EXE_kelson");
@@ -280,17 +282,21 @@ fn a_dev_member_ends_with_its_parent() {
 
 /// A member that serves, and where its service manager hears of it.
 fn serving(directory: &Path) -> (Running, UnixDatagram) {
+    serving_with(directory, Command::new(KELSON), Stdio::null())
+}
+
+/// The same by a command that ends with the program, and with a place for its log.
+fn serving_with(directory: &Path, mut command: Command, log: Stdio) -> (Running, UnixDatagram) {
     let socket_path = directory.join("notify");
     let socket = UnixDatagram::bind(&socket_path).unwrap();
     // Only so that a member that does not start fails the test instead of holding it.
     socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    let mut command = Command::new(KELSON);
     command.env_clear().env("NOTIFY_SOCKET", &socket_path).env("ETCD_DATA_DIR", directory.join("data")).args([
         "--listen-client-urls=http://127.0.0.1:0",
         "--advertise-client-urls=http://127.0.0.1:1",
         "--listen-peer-urls=http://127.0.0.1:0",
     ]);
-    let (member, _) = start(&mut command);
+    let member = Running(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
     assert_eq!(heard(&socket), "READY=1");
     (member, socket)
 }
@@ -309,6 +315,39 @@ fn the_service_manager_learns_that_a_member_is_ready_and_that_it_stops() {
     kill_process(Pid::from_child(&member.0), Signal::TERM).unwrap();
     assert_eq!(heard(&socket), "STOPPING=1");
     assert_eq!(member.0.wait().unwrap().code(), Some(0));
+}
+
+/// It said that it stops before it did, and waited for room in the pipe for ever.
+#[test]
+fn a_member_whose_log_nobody_reads_ends_when_it_is_asked_to() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_unread, log) = std::io::pipe().unwrap();
+    // Opened anew, so that the member's end of the pipe goes on waiting.
+    let filling = format!("/proc/self/fd/{}", log.as_raw_fd());
+    let filling =
+        rustix::fs::open(filling, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).unwrap();
+    let (mut member, _socket) = serving_with(directory.path(), Command::new(KELSON), log.into());
+    while rustix::io::write(&filling, b".").is_ok() {}
+    kill_process(Pid::from_child(&member.0), Signal::TERM).unwrap();
+    // Only so that a member that does not end fails the test instead of holding it.
+    let has_ended = (0..6000).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        member.is_over()
+    });
+    assert!(has_ended);
+    assert_eq!(member.0.wait().unwrap().code(), Some(0));
+}
+
+#[test]
+fn a_member_may_open_as_many_files_as_the_hard_limit_says() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut limited = Command::new("/bin/sh");
+    limited.args(["-c", r#"ulimit -S -n 200 && exec "$0" "$@""#, KELSON]);
+    let (member, _socket) = serving_with(directory.path(), limited, Stdio::null());
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", member.0.id())).unwrap();
+    let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
+    let [soft, hard, _unit] = files.split_whitespace().collect::<Vec<_>>()[..] else { panic!("{files}") };
+    assert_eq!(soft, hard);
 }
 
 /// Whoever asks again does not want to wait for an orderly end.
