@@ -10,6 +10,7 @@
 //! | it does not sync its `durability_cookie` nor directories it made | `SyncPass` after each flush |
 //! | a damaged metadata log makes it older, silently | `Seal` in each batch and in the `MANIFEST`, counted again at open |
 //! | damaged pages make it panic, or spin for ever | opened and counted on a thread, with a deadline |
+//! | or wait for ever, within its own opening, for a flush that has failed | seen within seconds, see `stall` |
 //! | such a thread would go on removing files by their paths | the store that takes its place has other paths: a generation |
 //! | opened with a snapshot and no log it deletes the snapshot | an empty log is put there before |
 //! | a store that failed keeps its lock for as long as the process lives | `succeed`: its files go on under another path |
@@ -48,6 +49,7 @@ use std::time::Duration;
 
 use self::aside::{discard_outdated, discard_set_aside, is_held, remove_generations_but, set_aside, succeed};
 use self::manifest::{Manifest, Seal};
+use self::stall::{LOOK_INTERVAL, Stall};
 use self::sync::{SyncPass, bytes_below, io, sync_dir};
 use self::values::{STORED_BYTES, Values, stored_in};
 use super::engine::{
@@ -59,6 +61,7 @@ use crate::cipher::{Cipher, DataKey};
 
 mod aside;
 mod manifest;
+mod stall;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -74,6 +77,7 @@ const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 const DEADLINES_MAX: u32 = 24;
 /// sled's own choice, 3, takes twice the time for a tenth less.
 const ZSTD_LEVEL: i32 = 1;
+const STALLED: &str = "it is damaged: opening it waits for what never comes";
 const SLED_DIR: &str = "sled";
 const UNFINISHED: &str = "UNFINISHED";
 /// Bytes counted between two pauses.
@@ -318,22 +322,36 @@ impl SledEngine {
     ) -> Result<Result<Self, String>, Error> {
         let (dir, deadline) = (config.dir.clone(), config.open_deadline);
         let is_new = is_absent(&dir)?;
-        let (done, opened) = sync_channel(1);
+        let ((done, opened), mut stall) = (sync_channel(1), Stall::default());
+        let introduce = stall.introduction();
         let opener = thread::Builder::new().name("sled-open".to_owned()).spawn(move || {
+            introduce();
             let result = Self::open_and(config, is_new, |engine| guard("be checked", || Ok(check(engine))));
             // Nobody waits any more after the deadline; the engine is then dropped here.
             drop(done.send(result));
         });
         opener.map_err(io("start a thread for", &dir))?;
         let mut bytes_read = process_bytes_read();
-        let mut outcome = opened.recv_timeout(deadline);
+        let mut wait = || {
+            let mut left = deadline;
+            loop {
+                let outcome = opened.recv_timeout(left.min(LOOK_INTERVAL));
+                left = left.saturating_sub(LOOK_INTERVAL);
+                match outcome {
+                    Err(RecvTimeoutError::Timeout) if stall.is_for_good() => return Ok(Ok(Err(STALLED.to_owned()))),
+                    Err(RecvTimeoutError::Timeout) if !left.is_zero() => {}
+                    outcome => return outcome,
+                }
+            }
+        };
+        let mut outcome = wait();
         for _ in 1..DEADLINES_MAX {
             let before = mem::replace(&mut bytes_read, process_bytes_read());
             if !matches!(outcome, Err(RecvTimeoutError::Timeout)) || bytes_read < before + PROGRESS_BYTES_MIN {
                 break;
             }
             tracing::info!(dir = %dir.display(), "the checkpoint is still being read");
-            outcome = opened.recv_timeout(deadline);
+            outcome = wait();
         }
         match outcome {
             Ok(Ok(verdict)) => Ok(verdict),

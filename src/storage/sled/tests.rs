@@ -264,6 +264,19 @@ fn a_check_that_fails_or_panics_or_hangs_sets_the_store_aside() {
     assert_eq!(third.path, dir.path().join("state.bad-3"));
 }
 
+/// So does sled with some that a power cut has left, and the member said nothing and served nobody until the deadline: five minutes.
+#[test]
+fn a_store_whose_opening_waits_for_ever_is_set_aside_before_the_deadline() {
+    let (dir, (_never, comes)) = (tempfile::tempdir().unwrap(), sync_channel::<()>(0));
+    drop(open(dir.path()));
+    let waits = move |_: &SledEngine| comes.recv().map_err(|error| error.to_string());
+    let patient = SledConfig { open_deadline: Duration::from_secs(120), ..config(dir.path()) };
+    let reason = SledEngine::open_or_set_aside(patient, waits).unwrap().1.unwrap().reason;
+    // Of the thread that waits for this one.
+    let kernel_tells = fs::read_to_string("/proc/self/wchan").is_ok_and(|function| function != "0");
+    assert!(reason == STALLED || !kernel_tells, "{reason}");
+}
+
 /// It was, after five minutes, however healthy it was.
 #[test]
 fn a_store_that_takes_long_to_read_is_not_set_aside() {
