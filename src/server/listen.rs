@@ -318,7 +318,7 @@ async fn serve<S, H>(
         .max_buf_size(HEADER_BYTES_MAX as usize);
     let untaken = options.intake.untaken();
     let pace = Pace::new(untaken.clone());
-    let (held, mut in_the_way) = (pace.held(), None);
+    let (lookout, mut in_the_way) = (pace.lookout(), None);
     let pings = options.pings_least.map(|least| Pings::new(least, options.clock.clone(), pace.clone()));
     let (pings, are_too_many) = pings.unzip();
     // Nobody holds up other members.
@@ -388,7 +388,7 @@ async fn serve<S, H>(
         // Whoever fills the room has his turn then, and is looked at every minute from then on.
         if (in_the_way.is_some() || untaken.is_full())
             && in_the_way
-                .get_or_insert_with(|| Box::pin(held.clone().gets_in_the_way(PATIENCE)))
+                .get_or_insert_with(|| Box::pin(lookout.clone().gets_in_the_way(PATIENCE)))
                 .as_mut()
                 .poll(cx)
                 .is_ready()

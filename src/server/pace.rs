@@ -4,7 +4,7 @@
 //! HTTP/2 gives every stream a buffer of its own, and a client may open any number of streams and read none. So what all
 //! streams of a connection have encoded is counted, from when it is made until it is written or dropped; and over all
 //! connections in [`Untaken`]. No stream waits for another one, for a client may read them in any order, unless their connection
-//! holds much and others need the room: there may be any number of streams with a frame each, and a watch's has up to a megabyte.
+//! holds much and others need the room: there may be any number of streams with a frame each, and a watch's has hundreds of kilobytes.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -32,6 +32,8 @@ const COUNTED_BYTES_MIN: usize = 4 << 10;
 const FRAME_BYTES: usize = 256;
 /// Frames that a stream makes before others have their turn.
 const FRAMES_MAX: u32 = 8;
+/// So they have behind a single one of this length: the events of a watch take milliseconds to be made.
+const LONG_FRAME_BYTES: usize = 128 << 10;
 
 /// What a connection holds. Clones are the same connection.
 #[derive(Clone)]
@@ -64,8 +66,8 @@ impl Pace {
     }
 
     /// For whoever ends the connection.
-    pub fn held(&self) -> Held {
-        Held(Arc::downgrade(&self.0))
+    pub fn lookout(&self) -> Lookout {
+        Lookout(Arc::downgrade(&self.0))
     }
 
     /// Whether something of an answer was made since the last time that this was asked, or is on its way.
@@ -110,9 +112,9 @@ impl Connection {
 
 /// Looks after what a connection holds. Weak, for references to that count its calls.
 #[derive(Clone)]
-pub struct Held(Weak<Connection>);
+pub struct Lookout(Weak<Connection>);
 
-impl Held {
+impl Lookout {
     fn look(&self) -> Option<(usize, usize, bool)> {
         let connection = self.0.upgrade()?;
         let [held, gone] = [&connection.bytes, &connection.gone_bytes].map(|bytes| bytes.load(Ordering::Relaxed));
@@ -196,6 +198,9 @@ impl http_body::Body for Paced {
         let frame = ready!(polled);
         self.connection.has_answered.store(true, Ordering::Relaxed);
         let Some(Ok(frame)) = frame else { return Poll::Ready(frame) };
+        if frame.data_ref().is_some_and(|bytes| bytes.len() >= LONG_FRAME_BYTES) {
+            self.frames = FRAMES_MAX;
+        }
         Poll::Ready(Some(Ok(frame.map_data(|bytes| self.count(bytes)))))
     }
 
@@ -271,7 +276,8 @@ mod tests {
     }
 
     fn next(body: &mut Paced) -> Option<Bytes> {
-        let frame = body.frame().now_or_never()?;
+        // The first time it may only let others have their turn.
+        let frame = body.frame().now_or_never().or_else(|| body.frame().now_or_never())?;
         Some(frame.unwrap().unwrap().into_data().unwrap())
     }
 
@@ -301,7 +307,6 @@ mod tests {
         let frames = (0..1000).map(|_| vec![0; 100].into()).collect();
         let mut body = Pace::new(Untaken::new(1)).body(Body::new(Frames(frames)));
         let mut held = Vec::new();
-        // Now and then others have their turn.
         (0..1000).for_each(|_| held.extend(next(&mut body)));
         assert!(held.len() <= COUNTED_BYTES_MIN / FRAME_BYTES, "{} frames", held.len());
         held.clear();
@@ -313,9 +318,9 @@ mod tests {
         let pace = Pace::new(Untaken::new(1));
         let patience = Duration::from_millis(5);
         let frame = next(&mut body(&pace, COUNTED_BYTES_MIN)).unwrap();
-        pace.held().gets_in_the_way(patience).await;
+        pace.lookout().gets_in_the_way(patience).await;
         drop(frame);
-        assert!(tokio::time::timeout(10 * patience, pace.held().gets_in_the_way(patience)).await.is_err());
+        assert!(tokio::time::timeout(10 * patience, pace.lookout().gets_in_the_way(patience)).await.is_err());
     }
 
     #[tokio::test]

@@ -7,7 +7,9 @@
 //! has run, and sockets and timers have been looked at. Within a round each connection gets [`TURN_MAX`] before the next
 //! one's turn, whatever it has to do: who opens many streams has no more of the thread than who opens one.
 //!
-//! How long one poll takes is not in the power of this file: `gather` ends a connection's, `rpc` sends long reads away.
+//! How long one poll takes is not in the power of this file: `gather` ends a connection's, `rpc` sends long reads away. A
+//! connection whose polls *overrun* whole turns all the same, as those of a watch do that reads history, waits behind all others, and a round ends
+//! with one turn of such. So whoever else asks waits for one long poll at a time, however many there are.
 //!
 //! **Heavy connections go aside.** A thread that always has something to do waits for the processor like every other
 //! busy one, and so does whatever is on it. So while clients keep it busy, a connection with many long polls is served by a second
@@ -22,7 +24,7 @@ use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
@@ -45,6 +47,11 @@ const WINDOW: Duration = Duration::from_millis(200);
 const LONG_TIME_MAX: Duration = Duration::from_millis(5);
 /// Clients keep a thread busy that have had it for so long in the present [`WINDOW`], and half of what they had in those before.
 const BUSY_TIME_MIN: Duration = Duration::from_millis(100);
+/// An overrun counts no more than this for how busy the thread is, which may have had to wait for the processor meanwhile.
+const OVERRUN_MAX: Duration = Duration::from_millis(20);
+/// What an overrun adds to a connection's debt, of which every other turn takes one away; with the most it goes aside.
+const OVERRUN_DEBT: u32 = 2;
+const DEBT_MAX: u32 = 8;
 /// Tasks that run between two looks at the clock: a turn may last so many polls longer than [`TURN_MAX`].
 const TASKS_PER_LOOK: u32 = 4;
 
@@ -83,6 +90,8 @@ struct Share {
 struct Waiting {
     /// Connections with something to do, each once.
     connections: VecDeque<Arc<Connection>>,
+    /// The same for those that are in debt.
+    debtors: VecDeque<Arc<Connection>>,
     /// Wakes the thread's task; there while that has nothing to do.
     idle: Option<Waker>,
 }
@@ -101,6 +110,8 @@ struct Connection {
     turns: Turns,
     /// Changes only while the connection has its turn.
     is_aside: AtomicBool,
+    /// For turns that it has overrun of late, up to [`DEBT_MAX`]; changes as seldom.
+    debt: AtomicU32,
     // Guards what of the connection can run. Locked alone, or before `Thread::waiting`.
     ready: Mutex<Ready>,
 }
@@ -155,7 +166,8 @@ impl Turns {
 
     /// For a new connection.
     pub fn lane(&self) -> Lane {
-        Lane(Arc::new(Connection { turns: self.clone(), is_aside: AtomicBool::new(false), ready: Mutex::default() }))
+        let (is_aside, debt, ready) = Default::default();
+        Lane(Arc::new(Connection { turns: self.clone(), is_aside, debt, ready }))
     }
 }
 
@@ -183,7 +195,7 @@ impl Thread {
             drop(ready);
         }
         // As does who waits.
-        let waiting = std::mem::take(&mut self.waiting.lock().connections);
+        let waiting = std::mem::take(&mut *self.waiting.lock());
         drop(waiting);
     }
 
@@ -210,17 +222,20 @@ impl Thread {
         let started = self.clock.now();
         let mut now = started;
         loop {
-            let connection = {
-                let mut waiting = self.waiting.lock();
-                let Some(connection) = waiting.connections.pop_front() else {
-                    waiting.idle = Some(cx.waker().clone());
-                    return Poll::Pending;
-                };
-                connection
-            };
-            now = connection.take_turn(now);
-            if now.saturating_sub(started) >= ROUND_MAX {
+            let is_over = now.saturating_sub(started) >= ROUND_MAX;
+            let mut waiting = self.waiting.lock();
+            if !is_over && let Some(connection) = waiting.connections.pop_front() {
+                drop(waiting);
+                now = connection.take_turn(now);
+            } else if let Some(debtor) = waiting.debtors.pop_front() {
+                drop(waiting);
+                debtor.take_turn(now);
                 return Poll::Ready(());
+            } else if is_over {
+                return Poll::Ready(());
+            } else {
+                waiting.idle = Some(cx.waker().clone());
+                return Poll::Pending;
             }
         }
     }
@@ -228,7 +243,8 @@ impl Thread {
     fn wait_for_turn(&self, connection: Arc<Connection>) {
         let idle = {
             let mut waiting = self.waiting.lock();
-            waiting.connections.push_back(connection);
+            let line = if connection.is_in_debt() { &mut waiting.debtors } else { &mut waiting.connections };
+            line.push_back(connection);
             waiting.idle.take()
         };
         if let Some(waker) = idle {
@@ -293,7 +309,7 @@ impl Connection {
     /// Polls tasks until none can run or the turn is over; returns the time.
     fn take_turn(self: Arc<Self>, started: Duration) -> Duration {
         let clock = &self.turns.usual.clock;
-        let mut ran = 0;
+        let (mut ran, is_in_debt) = (0, self.is_in_debt());
         loop {
             let task = {
                 let mut ready = self.ready.lock();
@@ -307,7 +323,7 @@ impl Connection {
             };
             task.run();
             ran += 1;
-            if ran % TASKS_PER_LOOK != 0 {
+            if ran % TASKS_PER_LOOK != 0 && !is_in_debt {
                 continue;
             }
             let now = clock.now();
@@ -317,6 +333,10 @@ impl Connection {
                 return now;
             }
         }
+    }
+
+    fn is_in_debt(&self) -> bool {
+        self.debt.load(Ordering::Relaxed) > 0
     }
 
     fn wait_for_turn(self: Arc<Self>) {
@@ -331,7 +351,13 @@ impl Connection {
         let is_long = took > SHORT_POLL_MAX * polls;
         let is_aside = self.is_aside.load(Ordering::Relaxed);
         let thread = if is_aside { &self.turns.aside } else { &self.turns.usual };
-        let is_busy = thread.share.note(took.min(TURN_MAX * 10), now);
+        let is_overrun = took > TURN_MAX * polls.max(2);
+        let before = self.debt.load(Ordering::Relaxed);
+        let debt = if is_overrun { DEBT_MAX.min(before + OVERRUN_DEBT) } else { before.saturating_sub(1) };
+        self.debt.store(debt, Ordering::Relaxed);
+        // A single one may have been a wait for the processor.
+        let counted_max = if is_overrun && before > 0 { OVERRUN_MAX } else { TURN_MAX * 10 };
+        let is_busy = thread.share.note(took.min(counted_max), now);
         if !is_long && !is_aside {
             return;
         }
@@ -339,7 +365,7 @@ impl Connection {
         let is_over = now.saturating_sub(load.since) >= WINDOW;
         let goes_aside = match is_aside {
             true => !is_over || (is_busy && load.long > load.short),
-            false => !is_over && is_busy && load.long > LONG_TIME_MAX,
+            false => is_busy && (debt == DEBT_MAX || (!is_over && load.long > LONG_TIME_MAX)),
         };
         if is_over || goes_aside != is_aside {
             *load = Load { since: now, ..Load::default() };
@@ -476,6 +502,44 @@ mod tests {
         served.await.unwrap();
         let polls = polls.load(Ordering::Relaxed);
         assert!(polls < 1000, "it waited for {polls} polls of the other's tasks");
+    }
+
+    /// Whoever else asked waited for four polls of each such connection, at every step of his call.
+    #[tokio::test]
+    async fn a_connection_waits_for_one_long_poll_however_many_others_overrun_their_turns() {
+        const OVERRUNNING: usize = 10;
+        let clock = Clock::system();
+        let (turns, polls) = (on_this_thread(&clock), Arc::new(AtomicUsize::new(0)));
+        for lane in std::iter::repeat_with(|| turns.lane()).take(OVERRUNNING) {
+            let (clock, polls) = (clock.clone(), polls.clone());
+            lane.spawn(std::future::poll_fn(move |cx| {
+                clock.skew((ROUND_MAX * 4).as_nanos() as i64);
+                polls.fetch_add(1, Ordering::Relaxed);
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            }));
+        }
+        // Nobody knows them before their first turn.
+        while polls.load(Ordering::Relaxed) < 2 * OVERRUNNING * TASKS_PER_LOOK as usize {
+            tokio::task::yield_now().await;
+        }
+        let (before, (done, served)) = (polls.load(Ordering::Relaxed), oneshot::channel());
+        turns.lane().spawn(async move { done.send(polls.load(Ordering::Relaxed)).unwrap() });
+        let waited = served.await.unwrap() - before;
+        assert!(waited <= 1, "it waited for {waited} polls");
+    }
+
+    /// Each counted as half a millisecond, so that the longer they were, the less busy the thread seemed to be.
+    #[test]
+    fn a_connection_goes_aside_whose_turns_are_few_and_very_long() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let lane = Turns::start(runtime.handle(), runtime.handle(), &Clock::system()).lane();
+        let (mut load, took) = (Load::default(), WINDOW / 8);
+        let goes_aside = (1..20).any(|turn| {
+            lane.0.note_turn(&mut load, took * turn, took * (turn + 1), 1);
+            lane.0.is_aside.load(Ordering::Relaxed)
+        });
+        assert!(goes_aside);
     }
 
     #[tokio::test]

@@ -69,7 +69,8 @@ pub struct Options {
     pub watchers_per_stream_max: usize,
     /// Bytes of recent batches that all groups together may keep for streams that have not taken them yet.
     pub window_bytes_max: usize,
-    /// Bytes that a stream takes at once, from its groups or from the history; one batch may be larger.
+    /// Bytes that a stream takes at once, from its groups or from the history; one batch may be larger. Of small records so many
+    /// take two milliseconds, for which others on the thread wait.
     pub slice_bytes_max: usize,
 }
 
@@ -83,7 +84,7 @@ impl Default for Options {
             fragment_bytes: 2 << 20,
             watchers_per_stream_max: 1_000_000,
             window_bytes_max: 64 << 20,
-            slice_bytes_max: 1 << 20,
+            slice_bytes_max: 256 << 10,
         }
     }
 }
