@@ -39,6 +39,8 @@ class Cluster:
         self.ports = compare.free_ports(2 * MEMBERS)
         self.processes: list[subprocess.Popen | None] = [None] * MEMBERS
         self.figures: dict[str, list[dict]] = {}
+        # What each member is started by, such as taskset; it becomes the member, so that its id is the member's.
+        self.launchers: list[list[str]] = [[] for _ in range(MEMBERS)]
 
     def client(self, member: int) -> str:
         return f"127.0.0.1:{self.ports[member]}"
@@ -46,12 +48,14 @@ class Cluster:
     def peer(self, member: int) -> str:
         return f"http://127.0.0.1:{self.ports[MEMBERS + member]}"
 
-    def start(self, member: int) -> None:
-        names = ",".join(f"m{n}={self.peer(n)}" for n in range(MEMBERS))
+    def start(self, member: int, of: int = MEMBERS) -> None:
+        """Starts a member of a cluster that has the first `of` of them."""
+        names = ",".join(f"m{n}={self.peer(n)}" for n in range(of))
         client = f"http://{self.client(member)}"
         with open(self.directory / f"m{member}.log", "ab") as log:
             self.processes[member] = subprocess.Popen(
-                [str(self.binary), "--name", f"m{member}", "--data-dir", str(self.directory / f"m{member}"),
+                [*self.launchers[member], str(self.binary),
+                 "--name", f"m{member}", "--data-dir", str(self.directory / f"m{member}"),
                  "--listen-client-urls", client, "--advertise-client-urls", client,
                  "--listen-peer-urls", self.peer(member), "--initial-advertise-peer-urls", self.peer(member),
                  "--initial-cluster", names, "--log-level", "warn", "--quota-backend-bytes", str(8 << 30),
@@ -168,6 +172,7 @@ WORKLOADS = [
     ("serializable get, 100 clients, on a follower", "follower", ["get", "--serializable"], None),
     ("CAS txn, 100 clients, on the leader", "leader", ["txn-cas"], None),
     ("linearizable get, 1 client, on the leader", "leader", ["get", "--clients", "1", "--conns", "1"], None),
+    ("keep-alive, 100 clients, on the leader", "leader", ["keep-alive", "--clients", "100", "--conns", "10"], None),
     ("put, 99 clients, on all members", "all", ["put", "--clients", "33", "--conns", "4"], None),
     ("put, 999 clients, on all members", "all", ["put", "--clients", "333", "--conns", "33"], None),
     ("linearizable get, 99 clients, on all members", "all", ["get", "--clients", "33", "--conns", "4"], None),
@@ -183,7 +188,8 @@ def median(values: list[float]) -> float:
 
 
 def steady(clusters: list[Cluster], rounds: int, seconds: float, only: list[str]) -> list[str]:
-    lines = ["| workload | etcd CPU µs | kelson CPU µs | ratio (rounds) | goal | etcd p50 / p99 ms | kelson p50 / p99 ms |",
+    other = clusters[0].label
+    lines = [f"| workload | {other} CPU µs | kelson CPU µs | ratio (rounds) | goal | {other} p50 / p99 ms | kelson p50 / p99 ms |",
              "|---|---:|---:|---:|---|---:|---:|"]
     for name, where, arguments, goal in WORKLOADS:
         if only and not any(text in name for text in only):
@@ -200,10 +206,10 @@ def steady(clusters: list[Cluster], rounds: int, seconds: float, only: list[str]
         cpus = [[report["cpu_of_all_per_operation"] for report in reports] for reports in (one, two)]
         ratio = median(cpus[1]) / median(cpus[0])
         ratios = [b / a for a, b in zip(*cpus)]
-        met = "" if goal is None else f"≤ {compare.share(goal)}: {'met' if ratio <= goal else '**missed**'}"
+        met = "" if goal is None or other != "etcd" else f"≤ {compare.share(goal)}: {'met' if ratio <= goal else '**missed**'}"
         latencies = [f"{median([r['latency']['p50'] for r in reports]) / 1000:.3g} / "
                      f"{median([r['latency']['p99'] for r in reports]) / 1000:.3g}" for reports in (one, two)]
-        lines.append(f"| {name} | {median(cpus[0]):.0f} | {median(cpus[1]):.0f} | {compare.share(ratio)} "
+        lines.append(f"| {name} | {compare.micros(median(cpus[0]))} | {compare.micros(median(cpus[1]))} | {compare.share(ratio)} "
                      f"({compare.share(min(ratios))} to {compare.share(max(ratios))}) | {met} "
                      f"| {latencies[0]} | {latencies[1]} |")
     return lines
@@ -353,6 +359,7 @@ def main() -> None:
                         "steady, half-rate, fail-over, catch-up, snapshot")
     parser.add_argument("--large-keys", type=int, default=900_000, help="keys of the large state (900,000)")
     parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
+    parser.add_argument("--before", type=Path, help="an earlier build of kelson, to compare with instead of etcd")
     parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
     parser.add_argument("--directory", type=Path, help="where data directories are made (target/)")
     options = parser.parse_args()
@@ -365,7 +372,7 @@ def main() -> None:
     parent.mkdir(parents=True, exist_ok=True)
     work = Path(tempfile.mkdtemp(prefix="cluster-", dir=parent))
     clusters = []
-    for label, binary in (("etcd", etcd), ("kelson", kelson)):
+    for label, binary in (("before", options.before) if options.before else ("etcd", etcd), ("kelson", kelson)):
         (work / label).mkdir()
         clusters.append(Cluster(label, binary, work / label, load, []))
     about = compare.surroundings(etcd)

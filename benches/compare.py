@@ -8,6 +8,7 @@ server's CPU time per operation, and latency. Every run is kept as JSON in bench
     benches/compare.py              about two minutes: the workloads that have a goal
     benches/compare.py --full       every workload, longer and in more rounds
     benches/compare.py --control    etcd against itself: how far equal servers differ on this machine
+    benches/compare.py --before OLD kelson against an earlier build of itself
     benches/compare.py --memory     resident memory, disk and restarts instead, with plots: about ten minutes
 
 Needs only Python's standard library, cargo, and etcd 3.7.3.
@@ -295,6 +296,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help="length of one run (2; --full 5)")
     parser.add_argument("--only", action="append", metavar="TEXT", help="only workloads whose name has TEXT in it")
     parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
+    parser.add_argument("--before", type=Path, help="an earlier build of kelson, to compare with instead of etcd")
     parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
     parser.add_argument("--directory", type=Path, help="where data directories are made (target/)")
     return parser.parse_args()
@@ -358,6 +360,7 @@ def main() -> None:
         candidate, label = etcd, "etcd again"
     else:
         candidate, label = options.kelson or built(["build", "--release", "--bin", "kelson"], "kelson"), "kelson"
+    binaries = [("before", options.before) if options.before else ("etcd", etcd), (label, candidate)]
     about = surroundings(etcd)
     parent = options.directory or REPOSITORY / "target"
     parent.mkdir(parents=True, exist_ok=True)
@@ -365,7 +368,6 @@ def main() -> None:
     if options.memory:
         RESULTS.mkdir(exist_ok=True)
         try:
-            binaries = [("etcd", etcd), (label, candidate)]
             lives = compare_memory(options, load, binaries, directory)
             attended = {}
             if not options.only or any(text in "clients" for text in options.only):
@@ -381,7 +383,7 @@ def main() -> None:
             print(memory.attended_table(attended))
         return
     servers = []
-    for name, binary in (("etcd", etcd), (label, candidate)):
+    for name, binary in binaries:
         own = directory / name.replace(" ", "-")
         own.mkdir()
         servers.append(Server(name, binary, own))
@@ -393,14 +395,14 @@ def main() -> None:
         shutil.rmtree(directory, ignore_errors=True)
     about["load_average_after"] = os.getloadavg()[0]
     RESULTS.mkdir(exist_ok=True)
-    kind = "control" if options.control else "full" if options.full else "quick"
+    kind = "control" if options.control else "before" if options.before else "full" if options.full else "quick"
     stamp = about["started"].replace("-", "").replace(":", "")
     result = RESULTS / f"{stamp}-{kind}.json"
     result.write_text(json.dumps(
         {"about": about, "servers": {server.label: server.runs for server in servers}}, indent=1) + "\n")
     print(f"{about['etcd']}; commit {about['commit']}; {about['cores']} cores, {about['cpu']}; "
           f"load average {about['load_average']:.1f} before, {about['load_average_after']:.1f} after\n")
-    print(table(servers[0], servers[1], WORKLOADS, goals=not options.control))
+    print(table(servers[0], servers[1], WORKLOADS, goals=not (options.control or options.before)))
     print(f"\nall runs: {result.relative_to(REPOSITORY)}", file=sys.stderr)
 
 

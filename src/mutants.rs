@@ -132,6 +132,16 @@ mutants! {
     RevokedStays = "revoked-stays",
     /// Messages that repeat are all written to the log.
     RepeatsWritten = "repeats-written",
+    /// However long a read takes, it is done beside heartbeats.
+    LongReadsInPlace = "long-reads-in-place",
+    /// A connection's turn lasts for as long as there is anything to read.
+    EndlessTurns = "endless-turns",
+    /// Whoever asks for a snapshot gets a copy of his own, at once.
+    CopyForEach = "copy-for-each",
+    /// A connection on which nothing is said stays for ever.
+    SilentKept = "silent-kept",
+    /// A member starts on what a restore has left that was cut off.
+    HalfRestoredStarts = "half-restored-starts",
 }
 
 impl Mutant {

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -342,6 +343,11 @@ impl Server {
         self.child.id()
     }
 
+    /// Where clients connect.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
     /// The end of what it wrote since this start.
     pub fn log_tail(&self) -> String {
         let shorten = |log: String| {
@@ -403,9 +409,12 @@ fn output_of(command: &mut Command) -> String {
 
 /// A port whose successor is free, too. They are given back at once: a small race that a run reports as what it is.
 fn free_ports() -> io::Result<u16> {
+    // Ports are free until somebody listens, so that none is tried again before all others.
+    static TRIED: AtomicU32 = AtomicU32::new(0);
     let span = u32::from(PORTS.end - PORTS.start) / 2;
     let offset = std::process::id() % span;
-    for step in 0..span {
+    for _ in 0..span {
+        let step = TRIED.fetch_add(1, Ordering::Relaxed) % span;
         let port = PORTS.start + ((offset + step * 7) % span * 2) as u16;
         let free = |port: u16| std::net::TcpListener::bind(("127.0.0.1", port)).is_ok();
         if free(port) && free(port + 1) {
@@ -418,6 +427,12 @@ fn free_ports() -> io::Result<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// They were the same until somebody listened, and who wanted three pairs before that asked for ever.
+    #[test]
+    fn ports_are_not_given_out_twice() {
+        assert!(free_ports().unwrap().abs_diff(free_ports().unwrap()) > 1);
+    }
 
     #[test]
     fn etcd_is_looked_for_where_the_operator_says() {

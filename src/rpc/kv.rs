@@ -263,6 +263,9 @@ impl Kv {
 
     /// What a read may cost here and now.
     fn budget(&self) -> Budget {
+        if planted(Mutant::LongReadsInPlace) {
+            return Budget::new(u64::MAX);
+        }
         Budget::new(if self.untaken.is_full() { SMALL_STEPS } else { INLINE_STEPS })
     }
 

@@ -26,6 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::load::Counts;
 use crate::clock::Clock;
+use crate::mutants::{Mutant, planted};
 
 /// Bytes that may be gathered; a turn that writes more writes them out in between.
 const GATHERED_BYTES_MAX: usize = 64 << 10;
@@ -192,6 +193,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Inner<S> {
 impl<S: AsyncRead + Unpin> Inner<S> {
     /// Notes how long what was read last took; returns whether the turn is over.
     fn note_cost(&mut self, now: Duration) -> bool {
+        if planted(Mutant::EndlessTurns) {
+            return false;
+        }
         if let Some((given, bytes)) = self.turn.given.take() {
             let took = now.saturating_sub(given);
             if took > PIECE_MAX {

@@ -36,6 +36,7 @@ use super::workers::{Home, Workers};
 use crate::clock::Clock;
 use crate::config::tls::Side;
 use crate::gateway::websocket::Afterwards;
+use crate::mutants::{Mutant, planted};
 use crate::rpc::intake::Intake;
 use crate::rpc::lent::PATIENCE;
 use crate::rpc::session;
@@ -377,7 +378,8 @@ async fn serve<S, H>(
         }
         timer.look();
         let turn = connection.as_mut().poll(cx);
-        if !has_greeted.load(Ordering::Relaxed) && silence.as_mut().poll(cx).is_ready() {
+        if !has_greeted.load(Ordering::Relaxed) && silence.as_mut().poll(cx).is_ready() && !planted(Mutant::SilentKept)
+        {
             return Poll::Ready(Err("the client has not begun to speak HTTP".into()));
         }
         // The end of the turn: what it wrote goes to the kernel. A full socket wakes this task when it is not.

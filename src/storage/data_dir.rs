@@ -35,6 +35,7 @@ use super::fs::{self, Disk, Kind, Lock, Open};
 use super::workplace::Workplace;
 use crate::cipher::{self, Cipher};
 use crate::config::Encryption;
+use crate::mutants::{Mutant, planted};
 
 /// Version of the whole directory's layout.
 pub const FORMAT: u32 = 1;
@@ -185,7 +186,9 @@ impl DataDir {
         if holds_etcd(&*disk, data_dir)? {
             return Err(Error::Etcd(data_dir.to_owned()));
         }
-        if kind(&*disk, &data_dir.join(RESTORING_FILE)).is_ok_and(|kind| kind.is_some()) {
+        if kind(&*disk, &data_dir.join(RESTORING_FILE)).is_ok_and(|kind| kind.is_some())
+            && !planted(Mutant::HalfRestoredStarts)
+        {
             return Err(Error::Restoring(data_dir.to_owned()));
         }
         if kind(&*disk, &data_dir.join(REFETCHING_FILE)).is_ok_and(|kind| kind.is_some()) {

@@ -96,6 +96,11 @@ impl File {
                 }
             }
         }
+        // Room that a file has within its durable length stays its own, written or not, as with ext4 and xfs.
+        let zeros = Arc::new([0; PAGE]);
+        for page in live.pages.keys() {
+            durable.pages.entry(*page).or_insert_with(|| zeros.clone());
+        }
         durable.zero_from(durable.size);
         self.live = durable.clone();
     }

@@ -156,7 +156,11 @@ impl ChaosFs {
             std::thread::sleep(Duration::from_millis(1));
         }
         // It is unmounted already: only its thread is left to collect.
-        session.join()
+        match session.join() {
+            // What the kernel says, instead of "no such device", to a read that has just taken a request when the mount goes.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(()),
+            ended => ended,
+        }
     }
 }
 

@@ -211,6 +211,17 @@ fn a_full_disk_refuses_new_pages_but_not_reserved_ones() {
     disk.write(ino, 2 * PAGE as u64, b"x").unwrap();
 }
 
+/// They were gone, and a member was blamed that found no room in its own log.
+#[test]
+fn reserved_pages_outlast_a_power_cut() {
+    let (mut disk, ino) = disk_with_file();
+    disk.allocate(ino, 0, 4 * PAGE as u64, false).unwrap();
+    disk.sync(ino).unwrap();
+    cut(&mut disk, 0.0);
+    disk.faults.capacity_bytes = Some(0);
+    disk.write(ino, 3 * PAGE as u64, b"there is room").unwrap();
+}
+
 #[test]
 fn a_flipped_bit_is_seen_now_and_after_a_cut() {
     let (mut disk, ino) = disk_with_file();

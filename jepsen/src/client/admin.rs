@@ -58,13 +58,13 @@ impl Client {
         self.within(client.defragment(pb::DefragmentRequest {})).await.map(drop)
     }
 
-    /// Reads a whole snapshot; returns its bytes. The deadline holds between two pieces.
-    pub async fn snapshot_bytes(&self) -> Result<u64, Error> {
+    /// A whole snapshot, as a file has it. The deadline holds between two pieces.
+    pub async fn snapshot(&self) -> Result<Vec<u8>, Error> {
         let mut client = self.maintenance();
         let mut pieces = self.within(client.snapshot(pb::SnapshotRequest {})).await?.into_inner();
-        let mut bytes = 0;
+        let mut bytes = Vec::new();
         while let Some(piece) = self.within(pieces.message()).await? {
-            bytes += piece.blob.len() as u64;
+            bytes.extend_from_slice(&piece.blob);
         }
         Ok(bytes)
     }

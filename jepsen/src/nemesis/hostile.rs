@@ -21,13 +21,13 @@ const MEMORY_MB_MAX: u64 = 400;
 /// The attacks of a kind.
 fn attacks(kind: Kind) -> &'static [Attack] {
     use Attack::{
-        Compares, Connections, Lists, Metrics, ReadTxns, Settings, Snapshots, Unfinished, UnreadLists, UnreadMetrics,
-        UnreadStatuses, UnreadWatches, WriteTxns,
+        Compares, Connections, Lists, Metrics, PeersPort, ReadTxns, Settings, Snapshots, Strangers, Unfinished,
+        UnreadLists, UnreadMetrics, UnreadStatuses, UnreadWatches, WriteTxns,
     };
     match kind {
         Kind::LongWork => &[ReadTxns, WriteTxns, Compares, Lists],
         Kind::Unread => &[UnreadLists, UnreadMetrics, UnreadStatuses, Snapshots, UnreadWatches],
-        _ => &[Settings, Metrics, Connections, Unfinished],
+        _ => &[Settings, Metrics, Connections, Unfinished, PeersPort, Strangers],
     }
 }
 

@@ -11,6 +11,8 @@ use crate::client::{Client, Error};
 
 /// A change of members may take so long, with retries after answers that leave it open.
 const CHANGE_MAX: Duration = Duration::from_secs(30);
+/// A cluster is right to add and promote nobody while other faults keep members apart. Whoever gave up then would start one that is no member, ever after.
+const RETURN_MAX: Duration = Duration::from_secs(180);
 /// One request of it.
 const DEADLINE: Duration = Duration::from_secs(4);
 /// A member that was removed while it was away learns of it within this, and ends.
@@ -58,7 +60,7 @@ impl Fault<'_> {
             self.haunt(member).await?;
         }
         self.cluster.wipe(member)?;
-        let (patience, since) = (Patience::new(), self.windows.now());
+        let (patience, since, mut is_late) = (Patience::new(), self.windows.now(), false);
         let new = loop {
             let refused = match id_of(&client, &url).await {
                 Ok(Some(id)) => break id,
@@ -66,23 +68,23 @@ impl Fault<'_> {
                 Ok(None) => client.add_member(&url, learner).await.err(),
                 Err(_) => None,
             };
-            if !patience.more().await {
+            if !patience.more().await && !std::mem::replace(&mut is_late, true) {
                 self.suspect("not added", member, since, refused);
-                anyhow::bail!("member {member} was removed and cannot be added again");
             }
+            anyhow::ensure!(patience.0.elapsed() < RETURN_MAX, "member {member} was removed and cannot be added again");
         };
         self.cluster.may_end(member, false);
         self.cluster.start(member)?;
-        let (patience, since) = (Patience::new(), self.windows.now());
+        let (patience, since, mut is_late) = (Patience::new(), self.windows.now(), false);
         while learner
             && let Err(error) = client.promote_member(new).await
             && !is_voter(&client, new).await
         {
-            if !patience.more().await {
+            if !patience.more().await && !std::mem::replace(&mut is_late, true) {
                 let is_listed = id_of(&client, &url).await.is_ok();
                 self.suspect("not promoted", member, since, is_listed.then_some(error));
-                anyhow::bail!("learner {member} cannot be promoted");
             }
+            anyhow::ensure!(patience.0.elapsed() < RETURN_MAX, "learner {member} cannot be promoted");
         }
         let patience = Patience::new();
         let mut answered = true;

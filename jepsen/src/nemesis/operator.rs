@@ -41,7 +41,7 @@ impl Fault<'_> {
                 Ok(Outcome { evidence: format!("member {member} answered"), effect: 1 })
             }
             _ => {
-                let bytes = client.snapshot_bytes().await?;
+                let bytes = client.snapshot().await?.len() as u64;
                 Ok(Outcome { evidence: format!("{bytes} bytes read from member {member}"), effect: bytes })
             }
         }

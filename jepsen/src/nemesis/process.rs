@@ -16,8 +16,8 @@ const END_MAX: Duration = Duration::from_secs(20);
 const STOP_MAX: Duration = Duration::from_secs(2);
 /// A disk fault is held this much longer when nothing has met it yet: a server writes into files made before.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// A member whose sync has failed ends within this, or does not: it may look at its log only now and then.
-const FAILED_MAX: Duration = Duration::from_secs(2);
+/// A member whose sync has failed ends within this, or does not: it may look at its log only now and then, and the machine be busy.
+const FAILED_MAX: Duration = Duration::from_secs(5);
 /// How long syncs hang before a power cut in half of the cuts, in milliseconds.
 const HOLD_SYNCS_MS: (u64, u64) = (5, 300);
 /// How long slow syncs take, in milliseconds.

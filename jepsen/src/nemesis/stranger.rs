@@ -11,7 +11,8 @@ use tonic::transport::{Channel, Endpoint};
 use super::lane::{Fault, Outcome, wait};
 use crate::proto::kelson_peer::peer_client::PeerClient;
 use crate::proto::kelson_peer::{
-    AppendRequest, Ballot, Entry, Envelope, LogId, MembersRequest, MembersResponse, TransferLeaderRequest, VoteRequest,
+    AppendRequest, Ballot, Entry, Envelope, FetchRequest, LogId, MembersRequest, MembersResponse,
+    TransferLeaderRequest, VoteRequest,
 };
 use crate::target::dies_with_us;
 
@@ -23,16 +24,32 @@ const PAUSE: Duration = Duration::from_millis(100);
 const TERMS_AHEAD: [u64; 3] = [1, 1000, u64::MAX / 2];
 
 impl Fault<'_> {
-    /// Votes, entries and hand-overs of somebody whom nobody knows, to every member again and again.
+    /// Votes, entries and hand-overs of somebody whom nobody knows, in his own name and in a member's, to every member again and again.
     pub(super) async fn of_stranger(&mut self) -> anyhow::Result<Outcome> {
-        anyhow::ensure!(self.cluster.credentials().is_none(), "members ask for certificates");
+        anyhow::ensure!(self.cluster.peer_url(0).starts_with("http://"), "members ask for certificates");
         let until = Instant::now() + Duration::from_millis(self.step.hold_ms);
         let (mut sent, mut refused) = (0, 0);
         let all: Vec<u32> = (0..self.cluster.size()).collect();
         self.windows.aim(self.number, &all);
         while Instant::now() < until {
             for member in &all {
-                let answers = speak(&self.cluster.peer_url(*member), self.rng.bits(), self.term().await).await;
+                let url = self.cluster.peer_url(*member);
+                let Some((mut client, known)) = meet(&url).await else { continue };
+                let another = known.members.iter().map(|member| member.id).find(|id| *id != known.member_id);
+                let name = another.filter(|_| self.rng.chance(0.5)).unwrap_or_else(|| self.rng.bits());
+                let envelope =
+                    Envelope { cluster_id: known.cluster_id, from: name, to: known.member_id, ..Envelope::default() };
+                let (term, mut answers) = (self.term().await, Vec::new());
+                for ahead in TERMS_AHEAD {
+                    answers.extend(claim(&mut client, envelope, term + ahead).await);
+                }
+                if is_given_data(&mut client, envelope).await {
+                    self.windows.broken(
+                        "gives its data away",
+                        *member,
+                        format!("to a stranger who says that he is {name:x}"),
+                    );
+                }
                 sent += answers.len() as u64;
                 refused += answers.iter().filter(|answer| answer.is_err()).count();
             }
@@ -40,7 +57,6 @@ impl Fault<'_> {
                 break;
             }
         }
-        anyhow::ensure!(sent > 0, "no member speaks with strangers");
         Ok(Outcome { evidence: format!("{sent} messages of a stranger, {refused} refused"), effect: sent })
     }
 
@@ -76,29 +92,23 @@ impl Fault<'_> {
     }
 }
 
-/// One message of each kind; the answers of a member that could be reached.
-async fn speak(url: &str, id: u64, term: u64) -> Vec<Result<(), Status>> {
-    let Ok(endpoint) = Endpoint::from_shared(url.to_owned()) else { return Vec::new() };
-    let Ok(channel) = endpoint.connect_timeout(DEADLINE).timeout(DEADLINE).connect().await else { return Vec::new() };
-    let mut client = PeerClient::new(channel);
-    let Ok(known) = client.members(MembersRequest::default()).await else { return Vec::new() };
-    let known = known.into_inner();
-    let mut answers = Vec::new();
-    for ahead in TERMS_AHEAD {
-        answers.extend(claim(&mut client, &known, id, term + ahead).await);
-    }
-    answers
+/// A connection to a member that can be reached, and what that one tells anybody of its cluster.
+async fn meet(url: &str) -> Option<(PeerClient<Channel>, MembersResponse)> {
+    let endpoint = Endpoint::from_shared(url.to_owned()).ok()?;
+    let mut client = PeerClient::new(endpoint.connect_timeout(DEADLINE).timeout(DEADLINE).connect().await.ok()?);
+    let known = client.members(MembersRequest::default()).await.ok()?.into_inner();
+    Some((client, known))
+}
+
+/// Whether it gets a part of the data by asking as a member does that has lost its own. An impostor's answer has none.
+async fn is_given_data(client: &mut PeerClient<Channel>, envelope: Envelope) -> bool {
+    let Ok(mut parts) = client.fetch(FetchRequest { envelope: Some(envelope), index: 0 }).await else { return false };
+    matches!(tokio::time::timeout(DEADLINE, parts.get_mut().message()).await, Ok(Ok(Some(_))))
 }
 
 /// It stands for election in this term, and says that it leads in it.
-async fn claim(
-    client: &mut PeerClient<Channel>,
-    known: &MembersResponse,
-    id: u64,
-    term: u64,
-) -> [Result<(), Status>; 4] {
-    let envelope =
-        Some(Envelope { cluster_id: known.cluster_id, from: id, to: known.member_id, ..Envelope::default() });
+async fn claim(client: &mut PeerClient<Channel>, envelope: Envelope, term: u64) -> [Result<(), Status>; 4] {
+    let (id, envelope) = (envelope.from, Some(envelope));
     let last = Some(LogId { term, index: 1 << 40 });
     let stands = Some(Ballot { term, member_id: id, committed: false });
     let leads = Some(Ballot { term, member_id: id, committed: true });

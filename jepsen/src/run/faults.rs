@@ -8,6 +8,7 @@ mod damage;
 mod device;
 mod membership;
 mod several;
+mod snapshots;
 mod stage;
 
 use std::path::PathBuf;
@@ -76,11 +77,19 @@ pub enum Situation {
     HungDisk,
     /// No disk's: more connections than the process may have files open.
     Crowded,
+    /// No disk's: connections on which nothing is said, or no more than a preface.
+    Silent,
+    /// Clients that ask for snapshots and read none.
+    SnapshotHogs,
+    /// SIGKILL for a restore, at one moment after the other.
+    RestoreKilled,
+    /// No disk's: renewals of leases wait in the sockets of a leader that sleeps, and is succeeded.
+    SleptOnLeases,
 }
 
 impl Situation {
     /// All of them.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 20] = [
         Self::FullDisk,
         Self::OneFailedSync,
         Self::AllSyncsFail,
@@ -97,6 +106,10 @@ impl Situation {
         Self::RoomAgain,
         Self::HungDisk,
         Self::Crowded,
+        Self::Silent,
+        Self::SnapshotHogs,
+        Self::RestoreKilled,
+        Self::SleptOnLeases,
     ];
 
     /// As on the command line.
@@ -118,6 +131,10 @@ impl Situation {
             Self::RoomAgain => "room-again",
             Self::HungDisk => "hung-disk",
             Self::Crowded => "crowded",
+            Self::Silent => "silent",
+            Self::SnapshotHogs => "snapshot-hogs",
+            Self::RestoreKilled => "restore-killed",
+            Self::SleptOnLeases => "slept-on-leases",
         }
     }
 
@@ -138,8 +155,12 @@ impl Situation {
             Self::AddedAtOnce => "each has an id of its own, which nobody had before",
             Self::StoppedAlone => "it ends within seconds",
             Self::RoomAgain => "without a restart it takes writes again, and its health has nothing to say",
-            Self::HungDisk => "every write is answered in the end, and the leader stays",
+            Self::HungDisk => "every write is answered in the end, and all know the same leader throughout",
             Self::Crowded => "it goes on, answers every write of who was there before, and logs little of it",
+            Self::Silent => "each is closed",
+            Self::SnapshotHogs => "they cost a few copies at most, and others are served",
+            Self::RestoreKilled => "what is left does not start, or has everything",
+            Self::SleptOnLeases => "each lease lasts for as long as the answer says",
         }
     }
 
@@ -162,6 +183,10 @@ impl Situation {
             Self::RoomAgain => device::room_again(template, log).await,
             Self::HungDisk => several::hung_disk(template, log).await,
             Self::Crowded => crowd::crowded(template, log).await,
+            Self::Silent => crowd::silent(template, log).await,
+            Self::SnapshotHogs => snapshots::hogged(template, log).await,
+            Self::RestoreKilled => snapshots::restore_killed(template, log).await,
+            Self::SleptOnLeases => several::slept_on_leases(template, log).await,
         }
     }
 }

@@ -1,19 +1,27 @@
-//! Who must not feel an attack: a put and a linearizable get every 20 ms, on a connection and a thread of its own.
+//! Who must not feel an attack: a put and a linearizable get every 20 ms, on a connection and a thread of its own. Beside that it keeps a
+//! lease alive and asks for `/health`, on a new connection each time, as a kubelet does.
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use rustix::process::setpriority_process;
 use rustix::thread::gettid;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::sync::oneshot;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use super::DEADLINE;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::kv_client::KvClient;
+use crate::proto::etcdserverpb::lease_client::LeaseClient;
 
 const INTERVAL: Duration = Duration::from_millis(20);
+/// Between two renewals, and two looks at the health.
+const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const LEASE_TTL_SECONDS: i64 = 5;
 const KEY: &str = "innocent";
 /// Its niceness, where this process may have it.
 const MOST_URGENT: i32 = -20;
@@ -28,6 +36,10 @@ pub struct Felt {
     pub puts: Latencies,
     /// How long gets took.
     pub gets: Latencies,
+    /// How long renewals of its lease took.
+    pub renewals: Latencies,
+    /// How long it took to hear that the server is healthy.
+    pub health: Latencies,
     /// Calls that failed, or had no answer in time.
     pub failed: u64,
 }
@@ -43,6 +55,19 @@ impl Latencies {
         sorted.sort_unstable();
         let at = (sorted.len() as f64 * share).ceil() as usize;
         sorted.get(at.saturating_sub(1)).copied().unwrap_or_default()
+    }
+
+    /// The longest.
+    pub fn max(&self) -> Duration {
+        self.percentile(1.0)
+    }
+
+    /// Notes how long a call takes; 1 if it fails or has no answer in time, else 0.
+    async fn time<T, E>(&mut self, call: impl Future<Output = Result<T, E>>) -> u64 {
+        let started = Instant::now();
+        let is_answered = matches!(tokio::time::timeout(DEADLINE, call).await, Ok(Ok(_)));
+        self.0.push(started.elapsed());
+        u64::from(!is_answered)
     }
 }
 
@@ -61,7 +86,7 @@ impl Felt {
 
     /// The worst call.
     pub fn max(&self) -> Duration {
-        self.puts.percentile(1.0).max(self.gets.percentile(1.0))
+        self.puts.max().max(self.gets.max()).max(self.renewals.max()).max(self.health.max())
     }
 }
 
@@ -87,25 +112,47 @@ impl Innocent {
 
 async fn live(server: SocketAddr, until: Instant) -> anyhow::Result<Felt> {
     let channel = Endpoint::from_shared(format!("http://{server}"))?.tcp_nodelay(true).connect().await?;
-    let mut client = KvClient::new(channel);
-    let mut felt = Felt::default();
-    while Instant::now() < until {
-        let next = Instant::now() + INTERVAL;
+    let (mut kv, mut felt) = (KvClient::new(channel.clone()), Felt::default());
+    let mut leases = LeaseClient::new(channel);
+    let grant = leases.lease_grant(pb::LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, id: 0 });
+    // Without a lease each renewal fails.
+    let lease =
+        tokio::time::timeout(DEADLINE, grant).await.ok().and_then(Result::ok).map_or(0, |lease| lease.get_ref().id);
+    let keys = every(INTERVAL, until, async || {
         let put = pb::PutRequest { key: KEY.into(), value: "value".into(), ..Default::default() };
-        let started = Instant::now();
-        match tokio::time::timeout(DEADLINE, client.put(put)).await {
-            Ok(Ok(_)) => {}
-            _ => felt.failed += 1,
-        }
-        felt.puts.0.push(started.elapsed());
         let get = pb::RangeRequest { key: KEY.into(), ..Default::default() };
-        let started = Instant::now();
-        match tokio::time::timeout(DEADLINE, client.range(get)).await {
-            Ok(Ok(_)) => {}
-            _ => felt.failed += 1,
-        }
-        felt.gets.0.push(started.elapsed());
+        felt.puts.time(kv.put(put)).await + felt.gets.time(kv.range(get)).await
+    });
+    let renewals = every(LOOK_INTERVAL, until, async || felt.renewals.time(renew(&mut leases, lease)).await);
+    let health = every(LOOK_INTERVAL, until, async || felt.health.time(ask_health(server)).await);
+    let (keys, renewals, health) = tokio::join!(keys, renewals, health);
+    felt.failed = keys + renewals + health;
+    Ok(felt)
+}
+
+/// Does something again and again; the sum of its failures.
+async fn every(interval: Duration, until: Instant, mut failures: impl AsyncFnMut() -> u64) -> u64 {
+    let mut sum = 0;
+    while Instant::now() < until {
+        let next = Instant::now() + interval;
+        sum += failures().await;
         tokio::time::sleep_until(next.into()).await;
     }
-    Ok(felt)
+    sum
+}
+
+async fn renew(leases: &mut LeaseClient<Channel>, id: i64) -> anyhow::Result<()> {
+    let mut answers = leases.lease_keep_alive(tokio_stream::once(pb::LeaseKeepAliveRequest { id })).await?;
+    let answer = answers.get_mut().message().await?.context("no answer")?;
+    anyhow::ensure!(answer.ttl > 0, "the lease has run out");
+    Ok(())
+}
+
+async fn ask_health(server: SocketAddr) -> anyhow::Result<()> {
+    let mut socket = TcpStream::connect(server).await?;
+    socket.write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
+    let mut answer = String::new();
+    socket.read_to_string(&mut answer).await?;
+    anyhow::ensure!(answer.starts_with("HTTP/1.1 200"), "not healthy");
+    Ok(())
 }

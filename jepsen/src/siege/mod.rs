@@ -188,8 +188,11 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         true => vec![options.attacks],
         false => std::iter::once(Vec::new()).chain(options.attacks.into_iter().map(|attack| vec![attack])).collect(),
     };
-    println!("| attack | term | put p50 / p99 / max ms | get p50 / p99 / max ms | failed | answers | memory MB |");
-    println!("|---|---|---:|---:|---:|---:|---:|");
+    println!(
+        "| attack | term | put p50 / p99 / max ms | get p50 / p99 / max ms | renewal, health max ms | failed | answers \
+         | memory MB |"
+    );
+    println!("|---|---|---:|---:|---:|---:|---:|---:|");
     let mut verdict = Verdict::Valid;
     for attacks in rounds {
         let before = term(&client).await?;
@@ -200,9 +203,11 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         let names = attacks.iter().map(|attack| attack.name()).collect::<Vec<_>>().join(" + ");
         let name = if attacks.is_empty() { "none" } else { &names };
         println!(
-            "| {name} | {before} → {after} | {} | {} | {} | {} | {memory} |",
+            "| {name} | {before} → {after} | {} | {} | {}, {} | {} | {} | {memory} |",
             felt.puts,
             felt.gets,
+            felt.renewals.max().as_millis(),
+            felt.health.max().as_millis(),
             felt.failed,
             victim.answers()
         );

@@ -20,6 +20,7 @@ use tonic::Status;
 
 use super::Error;
 use crate::blocking::{self, Begin, Pool, PoolError, Together};
+use crate::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::rpc::lent::{Lent, PATIENCE};
 use crate::storage::fs::File;
@@ -142,8 +143,9 @@ impl Copies {
     /// [`Error::Raft`] with too many requests.
     pub fn send(self: &Arc<Self>) -> Result<Blobs, Error> {
         let place = self.readers.clone().try_acquire_owned().map_err(|_| Error::from(PoolError::Full))?;
+        let own = planted(Mutant::CopyForEach).then(|| Arc::new(Self::new(self.source.clone(), self.patience)));
         let (copy, reads, patience, waiting) =
-            (self.copy(), self.reads.clone(), self.patience, Arc::downgrade(&self.waiting));
+            (own.as_ref().unwrap_or(self).copy(), self.reads.clone(), self.patience, Arc::downgrade(&self.waiting));
         let start =
             async move { Ok::<_, Error>(Reader::new(copy.await?, reads, place, patience.stalled_after, waiting)) };
         let blobs = stream::try_unfold(Step::Start(Box::pin(start)), |step| async {

@@ -1,12 +1,13 @@
-//! More connections than a process may have files open: its log needs new ones all the same.
+//! More connections than a process may have files open: its log needs new ones all the same. And connections on which nothing is said.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::Finding;
-use super::stage::START_MAX;
+use super::stage::{START_MAX, Stage};
 use crate::history::{Action, Outcome, Value};
 use crate::target::{Launch, Template};
 
@@ -22,6 +23,12 @@ const PUT_BYTES: u32 = 1_000_000;
 const PUT_DEADLINE: Duration = Duration::from_secs(10);
 /// Lines of the log that may speak of connections, where one for each that is turned away would fill a disk.
 const LINES_MAX: usize = 20;
+/// How a connection by HTTP/2 begins.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// Between two bytes of it from who is slow,
+const BYTE_INTERVAL: Duration = Duration::from_secs(5);
+/// and how long anybody may stay who says no more than that.
+const SILENCE_MAX: Duration = Duration::from_secs(45);
 
 pub async fn crowded(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
@@ -49,4 +56,36 @@ pub async fn crowded(template: &Template, log: PathBuf) -> anyhow::Result<Findin
         crowd.len()
     );
     Ok(if answered == PUTS && lines <= LINES_MAX { Finding::valid(how) } else { Finding::invalid(how) })
+}
+
+pub async fn silent(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut stage = Stage::new(template, log, false)?;
+    stage.start_well().await?;
+    let port = template.port;
+    let closed =
+        tokio::try_join!(is_closed(port, b"", b""), is_closed(port, PREFACE, b""), is_closed(port, b"", PREFACE))?;
+    let (nothing, preface, slow) = closed;
+    let how =
+        format!("closed within {SILENCE_MAX:?}: nothing sent {nothing}, the preface {preface}, byte by byte {slow}");
+    Ok(if nothing && preface && slow { Finding::valid(how) } else { Finding::invalid(how) })
+}
+
+/// Whether the server ends a connection in time on which no more is sent than this.
+async fn is_closed(port: u16, at_once: &[u8], slowly: &[u8]) -> std::io::Result<bool> {
+    let mut socket = TcpStream::connect(("127.0.0.1", port)).await?;
+    socket.write_all(at_once).await?;
+    let (mut reading, mut writing) = socket.split();
+    let trickle = async {
+        for byte in slowly.chunks(1) {
+            // Who reads finds out that it has ended.
+            writing.write_all(byte).await.ok();
+            tokio::time::sleep(BYTE_INTERVAL).await;
+        }
+        std::future::pending().await
+    };
+    let mut said = Vec::new();
+    tokio::select! {
+        ended = tokio::time::timeout(SILENCE_MAX, reading.read_to_end(&mut said)) => Ok(ended.is_ok()),
+        never = trickle => never,
+    }
 }

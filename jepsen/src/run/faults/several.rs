@@ -1,35 +1,41 @@
-//! Situations of three members whose files lie on one disk, as they do in somebody's virtual machine.
+//! Situations of three members: a disk that hangs below all of them, as in somebody's virtual machine, and a leader that sleeps.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use rustix::process::Signal;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Endpoint;
 
 use super::Finding;
 use super::stage::START_MAX;
 use crate::chaosfs::{ChaosFs, Directories};
 use crate::client::Client;
 use crate::history::{Action, Outcome, Value};
+use crate::proto::etcdserverpb as pb;
+use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::target::{Launch, Server, Template};
 
-/// How long each sync hangs: longer than an election timeout.
-const HANG: Duration = Duration::from_millis(2500);
+/// How long each sync hangs: longer than an election timeout. A put waits for up to four, one behind the other, and a member gives it 7 s.
+const HANG: Duration = Duration::from_millis(1500);
 /// For how long syncs hang, and how often somebody writes meanwhile.
 const HANGS: Duration = Duration::from_secs(10);
 const PUT_INTERVAL: Duration = Duration::from_millis(100);
-/// A put waits for up to three syncs, one behind the other.
 const PUT_DEADLINE: Duration = Duration::from_secs(15);
+/// Leases of a leader that sleeps, each renewed on a connection of its own.
+const LEASES: i64 = 50;
+const TTL: Duration = Duration::from_secs(10);
+/// For so long it sleeps: its successor has given them their time seconds before, and by its own clock none has run out.
+const SLEEP: Duration = Duration::from_secs(6);
+/// So long before a lease may end it is looked for.
+const MARGIN: Duration = Duration::from_millis(1500);
 
-pub async fn hung_disk(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
-    let fs = ChaosFs::mount(dir.path(), Directories::Journal)?;
+/// Three members with their data below `dir`.
+fn start_three(template: &Template, dir: &Path, log: &Path) -> anyhow::Result<Vec<Server>> {
     let names = ["a", "b", "c"];
-    let mut templates = vec![template.clone()];
-    while templates.len() < names.len() {
-        // Ports are free until somebody listens, so that the same ones may come again.
-        let other = template.on_other_ports()?;
-        if templates.iter().all(|one| one.port.abs_diff(other.port) > 1) {
-            templates.push(other);
-        }
-    }
+    let templates = [template.clone(), template.on_other_ports()?, template.on_other_ports()?];
     let peer_url = |of: &Template| format!("http://127.0.0.1:{}", of.port + 1);
     let all: Vec<_> = names.iter().zip(&templates).map(|(name, one)| format!("{name}={}", peer_url(one))).collect();
     let mut servers = Vec::new();
@@ -42,8 +48,15 @@ pub async fn hung_disk(template: &Template, log: PathBuf) -> anyhow::Result<Find
             ..Launch::default()
         };
         let log = log.with_extension(format!("{name}.log"));
-        servers.push(one.start_as(&launch, &dir.path().join(name), &log)?);
+        servers.push(one.start_as(&launch, &dir.join(name), &log)?);
     }
+    Ok(servers)
+}
+
+pub async fn hung_disk(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
+    let fs = ChaosFs::mount(dir.path(), Directories::Journal)?;
+    let mut servers = start_three(template, dir.path(), &log)?;
     let finding = judge(&fs, &mut servers).await;
     fs.faults(|faults| faults.slow_sync = None);
     for server in &mut servers {
@@ -61,10 +74,11 @@ async fn judge(fs: &ChaosFs, servers: &mut [Server]) -> anyhow::Result<Finding> 
     fs.faults(|faults| faults.slow_sync = Some(HANG));
     let syncs = || fs.counters().syncs + fs.counters().synchronous_writes;
     let (begun, synced) = (Instant::now(), syncs());
-    let mut puts = Vec::new();
+    let (mut puts, mut leaderless) = (Vec::new(), 0);
     while begun.elapsed() < HANGS {
         puts.push(tokio::spawn(put(clients[puts.len() % clients.len()].clone(), puts.len() as u64 + 1)));
         tokio::time::sleep(PUT_INTERVAL).await;
+        leaderless += u32::from(clients[puts.len() % clients.len()].standing().await?.leader == 0);
     }
     let hung = syncs() - synced;
     fs.faults(|faults| faults.slow_sync = None);
@@ -75,10 +89,10 @@ async fn judge(fs: &ChaosFs, servers: &mut [Server]) -> anyhow::Result<Finding> 
     }
     let after = clients[0].standing().await?;
     let how = format!(
-        "{hung} syncs took {HANG:?}; {failed} of {count} puts failed; term {}, then {}",
+        "{hung} syncs took {HANG:?}; {failed} of {count} puts failed; {leaderless} times a member knew no leader; term {}, then {}",
         before.term, after.term
     );
-    Ok(match (hung, failed, after.term == before.term) {
+    Ok(match (hung, failed + leaderless, after.term == before.term) {
         (0..2, ..) => Finding::inconclusive(how),
         (_, 0, true) => Finding::valid(how),
         _ => Finding::invalid(how),
@@ -89,4 +103,50 @@ async fn put(client: Client, operation: u64) -> bool {
     let value = Value { operation, part: 0, length: 200 };
     let action = Action::Put { key: format!("hung/{operation}"), value, lease: 0 };
     matches!(client.perform(&action).await, Outcome::Acknowledged(_))
+}
+
+pub async fn slept_on_leases(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
+    let mut servers = start_three(template, dir.path(), &log)?;
+    let (mut leader, mut follower) = (None, None);
+    for server in &mut servers {
+        let client = server.ready(START_MAX).await?.with_deadline(PUT_DEADLINE);
+        let standing = client.standing().await?;
+        if standing.leader == standing.member { leader = Some(&*server) } else { follower = Some(client) }
+    }
+    let (leader, follower) = leader.zip(follower).context("nobody leads")?;
+    let mut streams = Vec::new();
+    for id in 1..=LEASES {
+        let mut leases = LeaseClient::new(Endpoint::from_shared(leader.url().to_owned())?.connect().await?);
+        leases.lease_grant(pb::LeaseGrantRequest { ttl: TTL.as_secs() as i64, id }).await?;
+        let (renew, renewals) = mpsc::channel(1);
+        renew.send(pb::LeaseKeepAliveRequest { id }).await?;
+        let mut answers = leases.lease_keep_alive(ReceiverStream::new(renewals)).await?.into_inner();
+        answers.message().await?;
+        streams.push((id, renew, answers));
+    }
+    leader.signal(Signal::STOP)?;
+    tokio::time::sleep(SLEEP).await;
+    let sent = Instant::now();
+    for (id, renew, _) in &streams {
+        renew.send(pb::LeaseKeepAliveRequest { id: *id }).await?;
+    }
+    // Until they lie in its sockets.
+    tokio::time::sleep(PUT_INTERVAL).await;
+    leader.signal(Signal::CONT)?;
+    let mut renewed = Vec::new();
+    for (id, _, answers) in &mut streams {
+        let answer = tokio::time::timeout_at((sent + TTL / 2).into(), answers.message()).await;
+        renewed.extend(matches!(answer, Ok(Ok(Some(answer))) if answer.ttl > 0).then_some(*id));
+    }
+    tokio::time::sleep_until((sent + TTL - MARGIN).into()).await;
+    let there = follower.leases().await?;
+    let gone = renewed.iter().filter(|id| !there.contains(id)).count();
+    let looked = sent.elapsed();
+    let how = format!("of {} leases that were renewed for {TTL:?}, {gone} were gone after {looked:.1?}", renewed.len());
+    Ok(match (gone, renewed.len()) {
+        (0, 1..) => Finding::valid(how),
+        (1.., _) if looked < TTL => Finding::invalid(how),
+        _ => Finding::inconclusive(how),
+    })
 }

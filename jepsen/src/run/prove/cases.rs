@@ -91,7 +91,8 @@ fn mutants() -> Vec<Case> {
     vec![
         mutant("no-log-sync", &plans::POWER, LOST),
         mutant("ack-before-sync", &plans::POWER, LOST),
-        mutant("stub-in-place", &plans::POWER, LOST),
+        // What is gone was acknowledged: where a later record says so, the member refuses its log.
+        mutant("stub-in-place", &plans::POWER_OFTEN, &["durability/lost_write", "durability/unbootable"]),
         mutant("torn-tail-fatal", &plans::TORN_TAIL, &["faults/torn-tail"]),
         mutant("sync-error-ignored", &plans::FAILED_SYNC, &["faults/one-failed-sync", "faults/all-syncs-fail"]),
         mutant("crc-unchecked", &plans::FLIPPED_BIT, &["faults/flipped-bit"]),
@@ -149,9 +150,14 @@ fn mutants() -> Vec<Case> {
         mutant("unread-uncounted", &plans::UNREAD, &["liveness/broken: too much memory"]),
         mutant("snapshot-error-fatal", &plans::FULL_DISK_SNAPSHOTS, &["liveness/broken: ended by itself"]),
         mutant("checkpoint-not-reopened", &plans::ROOM_AGAIN, &["faults/room-again"]),
-        mutant("renewed-unproven", &plans::LATE_KEEP_ALIVES, &["lease/early-end", "lease/ttl-too-low"]),
+        mutant("renewed-unproven", &plans::LATE_KEEP_ALIVES, &["faults/slept-on-leases"]),
         mutant("files-not-kept", &plans::CROWDED, &["faults/crowded"]),
         mutant("repeats-written", &plans::CROWDED, &["faults/crowded"]),
+        mutant("long-reads-in-place", &plans::LONG_WORK, &["calm", "served", "liveness/member-silent"]),
+        mutant("endless-turns", &plans::FLOOD, &["calm", "served"]),
+        mutant("copy-for-each", &plans::SNAPSHOT_HOGS, &["faults/snapshot-hogs"]),
+        mutant("silent-kept", &plans::SILENT, &["faults/silent"]),
+        mutant("half-restored-starts", &plans::RESTORE_KILLED, &["faults/restore-killed"]),
         mutant("let-in-early", &plans::PERMISSIONS, &["permissions/let-in"]),
         mutant("revoked-stays", &plans::PERMISSIONS, &["permissions/let-in"]),
     ]

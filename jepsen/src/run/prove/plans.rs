@@ -101,6 +101,9 @@ const fn on_kelson_and_etcd(name: &'static str, shape: Shape) -> Plan {
 
 /// Power cuts of one member.
 pub static POWER: Plan = on_kelson_and_etcd("power", Shape::Crash { power: true, cuts: 14, load_ms_max: 1200 });
+/// Many of them, soon after each other: one in thirty leaves garbage of the page that the log was writing.
+pub static POWER_OFTEN: Plan =
+    on_kelson_and_etcd("power-often", Shape::Crash { power: true, cuts: 60, load_ms_max: 300 });
 /// Kills of one member.
 pub static KILL: Plan = on_kelson_and_etcd("kill", Shape::Crash { power: false, cuts: 8, load_ms_max: 3000 });
 /// A sync that fails.
@@ -223,16 +226,16 @@ pub static READS: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// Very many reads from a member that is always a little behind: the one in thousands that asks nobody has to meet one
-/// millisecond.
+/// Very many reads from a member that is cut off, by clients who soon give up and ask again: the one in thousands that asks nobody is old.
 pub static LAGGING_READS: Plan = on_kelson_and_etcd(
     "lagging-reads",
     Shape::Load(Load {
         workload: Kind::Reads,
-        seconds: 40,
-        clients: 300,
-        rate: 5000,
-        faults: &[(500, Nemesis::SlowSync, Whom::Follower, 34_000)],
+        seconds: 60,
+        clients: 600,
+        rate: 600,
+        deadline_ms: 1000,
+        faults: &[(500, Nemesis::Isolate, Whom::Follower, 58_000)],
         ..LOAD
     }),
 );
@@ -254,6 +257,13 @@ pub static HUNG_DISK: Plan =
 /// More connections than a member may have files open. etcd does not look at how many it has.
 pub static CROWDED: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("crowded", Shape::Faults(&[Situation::Crowded])) };
+/// Connections on which nothing is said.
+pub static SILENT: Plan = Plan { for_etcd: false, ..on_kelson_and_etcd("silent", Shape::Faults(&[Situation::Silent])) };
+/// Snapshots that nobody reads.
+pub static SNAPSHOT_HOGS: Plan = on_kelson_and_etcd("snapshot-hogs", Shape::Faults(&[Situation::SnapshotHogs]));
+/// A restore that is killed.
+pub static RESTORE_KILLED: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("restore-killed", Shape::Faults(&[Situation::RestoreKilled])) };
 /// A member that is told to end while it waits for others.
 pub static STOPPED_ALONE: Plan = on_kelson_and_etcd("stopped-alone", Shape::Faults(&[Situation::StoppedAlone]));
 /// Strangers on the peers' ports, and nothing else that could cost a leader.
@@ -293,6 +303,14 @@ pub static LONG_WORK: Plan = Plan {
         Shape::Load(Load { seconds: 40, faults: &[(3000, Nemesis::LongWork, Whom::Leader, 5000)], ..LOAD }),
     )
 };
+/// Clients that send much, and ask for little.
+pub static FLOOD: Plan = Plan {
+    for_etcd: false,
+    ..on_kelson_and_etcd(
+        "flood",
+        Shape::Load(Load { seconds: 56, faults: &[(3000, Nemesis::Flood, Whom::Leader, 4000)], ..LOAD }),
+    )
+};
 /// Clients that ask for much and read nothing, for as long as a member takes to make more of it than it should hold.
 pub static UNREAD: Plan = Plan {
     for_etcd: false,
@@ -314,18 +332,9 @@ pub static FULL_DISK_SNAPSHOTS: Plan = Plan {
 /// A disk that was full and has room again.
 pub static ROOM_AGAIN: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("room-again", Shape::Faults(&[Situation::RoomAgain])) };
-/// A leader that sleeps while keep-alives wait in its socket, and clients that wait for their answers.
-pub static LATE_KEEP_ALIVES: Plan = on_kelson_and_etcd(
-    "late-keep-alives",
-    Shape::Load(Load {
-        workload: Kind::Lease,
-        seconds: 50,
-        clients: 60,
-        deadline_ms: 9000,
-        faults: &[(3000, Nemesis::Pause, Whom::Leader, 4500)],
-        ..LOAD
-    }),
-);
+/// A leader that sleeps while keep-alives wait in its sockets. etcd answers them with what it cannot keep.
+pub static LATE_KEEP_ALIVES: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("late-keep-alives", Shape::Faults(&[Situation::SleptOnLeases])) };
 /// Guests whose permissions come and go, while one member after the other is a little behind.
 pub static PERMISSIONS: Plan = on_kelson_and_etcd(
     "permissions",
@@ -403,6 +412,7 @@ pub static WIDE: Plan = on_kelson_and_etcd(
 /// The plans under which good targets must be valid.
 pub static SOUND: &[&Plan] = &[
     &POWER,
+    &POWER_OFTEN,
     &KILL,
     &FAILED_SYNC,
     &FLIPPED_BIT,
@@ -428,11 +438,15 @@ pub static SOUND: &[&Plan] = &[
     &IMPOSTOR,
     &HOSTILE,
     &LONG_WORK,
+    &FLOOD,
     &UNREAD,
     &FULL_DISK_SNAPSHOTS,
     &ROOM_AGAIN,
     &HUNG_DISK,
     &CROWDED,
+    &SILENT,
+    &SNAPSHOT_HOGS,
+    &RESTORE_KILLED,
     &LATE_KEEP_ALIVES,
     &PERMISSIONS,
     &INSTALL_WATCH,

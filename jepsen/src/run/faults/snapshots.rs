@@ -1,0 +1,106 @@
+//! Situations of snapshots: clients that ask for them and read none, and a restore that is killed.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use tonic::transport::Endpoint;
+
+use super::Finding;
+use super::stage::Stage;
+use crate::proto::etcdserverpb::SnapshotRequest;
+use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::target::Template;
+
+/// What is in the store: more than sockets and windows hold.
+const PUTS: usize = 24;
+const PUT_BYTES: u32 = 1_000_000;
+/// Clients that ask, one after the other,
+const HOGS: usize = 30;
+const HOG_INTERVAL: Duration = Duration::from_millis(100);
+/// and copies that they may cost.
+const COPIES_MAX: usize = 3;
+/// Restores that are killed, each a little later than the one before.
+const KILLS: u32 = 25;
+
+pub async fn hogged(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut stage = Stage::new(template, log, false)?;
+    let client = stage.start_well().await?;
+    stage.put_well(&client, PUTS, PUT_BYTES).await?;
+    let pid = stage.server()?.pid();
+    let (before, mut most, mut hogs) = (nameless_files(pid)?, 0, Vec::new());
+    for _ in 0..HOGS {
+        let mut hog = MaintenanceClient::new(Endpoint::from_shared(template.url())?.connect().await?);
+        let unread = tokio::time::timeout(HOG_INTERVAL, hog.snapshot(SnapshotRequest {})).await;
+        hogs.push((hog, unread));
+        tokio::time::sleep(HOG_INTERVAL).await;
+        most = most.max(nameless_files(pid)?.saturating_sub(before));
+    }
+    let is_served = stage.put(&client, 200).await;
+    let how = format!("{HOGS} snapshots that nobody reads took {most} files; a put was answered: {is_served}");
+    Ok(if most <= COPIES_MAX && is_served { Finding::valid(how) } else { Finding::invalid(how) })
+}
+
+/// Files that a process has open, and that take room though no directory shows them.
+fn nameless_files(pid: u32) -> anyhow::Result<usize> {
+    let open = std::fs::read_dir(format!("/proc/{pid}/fd"))?.filter_map(|entry| entry.ok()?.path().read_link().ok());
+    Ok(open.filter(|file| file.to_string_lossy().ends_with("(deleted)")).count())
+}
+
+pub async fn restore_killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut stage = Stage::new(template, log, false)?;
+    let client = stage.start_well().await?;
+    stage.put_well(&client, PUTS, PUT_BYTES).await?;
+    let revision = client.head().await?;
+    let (file, data_dir) = (stage.data_dir().with_file_name("snapshot.db"), stage.data_dir());
+    std::fs::write(&file, client.snapshot().await?)?;
+    stage.kill()?;
+    std::fs::remove_dir_all(&data_dir)?;
+
+    let started = Instant::now();
+    anyhow::ensure!(restore(template, &file, &data_dir).status()?.success(), "a whole snapshot is not restored");
+    let takes = started.elapsed();
+    let (mut refused, mut whole) = (0, 0);
+    for kill in 0..KILLS {
+        if data_dir.exists() {
+            std::fs::remove_dir_all(&data_dir)?;
+        }
+        let mut restoring = restore(template, &file, &data_dir).spawn()?;
+        tokio::time::sleep(takes * kill / KILLS).await;
+        restoring.kill()?;
+        restoring.wait()?;
+        if !data_dir.exists() {
+            continue;
+        }
+        match stage.start().await? {
+            Err(_) => refused += 1,
+            Ok(client) => match client.head().await? {
+                found if found == revision => whole += 1,
+                found => {
+                    return Ok(Finding::invalid(format!("kill {kill}: it serves at revision {found}, not {revision}")));
+                }
+            },
+        }
+        stage.kill()?;
+    }
+    let how = format!("of {KILLS} restores {refused} left what does not start, {whole} everything, the others nothing");
+    Ok(if refused > 0 { Finding::valid(how) } else { Finding::inconclusive(how) })
+}
+
+/// The target's `etcdutl snapshot restore`, for its only member.
+fn restore(template: &Template, file: &Path, data_dir: &Path) -> Command {
+    let mut command = Command::new(match template.is_etcd() {
+        true => template.binary.with_file_name("etcdutl"),
+        false => template.binary.clone(),
+    });
+    let member = template.alone();
+    command.args((!template.is_etcd()).then_some("utl")).args(["snapshot", "restore"]).arg(file);
+    command.arg("--data-dir").arg(data_dir).args([
+        "--name",
+        &member.name,
+        "--initial-cluster",
+        &member.initial_cluster,
+    ]);
+    command.args(["--initial-advertise-peer-urls", &member.peer_url]).stdout(Stdio::null()).stderr(Stdio::null());
+    command
+}
