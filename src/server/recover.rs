@@ -357,7 +357,7 @@ fn open_checkpoint(
         sender.send(loaded).map_err(|error| error.to_string())
     });
     let (engine, aside) = match opened {
-        Err(error @ engine::Error::NoRoom { .. }) => {
+        Err(error) if error.is_disk_full() => {
             tracing::warn!(%error, "the checkpoint is not opened; snapshot and log have to do");
             return Ok((None, None));
         }

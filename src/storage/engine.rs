@@ -75,6 +75,14 @@ pub enum Error {
     Visitor(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
+impl Error {
+    /// Whether the disk is full: as was seen before anything was tried, or since then.
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Self::NoRoom { .. })
+            || matches!(self, Self::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull)
+    }
+}
+
 /// What [`Engine::scan`] calls for each entry: key, value; it may stop the scan.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Error> + 'a;
 
@@ -433,6 +441,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    /// One that became full between the look at its room and the opening of the checkpoint failed the start.
+    #[test]
+    fn a_disk_is_full_also_when_only_the_system_says_so() {
+        let failed = |kind: std::io::ErrorKind| Error::Io { what: "open", path: PathBuf::new(), source: kind.into() };
+        assert!(failed(std::io::ErrorKind::StorageFull).is_disk_full());
+        assert!(!failed(std::io::ErrorKind::PermissionDenied).is_disk_full());
+    }
 
     proptest! {
         #[test]
