@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what puts wait for while a member catches up with a log of millions of small entries, which the leader reads from the disk.
 
-    benches/laggard.py                    about a quarter of an hour: 5,000,000 entries
+    benches/laggard.py                    about half an hour: 5,000,000 entries
     benches/laggard.py --entries 500000
 
 The log is written by one client at one member, in memory and without syncs, for each entry takes a round trip. Then it goes to the disk, and a
