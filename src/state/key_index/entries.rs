@@ -165,7 +165,8 @@ impl Entries {
             let newest = self.rest[older].older.newest_of_mut(|version| version.revision() <= revision);
             &mut newest.filter(|version| version.revision() == revision)?.record
         };
-        debug_assert_eq!(*place, record, "the same record in another place");
+        // Not its value, which may have to be read from a disk, while everybody waits.
+        debug_assert_eq!((place.key(), place.size()), (record.key(), record.size()), "the same record elsewhere");
         Some(std::mem::replace(place, record))
     }
 
