@@ -264,7 +264,8 @@ impl Clocks {
 
 /// A TTL; the state may hold one that was granted elsewhere, so that it is not trusted to be positive.
 fn seconds(ttl: i64) -> Duration {
-    Duration::from_secs(ttl.clamp(0, TTL_SECONDS_MAX) as u64)
+    let most = if planted(Mutant::TtlUnbounded) { i64::MAX } else { TTL_SECONDS_MAX };
+    Duration::from_secs(ttl.clamp(0, most) as u64)
 }
 
 /// The first tick at or after a time: what is filed there is never looked at too early.

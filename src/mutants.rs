@@ -142,6 +142,30 @@ mutants! {
     SilentKept = "silent-kept",
     /// A member starts on what a restore has left that was cut off.
     HalfRestoredStarts = "half-restored-starts",
+    /// A lease may be granted for any time, and its end is reckoned all the same.
+    TtlUnbounded = "ttl-unbounded",
+    /// Any term is believed that a member names.
+    TermUnbounded = "term-unbounded",
+    /// A damaged snapshot stops a start that does not need it.
+    DamagedSnapshotFatal = "damaged-snapshot-fatal",
+    /// A snapshot is sent as it lies on the disk.
+    SnapshotUnchecked = "snapshot-unchecked",
+    /// A checkpoint that was never finished is taken for a damaged one.
+    UnfinishedIsBad = "unfinished-is-bad",
+    /// What a member that is behind needs of the log is read from the disk beside heartbeats.
+    CatchUpInPlace = "catch-up-in-place",
+    /// Raft purges the log by a policy of its own, too.
+    PurgedTwice = "purged-twice",
+    /// The log tells the values of variables that nobody knows.
+    ValuesLogged = "values-logged",
+    /// A member that waits for others does not say for whom.
+    MissingUnnamed = "missing-unnamed",
+    /// What nobody waits for any more is done all the same.
+    TimeoutIgnored = "timeout-ignored",
+    /// Requests in gzip are refused.
+    GzipRefused = "gzip-refused",
+    /// An `:authority` that is no host and port is left to HTTP/2, which refuses it.
+    AuthorityRefused = "authority-refused",
 }
 
 impl Mutant {

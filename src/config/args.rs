@@ -8,6 +8,7 @@ use super::Config;
 use super::draft::Draft;
 use super::flag::Flag;
 use super::{file, flags, gates, help, near};
+use crate::mutants::{Mutant, planted};
 
 /// What the command line asked for.
 #[derive(Debug)]
@@ -194,7 +195,8 @@ fn set_from_env(draft: &mut Draft, env: &[(String, String)]) -> Result<(), Error
     for (name, value) in env.iter().filter(|(name, _)| !OTHER_VARIABLES.contains(&name.as_str())) {
         let Some(flag) = flags::all().find(|flag| flag.variable() == *name && flags::find(flag.name).is_some()) else {
             // Not its value: container images keep passwords there.
-            draft.warn(format!("unrecognized environment variable {name}"));
+            let told = if planted(Mutant::ValuesLogged) { &format!("{name}={value}") } else { name };
+            draft.warn(format!("unrecognized environment variable {told}"));
             continue;
         };
         if value.is_empty() {

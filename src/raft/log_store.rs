@@ -213,7 +213,7 @@ impl LogStore {
             return Ok(entries);
         }
         let start = start.max(self.log.first_index());
-        let entries = if self.log.is_in_memory(start) {
+        let entries = if self.log.is_in_memory(start) || planted(Mutant::CatchUpInPlace) {
             self.log.read(start, end, READ_BYTES_MAX)
         } else {
             let log = self.log.clone();

@@ -175,7 +175,7 @@ impl Identity {
     /// [`Malformed`](wire::Malformed).
     pub fn check_term(&self, vote: Option<&crate::proto::peer::Ballot>) -> Result<(), wire::Malformed> {
         let own = self.term.load(Ordering::Acquire);
-        match vote {
+        match vote.filter(|_| !planted(Mutant::TermUnbounded)) {
             Some(vote) if vote.term > own.max(TERM_USUAL_MAX).saturating_add(TERM_LEAP_MAX) => {
                 Err(wire::Malformed(format!("a vote in term {}, when this member is in term {own}", vote.term)))
             }
@@ -710,7 +710,11 @@ fn raft_config(options: &Options, cluster_id: u64) -> openraft::Config {
         // Snapshots and purges are ours to time, see `retention`. Two who purge would be one too many: openraft's own
         // policy takes back what it was asked for, as long as a follower keeps it waiting.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: u64::MAX,
+        max_in_snapshot_log_to_keep: if planted(Mutant::PurgedTwice) {
+            30 * options.snapshot_catchup_entries
+        } else {
+            u64::MAX
+        },
         enable_pre_vote: Some(options.pre_vote),
         ..openraft::Config::default()
     }

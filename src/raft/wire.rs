@@ -7,6 +7,7 @@ use openraft::vote::RaftLeaderId as _;
 
 use super::log_store::{from_log, to_log};
 use super::types::{Entry, LogId, TypeConfig, Vote, log_id};
+use crate::mutants::{Mutant, planted};
 use crate::proto::peer;
 use crate::storage::log::{INDEX_MAX, LogEntry};
 
@@ -22,7 +23,7 @@ pub fn vote(vote: &Vote) -> peer::Ballot {
 
 pub fn to_vote(ballot: Option<peer::Ballot>) -> Result<Vote, Malformed> {
     let ballot = ballot.ok_or_else(|| Malformed("no vote".to_owned()))?;
-    if ballot.term > INDEX_MAX {
+    if ballot.term > INDEX_MAX && !planted(Mutant::TermUnbounded) {
         return Err(Malformed(format!("a vote in term {}", ballot.term)));
     }
     Ok(if ballot.committed {

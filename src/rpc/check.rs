@@ -9,6 +9,7 @@ use prost::encoding::encoded_len_varint;
 
 use super::Limits;
 use crate::config::Url;
+use crate::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::state::TTL_SECONDS_MAX;
 use pb::request_op::Request;
@@ -180,7 +181,7 @@ pub fn name(name: &str) -> Result<(), Error> {
 /// # Errors
 /// [`Error::LeaseTtlTooLarge`].
 pub fn lease_ttl(seconds: i64) -> Result<(), Error> {
-    if seconds > TTL_SECONDS_MAX { Err(Error::LeaseTtlTooLarge) } else { Ok(()) }
+    if seconds > TTL_SECONDS_MAX && !planted(Mutant::TtlUnbounded) { Err(Error::LeaseTtlTooLarge) } else { Ok(()) }
 }
 
 /// A member's peer URLs: at least one, each with a scheme of etcd's, a host and a port, and no path. etcd sorts them.

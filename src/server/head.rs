@@ -8,6 +8,7 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
+use crate::mutants::{Mutant, planted};
 use crate::rpc::access;
 use crate::rpc::check::HAS_LEADER;
 
@@ -49,6 +50,7 @@ impl Head {
             let text = format!("invalid gRPC request content-type \"{content_type}\"");
             return Err(refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text));
         }
+        let timeout = timeout.filter(|_| !planted(Mutant::TimeoutIgnored));
         let timeout = text(timeout).map(|text| parse_timeout(&text)).transpose().map_err(|error| {
             refusal(StatusCode::BAD_REQUEST, Code::Internal, format!("malformed grpc-timeout: {error}"))
         })?;
@@ -61,7 +63,7 @@ impl Head {
         }
         let is_gzip = match text(encoding).as_deref() {
             None | Some("" | "identity") => false,
-            Some("gzip") => true,
+            Some("gzip") if !planted(Mutant::GzipRefused) => true,
             Some(other) => {
                 let text = format!("grpc: Decompressor is not installed for grpc-encoding \"{other}\"");
                 return Err(refusal(StatusCode::OK, Code::Unimplemented, text));

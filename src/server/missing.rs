@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use crate::config::{Config, ids};
+use crate::mutants::{Mutant, planted};
 use crate::raft::Node;
 use crate::raft::peers::Peer;
 
@@ -16,7 +17,7 @@ pub async fn tell(node: &Node, config: &Config) -> Infallible {
     loop {
         tokio::time::sleep(INTERVAL).await;
         waited += INTERVAL;
-        if node.leadership().leader.is_some() {
+        if node.leadership().leader.is_some() || planted(Mutant::MissingUnnamed) {
             continue;
         }
         let peers = node.peers().all();

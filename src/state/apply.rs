@@ -235,7 +235,7 @@ impl Store {
 
     fn grant(&self, request: &pb::LeaseGrantRequest) -> (Applied, Effects) {
         let pb::LeaseGrantRequest { id, ttl } = *request;
-        let ttl = ttl.min(lease::TTL_SECONDS_MAX);
+        let ttl = if planted(Mutant::TtlUnbounded) { ttl } else { ttl.min(lease::TTL_SECONDS_MAX) };
         let (mut applied, mut effects) = self.change(|data| {
             data.check(AlarmCheck { no_space: true })?;
             Ok(Response::LeaseGrant(pb::LeaseGrantResponse { id, ttl, ..pb::LeaseGrantResponse::default() }))

@@ -58,6 +58,7 @@ use super::engine::{
 };
 use super::fs::is_passing;
 use crate::cipher::{Cipher, DataKey};
+use crate::mutants::{Mutant, planted};
 
 mod aside;
 mod manifest;
@@ -908,6 +909,7 @@ fn is_absent(dir: &Path) -> Result<bool, Error> {
     await_maker(&dir.join(UNFINISHED))?;
     match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
         Ok(true) => Ok(true),
+        Ok(false) if planted(Mutant::UnfinishedIsBad) => Ok(false),
         Ok(false) if dir.join(UNFINISHED).exists() && !dir.join(manifest::MANIFEST).exists() => {
             fs::remove_dir_all(dir).map_err(io("remove", dir))?;
             Ok(true)

@@ -316,6 +316,7 @@ impl Disk {
             self.counters.faults_hit += 1;
             return Err(Errno::IO);
         }
+        self.counters.faults_hit += u64::from(self.faults.slow_read.is_some());
         let content = &self.file(ino)?.live;
         let end = content.size.min(offset.saturating_add(length as u64));
         let mut data = vec![0; end.saturating_sub(offset) as usize];

@@ -24,6 +24,8 @@ pub struct Faults {
     pub small_sectors: bool,
     /// Syncs and synchronous writes take this long before they happen.
     pub slow_sync: Option<Duration>,
+    /// Reads are answered so much later. Those from the kernel's cache are not.
+    pub slow_read: Option<Duration>,
 }
 
 impl Faults {

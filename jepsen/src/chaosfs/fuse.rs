@@ -269,8 +269,13 @@ impl Filesystem for Fuse {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        match self.with(|disk| disk.read(ino.0, offset, size as usize)) {
-            Ok(data) => reply.data(&data),
+        match self.with(|disk| Ok((disk.read(ino.0, offset, size as usize)?, disk.faults.slow_read))) {
+            Ok((data, None)) => reply.data(&data),
+            // Other requests go on meanwhile. The kernel limits how many reads there can be.
+            Ok((data, Some(delay))) => drop(std::thread::spawn(move || {
+                std::thread::sleep(delay);
+                reply.data(&data);
+            })),
             Err(error) => reply.error(error),
         }
     }

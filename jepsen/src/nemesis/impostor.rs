@@ -1,20 +1,31 @@
 //! Whatever listens where a member was: it answers every request of HTTP/2 with 403 and nothing else, as a proxy or another
 //! service might. `jepsen impostor` runs it inside the member's namespace.
+//! [`Parrot`] is one that speaks gRPC, and has one answer for everything.
 
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::siege::framed;
 
 /// What every client begins with.
 const PREFACE: usize = 24;
 const HEAD: usize = 9;
+const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const ACKNOWLEDGED: u8 = 1;
+/// End of the headers.
+const BEGUN: u8 = 4;
 /// End of the stream and of the headers.
 const WHOLE: u8 = 5;
 /// `:status: 403`, by its place in HPACK's table and as text.
 const FORBIDDEN: [u8; 5] = [8, 3, b'4', b'0', b'3'];
+/// `:status: 200` and gRPC's `content-type`; and its trailer when all went well.
+const GRPC: &[u8] = b"\x88\x0f\x10\x10application/grpc";
+const GRPC_OK: &[u8] = b"\x00\x0bgrpc-status\x010";
 
 /// Answers for ever; prints a line for each request.
 pub fn serve(address: &str) -> io::Result<()> {
@@ -23,13 +34,60 @@ pub fn serve(address: &str) -> io::Result<()> {
         let stream = stream?;
         std::thread::spawn(move || {
             // A client that goes away is no matter.
-            drop(refuse(stream));
+            drop(converse(stream, |stream, id| {
+                println!("refused");
+                send(stream, HEADERS, WHOLE, id, &FORBIDDEN)
+            }));
         });
     }
     Ok(())
 }
 
-fn refuse(mut stream: TcpStream) -> io::Result<()> {
+/// Answers every call with the same message, on a free port of 127.0.0.1, until it is dropped.
+pub struct Parrot {
+    /// Where it listens.
+    pub address: SocketAddr,
+    answers: Arc<AtomicU64>,
+    listening: tokio::task::JoinHandle<io::Result<()>>,
+}
+
+impl Parrot {
+    /// Listens, and says this.
+    pub async fn start(message: &impl prost::Message) -> io::Result<Self> {
+        let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await?;
+        let (address, answers) = (listener.local_addr()?, Arc::<AtomicU64>::default());
+        let (message, count) = (framed(&message.encode_to_vec(), false), answers.clone());
+        let answer = move |stream: &mut TcpStream, id: &[u8; 4]| {
+            count.fetch_add(1, Ordering::Relaxed);
+            send(stream, HEADERS, BEGUN, id, GRPC)?;
+            send(stream, DATA, 0, id, &message)?;
+            send(stream, HEADERS, WHOLE, id, GRPC_OK)
+        };
+        let listening = tokio::spawn(async move {
+            loop {
+                let (stream, answer) = (listener.accept().await?.0.into_std()?, answer.clone());
+                stream.set_nonblocking(false)?;
+                // It ends when the caller goes away.
+                std::thread::spawn(move || drop(converse(stream, answer)));
+            }
+        });
+        Ok(Self { address, answers, listening })
+    }
+
+    /// How often it has said it.
+    pub fn answers(&self) -> u64 {
+        self.answers.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Parrot {
+    fn drop(&mut self) {
+        self.listening.abort();
+    }
+}
+
+/// Speaks as much HTTP/2 as it takes to answer each request when its headers have come.
+fn converse(mut stream: TcpStream, answer: impl Fn(&mut TcpStream, &[u8; 4]) -> io::Result<()>) -> io::Result<()> {
     let mut preface = [0; PREFACE];
     stream.read_exact(&mut preface)?;
     send(&mut stream, SETTINGS, 0, &[0; 4], &[])?;
@@ -40,10 +98,7 @@ fn refuse(mut stream: TcpStream) -> io::Result<()> {
         let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
         stream.read_exact(&mut payload)?;
         match kind {
-            HEADERS => {
-                println!("refused");
-                send(&mut stream, HEADERS, WHOLE, &id, &FORBIDDEN)?;
-            }
+            HEADERS => answer(&mut stream, &id)?,
             SETTINGS if flags & ACKNOWLEDGED == 0 => send(&mut stream, SETTINGS, ACKNOWLEDGED, &id, &[])?,
             PING if flags & ACKNOWLEDGED == 0 => send(&mut stream, PING, ACKNOWLEDGED, &id, &payload)?,
             _ => {}

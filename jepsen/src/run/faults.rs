@@ -7,9 +7,12 @@ mod crowd;
 mod damage;
 mod device;
 mod membership;
+mod numbers;
+mod requests;
 mod several;
 mod snapshots;
 mod stage;
+mod start;
 
 use std::path::PathBuf;
 
@@ -85,11 +88,27 @@ pub enum Situation {
     RestoreKilled,
     /// No disk's: renewals of leases wait in the sockets of a leader that sleeps, and is succeeded.
     SleptOnLeases,
+    /// No disk's: a lease is asked for with the largest TTL that there is.
+    EndlessLease,
+    /// No disk's: a learner answers its leader with the last term that there is.
+    LastTerm,
+    /// A snapshot is damaged while its member is down.
+    RottenSnapshot,
+    /// A snapshot is damaged before a learner needs it.
+    RottenForLearner,
+    /// SIGKILL for a first start, at each new file.
+    FirstStartKilled,
+    /// A learner needs a part of the log that lies on a disk whose reads take seconds.
+    ColdLog,
+    /// No disk's: one of three members, whose others never come, has a password in its environment.
+    WaitsInWords,
+    /// No disk's: puts in gzip, for a server of an odd name, by GET, or for which nobody waits.
+    OddRequests,
 }
 
 impl Situation {
     /// All of them.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 28] = [
         Self::FullDisk,
         Self::OneFailedSync,
         Self::AllSyncsFail,
@@ -110,6 +129,14 @@ impl Situation {
         Self::SnapshotHogs,
         Self::RestoreKilled,
         Self::SleptOnLeases,
+        Self::EndlessLease,
+        Self::LastTerm,
+        Self::RottenSnapshot,
+        Self::RottenForLearner,
+        Self::FirstStartKilled,
+        Self::ColdLog,
+        Self::WaitsInWords,
+        Self::OddRequests,
     ];
 
     /// As on the command line.
@@ -135,6 +162,14 @@ impl Situation {
             Self::SnapshotHogs => "snapshot-hogs",
             Self::RestoreKilled => "restore-killed",
             Self::SleptOnLeases => "slept-on-leases",
+            Self::EndlessLease => "endless-lease",
+            Self::LastTerm => "last-term",
+            Self::RottenSnapshot => "rotten-snapshot",
+            Self::RottenForLearner => "rotten-for-learner",
+            Self::FirstStartKilled => "first-start-killed",
+            Self::ColdLog => "cold-log",
+            Self::WaitsInWords => "waits-in-words",
+            Self::OddRequests => "odd-requests",
         }
     }
 
@@ -161,6 +196,14 @@ impl Situation {
             Self::SnapshotHogs => "they cost a few copies at most, and others are served",
             Self::RestoreKilled => "what is left does not start, or has everything",
             Self::SleptOnLeases => "each lease lasts for as long as the answer says",
+            Self::EndlessLease => "it is refused or shortened, and writes go on, after a restart too",
+            Self::LastTerm => "writes go on, after a restart too, and terms are left",
+            Self::RottenSnapshot => "it starts with everything, for it has other copies",
+            Self::RottenForLearner => "the learner gets a whole one, and no other",
+            Self::FirstStartKilled => "the next one finds nothing damaged",
+            Self::ColdLog => "no client waits for that disk",
+            Self::WaitsInWords => "its log says who is missing, and not the password",
+            Self::OddRequests => "those are done that gRPC's library for Go would let through",
         }
     }
 
@@ -187,6 +230,14 @@ impl Situation {
             Self::SnapshotHogs => snapshots::hogged(template, log).await,
             Self::RestoreKilled => snapshots::restore_killed(template, log).await,
             Self::SleptOnLeases => several::slept_on_leases(template, log).await,
+            Self::EndlessLease => numbers::endless_lease(template, log).await,
+            Self::LastTerm => numbers::last_term(template, log).await,
+            Self::RottenSnapshot => snapshots::rotten(template, log).await,
+            Self::RottenForLearner => snapshots::rotten_for_learner(template, log).await,
+            Self::FirstStartKilled => start::killed(template, log).await,
+            Self::ColdLog => device::cold_log(template, log).await,
+            Self::WaitsInWords => start::in_words(template, log).await,
+            Self::OddRequests => requests::odd(template, log).await,
         }
     }
 }

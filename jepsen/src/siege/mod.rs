@@ -30,6 +30,7 @@ use crate::report::Verdict;
 pub use innocent::{Felt, Innocent};
 pub use store::{LARGE_KEYS, PREFIX, fill};
 pub use victim::Victim;
+pub(crate) use wire::{Wire, framed};
 
 /// What the innocent may feel at worst, by the 99th percentile and at all.
 const P99_MAX: Duration = Duration::from_millis(250);

@@ -20,6 +20,10 @@ const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 const HEAD_BYTES: usize = 9;
+/// Methods, by their places in HPACK's static table.
+const GET: u8 = 2;
+const POST: u8 = 3;
+const GRPC: [(&str, &str); 2] = [("content-type", "application/grpc"), ("te", "trailers")];
 /// The largest frame that every server takes.
 const FRAME_BYTES_MAX: usize = 1 << 14;
 /// The largest window there is: no answer waits for the client.
@@ -79,7 +83,7 @@ impl Wire {
     fn head(&mut self, method: u8, path: &str, more: &[(&str, &str)], flags: u8) -> u32 {
         let stream = self.next_stream;
         self.next_stream += 2;
-        // Entry 6 of the static table is the scheme `http`, 2 and 3 are GET and POST.
+        // Entry 6 of the static table is the scheme `http`.
         let mut block = vec![0x80 | method, 0x86];
         let authority = self.authority.clone();
         for (name, value) in [(":path", path), (":authority", &authority)].iter().chain(more) {
@@ -95,14 +99,14 @@ impl Wire {
 
     /// Asks for a page.
     pub fn get(&mut self, path: &str) {
-        self.head(2, path, &[], END_STREAM);
+        self.head(GET, path, &[], END_STREAM);
     }
 
     /// Begins a gRPC call and leaves it open.
     pub fn open(&mut self, method: &str) -> u32 {
         let package = if method.starts_with("Peer/") { "kelson_peer" } else { "etcdserverpb" };
         let path = format!("/{package}.{method}");
-        self.head(3, &path, &[("content-type", "application/grpc"), ("te", "trailers")], 0)
+        self.head(POST, &path, &GRPC, 0)
     }
 
     /// Calls a gRPC method with one message.
@@ -117,10 +121,18 @@ impl Wire {
 
     fn say(&mut self, method: &str, message: &impl Message, flags: u8) {
         let stream = self.open(method);
-        let mut payload = vec![0];
-        payload.extend_from_slice(&(message.encoded_len() as u32).to_be_bytes());
-        payload.extend_from_slice(&message.encode_to_vec());
-        self.frame(DATA, flags, stream, &payload);
+        self.frame(DATA, flags, stream, &framed(&message.encode_to_vec(), false));
+    }
+
+    /// Calls the server by another name from now on.
+    pub fn set_authority(&mut self, authority: &str) {
+        authority.clone_into(&mut self.authority);
+    }
+
+    /// Sends one message of gRPC by POST or GET, to any path and with further headers.
+    pub fn request(&mut self, is_post: bool, path: &str, more: &[(&str, &str)], message: &[u8], is_compressed: bool) {
+        let stream = self.head(if is_post { POST } else { GET }, path, &[&GRPC, more].concat(), 0);
+        self.frame(DATA, END_STREAM, stream, &framed(message, is_compressed));
     }
 
     /// Calls a gRPC method with a part of a message, as much as the server takes at once; `false` when it takes too little.
@@ -218,6 +230,11 @@ impl Wire {
         }
         ended
     }
+}
+
+/// A message with what gRPC puts before it.
+pub fn framed(message: &[u8], is_compressed: bool) -> Vec<u8> {
+    [&[u8::from(is_compressed)][..], &(message.len() as u32).to_be_bytes(), message].concat()
 }
 
 /// A number of four bytes; 0 where there are others.

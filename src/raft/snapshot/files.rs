@@ -17,6 +17,7 @@ use super::{Content, Fill, Snapshot, StateView, TemporaryFile, load, read_applie
 use crate::cipher::Cipher;
 use crate::clock::Clock;
 use crate::config::DiskReserve;
+use crate::mutants::{Mutant, planted};
 use crate::proto::Record;
 use crate::raft::applied_state::{AppliedState, LoadedState};
 use crate::raft::shelving::keep_on;
@@ -124,6 +125,9 @@ impl SnapshotFile {
     /// # Errors
     /// The damage; the disk's.
     pub async fn open_checked(&self) -> io::Result<Arc<dyn File>> {
+        if planted(Mutant::SnapshotUnchecked) {
+            return self.open();
+        }
         let file = self.clone();
         let checked = crate::blocking::spawn(move || file.check().and_then(|()| file.open()));
         checked.await.map_err(io::Error::other)?
@@ -377,7 +381,7 @@ impl Snapshots {
             let Some(path) = self.newest() else { return Ok(None) };
             match read(&*self.dir()?.disk, &path) {
                 Ok(found) => return Ok(Some((path, found))),
-                Err(error) if fs::is_passing(&error) => return Err(error),
+                Err(error) if fs::is_passing(&error) || planted(Mutant::DamagedSnapshotFatal) => return Err(error),
                 Err(error) => {
                     let mut files = self.0.files.lock();
                     files.found.pop();

@@ -5,6 +5,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use crate::mutants::{Mutant, planted};
+
 /// The dynamic table's size unless the server asks for another, which ours does not.
 const TABLE_BYTES_MAX: usize = 4096;
 /// What an entry takes beside its name and value.
@@ -180,7 +182,7 @@ impl Headers {
 
     /// Reads the headers of a request; gives them anew when they may not pass as they are.
     pub fn take(&mut self, block: &[u8]) -> Result<Option<Vec<u8>>, Malformed> {
-        self.are_written_anew = self.are_written_anew || names_oddly(block)?;
+        self.are_written_anew = self.are_written_anew || (names_oddly(block)? && !planted(Mutant::AuthorityRefused));
         let mut anew = self.are_written_anew.then(Anew::default);
         let mut rest = block;
         while let Some(field) = field(&mut rest)? {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Finding;
-use super::stage::{LogFile, START_MAX, Stage, lines_about, names_offset};
+use super::stage::{LogFile, START_MAX, Stage, lines_about, names_offset, paths_below};
 use crate::chaosfs::SECTOR;
 use crate::history::{Action, Outcome};
 use crate::rng::Rng;
@@ -130,15 +130,10 @@ pub async fn bit_rot(template: &Template, log: PathBuf) -> anyhow::Result<Findin
 /// Every file that has content, with it.
 fn all_files(dir: &Path) -> anyhow::Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            files.extend(all_files(&path)?);
-        } else {
-            let bytes = std::fs::read(&path)?;
-            if bytes.iter().any(|&byte| byte != 0) {
-                files.push((path, bytes));
-            }
+    for path in paths_below(dir).into_iter().filter(|path| !path.is_dir()) {
+        let bytes = std::fs::read(&path)?;
+        if bytes.iter().any(|&byte| byte != 0) {
+            files.push((path, bytes));
         }
     }
     files.sort();

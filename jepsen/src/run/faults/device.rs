@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::Finding;
-use super::stage::Stage;
+use super::stage::{LOOK_EVERY, Stage, paths_below};
 use crate::target::Template;
 
 /// Room left on the full disk, in bytes.
@@ -189,6 +189,41 @@ pub async fn slow_sync(template: &Template, log: PathBuf) -> anyhow::Result<Find
         None if fastest >= SLOW => Finding::valid(format!("{how}; all {} answered writes are there", stage.answered())),
         None => Finding::invalid(format!("{how}, less than a sync")),
         Some(wrong) => Finding::invalid(format!("{how}; after a power cut: {wrong}")),
+    })
+}
+
+/// Puts of a megabyte: more than a member keeps of its log in memory, less than a snapshot is due for.
+const COLD_PUTS: usize = 24;
+/// How long a read from the cold disk takes, and for how long it is so.
+const COLD_READ: Duration = Duration::from_millis(2500);
+const COLD: Duration = Duration::from_secs(8);
+
+pub async fn cold_log(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut stage = Stage::new(template, log, true)?;
+    let client = stage.start_well().await?;
+    stage.put_well(&client, COLD_PUTS, 1_000_000).await?;
+    for path in paths_below(&stage.data_dir().join("member/log")) {
+        // One that was being prepared has another name by now.
+        let Ok(file) = std::fs::File::open(path) else { continue };
+        rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
+    }
+    let revision = client.head().await?;
+    stage.fs()?.faults(|faults| faults.slow_read = Some(COLD_READ));
+    let (started, mut longest) = (Instant::now(), Duration::ZERO);
+    let learner = stage.join(&client).await?;
+    while started.elapsed() < COLD {
+        let asked = Instant::now();
+        longest = longest.max(client.head().await.map_or(COLD, |_| asked.elapsed()));
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    stage.fs()?.faults(|faults| faults.slow_read = None);
+    let (reads, has_all) = (stage.fs()?.counters().faults_hit, learner.reaches(revision).await?);
+    let how =
+        format!("{reads} reads took {COLD_READ:?}; the longest get {longest:.1?}; the learner has all: {has_all}");
+    Ok(match (reads, has_all && longest < COLD_READ / 2) {
+        (0, _) => Finding::inconclusive(how),
+        (_, true) => Finding::valid(how),
+        (_, false) => Finding::invalid(how),
     })
 }
 

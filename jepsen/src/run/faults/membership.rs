@@ -51,18 +51,19 @@ async fn remove(client: &Client, ids: &[u64]) -> anyhow::Result<Vec<u64>> {
     Ok(ids.to_vec())
 }
 
+/// Names and ports of members that never come: nobody is there.
+pub const MISSING: [(&str, u16); 2] = [("bertha", 1), ("conrad", 3)];
+
+/// The only one of three members.
+pub fn one_of_three(template: &Template) -> Launch {
+    let alone = template.alone();
+    let others = MISSING.map(|(name, port)| format!("{name}=http://127.0.0.1:{port}")).join(",");
+    Launch { initial_cluster: format!("{},{others}", alone.initial_cluster), ..alone }
+}
+
 pub async fn stopped_alone(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
-    let peer_url = format!("http://127.0.0.1:{}", template.port + 1);
-    let launch = Launch {
-        name: "a".into(),
-        client_url: template.url(),
-        // Nobody is there.
-        initial_cluster: format!("a={peer_url},b=http://127.0.0.1:1,c=http://127.0.0.1:3"),
-        peer_url,
-        ..Launch::default()
-    };
-    let mut server = template.start_as(&launch, &dir.path().join("data"), &log)?;
+    let mut server = template.start_as(&one_of_three(template), &dir.path().join("data"), &log)?;
     tokio::time::sleep(WAITS).await;
     if let Some(status) = server.ended()? {
         return Ok(Finding::invalid(format!("it did not wait for the others ({status}): {}", server.log_tail())));

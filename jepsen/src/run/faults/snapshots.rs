@@ -1,5 +1,6 @@
-//! Situations of snapshots: clients that ask for them and read none, and a restore that is killed.
+//! Situations of snapshots: clients that ask for them and read none, files that rot, and a restore that is killed.
 
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -7,7 +8,9 @@ use std::time::{Duration, Instant};
 use tonic::transport::Endpoint;
 
 use super::Finding;
-use super::stage::Stage;
+use super::stage::{LOOK_EVERY, START_MAX, Stage, paths_below};
+use crate::chaosfs::SECTOR;
+use crate::client::Client;
 use crate::proto::etcdserverpb::SnapshotRequest;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::target::Template;
@@ -22,6 +25,12 @@ const HOG_INTERVAL: Duration = Duration::from_millis(100);
 const COPIES_MAX: usize = 3;
 /// Restores that are killed, each a little later than the one before.
 const KILLS: u32 = 25;
+/// Writes behind which a snapshot is due, and the log is purged, where snapshots are frequent;
+const SMALL_PUTS: usize = 200;
+/// and for how long the files stay the same when none is due any more.
+const SETTLED: Duration = Duration::from_secs(4);
+/// What kelson says of a file that it cannot take.
+const REFUSED: &str = "snapshot is refused";
 
 pub async fn hogged(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, false)?;
@@ -45,6 +54,54 @@ pub async fn hogged(template: &Template, log: PathBuf) -> anyhow::Result<Finding
 fn nameless_files(pid: u32) -> anyhow::Result<usize> {
     let open = std::fs::read_dir(format!("/proc/{pid}/fd"))?.filter_map(|entry| entry.ok()?.path().read_link().ok());
     Ok(open.filter(|file| file.to_string_lossy().ends_with("(deleted)")).count())
+}
+
+pub async fn rotten(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let (mut stage, _, file) = with_snapshot(template, log).await?;
+    stage.kill()?;
+    let damage = rot(&file)?;
+    Ok(match stage.restart_and_judge().await? {
+        None => Finding::valid(format!("{damage}; it started, {} writes are there", stage.answered())),
+        Some(wrong) => Finding::invalid(format!("{damage}; {wrong}")),
+    })
+}
+
+pub async fn rotten_for_learner(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let (stage, client, file) = with_snapshot(template, log).await?;
+    let (revision, damage) = (client.head().await?, rot(&file)?);
+    let learner = stage.join(&client).await?;
+    let has_all = learner.reaches(revision).await?;
+    Ok(match learner.server.log_text()?.matches(REFUSED).count() {
+        0 if has_all => Finding::valid(format!("{damage}; the learner has revision {revision}")),
+        0 => Finding::invalid(format!("{damage}; the learner stays behind: {}", learner.server.log_tail())),
+        refused => Finding::invalid(format!("{damage}; the learner was sent {refused} damaged ones")),
+    })
+}
+
+/// A member that has written a snapshot and is not about to write another one; and that file.
+async fn with_snapshot(template: &Template, log: PathBuf) -> anyhow::Result<(Stage, Client, PathBuf)> {
+    let mut stage = Stage::new(&template.clone().with_installs(), log, false)?;
+    let client = stage.start_well().await?;
+    stage.put_well(&client, SMALL_PUTS, 1000).await?;
+    let (started, mut newest, mut since) = (Instant::now(), None, Instant::now());
+    while started.elapsed() < START_MAX {
+        let now = paths_below(&stage.data_dir().join("member/state/snapshot")).into_iter().max();
+        if now != newest {
+            (newest, since) = (now, Instant::now());
+        } else if let Some(file) = now.filter(|_| since.elapsed() > SETTLED) {
+            return Ok((stage, client, file));
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    anyhow::bail!("no snapshot stays in member/state/snapshot")
+}
+
+/// Flips a bit in each sector of a file, so that whoever reads any of it meets one.
+fn rot(path: &Path) -> anyhow::Result<String> {
+    let mut bytes = std::fs::read(path)?;
+    bytes.iter_mut().skip(SECTOR / 2).step_by(SECTOR).for_each(|byte| *byte ^= 1);
+    std::fs::File::options().write(true).open(path)?.write_all_at(&bytes, 0)?;
+    Ok(format!("{} with a bit flipped in each sector", path.display()))
 }
 
 pub async fn restore_killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {

@@ -1,6 +1,6 @@
 //! What every check needs: a data directory, a server on it, one client that writes one thing after the other.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -12,12 +12,16 @@ use crate::check::durability::Ledger;
 use crate::client::Client;
 use crate::history::{Action, Operation, Value};
 use crate::observe::observe;
-use crate::target::{NotReady, Server, Template};
+use crate::target::{Launch, NotReady, Server, Template};
 
 /// A started server answers within this, or does not start.
 pub const START_MAX: Duration = Duration::from_secs(20);
 const REQUEST_DEADLINE: Duration = Duration::from_secs(3);
 const OBSERVER_DEADLINE: Duration = Duration::from_secs(20);
+/// A learner has a few megabytes within this.
+const CATCH_UP_MAX: Duration = Duration::from_secs(30);
+/// Between two looks at something that takes its time.
+pub const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// One check's place: files, histories, and the server that lives on them.
 pub struct Stage {
@@ -67,6 +71,18 @@ impl Stage {
     /// A server of its own ports on the same directory.
     pub fn second(&self) -> anyhow::Result<Server> {
         Ok(self.template.on_other_ports()?.start(&self.data_dir(), &self.log.with_extension("second.log"))?)
+    }
+
+    /// Adds a learner and starts it, with its data on a real disk.
+    pub async fn join(&self, client: &Client) -> anyhow::Result<Learner> {
+        let template = self.template.on_other_ports()?;
+        let (first, own) = (self.template.alone(), template.alone());
+        client.add_member(&own.peer_url, true).await?;
+        let initial_cluster = format!("{},learner={}", first.initial_cluster, own.peer_url);
+        let launch = Launch { name: "learner".into(), initial_cluster, joins: true, ..own };
+        let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
+        let server = template.start_as(&launch, &dir.path().join("data"), &self.log.with_extension("learner.log"))?;
+        Ok(Learner { server, _dir: dir })
     }
 
     pub fn server(&mut self) -> anyhow::Result<&mut Server> {
@@ -193,6 +209,27 @@ impl Stage {
     }
 }
 
+/// A second member, without a vote.
+pub struct Learner {
+    pub server: Server,
+    _dir: tempfile::TempDir,
+}
+
+impl Learner {
+    /// Whether it comes to this revision in time.
+    pub async fn reaches(&self, revision: i64) -> anyhow::Result<bool> {
+        let client = Client::connect_later(self.server.url(), None, REQUEST_DEADLINE)?;
+        let started = Instant::now();
+        while started.elapsed() < CATCH_UP_MAX {
+            if client.standing().await.is_ok_and(|standing| standing.revision >= revision) {
+                return Ok(true);
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        Ok(false)
+    }
+}
+
 /// One file of the server's log.
 pub struct LogFile {
     pub path: PathBuf,
@@ -210,6 +247,12 @@ impl LogFile {
     pub fn write(&self) -> anyhow::Result<()> {
         Ok(std::fs::write(&self.path, &self.bytes)?)
     }
+}
+
+/// Every file and directory below one, while somebody may be writing there.
+pub fn paths_below(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.flat_map(|path| [paths_below(&path), vec![path]].concat()).collect()
 }
 
 /// Whether a text has a number close to this one: a message that names an offset.

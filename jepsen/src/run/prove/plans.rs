@@ -264,6 +264,28 @@ pub static SNAPSHOT_HOGS: Plan = on_kelson_and_etcd("snapshot-hogs", Shape::Faul
 /// A restore that is killed.
 pub static RESTORE_KILLED: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("restore-killed", Shape::Faults(&[Situation::RestoreKilled])) };
+/// A lease without end.
+pub static ENDLESS_LEASE: Plan = on_kelson_and_etcd("endless-lease", Shape::Faults(&[Situation::EndlessLease]));
+/// A learner gone mad.
+pub static LAST_TERM: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("last-term", Shape::Faults(&[Situation::LastTerm])) };
+/// A damaged snapshot at a start. etcd has no other copy.
+pub static ROTTEN_SNAPSHOT: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("rotten-snapshot", Shape::Faults(&[Situation::RottenSnapshot])) };
+/// A damaged snapshot that a learner needs.
+pub static ROTTEN_FOR_LEARNER: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("rotten-for-learner", Shape::Faults(&[Situation::RottenForLearner])) };
+/// A first start that is killed.
+pub static FIRST_START_KILLED: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("first-start-killed", Shape::Faults(&[Situation::FirstStartKilled])) };
+/// A log that is read from a slow disk. etcd keeps it in memory.
+pub static COLD_LOG: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("cold-log", Shape::Faults(&[Situation::ColdLog])) };
+/// What a member says that waits for others. etcd tells the password.
+pub static WAITS_IN_WORDS: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("waits-in-words", Shape::Faults(&[Situation::WaitsInWords])) };
+/// Requests that few clients send.
+pub static ODD_REQUESTS: Plan = on_kelson_and_etcd("odd-requests", Shape::Faults(&[Situation::OddRequests]));
 /// A member that is told to end while it waits for others.
 pub static STOPPED_ALONE: Plan = on_kelson_and_etcd("stopped-alone", Shape::Faults(&[Situation::StoppedAlone]));
 /// Strangers on the peers' ports, and nothing else that could cost a leader.
@@ -447,6 +469,14 @@ pub static SOUND: &[&Plan] = &[
     &SILENT,
     &SNAPSHOT_HOGS,
     &RESTORE_KILLED,
+    &ENDLESS_LEASE,
+    &LAST_TERM,
+    &ROTTEN_SNAPSHOT,
+    &ROTTEN_FOR_LEARNER,
+    &FIRST_START_KILLED,
+    &COLD_LOG,
+    &WAITS_IN_WORDS,
+    &ODD_REQUESTS,
     &LATE_KEEP_ALIVES,
     &PERMISSIONS,
     &INSTALL_WATCH,

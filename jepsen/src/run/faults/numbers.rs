@@ -1,0 +1,73 @@
+//! The largest numbers there are, where a member counts on from them. What it has written down of one, it meets again at each start.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use super::Finding;
+use super::stage::{LOOK_EVERY, Stage};
+use crate::client::Client;
+use crate::history::Action;
+use crate::nemesis::impostor::Parrot;
+use crate::proto::kelson_peer::{AppendResponse, Ballot};
+use crate::target::Template;
+
+/// etcd grants no lease for longer, in seconds.
+const TTL_MAX: i64 = 9_000_000_000;
+/// For how long writes must go on: clocks of leases and elections have been looked at by then.
+const GOES_ON: Duration = Duration::from_secs(3);
+
+pub async fn endless_lease(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut stage = Stage::new(template, log, false)?;
+    let client = stage.start_well().await?;
+    let outcome = client.perform(&Action::Grant { id: 1, ttl: i64::MAX }).await;
+    let client = match goes_on(&mut stage, client).await? {
+        Ok(client) => client,
+        Err(wrong) => return Ok(Finding::invalid(format!("{wrong}; the grant: {outcome:?}"))),
+    };
+    Ok(match client.lease(1).await? {
+        Some((ttl, _)) if ttl > TTL_MAX => Finding::invalid(format!("the lease has a TTL of {ttl}")),
+        _ => Finding::valid(format!("the grant: {outcome:?}")),
+    })
+}
+
+pub async fn last_term(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut stage = Stage::new(template, log, false)?;
+    let client = stage.start_well().await?;
+    let higher = Some(Ballot { term: u64::MAX - 1, member_id: 1, committed: true });
+    let learner = Parrot::start(&AppendResponse { higher, ..AppendResponse::default() }).await?;
+    // A member that takes the answer ill may not get to its own.
+    let added = client.add_member(&format!("http://{}", learner.address), true).await;
+    let outcome = goes_on(&mut stage, client).await?;
+    let how = format!("the learner said so {} times", learner.answers());
+    Ok(match outcome {
+        _ if learner.answers() == 0 => Finding::inconclusive(format!("nobody spoke to the learner: {added:x?}")),
+        Err(wrong) => Finding::invalid(format!("{how}; {wrong}")),
+        Ok(client) => match client.standing().await?.term {
+            term if term > u64::MAX / 2 => Finding::invalid(format!("{how}; the term is {term}")),
+            term => Finding::valid(format!("{how}; the term is {term}")),
+        },
+    })
+}
+
+/// Writes for a while, kills the member, and writes again. The inner error says what went wrong with that.
+async fn goes_on(stage: &mut Stage, client: Client) -> anyhow::Result<Result<Client, String>> {
+    if !writes(stage, &client).await {
+        return Ok(Err(format!("a put fails: {}", stage.last_words())));
+    }
+    stage.kill()?;
+    Ok(match stage.start().await? {
+        Ok(client) if writes(stage, &client).await => Ok(client),
+        _ => Err(format!("after a restart it takes no writes: {}", stage.last_words())),
+    })
+}
+
+async fn writes(stage: &mut Stage, client: &Client) -> bool {
+    let started = Instant::now();
+    while started.elapsed() < GOES_ON {
+        if !stage.put(client, 200).await {
+            return false;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    true
+}

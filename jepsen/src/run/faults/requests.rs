@@ -1,0 +1,79 @@
+//! Puts whose heads few clients would send, by hand. Whether one was done, the store's revision tells.
+
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use prost::Message;
+
+use super::Finding;
+use super::stage::Stage;
+use crate::proto::etcdserverpb::PutRequest;
+use crate::siege::{Victim, Wire};
+use crate::target::Template;
+
+const ANSWER_MAX: Duration = Duration::from_secs(5);
+const GZIP: (&str, &str) = ("grpc-encoding", "gzip");
+/// What clients have called their servers.
+const AUTHORITIES: [&str; 8] =
+    ["#initially=[http://h:2379]", "http://h:2379", "", "unix:/x", "%2Frun%2Fetcd.sock", "a:1,b:2", "a b", "gr\u{fc}n"];
+
+/// One put.
+#[derive(Clone, Copy, Debug)]
+struct Odd {
+    authority: &'static str,
+    is_post: bool,
+    path: &'static str,
+    header: Option<(&'static str, &'static str)>,
+    /// By etcd.
+    is_done: bool,
+}
+
+const USUAL: Odd =
+    Odd { authority: "h:2379", is_post: true, path: "/etcdserverpb.KV/Put", header: None, is_done: true };
+const HEADS: [Odd; 8] = [
+    USUAL,
+    Odd { header: Some(GZIP), ..USUAL },
+    Odd { header: Some(("grpc-timeout", "1H")), ..USUAL },
+    Odd { header: Some(("grpc-timeout", "0n")), is_done: false, ..USUAL },
+    Odd { header: Some(("grpc-timeout", "-1S")), is_done: false, ..USUAL },
+    Odd { header: Some(("grpc-encoding", "snappy")), is_done: false, ..USUAL },
+    Odd { is_post: false, is_done: false, ..USUAL },
+    Odd { path: "/etcdserverpb.KV/Put?x=1", is_done: false, ..USUAL },
+];
+
+pub async fn odd(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut stage = Stage::new(template, log, false)?;
+    let client = stage.start_well().await?;
+    for put in HEADS.into_iter().chain(AUTHORITIES.map(|authority| Odd { authority, ..USUAL })) {
+        let before = client.head().await?;
+        if !matches!(tokio::time::timeout(ANSWER_MAX, send(put, template.port)).await, Ok(Ok(()))) {
+            return Ok(Finding::invalid(format!("no answer to {put:?}")));
+        }
+        let is_done = client.head().await? > before;
+        if is_done != put.is_done {
+            return Ok(Finding::invalid(format!("{}: {put:?}", if is_done { "done" } else { "not done" })));
+        }
+    }
+    Ok(Finding::valid(format!("{} puts, each as by etcd", HEADS.len() + AUTHORITIES.len())))
+}
+
+/// On a connection of its own, until the answer has ended.
+async fn send(put: Odd, port: u16) -> std::io::Result<()> {
+    let mut message = PutRequest { key: "odd".into(), ..PutRequest::default() }.encode_to_vec();
+    let is_compressed = put.header == Some(GZIP);
+    if is_compressed {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(&message)?;
+        message = encoder.finish()?;
+    }
+    let server = SocketAddr::from(([127, 0, 0, 1], port));
+    let mut wire = Wire::connect(server, Victim::new(server, Instant::now() + ANSWER_MAX)).await?;
+    wire.set_authority(put.authority);
+    wire.request(put.is_post, put.path, put.header.as_slice(), &message, is_compressed);
+    wire.send().await?;
+    wire.read(1).await
+}

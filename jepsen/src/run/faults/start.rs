@@ -1,0 +1,81 @@
+//! Situations of a first start: one that is killed, and what one says that has to wait.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::Finding;
+use super::membership::{MISSING, one_of_three};
+use super::stage::{LOOK_EVERY, START_MAX, Stage, paths_below};
+use crate::client::Client;
+use crate::history::{Action, Value};
+use crate::target::{Launch, Template};
+
+/// In the names of what a member sets aside as damaged.
+const SET_ASIDE: &str = ".bad";
+/// A member that is written to has made all its first files within this time, those of its checkpoint too.
+const FIRST_FILES: Duration = Duration::from_secs(4);
+/// Between two looks at its directory.
+const GLANCE: Duration = Duration::from_millis(1);
+/// As container images have it.
+const PASSWORD: (&str, &str) = ("ETCD_ROOT_PASSWORD", "correct-horse");
+
+pub async fn killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut stage = Stage::new(template, log.clone(), false)?;
+    let (dir, mut kills) = (stage.data_dir(), 0);
+    let all = write_until(template, &dir, &log, usize::MAX).await?;
+    // Closely at first, where few files are far apart; later they come by the dozen.
+    for files in (1..all).filter(|files| *files <= 20 || files % 10 == 0) {
+        stage.kill()?;
+        std::fs::remove_dir_all(&dir)?;
+        write_until(template, &dir, &log, files).await?;
+        kills += 1;
+        let client = match stage.start().await? {
+            Ok(client) => client,
+            Err(error) => return Ok(Finding::invalid(format!("at {files} files: {error}; {}", stage.last_words()))),
+        };
+        stage.put_well(&client, 1, 200).await?;
+        if let Some(aside) = paths_below(&dir).iter().find(|path| path.to_string_lossy().contains(SET_ASIDE)) {
+            return Ok(Finding::invalid(format!("killed at {files} files, it leaves {}", aside.display())));
+        }
+    }
+    Ok(Finding::valid(format!("killed {kills} times while it made {all} files; each next start took writes")))
+}
+
+/// Starts a member and writes to it; kills it when it has so many files, or [`FIRST_FILES`] is over. Says how many it has.
+async fn write_until(template: &Template, dir: &Path, log: &Path, files: usize) -> anyhow::Result<usize> {
+    let (mut server, started) = (template.start(dir, log)?, Instant::now());
+    let client = Client::connect_later(&template.url(), None, FIRST_FILES)?;
+    let writing = async {
+        for operation in 0.. {
+            let value = Value { operation, part: 0, length: 200 };
+            client.perform(&Action::Put { key: "first".into(), value, lease: 0 }).await;
+            tokio::time::sleep(GLANCE).await;
+        }
+    };
+    let watching = async {
+        while paths_below(dir).len() < files && started.elapsed() < FIRST_FILES {
+            tokio::time::sleep(GLANCE).await;
+        }
+    };
+    tokio::select! { () = writing => {}, () = watching => {} }
+    server.kill(|| ())?;
+    Ok(paths_below(dir).len())
+}
+
+pub async fn in_words(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
+    let launch = Launch { environment: vec![(PASSWORD.0.into(), PASSWORD.1.into())], ..one_of_three(template) };
+    let server = template.start_as(&launch, &dir.path().join("data"), &log)?;
+    let names_them = |line: &str| line.contains("missing") && MISSING.iter().all(|(name, _)| line.contains(name));
+    let started = Instant::now();
+    while !server.log_text()?.lines().any(names_them) {
+        if started.elapsed() > START_MAX {
+            return Ok(Finding::invalid(format!("no line says who is missing within {START_MAX:?}")));
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    Ok(match server.log_text()?.lines().find(|line| line.contains(PASSWORD.1)) {
+        None => Finding::valid(format!("it named them after {:.1?}", started.elapsed())),
+        Some(line) => Finding::invalid(format!("the password is in the log: {line}")),
+    })
+}
