@@ -15,6 +15,8 @@ Needs only Python's standard library, cargo, and etcd 3.7.3.
 """
 
 import argparse
+import collections
+import contextlib
 import json
 import os
 import platform
@@ -34,6 +36,7 @@ import memory
 REPOSITORY = Path(__file__).resolve().parent.parent
 RESULTS = REPOSITORY / "benches" / "results"
 ETCD_VERSION = "3.7.3"
+LOG_BYTES = "bytes of the log"
 START_TIMEOUT_SECONDS = 30
 STOP_TIMEOUT_SECONDS = 20
 RUN_TIMEOUT_SECONDS = 900
@@ -151,9 +154,22 @@ class Server:
     def run(self, load: Path, workload: Workload, seconds: float, seed: int) -> dict:
         """One run of a workload; keeps and returns its report."""
         length = [] if workload.once else ["--seconds", str(seconds)]
+        before = self.spent()
         report = self.report(load, "--seed", str(seed), *arguments(workload), *length, timeout=RUN_TIMEOUT_SECONDS)
+        report["spent"] = {name: now - before.get(name, 0) for name, now in self.spent().items()}
         self.runs.setdefault(workload.name, []).append(report)
         return report
+
+    def spent(self) -> dict[str, int]:
+        """Nanoseconds of CPU so far by the names of the threads that live, and bytes written by the log's."""
+        spent = collections.Counter()
+        for task in Path(f"/proc/{self.process.pid}/task").iterdir():
+            with contextlib.suppress(OSError):
+                name = (task / "comm").read_text().strip()
+                spent[name] += int((task / "schedstat").read_text().split()[0])
+                if name == "log":
+                    spent[LOG_BYTES] += int((task / "io").read_text().split("wchar:")[1].split()[0])
+        return spent
 
     def report(self, load: Path, *arguments: str, timeout: float | None = None) -> dict:
         """One run of the load generator; returns its report."""
@@ -241,6 +257,23 @@ def table(first: Server, second: Server, workloads: list[Workload], goals: bool)
             f"| {workload.name} | {micros(cpus[0])} | {micros(cpus[1])} "
             f"| {share(ratio)} ({share(min(ratios))} to {share(max(ratios))}) | {goal} "
             f"| {latency(workload, one)} | {latency(workload, two)} | {memory[0]:.0f} | {memory[1]:.0f} |")
+    return "\n".join(lines)
+
+
+def parts_table(servers: list[Server]) -> str:
+    """Of two builds of kelson, medians an operation: the checkpoint's CPU, that of all else, and what is written to the log."""
+    lines = ["| workload | build | checkpoint µs | other threads µs | log bytes |", "|---|---|---:|---:|---:|"]
+    for workload in WORKLOADS:
+        for server in (server for server in servers if workload.name in server.runs):
+            rounds = []
+            for report in server.runs[workload.name]:
+                spent, whole = report["spent"], cpu(workload, report)
+                # What was spent has the warm-up in it, which the operations have not.
+                each = whole / max(sum(spent.values()) - spent.get(LOG_BYTES, 0), 1)
+                checkpoint = spent.get("checkpoint", 0) * each
+                rounds.append((checkpoint, whole - checkpoint, spent.get(LOG_BYTES, 0) * each * 1000))
+            medians = " | ".join(f"{statistics.median(column):.1f}" for column in zip(*rounds))
+            lines.append(f"| {workload.name} | {server.label} | {medians} |")
     return "\n".join(lines)
 
 
@@ -403,6 +436,8 @@ def main() -> None:
     print(f"{about['etcd']}; commit {about['commit']}; {about['cores']} cores, {about['cpu']}; "
           f"load average {about['load_average']:.1f} before, {about['load_average_after']:.1f} after\n")
     print(table(servers[0], servers[1], WORKLOADS, goals=not (options.control or options.before)))
+    if options.before:
+        print(f"\n{parts_table(servers)}")
     print(f"\nall runs: {result.relative_to(REPOSITORY)}", file=sys.stderr)
 
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what puts wait for while a member catches up with a log of millions of small entries, which the leader reads from the disk.
 
-    benches/laggard.py                    about half an hour: 5,000,000 entries
+    benches/laggard.py                    a quarter of an hour: 5,000,000 entries
     benches/laggard.py --entries 500000
 
 The log is written by one client at one member, in memory and without syncs, for each entry takes a round trip. Then it goes to the disk, and a
@@ -10,8 +10,10 @@ start at a fixed rate, and latency counts from when each was due. Needs cargo, a
 """
 
 import argparse
+import json
 import os
 import shutil
+import signal
 import statistics
 import subprocess
 import sys
@@ -35,6 +37,9 @@ QUANTILES = ["p50", "p99", "p99_9", "max"]
 
 
 def write_log(cluster: Cluster, entries: int) -> None:
+    # Client and member only ever wait for each other, and to wake another core takes longer than what they do.
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, [min(cores)])
     cluster.start(0, of=1)
     cluster.await_put(0)
     for written in range(0, entries, STEP):
@@ -42,6 +47,7 @@ def write_log(cluster: Cluster, entries: int) -> None:
         cluster.run("writing", 0, ["put-one-client", *SMALL, *step], None, written)
         print(f"{min(written + STEP, entries):,} of {entries:,} entries", file=sys.stderr)
     cluster.stop()
+    os.sched_setaffinity(0, cores)
 
 
 def forget_cached(directory: Path) -> None:
@@ -54,7 +60,7 @@ def forget_cached(directory: Path) -> None:
 
 
 def window(cluster: Cluster) -> dict:
-    return cluster.run("puts", 0, ["put", *SMALL, "--rate", str(RATE)], WINDOW_SECONDS, 1)["latency"]
+    return cluster.run("puts", cluster.leader(), ["put", *SMALL, "--rate", str(RATE)], WINDOW_SECONDS, 1)["latency"]
 
 
 def join(cluster: Cluster, member: int, *flags: str) -> tuple[float, list[dict]]:
@@ -89,7 +95,10 @@ def main() -> None:
     parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
     parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
     parser.add_argument("--directory", type=Path, help="where the leader's data directory is made (target/)")
+    parser.add_argument("--log", type=Path, help="keeps the written log in this directory, or takes the one that is there")
     options = parser.parse_args()
+    # So that members and directories go.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("told to end"))
     load = options.load or compare.built(["bench", "--bench", "load", "--no-run"], "load")
     kelson = options.kelson or compare.built(["build", "--release", "--bin", "kelson"], "kelson")
     parent = options.directory or compare.REPOSITORY / "target"
@@ -97,8 +106,15 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="laggard-", dir=parent) as disk, tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         cluster = Cluster("kelson", kelson, Path(memory), load, [*KEEPS_ALL, "--unsafe-no-fsync"])
         try:
-            write_log(cluster, options.entries)
-            shutil.move(Path(memory) / "m0", disk)
+            kept = options.log or Path(disk) / "kept"
+            if not (kept / "ports").exists():
+                write_log(cluster, options.entries)
+                kept.mkdir(parents=True, exist_ok=True)
+                shutil.move(Path(memory) / "m0", kept)
+                (kept / "ports").write_text(json.dumps(cluster.ports))
+            # The log says where its member is.
+            cluster.ports = json.loads((kept / "ports").read_text())
+            shutil.copytree(kept / "m0", Path(disk) / "m0")
             cluster.directory, cluster.flags = Path(disk), [*KEEPS_ALL, "--initial-cluster-state", "existing"]
             (Path(disk) / "m2").symlink_to(memory)
             cluster.launchers[2] = ["chrt", "--idle", "0"]
