@@ -226,6 +226,26 @@ async fn a_leader_that_wakes_up_ends_no_lease_that_its_successor_has_renewed() {
     assert_eq!(renew(&cluster, asleep, id).await, 60);
 }
 
+/// They share rounds, and those for a lease that is not there take a longer way.
+#[tokio::test]
+async fn a_crowd_of_renewals_is_answered_in_its_order_and_so_is_one_behind_it() {
+    let cluster = steady().await;
+    let leader = cluster.leader().await;
+    let id = grant(&cluster, leader, 60).await;
+    let mut client = lease(&cluster, leader);
+    let mut stream = Duplex::open(|requests| async move { client.lease_keep_alive(requests).await });
+    for crowd in [200, 200, 1] {
+        let asked = || [(id, 60), (id ^ 1, 0), (id, 60)].into_iter().cycle().take(crowd);
+        for (id, _) in asked() {
+            stream.send(pb::LeaseKeepAliveRequest { id }).await;
+        }
+        for expected in asked() {
+            let answer = stream.next().await.expect("an answer").expect("no error");
+            assert_eq!((answer.id, answer.ttl), expected);
+        }
+    }
+}
+
 /// It answered what had waited at its door while it slept, with the whole TTL, for its clocks had stood still with it.
 #[tokio::test]
 async fn a_leader_that_wakes_up_renews_no_lease_that_its_successor_has_ended() {

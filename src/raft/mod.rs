@@ -31,6 +31,7 @@ mod notices;
 pub mod observe;
 pub mod past;
 pub mod peers;
+mod proof;
 pub mod quickest;
 pub mod quota;
 mod read_index;
@@ -273,6 +274,7 @@ pub struct Node {
     peers: Arc<Peers>,
     past: Past,
     read_index: ReadIndex,
+    proofs: proof::Proofs,
     leadership: channel::Sender<Leadership>,
     /// When a leader was heard last, milliseconds of the clock, plus one; 0 = never.
     heard_ms: Arc<AtomicU64>,
@@ -332,6 +334,7 @@ impl Node {
             .await
             .map_err(|error| fatal(&error))?;
         let (read_index, reads) = ReadIndex::new();
+        let (proofs, unproven) = proof::Proofs::new();
         let past = Past::new(replica.clone(), log_store.clone());
         let node = Arc::new(Self {
             raft,
@@ -351,6 +354,7 @@ impl Node {
             peers,
             past,
             read_index,
+            proofs,
             leadership: channel::channel(Leadership::default()).0,
             heard_ms: Arc::new(AtomicU64::new(0)),
             led_from: AtomicU64::new(0),
@@ -360,11 +364,11 @@ impl Node {
             tasks: parking_lot::Mutex::new(Vec::new()),
             options,
         });
-        node.spawn_tasks(reads);
+        node.spawn_tasks(reads, unproven);
         Ok(node)
     }
 
-    fn spawn_tasks(self: &Arc<Self>, reads: tokio::sync::mpsc::Receiver<read_index::Waiting>) {
+    fn spawn_tasks(self: &Arc<Self>, reads: tokio::sync::mpsc::Receiver<read_index::Waiting>, unproven: proof::Queue) {
         let proposer = {
             let node = self.clone();
             tokio::spawn(async move {
@@ -385,6 +389,7 @@ impl Node {
         let begin = tokio::spawn(self.clone().begin());
         let status = tokio::spawn(self.clone().run_leadership());
         let reads = tokio::spawn(self.clone().run_read_rounds(reads));
+        let proofs = tokio::spawn(self.clone().run_proofs(unproven));
         let promotions = tokio::spawn(self.clone().run_promotions());
         let belonging = tokio::spawn(self.clone().run_belonging());
         let probes = tokio::spawn(self.clone().run_probes());
@@ -398,6 +403,7 @@ impl Node {
             log,
             scrub,
             reads,
+            proofs,
             promotions,
             belonging,
             probes,

@@ -26,7 +26,7 @@
 //!   log says of the time before, and not behind a higher vote.
 //! - `effective` is the newest membership in the log, committed or not.
 //!
-//! A round also shows that this member leads, which its lease clocks need: see [`Node::prove_leadership`].
+//! A round also shows that this member leads, which its lease clocks need: see `proof`.
 //!
 //! **Who is the only voter** needs no round ([`Node::leads_alone`]). As long as the membership that it has applied names no other
 //! voter, the newer ones that there may be in its log were made from that one by itself, and nobody is elected by any of them
@@ -147,26 +147,6 @@ impl Node {
                 None
             }
         }
-    }
-
-    /// Shows that this member led when it was asked to, whatever happened before: it may have slept for minutes, with what it is
-    /// asked for waiting at its door. Gives when that began to be shown, by the clock; `None` when it does not lead.
-    ///
-    /// Those who ask at the same time share a round. A successor has been elected after the time given, so that for an election
-    /// timeout from then on no answer is wrong that gives a lease its whole time: a new leader gives it as much and an election
-    /// timeout more, from its own beginning.
-    pub async fn prove_leadership(&self) -> Option<Duration> {
-        if self.leads_alone() {
-            return Some(self.meter().clock.now());
-        }
-        if !self.is_leader() {
-            return None;
-        }
-        if planted(Mutant::RenewedUnproven) {
-            return Some(self.meter().clock.now());
-        }
-        let round = tokio::time::timeout(self.leader_deadline(), self.read_index.next()).await.ok()?.ok()?;
-        round.is_led_here.then_some(round.began)
     }
 
     /// Whether this member leads and nobody could without its vote; see the module.

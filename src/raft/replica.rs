@@ -230,7 +230,6 @@ impl Replica {
         let answers = if is_awaited { Answers::Brief } else { Answers::Unheard };
         let mut results = Vec::with_capacity(commands.len());
         let mut batches = Vec::with_capacity(commands.len());
-        self.store.fetch_for(commands);
         for command in commands {
             let has_room = self.quota.has_room(&self.store, command);
             let before = match command.parts().1 {

@@ -135,7 +135,8 @@ impl Lease {
     pub async fn renew(&self, lease: i64) -> Result<i64, Error> {
         let ttl = match self.renew_here(lease).await {
             Some(ttl) if ttl > 0 => ttl,
-            _ => self.renew_or_miss(lease).await?,
+            // Boxed, as each renewal's future is moved several times, and this is most of it.
+            _ => Box::pin(self.renew_or_miss(lease)).await?,
         };
         if ttl > 0 {
             self.node.meter().metrics.lease.renewed.inc();

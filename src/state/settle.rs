@@ -125,15 +125,13 @@ impl Store {
             if some.is_empty() {
                 break;
             }
-            // Before the locks: nobody has read this volume yet, and its pages may have to come from the disk.
-            let keys = some.iter().map(|item| item.record.key());
-            std::hint::black_box(keys.clone().fold(0, |read, key| read ^ key.last().unwrap_or(&0)));
+            // Before the locks, for pages may have to come from the disk: each head has been read by now, but a key may end on the next one.
+            std::hint::black_box(some.iter().fold(0, |read, item| read ^ item.record.key().last().unwrap_or(&0)));
             let _writer = self.writer.lock();
             let mut data = self.data.write();
             if data.replacements != replacements {
                 return;
             }
-            data.index.fetch_to_write(keys);
             for item in some {
                 data.index.settle(item.revision, item.record);
             }

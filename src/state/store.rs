@@ -7,7 +7,6 @@
 //! - `data`: what views are made of. Held for one small command or a swap of roots, never for a long walk.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 
 use parking_lot::{Mutex, RwLock};
 
@@ -29,9 +28,6 @@ use super::view::View;
 use super::volume::Volume;
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::proto::etcdserverpb as pb;
-
-/// For fewer commands it does not pay to look twice, and what more need does not stay in the cache.
-const FETCHED_COMMANDS: RangeInclusive<usize> = 4..=512;
 
 /// The history asked for lies before the compacted revision, which is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -166,20 +162,6 @@ impl Store {
     /// The compacted revision; 0 when never compacted.
     pub fn compact_revision(&self) -> i64 {
         self.data.read().compact_revision
-    }
-
-    /// Has the processor fetch what the first of these commands will look at, which are applied next. Changes nothing.
-    pub fn fetch_for(&self, commands: &[Command]) {
-        if commands.len() < *FETCHED_COMMANDS.start() {
-            return;
-        }
-        let keys = commands.iter().take(*FETCHED_COMMANDS.end()).filter_map(|command| match command.parts().1 {
-            Command::Put(put) => Some(&*put.key),
-            // As Kubernetes writes.
-            Command::Txn(txn) => txn.compare.first().map(|compare| &*compare.key),
-            _ => None,
-        });
-        self.data.read().index.fetch_to_write(keys);
     }
 
     /// Batches with `after < revision <= up_to`, oldest first; at most `revisions_max` and about `bytes_max` bytes of

@@ -167,6 +167,8 @@ impl Entries {
         };
         // Not its value, which may have to be read from a disk, while everybody waits.
         debug_assert_eq!((place.key(), place.size()), (record.key(), record.size()), "the same record elsewhere");
+        #[cfg(test)]
+        assert_eq!(*place, record, "the same record elsewhere");
         Some(std::mem::replace(place, record))
     }
 

@@ -91,16 +91,6 @@ impl<T: Dated + Clone> List<T> {
         newer
     }
 
-    /// Reads the newest item of each list, so that all arrive in the cache together: first the blocks, then what they point to.
-    pub fn fetch_ends<'a>(lists: impl Iterator<Item = &'a Self> + Clone)
-    where
-        T: 'a,
-    {
-        let heads = lists.filter_map(|list| list.head.as_deref());
-        std::hint::black_box(heads.clone().fold(0, |read, head| read ^ head.items.len()));
-        std::hint::black_box(heads.fold(0, |read, head| read ^ head.items.last().map_or(0, Dated::main)));
-    }
-
     /// Adds the newest item.
     pub fn push(&mut self, item: T) {
         if let Some(head) = &mut self.head {

@@ -25,7 +25,6 @@ use branch::BRANCH_MAX;
 use entries::Entries;
 pub use fetch::{FETCH, fetch};
 use leaf::LEAF_MAX;
-use list::List;
 use node::Subtree;
 use reshapings::Reshapings;
 pub use search::{HEAD_BYTES, head};
@@ -198,18 +197,6 @@ impl KeyIndex {
     pub fn records_written_over(&self, key: &[u8]) -> impl Iterator<Item = &Record> {
         let leaf = self.root.leaf_of(key);
         leaf.entries.records(leaf.compared_to_write(key))
-    }
-
-    /// Brings into the processor's cache what is looked at to write these keys: the newest record of each, and the end of its
-    /// older versions. Each is a trip to memory; key by key they are made one after the other, here together.
-    pub fn fetch_to_write<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        let nearest = |key| {
-            let leaf = self.root.leaf_of(key);
-            leaf.entries.within(leaf.compared(key)).next()
-        };
-        let entries: Vec<Entry<'_>> = keys.filter_map(nearest).collect();
-        fetch(entries.iter().map(|entry| entry.newest().record()));
-        List::fetch_ends(entries.iter().filter_map(|entry| entry.older()));
     }
 
     /// Keys in `range` that existed at main revision `at`. At the newest revision O(log n). At an older one it walks the

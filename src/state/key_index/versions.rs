@@ -178,12 +178,6 @@ impl<'a> Entry<'a> {
         self.newest
     }
 
-    /// The versions before that, where it has a list of them.
-    #[inline]
-    pub(super) fn older(self) -> Option<&'a List<Version>> {
-        self.older
-    }
-
     /// The newest record, if the key exists.
     #[inline]
     pub fn live(self) -> Option<&'a Record> {
