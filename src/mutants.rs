@@ -166,6 +166,14 @@ mutants! {
     GzipRefused = "gzip-refused",
     /// An `:authority` that is no host and port is left to HTTP/2, which refuses it.
     AuthorityRefused = "authority-refused",
+    /// `HashKV` of a store without keys leaves out what the last compaction kept.
+    HashOfEmpty = "hash-of-empty",
+    /// What a member that was killed had been sending stays on its disk.
+    SendingKept = "sending-kept",
+    /// Members of different clusters do not say which flags make one.
+    TokenUnnamed = "token-unnamed",
+    /// A member whose disk is full does not say so, nor which one it is.
+    FullUnsaid = "full-unsaid",
 }
 
 impl Mutant {

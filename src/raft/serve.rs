@@ -28,15 +28,15 @@ use crate::proto::peer;
 
 /// Receipts that a planted bug gives before their entries are in the log.
 const RECEIPTS_MAX: usize = 64;
+/// What may have made two members of different clusters.
+const WHY_MISMATCH: &str = "the two were not started with the same --initial-cluster and --initial-cluster-token, or \
+                            one of them has the data of another cluster";
 
 /// Why a peer is not listened to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// It belongs to another cluster.
-    #[error(
-        "cluster ID mismatch: the two were not started with the same --initial-cluster and --initial-cluster-token, or \
-         one of them has the data of another cluster"
-    )]
+    #[error("cluster ID mismatch: {}", if planted(Mutant::TokenUnnamed) { "refused" } else { WHY_MISMATCH })]
     Cluster,
     /// It looks for another member here.
     #[error("member {found:x} is here, not {wanted:x}")]

@@ -21,7 +21,7 @@ pub struct HashKv {
 /// tombstones, for etcd's versions differ in whether they keep one at the compacted revision. Where no key is left at `at`,
 /// etcd takes its empty list of current versions for none at all, and all that the compaction kept counts.
 pub fn hash_kv(index: &KeyIndex, compact_revision: i64, at: i64) -> u32 {
-    let is_empty = index.count(KeyRange::new(&[], &[0]), at) == 0;
+    let is_empty = index.count(KeyRange::new(&[], &[0]), at) == 0 && !planted(Mutant::HashOfEmpty);
     hash(index, compact_revision, at, if is_empty { compact_revision } else { at })
 }
 

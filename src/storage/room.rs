@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::fs::{Disk, Space};
 use crate::config::DiskReserve;
+use crate::mutants::{Mutant, planted};
 
 /// The reserve, unless the operator chose another: this, or a part of a small file system.
 const RESERVE_BYTES: u64 = 64 << 20;
@@ -39,6 +40,9 @@ pub struct Shortage {
 
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if planted(Mutant::FullUnsaid) {
+            return f.write_str("when Write Log");
+        }
         let (free, needed) = (megabytes(self.free_bytes), megabytes(self.needed_bytes));
         write!(f, "disk full: the file system of {} has {free} left, {needed} are needed", self.dir.display())
     }

@@ -172,8 +172,13 @@ fn check_hashes(finding: &mut Finding, ops: &[Op], plan: &Plan) {
             }
             None => format!("node {}: {:?}", op.node, op.outcome),
         });
-        let text = format!("hashes are not equal in the end: {}", shown.collect::<Vec<_>>().join("; "));
-        finding.wrong("hashes-differ", text, round.iter().map(|op| op.id));
+        let answers = round.iter().filter_map(member).count();
+        let (name, what) = match answers == 0 || equal_hashes(&round, answers) {
+            true => ("hash-missing", "not all members tell their hash"),
+            false => ("hashes-differ", "hashes are not equal"),
+        };
+        let text = format!("{what} in the end: {}", shown.collect::<Vec<_>>().join("; "));
+        finding.wrong(name, text, round.iter().map(|op| op.id));
     }
 }
 

@@ -6,6 +6,7 @@
 mod crowd;
 mod damage;
 mod device;
+mod hash;
 mod membership;
 mod numbers;
 mod requests;
@@ -104,11 +105,17 @@ pub enum Situation {
     WaitsInWords,
     /// No disk's: puts in gzip, for a server of an odd name, by GET, or for which nobody waits.
     OddRequests,
+    /// No disk's: all keys are deleted behind a compaction.
+    EmptyHash,
+    /// A start finds files of snapshots that were on their way.
+    Leftovers,
+    /// No disk's: two members are started with different tokens.
+    OtherToken,
 }
 
 impl Situation {
     /// All of them.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 31] = [
         Self::FullDisk,
         Self::OneFailedSync,
         Self::AllSyncsFail,
@@ -137,6 +144,9 @@ impl Situation {
         Self::ColdLog,
         Self::WaitsInWords,
         Self::OddRequests,
+        Self::EmptyHash,
+        Self::Leftovers,
+        Self::OtherToken,
     ];
 
     /// As on the command line.
@@ -170,6 +180,9 @@ impl Situation {
             Self::ColdLog => "cold-log",
             Self::WaitsInWords => "waits-in-words",
             Self::OddRequests => "odd-requests",
+            Self::EmptyHash => "empty-hash",
+            Self::Leftovers => "leftovers",
+            Self::OtherToken => "other-token",
         }
     }
 
@@ -204,6 +217,9 @@ impl Situation {
             Self::ColdLog => "no client waits for that disk",
             Self::WaitsInWords => "its log says who is missing, and not the password",
             Self::OddRequests => "those are done that gRPC's library for Go would let through",
+            Self::EmptyHash => "HashKV is that of etcd 3.7.3",
+            Self::Leftovers => "it removes them, and has everything",
+            Self::OtherToken => "the log names the flag",
         }
     }
 
@@ -238,6 +254,9 @@ impl Situation {
             Self::ColdLog => device::cold_log(template, log).await,
             Self::WaitsInWords => start::in_words(template, log).await,
             Self::OddRequests => requests::odd(template, log).await,
+            Self::EmptyHash => hash::of_empty(template, log).await,
+            Self::Leftovers => snapshots::leftovers(template, log).await,
+            Self::OtherToken => start::other_token(template, log).await,
         }
     }
 }

@@ -306,7 +306,8 @@ impl Snapshots {
         disk.create_dir_all(&dir)?;
         let mut found = Vec::new();
         for name in disk.read_dir(&dir)? {
-            if [RECEIVING, SENDING].iter().any(|begin| name.starts_with(begin)) || name.ends_with(WRITING) {
+            let was_sent = name.starts_with(SENDING) && !planted(Mutant::SendingKept);
+            if was_sent || name.starts_with(RECEIVING) || name.ends_with(WRITING) {
                 sweep(&*disk, &dir.join(name))?;
             } else if name.ends_with(SUFFIX) {
                 found.push(dir.join(name));

@@ -80,6 +80,10 @@ pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Fin
     if refused == 0 {
         return Ok(Finding::inconclusive("the disk was not full"));
     }
+    let says_why = |line: &str| line.contains("NOSPACE") && line.contains("disk full: the file system of");
+    if template.is_kelson() && !stage.server()?.log_text()?.lines().any(says_why) {
+        return Ok(Finding::invalid(format!("its alarm does not say which disk is full: {}", stage.last_words())));
+    }
     let free = Instant::now();
     loop {
         let is_written = stage.put(&client, 200).await;

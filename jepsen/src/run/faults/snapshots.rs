@@ -78,6 +78,22 @@ pub async fn rotten_for_learner(template: &Template, log: PathBuf) -> anyhow::Re
     })
 }
 
+pub async fn leftovers(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let (mut stage, _, file) = with_snapshot(template, log).await?;
+    stage.kill()?;
+    let [sending, receiving] = ["sending-a1b2c3", "receiving-0"].map(|name| file.with_file_name(name));
+    std::fs::create_dir(&sending)?;
+    std::fs::copy(&file, sending.join("db"))?;
+    std::fs::copy(&file, &receiving)?;
+    if let Some(wrong) = stage.restart_and_judge().await? {
+        return Ok(Finding::invalid(wrong));
+    }
+    Ok(match [sending, receiving].iter().find(|path| path.exists()) {
+        None => Finding::valid(format!("they are gone, {} writes are there", stage.answered())),
+        Some(left) => Finding::invalid(format!("{} is still there", left.display())),
+    })
+}
+
 /// A member that has written a snapshot and is not about to write another one; and that file.
 async fn with_snapshot(template: &Template, log: PathBuf) -> anyhow::Result<(Stage, Client, PathBuf)> {
     let mut stage = Stage::new(&template.clone().with_installs(), log, false)?;

@@ -18,6 +18,8 @@ const FIRST_FILES: Duration = Duration::from_secs(4);
 const GLANCE: Duration = Duration::from_millis(1);
 /// As container images have it.
 const PASSWORD: (&str, &str) = ("ETCD_ROOT_PASSWORD", "correct-horse");
+/// The flag that goes into a cluster's id.
+const TOKEN: &str = "--initial-cluster-token";
 
 pub async fn killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log.clone(), false)?;
@@ -78,4 +80,26 @@ pub async fn in_words(template: &Template, log: PathBuf) -> anyhow::Result<Findi
         None => Finding::valid(format!("it named them after {:.1?}", started.elapsed())),
         Some(line) => Finding::invalid(format!("the password is in the log: {line}")),
     })
+}
+
+pub async fn other_token(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
+    let templates = [("a", template.clone()), ("b", template.on_other_ports()?)];
+    let members = templates.each_ref().map(|(name, template)| format!("{name}={}", template.alone().peer_url));
+    let mut servers = Vec::new();
+    for (name, mut template) in templates {
+        template.arguments.push(format!("{TOKEN}={name}"));
+        let launch = Launch { name: name.into(), initial_cluster: members.join(","), ..template.alone() };
+        servers.push(template.start_as(&launch, &dir.path().join(name), &log.with_extension(format!("{name}.log")))?);
+    }
+    let started = Instant::now();
+    while started.elapsed() < START_MAX {
+        for server in &servers {
+            if server.log_text()?.lines().any(|line| line.contains("mismatch") && line.contains(TOKEN)) {
+                return Ok(Finding::valid(format!("after {:.1?}", started.elapsed())));
+            }
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    Ok(Finding::invalid(format!("no line names {TOKEN} within {START_MAX:?}: {}", servers[0].log_tail())))
 }

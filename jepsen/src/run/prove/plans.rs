@@ -286,6 +286,14 @@ pub static WAITS_IN_WORDS: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("waits-in-words", Shape::Faults(&[Situation::WaitsInWords])) };
 /// Requests that few clients send.
 pub static ODD_REQUESTS: Plan = on_kelson_and_etcd("odd-requests", Shape::Faults(&[Situation::OddRequests]));
+/// The hash of a store without keys.
+pub static EMPTY_HASH: Plan = on_kelson_and_etcd("empty-hash", Shape::Faults(&[Situation::EmptyHash]));
+/// Files of snapshots that were on their way. etcd has other ones.
+pub static LEFTOVERS: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("leftovers", Shape::Faults(&[Situation::Leftovers])) };
+/// Two members with different tokens. etcd names no flag.
+pub static OTHER_TOKEN: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("other-token", Shape::Faults(&[Situation::OtherToken])) };
 /// A member that is told to end while it waits for others.
 pub static STOPPED_ALONE: Plan = on_kelson_and_etcd("stopped-alone", Shape::Faults(&[Situation::StoppedAlone]));
 /// Strangers on the peers' ports, and nothing else that could cost a leader.
@@ -477,6 +485,9 @@ pub static SOUND: &[&Plan] = &[
     &COLD_LOG,
     &WAITS_IN_WORDS,
     &ODD_REQUESTS,
+    &EMPTY_HASH,
+    &LEFTOVERS,
+    &OTHER_TOKEN,
     &LATE_KEEP_ALIVES,
     &PERMISSIONS,
     &INSTALL_WATCH,
