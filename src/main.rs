@@ -364,9 +364,14 @@ fn tell_manager(state: &str) {
 
 /// Ends because of flags: unreadable ones are shown in a line, forbidden ones are logged, as etcd does.
 fn end_with(error: &config::Error) -> ExitCode {
+    end_of("kelson", error)
+}
+
+/// The same for a command that has a help of its own.
+fn end_of(command: &str, error: &config::Error) -> ExitCode {
     match error {
         config::Error::Usage(text) => {
-            let code = complain(&format!("{text}; see kelson --help"));
+            let code = complain(&format!("{text}; see {command} --help"));
             if code == ExitCode::FAILURE { ExitCode::from(error.exit_code()) } else { code }
         }
         config::Error::Invalid(text) => match init_log(&Config::default().log) {

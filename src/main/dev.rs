@@ -13,18 +13,21 @@ use std::sync::Arc;
 
 use control::Control;
 use kelson::Config;
-use kelson::config::{self, LogLevel, Parsed};
+use kelson::config::{self, LogLevel, Parsed, near};
 use kelson::testing::{self, Cluster};
 use tokio::task::JoinSet;
 use writer::Tally;
 
-use crate::{block_on, complain, end_with, init_log, parent, print, stop, tell_of_removal, write_out};
+use crate::{block_on, complain, end_of, init_log, parent, print, stop, tell_of_removal, write_out};
 
 /// As many members as a cluster for use has at most.
 const MEMBERS_MAX: usize = 7;
 
 /// With `--ui`: as many as bear the loss of one.
 const SHOWN_MEMBERS: usize = 3;
+
+/// What stands before the name of a flag that there is not.
+const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
 
 /// What `--help` says.
 pub const HELP: &str =
@@ -89,6 +92,16 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
         };
         serve(config, size, is_shown, asked).await
     })
+}
+
+/// Says what is wrong with the arguments. The server's flags know nothing of those that are taken out before.
+fn end_with(error: &config::Error) -> ExitCode {
+    if let config::Error::Usage(text) = error
+        && let Some(name) = text.strip_prefix(UNKNOWN_FLAG).filter(|name| !name.contains(' '))
+    {
+        return end_of("kelson dev", &config::Error::Usage(format!("{text}{}", near::meant(name, ["members", "ui"]))));
+    }
+    end_of("kelson dev", error)
 }
 
 /// Runs members until `asked` says why to stop, or until one fails; where somebody is to look at them, there are writes to see.

@@ -152,7 +152,11 @@ async fn start(root: &'static Command, args: Vec<OsString>) -> Result<(), ExitEr
     let command = *path.last().expect("the root is in it");
     let wrong = |reason: String| {
         let meant = if may_say_more() { find::meant_flag(&path, &reason) } else { String::new() };
-        ExitError::error(format!("{reason}{meant}\n{}", help::usage(&path)))
+        // etcd's tools show all of it.
+        if root.name != "kelson" {
+            return ExitError::error(format!("{reason}{meant}\n{}", help::usage(&path)));
+        }
+        ExitError::error(format!("{reason}{meant}\nsee: kelson {} --help", command.name))
     };
     let given = Given::read(&path, args).map_err(wrong)?;
     let Some(run) = command.run.filter(|_| !given.is_on("help")) else {

@@ -100,7 +100,7 @@ pub fn run_one_of(group: &str, all: &str, commands: &[Command], mut args: Vec<Os
     }
     let Some(command) = commands.iter().find(|command| name == *command.name) else {
         let meant = near::meant(&name.to_string_lossy(), commands.iter().map(|command| command.name));
-        return usage(&format!("unknown command: {group} {}{meant}\n\n{all}", name.display()));
+        return usage(&format!("unknown command: {group} {}{meant}\nsee: kelson {group} --help", name.display()));
     };
     let Command { name, help, flags, run } = command;
     let outcome = match Given::parse(args, flags) {

@@ -112,8 +112,14 @@ fn what_was_meant_is_told_where_no_script_expects_etcds_words() {
         assert_eq!(first(said(&etcdctl, words)), theirs);
         assert_eq!(first(said(Path::new(KELSON), &format!("ctl {words}"))), format!("{theirs}{meant}"));
     }
-    let said = said(Path::new(KELSON), "snapshot stauts");
-    assert!(said.starts_with("unknown command: snapshot stauts (did you mean status?)\n"), "{said}");
+    // Our own commands say where their help is, and no more of it.
+    for (words, all) in [
+        ("snapshot stauts", "unknown command: snapshot stauts (did you mean status?)\nsee: kelson snapshot --help\n"),
+        ("explain --bundel", "Error: unknown flag: --bundel (did you mean bundle?)\nsee: kelson explain --help\n"),
+        ("dev --member 3", "flag provided but not defined: -member (did you mean members?); see kelson dev --help\n"),
+    ] {
+        assert_eq!(said(Path::new(KELSON), words), all);
+    }
 }
 
 #[test]
