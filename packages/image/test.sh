@@ -56,19 +56,31 @@ inside "$version" '
   wget -q -O- --post-data={\"key\":\"YQ==\",\"value\":\"MQ==\"} http://127.0.0.1:2379/v3/kv/put
   wget -q -O- --post-data={\"key\":\"YQ==\"} http://127.0.0.1:2379/v3/kv/range | grep MQ==
   chmod o+rwx -R default.etcd
-  for place in /data.etcd /etcd-data /tmp; do touch $place/a; done
+  for place in /data.etcd /etcd-data /tmp; do touch $place/a; rm $place/a; done
   kill $!; wait $!'
 echo "ok $version"
+
+# Step by step what the testcontainers modules for Node and Go, and jetcd's launcher, do to a container.
+inside "$version" '
+  ETCD_LOGGER=zap etcd --name=default --data-dir=/data.etcd \
+    --listen-client-urls=http://0.0.0.0:2379 --advertise-client-urls=http://0.0.0.0:2379 2>/tmp/log &
+  for _ in $(seq 200); do grep -q "\"status\":\"SERVING\"" /tmp/log && break; sleep 0.1; done
+  grep -q "\"status\":\"SERVING\"" /tmp/log
+  chmod o+rwx -R /data.etcd
+  etcdctl member list | grep started
+  wget -q -O- http://127.0.0.1:2379/health | grep true
+  kill $!; wait $!'
+echo "ok $version, as test containers use it"
 
 unpack "$version-bitnami"
 inside "$version-bitnami" '
   cd /tmp
-  ! "$@" 2>refused
+  if "$@" 2>refused; then exit 1; fi
   grep -q ALLOW_NONE_AUTHENTICATION refused
   export ETCD_ROOT_PASSWORD=secret
   "$@" >log 2>&1 &
   for _ in $(seq 200); do $healthy 2>/dev/null && break; sleep 0.1; done
-  ! etcdctl put greeting hello 2>/dev/null
+  if etcdctl put greeting hello 2>/dev/null; then exit 1; fi
   export ETCDCTL_USER=root:secret
   etcdctl put greeting hello
   /opt/bitnami/scripts/etcd/snapshot.sh

@@ -12,6 +12,7 @@ export async function open(failures, told = () => {}) {
   const profile = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
   const flags = ['--headless=new', '--no-sandbox', '--disable-gpu', '--hide-scrollbars', '--font-render-hinting=none', '--remote-debugging-pipe'];
   const browser = spawn('chromium', [...flags, `--user-data-dir=${profile}`, 'about:blank'], { stdio: ['ignore', 'ignore', 'ignore', 'pipe', 'pipe'] });
+  const ended = new Promise((done) => browser.once('exit', done));
   const waiting = new Map();
   let rest = '';
   browser.stdio[4].setEncoding('utf8').on('data', (text) => {
@@ -61,6 +62,10 @@ export async function open(failures, told = () => {}) {
     picture: async (options = {}) => Buffer.from((await tell('Page.captureScreenshot', { format: 'png', ...options })).data, 'base64'),
     async close() {
       await Promise.race([tell('Browser.close').catch(() => browser.kill()), pause(2000)]);
+      // It writes to its profile until it has ended.
+      const limit = setTimeout(() => browser.kill('SIGKILL'), 10000);
+      await ended;
+      clearTimeout(limit);
       await pause(500);
       rmSync(profile, { recursive: true, force: true, maxRetries: 5 });
     },

@@ -33,11 +33,11 @@ final class Server {
     private static final Pattern CONTROL = Pattern.compile("\"control\":\"([^\"]+)\"");
     private static final Pattern URL = Pattern.compile("\"([^\"]+)\"");
 
-    private final HttpClient client = HttpClient.newHttpClient();
     private final Path log;
     private final Process process;
     private final List<URI> endpoints;
     private final String control;
+    private HttpClient client;
 
     /** Starts the program, and returns when it serves, or throws with its log. */
     Server(List<String> command, Path log) {
@@ -122,7 +122,7 @@ final class Server {
     private String send(HttpRequest.Builder request) {
         try {
             HttpResponse<String> answer =
-                client.send(request.timeout(FAULT_TIMEOUT).build(), HttpResponse.BodyHandlers.ofString());
+                client().send(request.timeout(FAULT_TIMEOUT).build(), HttpResponse.BodyHandlers.ofString());
             if (answer.statusCode() != 200) {
                 throw new IllegalStateException(answer.uri().getPath() + ": " + answer.body().trim());
             }
@@ -133,6 +133,14 @@ final class Server {
             Thread.currentThread().interrupt();
             throw new IllegalStateException("interrupted while a fault was awaited", error);
         }
+    }
+
+    /** Made when it is first needed: it sets up TLS, which takes many times as long as a member's start. */
+    private synchronized HttpClient client() {
+        if (client == null) {
+            client = HttpClient.newHttpClient();
+        }
+        return client;
     }
 
     /** Who leads, once somebody does. */
