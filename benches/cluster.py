@@ -48,9 +48,9 @@ class Cluster:
     def peer(self, member: int) -> str:
         return f"http://127.0.0.1:{self.ports[MEMBERS + member]}"
 
-    def start(self, member: int, of: int = MEMBERS) -> None:
-        """Starts a member of a cluster that has the first `of` of them."""
-        names = ",".join(f"m{n}={self.peer(n)}" for n in range(of))
+    def start(self, member: int, of: int | None = None) -> None:
+        """Starts a member of a cluster that has the first `of` of them, or all."""
+        names = ",".join(f"m{n}={self.peer(n)}" for n in range(of or MEMBERS))
         client = f"http://{self.client(member)}"
         with open(self.directory / f"m{member}.log", "ab") as log:
             self.processes[member] = subprocess.Popen(

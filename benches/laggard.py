@@ -107,11 +107,13 @@ def main() -> None:
         cluster = Cluster("kelson", kelson, Path(memory), load, [*KEEPS_ALL, "--unsafe-no-fsync"])
         try:
             kept = options.log or Path(disk) / "kept"
-            if not (kept / "ports").exists():
+            if not (kept / "entries").exists():
                 write_log(cluster, options.entries)
                 kept.mkdir(parents=True, exist_ok=True)
                 shutil.move(Path(memory) / "m0", kept)
                 (kept / "ports").write_text(json.dumps(cluster.ports))
+                (kept / "entries").write_text(str(options.entries))
+            entries = int((kept / "entries").read_text())
             # The log says where its member is.
             cluster.ports = json.loads((kept / "ports").read_text())
             shutil.copytree(kept / "m0", Path(disk) / "m0")
@@ -132,7 +134,7 @@ def main() -> None:
         sys.exit("a snapshot was sent, and not the log")
     if not during:
         sys.exit(f"the laggard had the log within {WINDOW_SECONDS} s: take more --entries")
-    print(f"{options.entries:,} entries, caught up with in {took:.0f} s; {RATE:,} puts a second, ms, medians of windows of {WINDOW_SECONDS} s:\n")
+    print(f"{entries:,} entries, caught up with in {took:.0f} s; {RATE:,} puts a second, ms, medians of windows of {WINDOW_SECONDS} s:\n")
     print("| | windows | p50 | p99 | p99.9 | maximum | maximum of all |\n|---|---:|---:|---:|---:|---:|---:|")
     print(row("before", before), row("while it catches up", during), row("afterwards", after), sep="\n")
 

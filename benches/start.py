@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Measures what somebody waits for who has just begun: the first answer of `kelson dev`, and the status page. A Markdown table.
+"""Measures what somebody waits for who has just begun: the first answer of `kelson dev`, fixtures, the status page. A Markdown table.
 
     benches/start.py                     two minutes, and the time to build
     benches/start.py --kelson PROGRAM    of one that is built
 
-Needs Python 3 and cargo; Node and Chromium for the page, which tests/ui/look.mjs uses and measures.
+Needs Python 3 and cargo; Node and Chromium for the page, which tests/ui/look.mjs uses and measures; Go, Node and a JDK
+for their fixtures. What is missing is left out, with a line that says so.
 """
 
 import argparse
@@ -16,6 +17,7 @@ import shutil
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -28,6 +30,68 @@ PAINT = ("the page's first paint", 300)
 # Shares of a core in percent.
 COSTS = [("the member while the page is open", 1), ("the page itself, in the browser", 1)]
 ANSWER_SECONDS_MAX = 10
+FIXTURE_MILLISECONDS_MAX = 100
+PACKAGES = compare.REPOSITORY / "packages"
+
+# Each starts one member twice and prints the milliseconds. The first start also pays for what the language loads only then.
+PYTHON = """
+import time
+from kelson import Cluster
+
+for _ in range(2):
+    begun = time.monotonic()
+    with Cluster():
+        print((time.monotonic() - begun) * 1000)
+"""
+GO = """
+package main
+
+import (
+    "fmt"
+    "time"
+
+    "kelson.invalid/kelson"
+)
+
+func main() {
+    for i := 0; i < 2; i++ {
+        begun := time.Now()
+        cluster, err := kelson.New(kelson.Config{})
+        if err != nil {
+            panic(err)
+        }
+        fmt.Println(time.Since(begun).Seconds() * 1000)
+        if err := cluster.Close(); err != nil {
+            panic(err)
+        }
+    }
+}
+"""
+NODE = """
+const { start } = require(process.argv[1]);
+
+(async () => {
+  for (let i = 0; i < 2; i++) {
+    const begun = performance.now();
+    const cluster = await start();
+    console.log(String(performance.now() - begun));
+    await cluster.stop();
+  }
+})();
+"""
+JAVA = """
+class Start {
+    public static void main(String[] arguments) {
+        for (int i = 0; i < 2; i++) {
+            long begun = System.nanoTime();
+            try (kelson.EtcdCluster cluster = kelson.Etcd.builder().build()) {
+                cluster.start();
+                System.out.println((System.nanoTime() - begun) / 1e6);
+            }
+        }
+    }
+}
+"""
 
 
 def first_answer(kelson: Path, members: int) -> float:
@@ -51,6 +115,43 @@ def first_answer(kelson: Path, members: int) -> float:
         process.wait()
 
 
+def fixture_commands(scratch: Path) -> dict[str, list]:
+    """Builds the programs above in `scratch`, and says how each language's is run."""
+    commands = {"Python": [sys.executable, "-B", "-c", PYTHON]}
+    if has("Go", "go"):
+        (scratch / "start.go").write_text(GO)
+        subprocess.run(["go", "build", "-o", scratch / "start", scratch / "start.go"], cwd=PACKAGES / "go", check=True)
+        commands["Go"] = [scratch / "start"]
+    if has("Node", "node"):
+        commands["Node"] = ["node", "--eval", NODE, PACKAGES / "node"]
+    if has("Java", "javac", "java"):
+        (scratch / "Start.java").write_text(JAVA)
+        subprocess.run(["javac", "-d", scratch, "-sourcepath", PACKAGES / "java/src/main/java", scratch / "Start.java"], check=True)
+        commands["Java"] = ["java", "-cp", scratch, "Start"]
+    return commands
+
+
+def has(language: str, *programs: str) -> bool:
+    absent = [program for program in programs if not shutil.which(program)]
+    if absent:
+        print(f"{language} is left out: that takes {' and '.join(absent)}", file=sys.stderr)
+    return not absent
+
+
+def fixtures(kelson: Path, rounds: int) -> list[tuple[str, str, str]]:
+    """Rows of the table: from the call that starts a member until it returns, which is when the member serves."""
+    environment = os.environ | {"KELSON": str(kelson), "PYTHONPATH": str(PACKAGES / "python/src")}
+    rows = []
+    with tempfile.TemporaryDirectory(prefix="kelson-start-") as scratch:
+        for language, command in fixture_commands(Path(scratch)).items():
+            said = [subprocess.check_output(command, env=environment, stdin=subprocess.DEVNULL, text=True) for _ in range(rounds + 1)]
+            # The first run reads the language's own files from the disk.
+            first, second = zip(*(map(float, lines.split()) for lines in said[1:]))
+            rows.append(row(f"a fixture's start in {language}, the first of a process", FIXTURE_MILLISECONDS_MAX, "ms", list(first)))
+            rows.append(row("the same, the second", FIXTURE_MILLISECONDS_MAX, "ms", list(second)))
+    return rows
+
+
 def page(kelson: Path, seconds: int) -> list[tuple[str, str, str]]:
     """Rows of the table; none where there is no browser."""
     if not (shutil.which("node") and shutil.which("chromium")):
@@ -70,8 +171,12 @@ def page(kelson: Path, seconds: int) -> list[tuple[str, str, str]]:
 
 def row(what: str, goal: float, unit: str, figures: list[float]) -> tuple[str, str, str]:
     median = statistics.median(figures)
-    spread = f" ({min(figures):.3g} to {max(figures):.3g})" if len(figures) > 1 else ""
-    return what, f"{median:.3g} {unit}{spread}", f"≤ {goal} {unit}: {'met' if median <= goal else 'missed'}"
+    spread = f" ({rounded(min(figures))} to {rounded(max(figures))})" if len(figures) > 1 else ""
+    return what, f"{rounded(median)} {unit}{spread}", f"≤ {goal} {unit}: {'met' if median <= goal else 'missed'}"
+
+
+def rounded(figure: float) -> str:
+    return f"{figure:.3g}" if figure < 100 else f"{figure:.0f}"
 
 
 def main() -> None:
@@ -90,6 +195,7 @@ def main() -> None:
             if number > 0:
                 figures.append(figure)
     rows = [row(*STARTS[members], "ms", figures) for members, figures in took.items()]
+    rows += fixtures(kelson, options.rounds)
     rows += page(kelson, options.seconds)
     print(f"{os.cpu_count()} cores; load average {load:.1f} before\n")
     print("| what | median (smallest to largest) | goal |\n|---|---:|---|")

@@ -29,7 +29,7 @@ FEW, ONE = ["--clients", "33", "--conns", "3"], ["--clients", "1", "--conns", "1
 THREE_MEMBERS = [
     (["put", *ONE], False), (["put", *FEW], True), (["get", *FEW], True), (["get", *ONE], True),
     (["keep-alive", "--clients", "5", "--conns", "5"], True), (["txn-cas", *FEW], True),
-    (["lease-cycle", "--clients", "5", "--conns", "5"], True),
+    (["keep-alive", "--clients", "100", "--conns", "10"], False), (["lease-cycle", "--clients", "5", "--conns", "5"], True),
 ]
 ONE_MEMBER = [
     ["put", *ONE], ["put", "--clients", "100", "--conns", "10"], ["get", "--clients", "100", "--conns", "10"],
@@ -82,6 +82,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="kelson-profile-") as scratch:
         counts = Path(scratch) / "counts"
         os.environ["KELSON_RECORD_PROFILE"] = str(counts)
+        # A program that an earlier run has built would write to that run's directory.
+        os.environ["LLVM_PROFILE_FILE"] = str(counts / "%m.profraw")
         # Apart from what is built without counting, which cargo could not tell from it.
         recording = str(compare.REPOSITORY / "target" / "recording")
         kelson = compare.built(["build", "--release", "--bin", "kelson", "--target-dir", recording], "kelson")
