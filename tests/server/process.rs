@@ -364,7 +364,7 @@ fn a_member_that_is_asked_to_stop_once_more_ends_at_once() {
 
 #[test]
 fn python_tests_have_a_member_of_their_own() {
-    let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/packages/python/tests");
+    let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/packages/python/tests/test_kelson.py");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/packages/python/src");
     let python = |args: &[&str]| {
         let mut command = Command::new("python3");

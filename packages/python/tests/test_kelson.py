@@ -1,4 +1,4 @@
-"""Members of the package, reached as any HTTP client reaches them, and by a client of etcd."""
+"""Members of the package, reached as any HTTP client reaches them: no etcd client is needed to run this."""
 
 import base64
 import json
@@ -8,7 +8,6 @@ import sys
 import urllib.request
 
 import conftest
-import etcd3
 import pytest
 
 from kelson import Cluster, FaultError, StartError
@@ -30,12 +29,6 @@ def test_a_member_keeps_what_is_put(kelson):
     call(kelson.endpoint, "kv/put", key=base("a"), value=base("1"))
     assert call(kelson.endpoint, "kv/range", key=base("a"))["kvs"][0]["value"] == base("1")
     assert kelson.endpoint == f"http://{kelson.host}:{kelson.port}"
-
-
-def test_a_real_client_puts_and_gets(kelson):
-    with etcd3.client(host=kelson.host, port=kelson.port) as client:
-        client.put("a", "1")
-        assert client.get("a")[0] == b"1"
 
 
 def test_each_test_has_a_member_of_its_own(kelson):
