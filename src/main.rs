@@ -72,12 +72,14 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 static ALLOCATOR: allocator::Counted = allocator::Counted;
 
 /// What the first word may be.
-const COMMANDS: [&str; 17] = [
+const COMMANDS: [&str; 19] = [
     "server",
     "dev",
     "check-config",
     "snapshot",
     "backup",
+    "restore",
+    "export",
     "inspect",
     "migrate",
     "verify",
@@ -119,6 +121,10 @@ enum Command {
     Snapshot,
     /// Work on backups.
     Backup,
+    /// A data directory from backups or from a snapshot file.
+    Restore,
+    /// The way back to etcd.
+    Export,
     /// A look into a data directory.
     Inspect,
     /// A move out of a running cluster.
@@ -152,6 +158,8 @@ fn main() -> ExitCode {
         Ok(Command::Check) => check::run(args),
         Ok(Command::Snapshot) => snapshot::run(args),
         Ok(Command::Backup) => backup::run(args),
+        Ok(Command::Restore) => snapshot::RESTORE.start("kelson", args),
+        Ok(Command::Export) => snapshot::export::run_kind(args),
         Ok(Command::Inspect) => inspect::run(args),
         Ok(Command::Migrate) => migrate::run(args),
         Ok(Command::Verify) => verify::run(args),
@@ -201,6 +209,8 @@ fn take_command(program: &OsStr, args: &mut Vec<OsString>) -> Result<Command, Os
         Some(Some("version")) => Command::Version,
         Some(Some("snapshot")) => Command::Snapshot,
         Some(Some("backup")) => Command::Backup,
+        Some(Some("restore")) => Command::Restore,
+        Some(Some("export")) => Command::Export,
         Some(Some("inspect")) => Command::Inspect,
         Some(Some("migrate")) => Command::Migrate,
         Some(Some("verify")) => Command::Verify,

@@ -165,7 +165,7 @@ fn flags(text: &str) -> BTreeSet<&str> {
 
 #[test]
 fn every_flag_and_metric_that_a_page_of_the_site_names_exists() {
-    let own = ["snapshot save", "snapshot status", "snapshot hashkv", "snapshot restore", "snapshot export"];
+    let own = ["snapshot save", "snapshot status", "snapshot hashkv", "snapshot restore", "export etcd-data-dir"];
     let own = own.iter().chain(&["backup restore", "backup save", "migrate", "verify", "recover", "inspect"]);
     let own = own.chain(&["gateway start", "grpc-proxy start"]).map(|command| {
         let words: Vec<_> = command.split(' ').map(str::to_owned).collect();

@@ -749,7 +749,7 @@ const OWN: &[Flag] = &[
         "",
         Kind::Path(|d| &mut d.config.backup.dir),
         "Where the leader keeps backups: snapshots in etcd's format, and what is written between them, from which \
-         `kelson backup restore` makes any point in time. Give all members the same directory, on a disk of its own.",
+         `kelson restore` makes any point in time. Give all members the same directory, on a disk of its own.",
     ),
     Flag::own(
         "backup-url",

@@ -15,8 +15,11 @@ const USAGE: &str = "Usage:
   kelson check-config        Say whether a member would start with the flags behind it, and start none.
   kelson gateway start       Pass connections on to a cluster's members: see kelson gateway --help.
   kelson grpc-proxy start    Pass gRPC calls on to them: see kelson grpc-proxy --help.
-  kelson snapshot COMMAND    Save, look at and restore snapshots, go back to etcd: see kelson snapshot --help.
-  kelson backup COMMAND      Look at backups, try them, restore any point in time: see kelson backup --help.
+  kelson snapshot COMMAND    Save, look at and restore snapshots: see kelson snapshot --help.
+  kelson backup COMMAND      Look at backups, and try them: see kelson backup --help.
+  kelson restore --at WHEN   Make a data directory of any revision or time in backups: see kelson restore --help.
+  kelson export etcd-data-dir
+                             Make one for etcd, to go back: see kelson export etcd-data-dir --help.
   kelson migrate --from URL  Move a running etcd into a data directory: see kelson migrate --help.
   kelson verify DIRECTORY    Compare a member's data with its checksums, or members: see kelson verify --help.
   kelson recover DIRECTORY   Make a new one of what can still be read of it, alone: see kelson recover --help.

@@ -3,7 +3,7 @@
 //! Here is the command line; the work is done in the files below, in `kelson::restore` and `kelson::export`.
 
 #[path = "snapshot/export.rs"]
-mod export;
+pub mod export;
 #[path = "snapshot/hashkv.rs"]
 pub mod hashkv;
 #[path = "snapshot/output.rs"]
@@ -34,7 +34,7 @@ Usage:
   kelson snapshot status FILE [-w json|table|simple]  Say what is in a file.
   kelson snapshot hashkv FILE [--rev N]               The hash by which members are compared, of a file.
   kelson snapshot restore FILE --data-dir DIR         Make a member's data directory from a file.
-  kelson snapshot export SOURCE --data-dir DIR        Make an etcd member's from a file or a stopped member.
+  kelson snapshot export SOURCE --data-dir DIR        The same as kelson export etcd-data-dir.
 
   kelson snapshot COMMAND --help                      All flags of a command.
 
@@ -45,7 +45,7 @@ Examples:
     kelson --data-dir /var/lib/kelson
   And back:
     kelson snapshot save backup.db
-    kelson snapshot export backup.db --data-dir /var/lib/etcd
+    kelson export etcd-data-dir backup.db --data-dir /var/lib/etcd
     etcd --data-dir /var/lib/etcd
 ";
 
@@ -61,11 +61,31 @@ pub struct Command {
     pub run: fn(&Given) -> Result<String, CommandError>,
 }
 
+impl Command {
+    /// Runs it on the arguments behind its name; `before` is what stood before that.
+    pub fn start(&self, before: &str, args: Vec<OsString>) -> ExitCode {
+        let Self { name, help, flags, run } = self;
+        let outcome = match Given::parse(args, flags) {
+            Ok(None) => return crate::print(&format!("{help}\nFlags:\n{}", flags::describe(flags))),
+            Ok(Some(given)) => run(&given),
+            Err(reason) => Err(CommandError::Usage(reason)),
+        };
+        match outcome {
+            Ok(text) => crate::print(&text),
+            Err(CommandError::Usage(reason)) => usage(&format!("{reason}\nsee: {before} {name} --help")),
+            Err(CommandError::Failed(reason)) => crate::complain(&format!("error: {reason}")),
+        }
+    }
+}
+
+/// One command in three places: by itself, and among those for snapshots and for backups.
+pub const RESTORE: Command = Command { name: "restore", help: restore::HELP, flags: restore::FLAGS, run: restore::run };
+
 const COMMANDS: [Command; 5] = [
     Command { name: "save", help: save::HELP, flags: save::FLAGS, run: save::run },
     Command { name: "status", help: status::HELP, flags: status::FLAGS, run: status::run },
     Command { name: "hashkv", help: hashkv::HELP, flags: hashkv::FLAGS, run: hashkv::run },
-    Command { name: "restore", help: restore::HELP, flags: restore::FLAGS, run: restore::run },
+    RESTORE,
     Command { name: "export", help: export::HELP, flags: export::FLAGS, run: export::run },
 ];
 
@@ -102,17 +122,7 @@ pub fn run_one_of(group: &str, all: &str, commands: &[Command], mut args: Vec<Os
         let meant = near::meant(&name.to_string_lossy(), commands.iter().map(|command| command.name));
         return usage(&format!("unknown command: {group} {}{meant}\nsee: kelson {group} --help", name.display()));
     };
-    let Command { name, help, flags, run } = command;
-    let outcome = match Given::parse(args, flags) {
-        Ok(None) => return crate::print(&format!("{help}\nFlags:\n{}", flags::describe(flags))),
-        Ok(Some(given)) => run(&given),
-        Err(reason) => Err(CommandError::Usage(reason)),
-    };
-    match outcome {
-        Ok(text) => crate::print(&text),
-        Err(CommandError::Usage(reason)) => usage(&format!("{reason}\nsee: kelson {group} {name} --help")),
-        Err(CommandError::Failed(reason)) => crate::complain(&format!("error: {reason}")),
-    }
+    command.start(&format!("kelson {group}"), args)
 }
 
 fn usage(text: &str) -> ExitCode {

@@ -369,6 +369,14 @@ impl Progress {
         }
     }
 
+    /// Says at once what is being done, of which nobody knows how much it is.
+    pub fn say(&mut self, text: &str) {
+        if self.is_shown {
+            self.next += PROGRESS_INTERVAL;
+            self.show(text);
+        }
+    }
+
     /// Writes over the line; a terminal that is gone is told no more.
     fn show(&mut self, text: &str) {
         self.is_shown = write!(io::stderr(), "\r{text}\x1b[K").is_ok();

@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use kelson::storage::etcd_file::SnapshotReader;
 use kelson::storage::fs::RealDisk;
@@ -147,7 +148,7 @@ async fn hash_kv(given: Given) -> Result<(), ExitError> {
     check_format(&given)?;
     let file = String::from_utf8_lossy(&given.args[0]);
     find(&file)?;
-    show(&given, &hashkv::items(&RealDisk, Path::new(&*file), given.int("rev")).map_err(ExitError::error)?)
+    show(&given, &hashkv::items(Arc::new(RealDisk), Path::new(&*file), given.int("rev")).map_err(ExitError::error)?)
 }
 
 fn find(file: &str) -> Result<(), ExitError> {

@@ -1,5 +1,5 @@
 //! The way back to etcd: makes a data directory on which etcd starts, from a snapshot file or from the data of a member of ours
-//! that does not run. The program's `snapshot export` calls it.
+//! that does not run. The program's `export etcd-data-dir` calls it.
 //!
 //! It is what `etcdutl snapshot restore` would make of a snapshot: etcd's database, and a log that says who is in the cluster.
 //! What etcd has no place for is left out: the tokens of users that are logged in, how much of a lease's time had passed, and
@@ -21,6 +21,7 @@ use crate::raft::applied_state::AppliedState;
 use crate::raft::snapshot::StateView;
 use crate::raft::types::log_id;
 use crate::state::Store;
+use crate::storage::counted::{self, Note};
 use crate::storage::data_dir::{DataDir, ETCD_DB, ETCD_WAL};
 use crate::storage::etcd_file::Member;
 use crate::storage::etcd_wal::{self, ConfChange, ConfState, Entry, HardState, Snapshot};
@@ -47,11 +48,12 @@ pub struct Exported {
 }
 
 /// Makes `config.data_dir` for the etcd member that `config` describes from `from`, a snapshot file or the data directory of a
-/// stopped member, whose log may be in `from_wal_dir`; blocks. Everything is durable on return.
+/// stopped member, whose log may be in `from_wal_dir`; blocks. Everything is durable on return. `note` hears how much of
+/// etcd's database is written, of about how much.
 ///
 /// # Errors
 /// What is wrong, and with which file. A directory that could not be finished is named.
-pub fn export(config: &Config, from: &Source, from_wal_dir: Option<&Path>) -> Result<Exported, String> {
+pub fn export(config: &Config, from: &Source, from_wal_dir: Option<&Path>, note: Note) -> Result<Exported, String> {
     let Some(data_dir) = &config.data_dir else { return Err("there is no directory to export to".to_owned()) };
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     restore::refuse_occupied(&*disk, "--data-dir", data_dir).map_err(|error| error.to_string())?;
@@ -72,6 +74,8 @@ pub fn export(config: &Config, from: &Source, from_wal_dir: Option<&Path>) -> Re
         users: store.auth().load().users().count(),
     };
     let members = members(config)?;
+    let sizes = store.sizes();
+    let disk = counted::on(disk, sizes.live_bytes + sizes.history_bytes, note);
     write(&disk, config, data_dir, &store, &members).map_err(|reason| {
         format!("{} could not be filled ({reason}): remove it before you try again", data_dir.display())
     })?;

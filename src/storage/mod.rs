@@ -2,6 +2,7 @@
 
 #[cfg_attr(not(feature = "full"), path = "compressed/absent.rs")]
 pub mod compressed;
+pub mod counted;
 pub mod data_dir;
 pub mod encrypted;
 pub mod engine;

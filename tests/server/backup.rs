@@ -447,7 +447,7 @@ async fn an_operator_lists_verifies_drills_and_restores() {
     assert!(code == 0 && said.contains("as in the backup") && said.contains("lead to"), "{said}");
 
     let (at, data) = (wanted.to_string(), path("restored"));
-    let (code, said) = kelson(&["backup", "restore", "--from", &from, "--at", &at, "--data-dir", &data]);
+    let (code, said) = kelson(&["restore", "--from", &from, "--at", &at, "--data-dir", &data]);
     assert!(code == 0 && said.contains(&format!("revision {wanted}")), "{said}");
     let config = kelson::Config { data_dir: Some(data.clone().into()), ..kelson::Config::for_test() };
     let member = common::Member::start_with(config).await;

@@ -1,14 +1,18 @@
 //! `kelson snapshot hashkv`: the hash by which members are compared, of a file.
 
 use std::path::Path;
+use std::sync::Arc;
 
+use kelson::storage::counted;
 use kelson::storage::encrypted::disk_for;
 use kelson::storage::etcd_file::{HashKv, SnapshotReader};
 use kelson::storage::fs::Disk;
+use parking_lot::Mutex;
 
 use super::CommandError;
 use super::flags::{self, Flag, Given};
 use super::output::{self, Item};
+use crate::source::Progress;
 
 /// Before the flags.
 pub const HELP: &str =
@@ -31,6 +35,9 @@ pub const FLAGS: &[Flag] = &[
     output::FLAG,
 ];
 
+/// How often a file is read for its hash: first for what a compaction has left of it.
+const PASSES: u64 = 2;
+
 /// Runs the command.
 pub fn run(given: &Given) -> Result<String, CommandError> {
     let file = given.file().map_err(CommandError::Usage)?;
@@ -40,7 +47,7 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
     let format = given.value("write-out").unwrap_or("simple");
     output::write(format, &[]).map_err(CommandError::Usage)?;
     let disk = disk_for(&given.encryption()).map_err(CommandError::failed)?;
-    output::write(format, &items(&*disk, Path::new(file), revision).map_err(CommandError::Failed)?)
+    output::write(format, &items(disk, Path::new(file), revision).map_err(CommandError::Failed)?)
         .map_err(CommandError::Usage)
 }
 
@@ -48,8 +55,11 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
 ///
 /// # Errors
 /// What is wrong with the file or the revision.
-pub fn items(disk: &dyn Disk, path: &Path, revision: i64) -> Result<[Item; 3], String> {
-    let hash = SnapshotReader::open_on(disk, path).map_err(|error| error.to_string())?.hash_kv(revision);
+pub fn items(disk: Arc<dyn Disk>, path: &Path, revision: i64) -> Result<[Item; 3], String> {
+    let open = |disk: &dyn Disk| SnapshotReader::open_on(disk, path).map_err(|error| error.to_string());
+    let (bytes, progress) = (open(&*disk)?.used_bytes(), Mutex::new(Progress::new()));
+    let note = Arc::new(move |read, of| progress.lock().note(read / PASSES, of / PASSES));
+    let hash = open(&*counted::on(disk, bytes.saturating_mul(PASSES), note))?.hash_kv(revision);
     let HashKv { hash, revision, compact_revision } = hash.map_err(|error| error.to_string())?;
     let item = |names, value: i64| Item { names, shown: value.to_string(), value: value.into() };
     Ok([

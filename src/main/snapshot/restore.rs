@@ -1,4 +1,4 @@
-//! `kelson snapshot restore`: a data directory from a snapshot file, with the flags of `etcdutl snapshot restore`.
+//! `kelson restore`: a data directory from a snapshot file or from backups, with the flags of `etcdutl snapshot restore`.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -25,11 +25,16 @@ With --from it is made from backups (kelson --backup-dir), as it was at any poin
 
 Usage:
   kelson snapshot restore FILE --data-dir DIR [flags]
-  kelson backup restore --from PLACE [--at REVISION|TIME] --data-dir DIR [flags]
+  kelson restore --from PLACE [--at REVISION|TIME] --data-dir DIR [flags]
+
+`kelson restore`, `kelson snapshot restore` and `kelson backup restore` are the same command.
 
 Examples:
   kelson snapshot restore backup.db --data-dir /var/lib/kelson
   kelson --data-dir /var/lib/kelson
+
+  As it was at a revision:
+  kelson restore --from /backup/kelson --at 1234 --data-dir /var/lib/kelson
 
   Under Kubernetes, so that caches do not take old data for new (as the Kubernetes documentation advises for etcd):
   kelson snapshot restore backup.db --data-dir /var/lib/kelson --bump-revision 1000000000 --mark-compacted

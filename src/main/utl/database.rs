@@ -106,7 +106,7 @@ async fn migrate(given: Given) -> Result<(), ExitError> {
     }
     if is_kelsons(directory)? {
         return Err(ExitError::error(format!(
-            "{directory} is kelson's, which has no version of etcd: `kelson snapshot export` makes an etcd member's of it"
+            "{directory} is kelson's, which has no version of etcd: `kelson export etcd-data-dir` makes an etcd member's of it"
         )));
     }
     let database = open(directory, &given).await?;
