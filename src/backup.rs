@@ -37,7 +37,7 @@ use rewind::{Rewound, rewind};
 
 use crate::cipher::Cipher;
 use crate::config::{Backup, Config, DiskReserve, Encryption};
-use crate::storage::fs::{Disk, RealDisk};
+use crate::storage::fs::Disk;
 
 /// Of a member, where also is what is sent elsewhere until it is whole.
 const SNAPSHOT_DIR: &str = "member/state/snapshot";
@@ -99,25 +99,21 @@ pub fn open(from: &str, encryption: &Encryption) -> Result<(Arc<dyn Depot>, Cata
     Ok((depot, catalogue))
 }
 
-/// Writes the state at a point in time, a revision or a time, to a snapshot file; without one the newest. The file is in clear, for
-/// whoever reads snapshots.
+/// Writes the state at a point in time, a revision or a time, to a snapshot file; without one the newest. With keys, the file is
+/// encrypted as a member's would be.
 ///
 /// # Errors
 /// What is wrong, missing or damaged.
 pub fn write_snapshot(from: &str, at: Option<&str>, encryption: &Encryption, to: &Path) -> Result<Rewound, String> {
-    write(from, at, encryption, &(Arc::new(RealDisk) as Arc<dyn Disk>), to)
+    let disk = crate::storage::encrypted::disk_for(encryption).map_err(|error| error.to_string())?;
+    write_snapshot_on(from, at, encryption, &disk, to)
 }
 
-/// As [`write_snapshot`], for a file that is read once more by this program: if backups are encrypted, it is too.
+/// As [`write_snapshot`], to a file as `disk` makes them: the keys are for reading only.
 ///
 /// # Errors
 /// The same.
-pub fn write_scratch(from: &str, at: Option<&str>, encryption: &Encryption, to: &Path) -> Result<Rewound, String> {
-    let disk = crate::storage::encrypted::disk_for(encryption).map_err(|error| error.to_string())?;
-    write(from, at, encryption, &disk, to)
-}
-
-fn write(
+pub fn write_snapshot_on(
     from: &str,
     at: Option<&str>,
     encryption: &Encryption,

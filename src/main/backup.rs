@@ -17,7 +17,8 @@ use kelson::backup::{self, instant};
 use kelson::config::number::byte_size;
 
 use crate::flags::{self, Flag, Given};
-use crate::snapshot::{Command, CommandError, restore, run_one_of};
+use crate::snapshot::clear::{self, Writing};
+use crate::snapshot::{Command, CommandError, RESTORE, run_one_of};
 
 const HELP: &str =
     "Works on the backups that a cluster keeps with --backup-dir or --backup-url, whether it runs or not.
@@ -28,7 +29,7 @@ Usage:
   kelson backup drill --from PLACE                    Start a member on the newest state, and compare hashes.
   kelson backup save FILE --from PLACE [--at WHEN]    Make a snapshot file of a point in time, also for etcdutl.
   kelson backup restore --from PLACE [--at WHEN] --data-dir DIR
-                                                      Make a member's data directory of it.
+                                                      Make a member's data directory of it; kelson restore for short.
 
   kelson backup COMMAND --help                        All flags of a command.
 
@@ -38,7 +39,7 @@ same revisions again.
 
 Examples:
   Two seconds before everything was deleted:
-    kelson backup restore --from /backup/kelson --at 2026-12-19T01:07:31Z --data-dir /var/lib/kelson
+    kelson restore --from /backup/kelson --at 2026-12-19T01:07:31Z --data-dir /var/lib/kelson
 ";
 
 const FROM: Flag =
@@ -70,12 +71,13 @@ const COMMANDS: [Command; 5] = [
     Command { name: "drill", help: drill::HELP, flags: &[FROM, flags::KEY_FILE, flags::KMS], run: drill::run },
     Command {
         name: "save",
-        help: "Makes a snapshot file of a point in time, in etcd's format.\n\nUsage:\n  kelson backup save FILE --from PLACE \
+        help: "Makes a snapshot file of a point in time, in etcd's format. Where keys are given the file is encrypted, too;\n\
+               with --in-clear it is not, and etcd's tools read it.\n\nUsage:\n  kelson backup save FILE --from PLACE \
                [--at REVISION|TIME]\n",
-        flags: &[FROM, AT, flags::KEY_FILE, flags::KMS],
+        flags: &[FROM, AT, flags::KEY_FILE, flags::KMS, clear::FLAG],
         run: save,
     },
-    Command { name: "restore", help: restore::HELP, flags: restore::FLAGS, run: restore::run },
+    RESTORE,
 ];
 
 /// Runs the command that the arguments after `backup` name.
@@ -99,9 +101,11 @@ fn save(given: &Given) -> Result<String, CommandError> {
     if Path::new(file).exists() {
         return Err(CommandError::Failed(format!("{file} is there already: choose another name, or move it away")));
     }
-    let rewound = backup::write_snapshot(from(given)?, given.value("at"), &given.encryption(), Path::new(file))
+    // Without keys no encrypted backup is read, so that what nobody has spoken of was in clear before.
+    let (from, at, writing) = (from(given)?, given.value("at"), Writing::new(given)?);
+    let rewound = backup::write_snapshot_on(from, at, &given.encryption(), &writing.disk(), Path::new(file))
         .map_err(CommandError::Failed)?;
-    Ok(format!("Found {rewound}\nSnapshot saved at {file}\n"))
+    Ok(format!("Found {rewound}\nSnapshot saved at {file}\n{}", writing.remark()))
 }
 
 fn list(catalogue: &Catalogue) -> String {

@@ -2,6 +2,8 @@
 //!
 //! Here is the command line; the work is done in the files below, in `kelson::restore` and `kelson::export`.
 
+#[path = "snapshot/clear.rs"]
+pub mod clear;
 #[path = "snapshot/export.rs"]
 pub mod export;
 #[path = "snapshot/hashkv.rs"]

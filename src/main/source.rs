@@ -15,6 +15,7 @@ use kelson::config::number::{byte_size, parse_duration};
 use kelson::proto::etcdserverpb::auth_client::AuthClient;
 use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson::proto::etcdserverpb::{AuthenticateRequest, SnapshotRequest};
+use kelson::rpc::maintenance::UNLESS_ENCRYPTED;
 use kelson::storage::etcd_file::SnapshotReader;
 use kelson::storage::fs::{Disk, File, Open};
 use ring::digest::{Context, SHA256};
@@ -72,6 +73,8 @@ pub struct Source {
     identity: Identity,
     /// For all of it.
     timeout: Option<Duration>,
+    /// Whether a member that encrypts its data is to refuse a snapshot.
+    pub unless_encrypted: bool,
 }
 
 /// How members are met: with or without TLS, for how long, and by whom.
@@ -184,7 +187,7 @@ impl Source {
     pub fn with(access: Access, endpoint: &str, timeout: Option<Duration>) -> Result<Self, String> {
         let Access { config, how, dial_timeout, identity } = access;
         let (remote, how) = (Remote::new(&config, endpoint)?, how.connect_timeout(dial_timeout));
-        Ok(Self { endpoint: endpoint.to_owned(), remote, how, identity, timeout })
+        Ok(Self { endpoint: endpoint.to_owned(), remote, how, identity, timeout, unless_encrypted: false })
     }
 
     /// Name and password, if these were given.
@@ -235,7 +238,11 @@ impl Source {
     async fn fetch(&self, out: &dyn File, path: &Path, pieces: SyncSender<Bytes>) -> Result<String, String> {
         let session = self.log_in().await?;
         let mut client = MaintenanceClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-        let stream = client.snapshot(session.ask(SnapshotRequest {})).await;
+        let mut request = session.ask(SnapshotRequest {});
+        if self.unless_encrypted {
+            request.metadata_mut().insert(UNLESS_ENCRYPTED, MetadataValue::from_static("true"));
+        }
+        let stream = client.snapshot(request).await;
         let mut stream = stream.map_err(|status| self.refusal(&status))?.into_inner();
         let (mut version, mut progress, mut at) = (String::new(), Progress::new(), 0_u64);
         while let Some(piece) = stream.message().await.map_err(|status| self.refusal(&status))? {

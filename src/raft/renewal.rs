@@ -73,6 +73,11 @@ impl Renewal {
 }
 
 impl Node {
+    /// Whether what this member writes to its disk is encrypted.
+    pub fn is_encrypted(&self) -> bool {
+        self.log.cipher().and_then(Cipher::current).is_some()
+    }
+
     /// Looks what is left, and sees to it that it becomes less; whether it takes another snapshot.
     pub(super) async fn renew(&self, renewal: &mut Renewal) -> bool {
         let Some(cipher) = self.log.cipher() else { return false };

@@ -24,6 +24,13 @@ pub mod snapshot;
 
 pub use snapshot::{Blobs, Copies, Copy, SnapshotSource};
 
+/// In the head of a request for a snapshot that is going to lie in clear, though nobody has asked for that. A member that encrypts its
+/// data then refuses, before it has begun one; etcd takes no notice.
+pub const UNLESS_ENCRYPTED: &str = "kelson-unless-encrypted";
+/// What it says then.
+const ENCRYPTED: &str = "its data is encrypted: give --encryption-key-file or --encryption-kms for a snapshot that is, too, or \
+                         --in-clear for one that is not";
+
 /// Hashes of everything that wait for the one being computed.
 const HASHES_WAITING_MAX: usize = 64;
 
@@ -298,6 +305,9 @@ impl pb::maintenance_server::Maintenance for Maintenance {
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Blobs>, Status> {
         self.access.root(&Credentials::from(&request)).await?;
+        if request.metadata().contains_key(UNLESS_ENCRYPTED) && self.node.is_encrypted() {
+            return Err(Status::failed_precondition(ENCRYPTED));
+        }
         let started = self.node.meter().clock.now();
         let (blobs, version, node) = (self.copies.send()?, self.node.store().cluster_version(), self.node.clone());
         Ok(Response::new(Box::pin(Timed { blobs, started, sent_bytes: 0, version, node })))

@@ -157,7 +157,8 @@ async fn nothing_of_a_key_or_a_value_is_on_the_disk_in_clear() {
         holds(&member, 60).await;
         // What clients are sent is in clear, and for that nothing on the disk has to be.
         let saved = directory.path().join("saved.db");
-        let (is_saved, said) = run(&["snapshot", "save", saved.to_str().unwrap(), "--endpoints", &member.client_url]);
+        let (is_saved, said) =
+            run(&["ctl", "snapshot", "save", saved.to_str().unwrap(), "--endpoints", &member.client_url]);
         assert!(is_saved, "{said}");
         assert!(fs::read(&saved).unwrap().windows(11).any(|part| part == b"hidden-text"));
         has_backup(&member, 60).await;
@@ -169,7 +170,7 @@ async fn nothing_of_a_key_or_a_value_is_on_the_disk_in_clear() {
             &["inspect", data],
             &["backup", "verify", "--from", from],
             &["backup", "drill", "--from", from],
-            &["snapshot", "export", data, "--data-dir", directory.path().join("etcd").to_str().unwrap()],
+            &["export", "etcd-data-dir", data, "--data-dir", directory.path().join("etcd").to_str().unwrap()],
         ] {
             let (is_read, refused) = run(args);
             assert!(!is_read && refused.contains("--encryption-key-file"), "{args:?}: {refused}");
@@ -181,6 +182,53 @@ async fn nothing_of_a_key_or_a_value_is_on_the_disk_in_clear() {
             run(&["backup", "restore", "--from", from, "--data-dir", again.to_str().unwrap(), &flag]);
         assert!(is_restored && said.contains("60 keys"), "{said}");
         assert_eq!(in_clear(&again), Vec::<PathBuf>::new());
+    }
+}
+
+#[tokio::test]
+async fn a_snapshot_of_what_is_encrypted_is_in_clear_only_when_asked_for_so() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
+    let (file, from) = (KeyFile::new(directory.path(), &KEYS[..1]), path("backups"));
+    let mut member = Member::new(directory.path(), "m").with(&flags(Path::new(&from))).with(&[file.flag()]);
+    member.start(&initial_cluster([&member]), "new");
+    member.ready().await;
+    write(&member, 0..20).await;
+    // More than one encrypted piece, and than one message.
+    member.client().put("long", &NAMES[1].repeat(20_000)).await;
+    has_backup(&member, 21).await;
+    let key = file.flag();
+    for (group, source) in [("snapshot", ["--endpoints", &member.client_url]), ("backup", ["--from", &from])] {
+        let saved = path(group);
+        fs::create_dir(&saved).unwrap();
+        let [encrypted, clear] = ["encrypted.db", "clear.db"].map(|name| format!("{saved}/{name}"));
+        let save = |to: &str, more: &[&str]| run(&[&[group, "save", to], &source[..], more].concat());
+
+        let (is_saved, said) = save(&clear, &[]);
+        assert!(!is_saved && said.contains("--encryption-key-file"), "{group}: {said}");
+        let (is_saved, said) = save(&clear, &[&KeyFile::new(Path::new(&saved), &["none", KEYS[0]]).flag()]);
+        assert!(!is_saved && said.contains("--in-clear"), "{group}: {said}");
+        assert_eq!(fs::read_dir(&saved).unwrap().count(), 1, "nothing but these keys");
+
+        let (is_saved, said) = save(&encrypted, &[&key]);
+        assert!(is_saved && said.contains("It is encrypted"), "{group}: {said}");
+        let again = format!("{saved}/again");
+        let (is_restored, said) = run(&["snapshot", "restore", &encrypted, "--data-dir", &again, &key]);
+        assert!(is_restored && said.contains("21 keys"), "{group}: {said}");
+        assert_eq!(in_clear(Path::new(&saved)), Vec::<PathBuf>::new());
+        let (is_read, said) = run(&["snapshot", "status", &encrypted]);
+        assert!(!is_read && said.contains("--encryption-key-file"), "{group}: {said}");
+
+        // Backups need their key to be read; a member's snapshot needs none.
+        let (is_saved, said) = save(&clear, &["--in-clear", &key]);
+        assert_eq!(is_saved, group == "backup", "{said}");
+        assert!(is_saved || save(&clear, &["--in-clear"]).0);
+        assert_eq!(in_clear(Path::new(&saved)), [PathBuf::from(&clear)]);
+        for look in ["status", "hashkv"] {
+            let seen = run(&["snapshot", look, &clear]);
+            assert!(seen.0, "{seen:?}");
+            assert_eq!(run(&["snapshot", look, &encrypted, &key]), seen, "{group} {look}");
+        }
     }
 }
 

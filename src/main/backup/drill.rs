@@ -26,7 +26,7 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
     let scratch = tempfile::tempdir().map_err(CommandError::failed)?;
     let file = scratch.path().join("snapshot.db");
     let rewound =
-        backup::write_scratch(super::from(given)?, None, &given.encryption(), &file).map_err(CommandError::Failed)?;
+        backup::write_snapshot(super::from(given)?, None, &given.encryption(), &file).map_err(CommandError::Failed)?;
     let expected = rewound.past.store().hash_kv(0).map_err(CommandError::failed)?;
     let found = rewound.to_string();
     // The member will need the memory.

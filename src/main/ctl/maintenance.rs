@@ -5,6 +5,7 @@ use kelson::config::number::go_duration;
 use kelson::proto::etcdserverpb::alarm_request::AlarmAction;
 use kelson::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use kelson::proto::etcdserverpb::{AlarmMember, AlarmRequest, DefragmentRequest, DowngradeRequest, MoveLeaderRequest};
+use kelson::storage::fs::RealDisk;
 
 use super::client::{self, Client, Settings};
 use super::endpoint::CLUSTER;
@@ -182,7 +183,7 @@ async fn save(given: Given) -> Result<(), ExitError> {
     let given = &settings.given;
     let timeout = given.is_given("command-timeout").then(|| given.duration("command-timeout"));
     let source = Source::with(Access::clone(&settings.access), endpoint, timeout).map_err(interrupted)?;
-    print(snapshot::save::save(&source, &file).await.map_err(interrupted)?)
+    print(snapshot::save::save(&source, &RealDisk, &file).await.map_err(interrupted)?)
 }
 
 async fn defrag(given: Given) -> Result<(), ExitError> {

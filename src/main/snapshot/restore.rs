@@ -120,7 +120,7 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
     let scratch =
         scratch.map_err(|error| CommandError::Failed(format!("cannot write in {}: {error}", beside.display())))?;
     source.file = scratch.path().join("snapshot.db");
-    let rewound = backup::write_scratch(from, given.value("at"), &config.encryption, &source.file)
+    let rewound = backup::write_snapshot(from, given.value("at"), &config.encryption, &source.file)
         .map_err(CommandError::Failed)?;
     let restored = restore(&config, &source)?;
     Ok(format!("Found {rewound}\n{}", describe(&restored)))
