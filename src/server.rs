@@ -53,6 +53,7 @@ mod workers;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
@@ -74,8 +75,10 @@ use crate::raft::{self, Node};
 use crate::reserve::memory::limit_bytes;
 use crate::rpc::access::jwt;
 use crate::rpc::access::token::Tokens;
-use crate::state::Command;
+use crate::state::{Command, Store};
 use crate::storage::data_dir::DataDir;
+use crate::storage::etcd_file::SnapshotReader;
+use crate::storage::fs::Disk;
 use crate::storage::log::Log;
 use crate::tls::{self, Transports};
 use crate::watch::{self, Hub};
@@ -102,7 +105,7 @@ const WRITERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// See [`history_bytes`]: more than this is never of use.
 const HISTORY_BYTES_MAX: usize = 512 << 20;
 
-/// Parts of a member that only tests change.
+/// Parts of a member that only tests and drills change.
 pub(crate) struct Plumbing {
     /// Which ways to the other members are cut.
     pub links: Option<Links>,
@@ -112,11 +115,13 @@ pub(crate) struct Plumbing {
     pub disk: Option<MemoryDisk>,
     /// The ids of a member in memory that was there before: its own and its cluster's.
     pub ids: Option<(u64, u64)>,
+    /// What a new member in memory holds from its beginning.
+    pub store: Option<Store>,
 }
 
 impl Default for Plumbing {
     fn default() -> Self {
-        Self { links: None, clock: Clock::system(), disk: None, ids: None }
+        Self { links: None, clock: Clock::system(), disk: None, ids: None, store: None }
     }
 }
 
@@ -307,6 +312,27 @@ impl Server {
         Self::start_with(config, Plumbing::default()).await
     }
 
+    /// Starts a new cluster of one member in memory, which holds what a restore takes from the snapshot `file` of `disk`.
+    ///
+    /// # Errors
+    /// [`Error`]; nothing is left running.
+    ///
+    /// # Panics
+    /// If `config` names a data directory.
+    #[doc(hidden)]
+    pub async fn start_on_snapshot(config: Config, disk: Arc<dyn Disk>, file: &Path) -> Result<Self, Error> {
+        assert!(config.data_dir.is_none(), "no directory would hold what the member begins with");
+        let source = restore::Source { file: file.to_owned(), ..restore::Source::default() };
+        let read = move || {
+            let file = SnapshotReader::open_on(&*disk, &source.file)?;
+            file.verify_hash()?;
+            restore::read(&file, &source)
+        };
+        let read = tokio::task::spawn_blocking(read).await.map_err(io::Error::other)?;
+        let (store, _) = read.map_err(|error| Error::Recovery(error.to_string()))?;
+        Self::start_with(config, Plumbing { store: Some(store), ..Plumbing::default() }).await
+    }
+
     /// As [`Server::start`], with parts that only tests change.
     ///
     /// # Errors
@@ -367,6 +393,12 @@ impl Server {
         let opened = match survivor::go_on_alone(&config, opened, &dial).await? {
             Some(opened) => opened,
             None => open().await.map_err(io::Error::other)??,
+        };
+        let opened = match plumbing.store.map(Arc::new) {
+            Some(store) => {
+                recover::Opened { checkpoint: Checkpoint::memory_only(&store, clock.clone()), store, ..opened }
+            }
+            None => opened,
         };
         let identify::Identified { identity, initial_members } =
             identify::identify(&config, &opened, plumbing.ids, &dial).await?;

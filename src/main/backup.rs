@@ -26,7 +26,7 @@ const HELP: &str =
 Usage:
   kelson backup list --from PLACE                     Say which points in time can be had.
   kelson backup verify --from PLACE                   Read everything and say what is damaged or missing.
-  kelson backup drill --from PLACE                    Start a member on the newest state, and compare hashes.
+  kelson backup drill --from PLACE                    Start a member in memory on the newest state, compare hashes.
   kelson backup save FILE --from PLACE [--at WHEN]    Make a snapshot file of a point in time, also for etcdutl.
   kelson backup restore --from PLACE [--at WHEN] --data-dir DIR
                                                       Make a member's data directory of it; kelson restore for short.

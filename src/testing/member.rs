@@ -126,6 +126,7 @@ impl Member {
             clock: self.clock.clone(),
             disk: self.disk.clone(),
             ids: self.ids.filter(|_| self.disk.is_some()),
+            store: None,
         };
         let config = self.config.clone();
         async move {

@@ -230,6 +230,11 @@ async fn a_snapshot_of_what_is_encrypted_is_in_clear_only_when_asked_for_so() {
             assert_eq!(run(&["snapshot", look, &encrypted, &key]), seen, "{group} {look}");
         }
     }
+
+    // A drill has no use for a disk: here it has none.
+    let mut drill = Command::new(KELSON);
+    let drill = drill.args(["backup", "drill", "--from", &from, &key]).env("TMPDIR", path("absent")).output().unwrap();
+    assert!(String::from_utf8_lossy(&drill.stdout).contains("21 keys"), "{drill:?}");
 }
 
 #[tokio::test]

@@ -1,8 +1,11 @@
 //! `kelson backup drill`: shows that a member starts on the newest backup and holds what the cluster held.
 
+use std::path::Path;
+use std::sync::Arc;
+
+use kelson::backup;
 use kelson::backup::rewind::compare;
-use kelson::backup::{self};
-use kelson::restore::{self, Source};
+use kelson::storage::fs::{Disk, SimDisk};
 use kelson::{Config, Server};
 
 use super::{CommandError, Given, open};
@@ -10,10 +13,11 @@ use super::{CommandError, Given, open};
 /// Before the flags.
 pub const HELP: &str =
     "Shows that the backups are good for something, on this machine and without touching any member: makes the newest
-state, starts a member on it that nobody else sees, and compares its hash with that of the backup. Where there
+state, starts a member on it, in memory and without a port, and compares its hash with that of the backup. Where there
 are two snapshots, the newer one is also made from the older one and the log between, and compared.
 
-It takes as much room in the directory for temporary files (TMPDIR) as two members with these data.
+It takes two to three times as much memory as the data has bytes, and writes nothing of it to a disk. Only a snapshot in
+an object store is fetched into the directory for temporary files (TMPDIR), as it is there: encrypted, if it is.
 
 Usage:
   kelson backup drill --from PLACE
@@ -23,20 +27,18 @@ Usage:
 pub fn run(given: &Given) -> Result<String, CommandError> {
     let (depot, catalogue) = open(given)?;
     let compared = compare(&*depot, &catalogue).map_err(CommandError::Failed)?;
-    let scratch = tempfile::tempdir().map_err(CommandError::failed)?;
-    let file = scratch.path().join("snapshot.db");
-    let rewound =
-        backup::write_snapshot(super::from(given)?, None, &given.encryption(), &file).map_err(CommandError::Failed)?;
+    let (disk, file): (Arc<dyn Disk>, _) = (Arc::new(SimDisk::new()), Path::new("/snapshot.db"));
+    let rewound = backup::write_snapshot_on(super::from(given)?, None, &given.encryption(), &disk, file)
+        .map_err(CommandError::Failed)?;
     let expected = rewound.past.store().hash_kv(0).map_err(CommandError::failed)?;
     let found = rewound.to_string();
     // The member will need the memory.
     drop(rewound);
-    let config =
-        Config { data_dir: Some(scratch.path().join("member")), encryption: given.encryption(), ..Config::for_test() };
-    restore::restore(&config, &Source { file, ..Source::default() }).map_err(CommandError::failed)?;
+    // No port: what was encrypted is not for whoever else is on this machine.
+    let config = Config { listen_client_urls: Vec::new(), ..Config::for_test() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CommandError::failed)?;
     let (hash, keys) = runtime.block_on(async {
-        let server = Server::start(config).await.map_err(CommandError::failed)?;
+        let server = Server::start_on_snapshot(config, disk, file).await.map_err(CommandError::failed)?;
         let store = server.node().store();
         let seen = (store.hash_kv(0).map_err(CommandError::failed)?, store.sizes().keys);
         server.shutdown().await;
