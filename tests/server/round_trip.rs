@@ -1,0 +1,131 @@
+//! etcd → kelson → etcd → kelson on one set of data with users, roles and leases, to which each of them adds. It needs etcd's
+//! programs as `snapshot` does.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::port::free_url;
+use crate::stores::{KELSON, LEASE, Member, Scratch, peers, run, text};
+
+const ROOT: &str = "root:secret";
+/// Who may write below `/first/`, and nowhere else.
+const FIRST: &str = "first:first's";
+
+/// etcd's own client, at one member.
+struct Etcdctl<'a> {
+    peers: &'a Path,
+    member: &'a Member,
+}
+
+/// What has to be the same before and after a move.
+#[derive(Debug, PartialEq)]
+struct Held {
+    /// Of each revision behind the compaction: the hash, its revision, and that of the compaction.
+    hashes: Vec<[i64; 3]>,
+    keys: Value,
+    /// Each with its granted time and its keys.
+    leases: Vec<[Value; 3]>,
+    /// Whether it is on and at which revision, and every user and role.
+    auth: Vec<String>,
+}
+
+impl Etcdctl<'_> {
+    fn root(&self, args: &[&str]) -> String {
+        text(self.peers.join("etcdctl"), &[&["--endpoints", &self.member.url, "--user", ROOT], args].concat())
+    }
+
+    fn json(&self, args: &[&str]) -> Value {
+        serde_json::from_str(&self.root(&[args, &["-w", "json"]].concat())).unwrap()
+    }
+
+    fn may(&self, args: &[&str]) -> bool {
+        run(self.peers.join("etcdctl"), &[&["--endpoints", &self.member.url], args].concat()).status.success()
+    }
+
+    /// Adds a user with a role, and a lease with a key that he writes; rewrites one key and deletes another.
+    fn add(&self, name: &str) {
+        let (user, prefix) = (format!("{name}:{name}'s"), format!("/{name}/"));
+        self.root(&["user", "add", &user]);
+        self.root(&["role", "add", name]);
+        self.root(&["role", "grant-permission", name, "readwrite", &prefix, "--prefix"]);
+        self.root(&["user", "grant-role", name, name]);
+        let lease = format!("{:x}", self.json(&["lease", "grant", "900"])["ID"].as_i64().unwrap());
+        assert!(self.may(&["--user", &user, "put", &format!("{prefix}leased"), name, "--lease", &lease]));
+        assert!(self.may(&["--user", FIRST, "put", "/first/last", name]), "his password and his rights are there");
+        assert!(!self.may(&["--user", FIRST, "put", "/other", name]) && !self.may(&["get", "/first/last"]));
+        self.root(&["put", "/gone", name]);
+        self.root(&["del", "/gone"]);
+    }
+
+    fn held(&self) -> Held {
+        let hash = |revision: i64| {
+            let answer = self.json(&["endpoint", "hashkv", "--rev", &revision.to_string()]);
+            ["hash", "hash_revision", "compact_revision"].map(|name| answer[0]["HashKV"][name].as_i64().unwrap())
+        };
+        let [_, newest, compacted] = hash(0);
+        let mut ids: Vec<_> = self.root(&["lease", "list"]).lines().skip(1).map(str::to_owned).collect();
+        ids.sort();
+        let lease = |id: &String| {
+            let lease = self.json(&["lease", "timetolive", id, "--keys"]);
+            ["id", "granted-ttl", "keys"].map(|name| lease.get(name).unwrap().clone())
+        };
+        let mut auth = vec![self.root(&["auth", "status"])];
+        for kind in ["user", "role"] {
+            auth.extend(self.root(&[kind, "list"]).lines().map(|name| self.root(&[kind, "get", name])));
+        }
+        Held {
+            hashes: (compacted + 1..=newest).map(hash).collect(),
+            keys: self.json(&["get", "", "--prefix"])["kvs"].take(),
+            leases: ids.iter().map(lease).collect(),
+            auth,
+        }
+    }
+}
+
+#[tokio::test]
+async fn from_etcd_and_back_and_from_etcd_again_nothing_is_lost() {
+    let Some(peers) = peers() else { return };
+    let (scratch, peers, peer) = (Scratch::new(), peers.as_path(), free_url());
+    let [first, back, file, last] = ["first", "back", "s.db", "last"].map(|name| scratch.path(name));
+    // Each call of etcdctl logs in.
+    let start = async |program: &Path, dir: &str, more: &[&str]| {
+        Member::start_with(program, dir, Some(&peer), None, &[more, &["--bcrypt-cost=4"]].concat()).await
+    };
+    let (etcd, kelson) = (peers.join("etcd"), Path::new(KELSON));
+    let who = ["--initial-advertise-peer-urls", &peer];
+
+    let member = start(&etcd, &first, &[]).await;
+    let client = member.client().await;
+    client.fill().await;
+    client.goes_on_behind(client.see().await.revision).await;
+    client.delete("/after", "").await;
+    client.let_in_only("root", "secret").await;
+    let etcdctl = Etcdctl { peers, member: &member };
+    etcdctl.add("first");
+    let mut held = etcdctl.held();
+    assert!(held.hashes.len() > 20 && held.leases.iter().any(|[id, ..]| *id == LEASE), "{held:?}");
+    let mut goes_on = |member: &Member, name: &str| {
+        let etcdctl = Etcdctl { peers, member };
+        assert_eq!(etcdctl.held(), held, "before {name} is added");
+        etcdctl.add(name);
+        held = etcdctl.held();
+    };
+
+    // Killed, so that the newest is in its log only.
+    drop(member);
+    let member = start(kelson, &first, &[&who[..], &["--migrate-from-etcd"]].concat()).await;
+    goes_on(&member, "second");
+
+    drop(member);
+    text(KELSON, &[&["export", "etcd-data-dir", &first, "--data-dir", &back], &who[..]].concat());
+    let member = start(&etcd, &back, &[]).await;
+    goes_on(&member, "third");
+
+    Etcdctl { peers, member: &member }.root(&["snapshot", "save", &file]);
+    drop(member);
+    text(KELSON, &[&["restore", &file, "--data-dir", &last], &who[..]].concat());
+    let member = start(kelson, &last, &who).await;
+    goes_on(&member, "fourth");
+    assert_eq!((held.leases.len(), held.auth.len()), (2 + 4, 1 + 2 * 5), "{held:?}");
+}
