@@ -57,9 +57,14 @@ const WARNING_LETTERS: usize = 300;
 
 async fn explain(given: Given) -> Result<(), ExitError> {
     let mut observer = Observer::new(&given, PATIENCE).await?;
-    let before = observer.look().await;
-    sleep(given.duration("time")).await;
-    let now = observer.look().await;
+    let (before, now) = match observer.look().await {
+        // A second look is for what members do meanwhile.
+        first if is_silent(&first) => (Vec::new(), first),
+        first => {
+            sleep(given.duration("time")).await;
+            (first, observer.look().await)
+        }
+    };
     let endpoints = now.iter().flat_map(|cluster| &cluster.members).filter(|seen| seen.vitals.is_ok());
     let observer = &observer;
     let pages = endpoints.map(|seen| async move { (seen.endpoint.clone(), pages(observer, &seen.endpoint).await) });
@@ -79,11 +84,16 @@ async fn explain(given: Given) -> Result<(), ExitError> {
             print(format!("All that was read is in {path}\n"))?;
         }
     }
-    match now.iter().all(|cluster| cluster.vitals().next().is_none()) {
+    match is_silent(&now) {
         true => Err(ExitError::silent(exit::CONNECTION)),
         false if findings.iter().any(|finding| finding.is_problem) => Err(ExitError::silent(exit::ERROR)),
         false => Ok(()),
     }
+}
+
+/// Whether nobody answers.
+fn is_silent(clusters: &[Cluster]) -> bool {
+    clusters.iter().all(|cluster| cluster.vitals().next().is_none())
 }
 
 /// The pages of one member; etcd has some of them.
@@ -120,16 +130,23 @@ fn list(findings: &[Finding]) -> String {
     text
 }
 
-/// The newest lines of the members' logs.
+/// The newest lines of the members' logs. Members in one process have one log, which is shown once.
 fn warnings(cluster: &Cluster, pages: &BTreeMap<String, MemberReport>) -> String {
-    let mut text = String::new();
+    let mut logs: Vec<(Vec<String>, &[Value])> = Vec::new();
     for seen in &cluster.members {
-        let Some(lines) = pages.get(&seen.endpoint).and_then(|pages| pages.report["warnings"].as_array()) else {
-            continue;
-        };
-        if !lines.is_empty() {
-            text += &format!("Recent warnings of {}:\n", seen.name());
+        let lines = pages.get(&seen.endpoint).and_then(|pages| pages.report["warnings"].as_array());
+        let Some(lines) = lines.filter(|lines| !lines.is_empty()) else { continue };
+        // A line has its time to the microsecond. The log may have grown from one member's answer to another's.
+        let is_same = |other: &[Value]| other.contains(&lines[0]) || lines.contains(&other[0]);
+        match logs.iter_mut().find(|(_, other)| is_same(other)) {
+            Some((names, _)) => names.push(seen.name()),
+            None => logs.push((vec![seen.name()], lines)),
         }
+    }
+    let mut text = String::new();
+    for (mut names, lines) in logs {
+        names.sort();
+        text += &format!("Recent warnings of {}:\n", names.join(", "));
         for line in lines[lines.len().saturating_sub(WARNINGS_SHOWN)..].iter().filter_map(Value::as_str) {
             let line = in_words(line);
             let line = line.chars().filter(|letter| !letter.is_control()).take(WARNING_LETTERS);

@@ -307,7 +307,12 @@ async fn vitals(client: &Client, clock: &Clock) -> Result<Vitals, String> {
             answer => answer,
         }
     };
-    let status = asked.await.map_err(|error| client.trouble().unwrap_or_else(|| error.to_string()))?;
+    let status = tokio::select! {
+        status = asked => status.map_err(|error| error.to_string()),
+        // That is an answer, too, and waiting would not make it another.
+        () = client.refused() => Err("nothing listens there".to_owned()),
+    };
+    let status = status.map_err(|error| client.trouble().unwrap_or(error))?;
     let begin = clock.now();
     let (page, at) = (client.page("/metrics").await, clock.now());
     let ahead_seconds =

@@ -4,7 +4,10 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use kelson::proto::etcdserverpb::alarm_request::AlarmAction;
 use kelson::proto::etcdserverpb::kv_client::KvClient;
+use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kelson::proto::etcdserverpb::{AlarmRequest, AlarmType};
 
 use crate::common;
 use crate::common::put;
@@ -39,6 +42,34 @@ fn nobody_who_answers_is_an_exit_code_of_its_own() {
         let text = String::from_utf8(output.stdout).unwrap();
         assert!(text.contains("127.0.0.1:1 is not reached"), "an address without its flag: {text}");
     }
+}
+
+/// It asked twice, for five seconds each time, and said nothing meanwhile.
+#[test]
+fn a_port_at_which_nothing_listens_is_not_waited_for() {
+    for command in ["explain", "top"] {
+        let long = if command == "explain" { "--time=1m" } else { "--once" };
+        let clock = kelson::clock::Clock::system();
+        let begin = clock.now();
+        let (text, code) = ask(command, "127.0.0.1:1", &[long]);
+        assert!((clock.now() - begin).as_secs() < 5, "{command} waited for an answer:\n{text}");
+        assert!(text.contains("Connection refused") && code == Some(2), "{text}");
+        assert!(command == "top" || text.contains("kelson explain HOST:PORT"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn the_one_log_of_members_in_one_process_is_shown_once() {
+    let (_members, mut stdout) = start(Command::new(KELSON).args(["dev", "--members=3"]));
+    let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().to_owned();
+    let channel = tonic::transport::Endpoint::from_shared(endpoint.clone()).unwrap().connect().await.unwrap();
+    let raise = AlarmRequest { action: AlarmAction::Activate.into(), member_id: 1, alarm: AlarmType::Nospace.into() };
+    MaintenanceClient::new(channel).alarm(raise).await.unwrap();
+    // That it is not healthy is a warning in the log.
+    page(&endpoint, "/health").await;
+    let (text, _) = ask("explain", &endpoint, &["--time=10ms"]);
+    let heads: Vec<_> = text.lines().filter(|line| line.starts_with("Recent warnings")).collect();
+    assert_eq!(heads, ["Recent warnings of member-0, member-1, member-2:"], "{text}");
 }
 
 #[tokio::test]

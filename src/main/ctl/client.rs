@@ -18,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use kelson::dns;
 use kelson::raft::peers::Io;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -87,6 +88,8 @@ struct Members {
     next: AtomicUsize,
     // Guards the reason why there is no connection, for whoever waited in vain.
     trouble: Mutex<Option<String>>,
+    /// Wakes whoever does not want to wait for a member that is not there.
+    refusal: Notify,
 }
 
 /// How something is asked for, whatever the answer is: see [`keep`].
@@ -287,6 +290,10 @@ impl Members {
                         Err(error) => {
                             let endpoint = &self.all[place % self.all.len()].0;
                             *self.trouble.lock() = Some(format!("{endpoint} is not reached: {error}"));
+                            // The second is said of a socket's path.
+                            if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) {
+                                self.refusal.notify_waiters();
+                            }
                         }
                     },
                     () = sleep(HEAD_START), if begun < self.all.len() => {}
@@ -317,7 +324,8 @@ impl Client {
         let remote = |endpoint: &String| Ok((endpoint.clone(), Remote::new(&access.config, endpoint)?));
         let all: Result<Vec<_>, String> = endpoints.iter().map(remote).collect();
         let all = all.map_err(ExitError::args)?;
-        let members = Arc::new(Members { all, next: AtomicUsize::new(0), trouble: Mutex::new(None) });
+        let (trouble, refusal) = (Mutex::new(None), Notify::new());
+        let members = Arc::new(Members { all, next: AtomicUsize::new(0), trouble, refusal });
         let session = Mutex::new(Session { channel: connect(&members, &access), token: None });
         let limit = |name, default| match usize::try_from(given.int(name)) {
             Ok(0) | Err(_) => default,
@@ -379,6 +387,11 @@ impl Client {
     /// Why nobody was reached the last time.
     pub fn trouble(&self) -> Option<String> {
         self.members.trouble.lock().clone()
+    }
+
+    /// Ends when it next turns out that nothing listens at one of the endpoints. Requests go on trying, as etcdctl's do.
+    pub fn refused(&self) -> impl Future<Output = ()> {
+        self.members.refusal.notified()
     }
 
     /// What there is now.

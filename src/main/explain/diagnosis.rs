@@ -113,6 +113,10 @@ fn find_absent(cluster: &Cluster, findings: &mut Findings) {
             _ if id == 0 && ["user name", "authentication", "auth token", "permission"].iter().any(|word| reason.contains(word)) => {
                 findings.problem(format!("{endpoint}: {reason}"), "Give --user NAME:PASSWORD of somebody who may ask");
             }
+            _ if id == 0 && reason.contains("Connection refused") => findings.problem(
+                reason,
+                "Nothing listens there: start a member, or give the address at which one has its clients: kelson explain HOST:PORT",
+            ),
             _ if id == 0 => findings.problem(
                 format!("{endpoint}: {reason}"),
                 "Is a member running there? Over TLS write https:// before the address, and give --cacert, --cert and --key",
