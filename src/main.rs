@@ -10,6 +10,8 @@ mod backup;
 mod check;
 #[path = "main/client.rs"]
 mod client;
+#[path = "main/commit.rs"]
+mod commit;
 #[path = "main/ctl.rs"]
 mod ctl;
 #[path = "main/dev.rs"]
@@ -148,12 +150,13 @@ enum Command {
 fn main() -> ExitCode {
     pages::start_small();
     metrics::set_allocated(allocator::allocated_bytes);
+    help::set_commit(commit::checked_out());
     let mut args: Vec<_> = std::env::args_os().collect();
     let program = if args.is_empty() { OsString::new() } else { args.remove(0) };
     let is_named = args.first().is_some_and(|first| first == "server");
     match take_command(&program, &mut args) {
         Ok(Command::Server) => serve(args, if is_named { help::server } else { help::text }),
-        Ok(Command::Version) => print(&format!("kelson {}, as etcd {ETCD_VERSION}\n", help::build())),
+        Ok(Command::Version) => print(&format!("kelson {}, as etcd {ETCD_VERSION}\n", help::build_shown())),
         Ok(Command::Dev) => dev::run(args),
         Ok(Command::Check) => check::run(args),
         Ok(Command::Snapshot) => snapshot::run(args),

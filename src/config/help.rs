@@ -1,5 +1,7 @@
 //! What `--help` and `--version` print, made from the table of flags.
 
+use std::sync::OnceLock;
+
 use super::flag::{Flag, Honour};
 use super::gates::GATES;
 use super::{ETCD_VERSION, flags};
@@ -75,9 +77,28 @@ fn all_flags() -> String {
     text
 }
 
-/// Kelson's own version, and the commit if the build knows it.
+/// The commit that a release is made of.
+const RELEASED: Option<&str> = option_env!("KELSON_COMMIT");
+/// The one that any other program is made of, as it says itself: were it known here, each commit would compile the library again.
+static CHECKED_OUT: OnceLock<Option<&str>> = OnceLock::new();
+
+/// Lets the program say once which commit was checked out when it was compiled.
+pub fn set_commit(commit: Option<&'static str>) {
+    CHECKED_OUT.get_or_init(|| commit);
+}
+
+/// Kelson's own version, and a release's commit. It is the same in all programs that are made of one library.
 pub fn build() -> String {
-    let commit = option_env!("KELSON_COMMIT").map(|commit| format!("+{commit}"));
+    with_commit(RELEASED)
+}
+
+/// As [`build`], for people: with the commit of a checkout, too.
+pub fn build_shown() -> String {
+    with_commit(RELEASED.or(CHECKED_OUT.get().copied().flatten()))
+}
+
+fn with_commit(commit: Option<&str>) -> String {
+    let commit = commit.map(|commit| format!("+{commit}"));
     format!("{}{}", env!("CARGO_PKG_VERSION"), commit.unwrap_or_default())
 }
 
@@ -86,7 +107,7 @@ pub fn version() -> String {
     let warning = mutants::warning().map(|warning| format!("{warning}\n")).unwrap_or_default();
     format!(
         "etcd Version: {ETCD_VERSION}\nGit SHA: kelson-{}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n{warning}",
-        build(),
+        build_shown(),
         std::env::consts::OS,
         go_arch(std::env::consts::ARCH),
     )

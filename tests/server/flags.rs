@@ -395,6 +395,19 @@ fn version_has_etcds_four_lines() {
 }
 
 #[test]
+fn a_program_that_is_made_of_a_checkout_says_of_which_commit() {
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+    let [own, etcds] = ["version", "--version"].map(|word| String::from_utf8(kelson(&[word]).stdout).unwrap());
+    let build = own.strip_prefix("kelson ").and_then(|rest| rest.split(',').next()).unwrap();
+    assert!(etcds.contains(&format!("Git SHA: kelson-{build}\n")), "{etcds}");
+    // Somebody may have committed since the build.
+    if let Ok(log) = std::fs::read_to_string(root.join(".git/logs/HEAD")) {
+        let commit = build.split_once('+').unwrap().1;
+        assert!(commit.len() == 10 && log.contains(&format!(" {commit}")), "{own}");
+    }
+}
+
+#[test]
 fn the_program_ends_with_etcds_exit_codes() {
     let unreadable = kelson(&["--heartbeat-interval=abc"]);
     assert_eq!(unreadable.status.code(), Some(2));
