@@ -13,24 +13,38 @@
 #        tests/kubernetes/run.sh move [--quick] [--pods N] [--keep DIR]
 # moves a running control plane from etcd to kelson, back, and to kelson again, under load and with processes killed on the way.
 #
+#        tests/kubernetes/run.sh memory [--keep DIR]
+# says how much memory kelson takes, and etcd, a minute after a control plane with three nodes has started on it.
+#
 # environment:
 #   KELSON     the binary (default target/release/kelson)
 #   KUBE_BIN   folder of the control plane's binaries (default ~/.cache/kelson-kube/bin, filled by build.sh)
+#   KUBE_FROM  conda-forge: takes that one's Kubernetes 1.34 with micromamba, in a minute, instead of KUBE_BIN; it is kept in
+#              ~/.cache/kelson-kube/conda-forge
 #   ETCD       etcd 3.7 (default from the PATH, then ~/.cache/kelson-peers/etcd)
 #
 # Needs python3 and openssl, no root and no containers. Listens on 127.0.0.1 only, on free ports. Stops what it started. Under 10 minutes a store.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 export KELSON=${KELSON:-$(cd "$here/../.." && pwd)/target/release/kelson}
-export KUBE_BIN=${KUBE_BIN:-$HOME/.cache/kelson-kube/bin}
+case ${KUBE_FROM:-source} in
+source) export KUBE_BIN=${KUBE_BIN:-$HOME/.cache/kelson-kube/bin} ;;
+conda-forge)
+  prefix=$HOME/.cache/kelson-kube/conda-forge
+  export KUBE_BIN=$prefix/bin
+  [ -x "$KUBE_BIN/kube-scheduler" ] ||
+    micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge kubernetes-server=1.34.3
+  ;;
+*) echo "KUBE_FROM is source or conda-forge, not $KUBE_FROM" >&2 && exit 2 ;;
+esac
 export ETCD=${ETCD:-$(command -v etcd || echo "$HOME/.cache/kelson-peers/etcd")}
 for program in kube-apiserver kube-controller-manager kube-scheduler; do
   [ -x "$KUBE_BIN/$program" ] || { "$here/build.sh" "$KUBE_BIN" && break; }
 done
 export PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 scenario=scenario
-if [ "${1:-}" = move ]; then
-  scenario=move
+if [ "${1:-}" = move ] || [ "${1:-}" = memory ]; then
+  scenario=$1
   shift
 fi
 exec python3 "$here/$scenario.py" "$@"
