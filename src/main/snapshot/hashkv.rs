@@ -35,9 +35,6 @@ pub const FLAGS: &[Flag] = &[
     output::FLAG,
 ];
 
-/// How often a file is read for its hash: first for what a compaction has left of it.
-const PASSES: u64 = 2;
-
 /// Runs the command.
 pub fn run(given: &Given) -> Result<String, CommandError> {
     let file = given.file().map_err(CommandError::Usage)?;
@@ -57,9 +54,13 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
 /// What is wrong with the file or the revision.
 pub fn items(disk: Arc<dyn Disk>, path: &Path, revision: i64) -> Result<[Item; 3], String> {
     let open = |disk: &dyn Disk| SnapshotReader::open_on(disk, path).map_err(|error| error.to_string());
-    let (bytes, progress) = (open(&*disk)?.used_bytes(), Mutex::new(Progress::new()));
-    let note = Arc::new(move |read, of| progress.lock().note(read / PASSES, of / PASSES));
-    let hash = open(&*counted::on(disk, bytes.saturating_mul(PASSES), note))?.hash_kv(revision);
+    let file = open(&*disk)?;
+    let meta = file.meta().map_err(|error| error.to_string())?;
+    // What a compaction has left is looked for in a pass of its own.
+    let passes = if meta.scheduled_compact.or(meta.finished_compact).is_some() { 2 } else { 1 };
+    let (bytes, progress) = (file.used_bytes(), Mutex::new(Progress::new()));
+    let note = Arc::new(move |read, of| progress.lock().note(read / passes, of / passes));
+    let hash = open(&*counted::on(disk, bytes.saturating_mul(passes), note))?.hash_kv(revision);
     let HashKv { hash, revision, compact_revision } = hash.map_err(|error| error.to_string())?;
     let item = |names, value: i64| Item { names, shown: value.to_string(), value: value.into() };
     Ok([
