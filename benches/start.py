@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what somebody waits for who has just begun: the first answer of `kelson dev`, fixtures, the status page. A Markdown table.
 
-    benches/start.py                     two minutes, and the time to build
+    benches/start.py                     two minutes, and the time to build: kelson, and packages/rust
     benches/start.py --kelson PROGRAM    of one that is built
 
 Needs Python 3 and cargo; Node and Chromium for the page, which tests/ui/look.mjs uses and measures; Go, Node and a JDK
@@ -79,6 +79,7 @@ const { start } = require(process.argv[1]);
   }
 })();
 """
+# Rust's is packages/rust/examples/start.rs.
 JAVA = """
 class Start {
     public static void main(String[] arguments) {
@@ -128,6 +129,10 @@ def fixture_commands(scratch: Path) -> dict[str, list]:
         (scratch / "Start.java").write_text(JAVA)
         subprocess.run(["javac", "-d", scratch, "-sourcepath", PACKAGES / "java/src/main/java", scratch / "Start.java"], check=True)
         commands["Java"] = ["java", "-cp", scratch, "Start"]
+    if has("Rust", "cargo"):
+        # As in a test: not optimised, and of the source, whatever program is given.
+        shutil.copy(compare.REPOSITORY / "Cargo.lock", PACKAGES / "rust")
+        commands["Rust"] = [compare.built(["build", "--manifest-path", "packages/rust/Cargo.toml", "--example", "start"], "start")]
     return commands
 
 
