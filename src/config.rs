@@ -8,13 +8,19 @@ mod audit;
 mod draft;
 mod file;
 mod flag;
+#[doc(hidden)]
 pub mod flags;
 pub mod gates;
+#[doc(hidden)]
 pub mod help;
+#[doc(hidden)]
 pub mod ids;
 mod list;
+#[doc(hidden)]
 pub mod logging;
+#[doc(hidden)]
 pub mod near;
+#[doc(hidden)]
 pub mod number;
 pub mod tls;
 pub mod url;
