@@ -113,9 +113,12 @@ class Server:
     port: int = 0
     runs: dict[str, list[dict]] = field(default_factory=dict)
     quota_bytes: int = 8 << 30
+    # What shows that it answers.
+    probe: list[str] = field(default_factory=lambda: ["put"])
+    flags: list[str] = field(default_factory=list)
 
     def start(self, load: Path) -> None:
-        """Starts it, and returns once it has answered a put."""
+        """Starts it, and returns once it has answered."""
         self.port, peer_port = free_ports(2)
         client, peer = f"http://127.0.0.1:{self.port}", f"http://127.0.0.1:{peer_port}"
         log = open(self.directory / "server.log", "wb")
@@ -124,11 +127,11 @@ class Server:
              "--listen-client-urls", client, "--advertise-client-urls", client,
              "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
              "--initial-cluster", f"bench={peer}", "--log-level", "warn",
-             "--quota-backend-bytes", str(self.quota_bytes)],
+             "--quota-backend-bytes", str(self.quota_bytes), *self.flags],
             stdout=log, stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL)
         log.close()
         deadline = time.monotonic() + START_TIMEOUT_SECONDS
-        probe = [str(load), "--endpoint", f"127.0.0.1:{self.port}", "--requests", "1", "--warm-up", "0", "put"]
+        probe = [str(load), "--endpoint", f"127.0.0.1:{self.port}", "--requests", "1", "--warm-up", "0", *self.probe]
         while subprocess.run(probe, capture_output=True, timeout=60, check=False).returncode != 0:
             if self.process.poll() is not None:
                 sys.exit(f"{self.label} ended with code {self.process.returncode}:\n{self.log_tail()}")

@@ -3,11 +3,8 @@
 use std::error::Error;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use bytes::Bytes;
 use kelson::Config;
 use kelson::clock::Clock;
 use kelson::config::Discovery;
@@ -17,7 +14,7 @@ use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson::proto::etcdserverpb::{AuthenticateRequest, SnapshotRequest};
 use kelson::rpc::maintenance::UNLESS_ENCRYPTED;
 use kelson::storage::etcd_file::SnapshotReader;
-use kelson::storage::fs::{Disk, File, Open};
+use kelson::storage::fs::{Disk, File};
 use ring::digest::{Context, SHA256};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use tonic::metadata::{Ascii, MetadataValue};
@@ -59,8 +56,9 @@ const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(6);
 /// A member without users says so to whoever names one; he needs no token then.
 const NO_USERS: &str = "authentication is not enabled";
-/// Pieces of a snapshot, of 32 KiB each, that wait to be hashed.
-const PIECES_MAX: usize = 256;
+const BAR_COLUMNS: usize = 30;
+/// Frames are read one by one, which is felt with the 16 KiB that HTTP/2 begins with.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// How often a terminal is told how far a snapshot has come.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -149,6 +147,7 @@ impl Access {
             time.map_err(|error| format!("--{name} is a time such as 5s: {error}"))
         };
         let how = Endpoint::from_static("http://member")
+            .max_frame_size(FRAME_BYTES_MAX)
             .http2_keep_alive_interval(keepalive_interval(time("keepalive-time")?))
             .keep_alive_timeout(time("keepalive-timeout")?.unwrap_or(KEEPALIVE_TIMEOUT));
         let identity = Identity::new(given, ask)?;
@@ -219,9 +218,9 @@ impl Source {
     /// Takes the member's snapshot into a file of `disk`, checked and durable; returns the version of the data.
     pub async fn save(&self, disk: &dyn Disk, path: &Path) -> Result<String, String> {
         let at = |error: io::Error| format!("cannot write {}: {error}", path.display());
-        let out = disk.open(path, Open::Create).map_err(at)?;
-        let (hashing, pieces) = Hashing::start().map_err(|error| format!("cannot start a thread: {error}"))?;
-        let fetched = self.fetch(&*out, path, pieces);
+        let out = disk.create_long(path).map_err(at)?;
+        let mut hashing = Hashing::new();
+        let fetched = self.fetch(&*out, path, &mut hashing);
         let version = match self.timeout {
             None => fetched.await,
             Some(timeout) => tokio::time::timeout(timeout, fetched)
@@ -235,7 +234,7 @@ impl Source {
         if hashing.fits() { Ok(version) } else { Err(damaged(&"the SHA-256 does not match")) }
     }
 
-    async fn fetch(&self, out: &dyn File, path: &Path, pieces: SyncSender<Bytes>) -> Result<String, String> {
+    async fn fetch(&self, out: &dyn File, path: &Path, hashing: &mut Hashing) -> Result<String, String> {
         let session = self.log_in().await?;
         let mut client = MaintenanceClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut request = session.ask(SnapshotRequest {});
@@ -253,7 +252,7 @@ impl Source {
             if !piece.version.is_empty() {
                 version = piece.version;
             }
-            pieces.send(piece.blob).map_err(|_| "the thread that hashes has ended".to_owned())?;
+            hashing.add(&piece.blob);
         }
         Ok(version)
     }
@@ -328,30 +327,30 @@ pub fn ask_for_password(mut out: impl Write, question: &str) -> io::Result<Strin
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// Compares a snapshot with the hash at its end while it comes, on a thread of its own: that takes as long as everything else.
-struct Hashing(JoinHandle<bool>);
+/// Compares a snapshot with the hash at its end while it comes. On a thread of its own that would cost more, for the bytes are in this
+/// processor's cache.
+struct Hashing {
+    hash: Context,
+    /// The last bytes so far, which are the hash if no more come.
+    last: Vec<u8>,
+}
 
 impl Hashing {
-    /// Gives also the way for the pieces, which ends them when it goes.
-    fn start() -> io::Result<(Self, SyncSender<Bytes>)> {
-        let (to, pieces) = sync_channel::<Bytes>(PIECES_MAX);
-        let thread = std::thread::Builder::new().name("hash".to_owned()).spawn(move || {
-            let (mut hash, mut last) = (Context::new(&SHA256), Vec::new());
-            for piece in pieces {
-                // The last bytes of all are the hash.
-                last.extend_from_slice(&piece);
-                let rest = last.len().saturating_sub(SHA256.output_len());
-                hash.update(&last[..rest]);
-                last.drain(..rest);
-            }
-            hash.finish().as_ref() == last
-        })?;
-        Ok((Self(thread), to))
+    fn new() -> Self {
+        Self { hash: Context::new(&SHA256), last: Vec::new() }
     }
 
-    /// Whether the hash fits; waits for the end.
+    fn add(&mut self, piece: &[u8]) {
+        let length = SHA256.output_len();
+        let (image, end) = piece.split_at(piece.len().saturating_sub(length));
+        let passed = (self.last.len() + end.len()).saturating_sub(length);
+        self.hash.update(self.last.drain(..passed).as_slice());
+        self.hash.update(image);
+        self.last.extend_from_slice(end);
+    }
+
     fn fits(self) -> bool {
-        self.0.join().unwrap_or(false)
+        self.hash.finish().as_ref() == self.last
     }
 }
 
@@ -372,7 +371,7 @@ impl Progress {
     pub fn note(&mut self, bytes: u64, of: u64) {
         if self.is_shown && self.clock.now() >= self.next {
             self.next = self.clock.now() + PROGRESS_INTERVAL;
-            self.show(&format!("{} of {}", byte_size(bytes), byte_size(of)));
+            self.show(&bar(bytes, of));
         }
     }
 
@@ -396,6 +395,12 @@ impl Drop for Progress {
             self.show("");
         }
     }
+}
+
+/// How much of something is done, at a glance and in numbers.
+fn bar(bytes: u64, of: u64) -> String {
+    let filled = (u128::from(bytes.min(of)) * BAR_COLUMNS as u128 / u128::from(of.max(1))) as usize;
+    format!("[{:BAR_COLUMNS$}] {} of {}", "=".repeat(filled), byte_size(bytes), byte_size(of))
 }
 
 /// The operating system's words; what is around them says nothing.
@@ -427,6 +432,27 @@ mod tests {
         let seconds = Duration::from_secs;
         let intervals = [None, Some(seconds(2)), Some(seconds(30))].map(keepalive_interval);
         assert_eq!(intervals, [seconds(10), seconds(10), seconds(30)]);
+    }
+
+    #[test]
+    fn a_bar_is_as_full_as_the_work_is_done() {
+        assert_eq!(bar(1000, 3000), "[==========                    ] 1.0 kB of 3.0 kB");
+        let filled = |bytes, of| bar(bytes, of).matches('=').count();
+        assert_eq!([filled(0, 0), filled(9, 1), filled(u64::MAX, u64::MAX)], [0, BAR_COLUMNS, BAR_COLUMNS]);
+    }
+
+    #[test]
+    fn a_hash_is_found_at_the_end_however_the_pieces_are_cut() {
+        let image = [7; 100];
+        let mut file = [&image, ring::digest::digest(&SHA256, &image).as_ref()].concat();
+        let fits = |file: &[u8], bytes| {
+            let mut hashing = Hashing::new();
+            file.chunks(bytes).for_each(|piece| hashing.add(piece));
+            hashing.fits()
+        };
+        assert!((1..140).all(|bytes| fits(&file, bytes)));
+        file[99] = 8;
+        assert!(!(1..140).any(|bytes| fits(&file, bytes)));
     }
 
     #[test]

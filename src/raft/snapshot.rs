@@ -37,6 +37,8 @@ const APPLIED_STATE_KEY: &[u8] = b"mark";
 const META_KEY: &[u8] = b"state";
 /// Records that are asked of the disk together, when memory is short.
 const CALLED_AHEAD: usize = 256;
+/// From this length on a file is compared with its hash while it is read, on a thread of its own.
+const VERIFIED_BESIDE_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 8 << 20 };
 
 /// What a snapshot file is made of.
 pub trait Content {
@@ -216,9 +218,18 @@ fn members(applied_state: &AppliedState, meta: &Meta) -> Vec<etcd_file::Member> 
 /// # Errors
 /// When the hash does not fit or it is no snapshot of ours.
 pub fn load(disk: &dyn Disk, path: &Path, keep: Keep) -> io::Result<LoadedState> {
-    let reader = verify(disk, path)?;
-    let (applied_state, meta) = own_bucket(path, &reader)?;
-    Ok(LoadedState { store: restore(&reader, meta, keep)?, applied_state })
+    let reader = SnapshotReader::open_on(disk, path).map_err(io::Error::other)?;
+    let read = || {
+        let (applied_state, meta) = own_bucket(path, &reader)?;
+        Ok(LoadedState { store: restore(&reader, meta, keep)?, applied_state })
+    };
+    if reader.used_bytes() < VERIFIED_BESIDE_BYTES_MIN || cfg!(feature = "simulation") {
+        reader.verify_hash().map_err(io::Error::other)?;
+        return read();
+    }
+    let (whole, loaded) = reader.while_verifying(disk, read).map_err(io::Error::other)?;
+    whole.map_err(io::Error::other)?;
+    loaded
 }
 
 /// Compares a file with the hash behind it.
@@ -265,15 +276,15 @@ pub fn restore(reader: &SnapshotReader, meta: Meta, keep: Keep) -> io::Result<St
     Store::restore_keeping(meta, keep, records).map_err(io::Error::other)
 }
 
-/// A snapshot file without a name and without a hash, which is read while it is written.
+/// A snapshot without a hash, for clients, and a file without a name for what they do not take at once.
 pub struct TemporaryFile {
     /// How long it will be.
     pub bytes: u64,
-    /// Empty until it is filled.
+    /// Empty.
     pub file: Arc<dyn File>,
     /// Writes it.
     pub fill: Fill,
 }
 
-/// Writes a file from its start to its end. It calls back with each part when it is there, and ends early when it hears `false`.
-pub type Fill = Box<dyn FnOnce(Box<dyn FnMut(&[u8]) -> bool + Send>) -> io::Result<()> + Send>;
+/// Writes an image to a stream, from its start to its end.
+pub type Fill = Box<dyn FnOnce(Box<dyn Write + Send>) -> io::Result<()> + Send>;

@@ -77,6 +77,7 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
         "taking over the data of an etcd member"
     );
     let taken = Taken::read(&found).map_err(failed)?;
+    let HashKv { hash, revision, compact_revision } = taken.hash;
     let dir = DataDir::open_beside_etcd(disk.clone(), data_dir, config.wal_dir.as_deref())?;
     let mut dir = dir.unlock(&config.encryption)?;
     identify::keep(&dir, found.wal.member_id, found.wal.cluster_id)?;
@@ -87,7 +88,6 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
     let uncommitted = behind.entries.len();
     restore::fill(&mut dir, disk, found.wal.member_id, &state, behind).map_err(failed)?;
     dir.seal()?;
-    let HashKv { hash, revision, compact_revision } = found.hash;
     tracing::info!(
         "local-member-id" = format!("{:x}", found.wal.member_id),
         members = state.applied_state.membership.nodes().count(),
@@ -181,8 +181,6 @@ struct Found {
     wal: Wal,
     /// Behind that entry.
     cluster: Cluster,
-    /// Of the database, as etcd computes it.
-    hash: HashKv,
 }
 
 impl Found {
@@ -205,10 +203,9 @@ impl Found {
         let file = SnapshotReader::open_on(disk, &db).map_err(|error| error.to_string())?;
         let meta = file.meta().map_err(|error| error.to_string())?;
         let wal = etcd_wal::read(disk, wal_dir, meta.consistent_index).map_err(|error| error.to_string())?;
-        let hash = file.hash_kv(0).map_err(|error| error.to_string())?;
         let term = wal.term_before.unwrap_or(meta.term);
         let cluster = Cluster::read(disk, &file, &meta, fs::parent_of(&db), wal_dir)?;
-        Ok(Self { db, file, consistent_index: meta.consistent_index, term, wal, cluster, hash })
+        Ok(Self { db, file, consistent_index: meta.consistent_index, term, wal, cluster })
     }
 
     /// Whether `etcdutl snapshot restore` made it and no member has run on it: its log ends with a snapshot of the first term,
@@ -227,20 +224,30 @@ struct Taken {
     applied: LogId,
     /// The entries behind that.
     rest: Vec<Entry>,
+    /// Of the database, as etcd computes it.
+    hash: HashKv,
 }
 
 impl Taken {
     fn read(found: &Found) -> Result<Self, String> {
         let source = Source { file: found.db.clone(), ..Source::default() };
-        let (store, _) = restore::read(&found.file, &source).map_err(|error| match error {
+        let (read, theirs) = std::thread::scope(|scope| {
+            let hashing = scope.spawn(|| found.file.hash_kv(0).map_err(|error| error.to_string()));
+            (
+                restore::read(&found.file, &source),
+                hashing.join().unwrap_or_else(|_| Err("hashing it has failed".into())),
+            )
+        });
+        let theirs = theirs?;
+        let (store, _) = read.map_err(|error| match error {
             restore::Error::File(error) => error.to_string(),
             restore::Error::Records { reason, .. } => reason,
             other => other.to_string(),
         })?;
         let ours = store.hash_kv(0).map_err(|error| error.to_string())?;
-        let HashKv { hash, revision, compact_revision } = found.hash;
+        let HashKv { hash, revision, compact_revision } = theirs;
         if (ours.hash, ours.revision, ours.compact_revision) != (hash, revision, compact_revision) {
-            return Err(format!("its hash is {:?}, and became {ours:?}", found.hash));
+            return Err(format!("its hash is {theirs:?}, and became {ours:?}"));
         }
         let cluster = found.cluster.clone();
         // Who has a name here has taken part. `etcdutl` names members that never ran; URLs for clients they tell themselves.
@@ -251,7 +258,7 @@ impl Taken {
             store.apply_answering(&Command::Publish(published), Answers::Unheard);
         }
         let applied = log_id(found.term, found.consistent_index);
-        let mut taken = Self { store, cluster, applied, rest: Vec::new() };
+        let mut taken = Self { store, cluster, applied, rest: Vec::new(), hash: theirs };
         let mut entries = found.wal.entries.iter();
         while let Some(entry) = entries.as_slice().first() {
             // Of a member that votes alone everything is committed that its log holds.
@@ -285,7 +292,7 @@ impl Taken {
 
     /// The state and the log behind it, as our member has them.
     fn finish(self, wal: &Wal) -> Result<(StateView, Behind), String> {
-        let Self { store, cluster, applied, rest } = self;
+        let Self { store, cluster, applied, rest, .. } = self;
         if !cluster.members.contains_key(&wal.member_id) {
             return Err(format!(
                 "member {:x} is none of its cluster's: it was removed, or never started",

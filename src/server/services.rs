@@ -407,12 +407,12 @@ fn unread_bytes(config: &Config) -> usize {
     }
 }
 
-/// What `Maintenance.Snapshot` sends: the state in a file of no name, which goes with its last reader.
+/// What `Maintenance.Snapshot` sends: the state, with a file of no name that goes with its last reader.
 fn snapshot_source(node: &Arc<Node>) -> SnapshotSource {
     let node = node.clone();
     Arc::new(move || {
         let TemporaryFile { bytes, file, fill } = node.snapshot_file().map_err(|error| error.to_string())?;
-        let fill = Box::new(move |note| fill(note).map_err(|error| error.to_string()));
+        let fill = Box::new(move |to| fill(to).map_err(|error| error.to_string()));
         Ok(Copy { bytes, file, fill })
     })
 }

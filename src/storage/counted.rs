@@ -40,6 +40,10 @@ impl Disk for CountedDisk {
         Ok(Arc::new(CountedFile { file: self.disk.open(path, how)?, count: self.count.clone() }))
     }
 
+    fn create_long(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        Ok(Arc::new(CountedFile { file: self.disk.create_long(path)?, count: self.count.clone() }))
+    }
+
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
         self.disk.kind(path)
     }

@@ -297,6 +297,14 @@ impl Disk for EncryptedDisk {
         Ok(Arc::new(EncryptedFile { file, key, header, recent: Mutex::new(None) }))
     }
 
+    fn create_long(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        match self.cipher.as_ref().and_then(Cipher::current) {
+            // Its last piece is written again and again.
+            Some(_) => self.open(path, Open::Create),
+            None => self.disk.create_long(path),
+        }
+    }
+
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
         self.disk.kind(path)
     }

@@ -35,7 +35,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 pub use self::check::HashCheck;
 pub use self::hash_kv::{HashError, HashKv};
-pub use self::live_keys::LiveKeys;
+pub use self::live_keys::{Counted, LiveKeys};
 use self::read::BoltFile;
 pub use self::read::{Cursor, Entry};
 pub use self::rewrite::rewrite;
@@ -318,7 +318,7 @@ impl SnapshotWriter {
     /// # Errors
     /// [`Error::Io`]
     pub fn create_on(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, Error> {
-        Self::create_with(disk, path, BoltWriter::new)
+        Self::create_with(disk, path, false, BoltWriter::new)
     }
 
     /// As [`SnapshotWriter::create_on`], for the content that was measured. The hash is then that of what was to be written, and
@@ -332,7 +332,8 @@ impl SnapshotWriter {
         layout: &Layout,
         manner: Manner,
     ) -> Result<Self, Error> {
-        Self::create_with(disk, path, |file, path| {
+        // A member reads its own snapshots back at once.
+        Self::create_with(disk, path, !manner.is_compressed, |file, path| {
             let is_compressed = manner.is_compressed && layout.bytes() >= COMPRESSED_BYTES_MIN;
             let file = if is_compressed { compressed::write(file).map_err(io("write", path))? } else { file };
             BoltWriter::measured(file, path, layout, manner.is_alone)
@@ -342,12 +343,14 @@ impl SnapshotWriter {
     fn create_with(
         disk: Arc<dyn Disk>,
         path: &Path,
+        is_long: bool,
         begin: impl FnOnce(Arc<dyn File>, &Path) -> Result<BoltWriter, Error>,
     ) -> Result<Self, Error> {
         let mut tmp = path.as_os_str().to_owned();
         tmp.push(TMP_SUFFIX);
         let tmp = PathBuf::from(tmp);
-        let file = disk.open(&tmp, Open::Create).map_err(io("create", &tmp))?;
+        let file = if is_long { disk.create_long(&tmp) } else { disk.open(&tmp, Open::Create) };
+        let file = file.map_err(io("create", &tmp))?;
         let bolt = begin(file, &tmp)?;
         Ok(Self { bolt: Some(bolt), place: Some(Place { disk, path: path.to_owned(), tmp }) })
     }

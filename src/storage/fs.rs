@@ -4,6 +4,7 @@
 //! that durability needs visible ([`File::sync_data`], [`Disk::sync_dir`]). [`RealDisk`] is the machine's;
 //! [`SimDisk`] lives in memory, can lose power at any write, and is also what a server without a data directory uses.
 
+mod long;
 #[cfg(feature = "mutants")]
 mod lying;
 mod real;
@@ -89,6 +90,11 @@ pub trait Lock: Send + Sync {}
 pub trait Disk: Send + Sync + 'static {
     /// Opens a file. `NotFound` if it, or for [`Open::Create`] its directory, is absent.
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>>;
+    /// As [`Open::Create`], for a file that may become long, is written from its start to its end, and is not read soon. What is written
+    /// may wait in the process until the file is synced or read through this handle, and an error may come only then.
+    fn create_long(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.open(path, Open::Create)
+    }
     /// What the path names, `None` if nothing.
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>>;
     /// Names in a directory, sorted, without their path.

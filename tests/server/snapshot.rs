@@ -264,7 +264,7 @@ fn what_cannot_be_restored_is_refused_before_anything_is_made() {
         fs::write(&path, bytes).unwrap();
         path
     };
-    let mut flipped = bytes.clone();
+    let (mut flipped, mut wrong_hash) = (bytes.clone(), bytes.clone());
     let middle = flipped.len() / 2;
     flipped[middle] ^= 1;
     for (file, reason) in [
@@ -279,6 +279,11 @@ fn what_cannot_be_restored_is_refused_before_anything_is_made() {
         assert!(refused.contains(reason) && refused.contains(&file), "{file}: {refused}");
         assert!(!Path::new(&new).exists(), "{file}");
     }
+    let flipped = scratch.path("flipped.db");
+    assert!(refusal(&["snapshot", "status", &flipped]).contains("SHA-256 does not match"));
+    *wrong_hash.last_mut().unwrap() ^= 1;
+    let unchecked = text(KELSON, &["snapshot", "status", &spoilt("hash.db", &wrong_hash), "--skip-hash-check"]);
+    assert_eq!(unchecked, text(KELSON, &["snapshot", "status", &good]));
     let by_etcdutl = refusal(&["utl", "snapshot", "restore", &scratch.path("flipped.db"), "--data-dir", &new]);
     assert!(by_etcdutl.starts_with("Error: expected sha256 [") && by_etcdutl.contains("], got ["), "{by_etcdutl}");
     let more = |args: &[&str]| refusal(&[&["snapshot", "restore", &good, "--data-dir", &new], args].concat());

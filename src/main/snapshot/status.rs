@@ -18,7 +18,7 @@ use crate::source::Progress;
 pub const HELP: &str =
     "Says what is in a snapshot file, kelson's or etcd's: hash, revision, keys, size, version. The hash is the
 one that `etcdutl snapshot status` prints; equal hashes mean equal content. A file with its SHA-256
-behind it is also compared with that, which etcdutl leaves to the restore.
+behind it is also compared with that, which etcdutl leaves to the restore; --skip-hash-check does so, too.
 
 Usage:
   kelson snapshot status FILE [-w json|table|simple|fields]
@@ -29,7 +29,12 @@ Examples:
 ";
 
 /// Its flags.
-pub const FLAGS: &[Flag] = &[output::FLAG, flags::KEY_FILE, flags::KMS];
+pub const FLAGS: &[Flag] = &[
+    output::FLAG,
+    Flag::switch("skip-hash-check", "Do not check the SHA-256 behind the data, which is most of the work."),
+    flags::KEY_FILE,
+    flags::KMS,
+];
 
 /// Of one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,7 +57,9 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
     let format = given.value("write-out").unwrap_or("simple");
     output::write(format, &[]).map_err(CommandError::Usage)?;
     let disk = disk_for(&given.encryption()).map_err(CommandError::failed)?;
-    output::write(format, &items(&*disk, Path::new(file)).map_err(CommandError::failed)?).map_err(CommandError::Usage)
+    let skips_hash = given.is_on("skip-hash-check").map_err(CommandError::Usage)?;
+    let status = read(&*disk, Path::new(file), skips_hash).map_err(CommandError::failed)?;
+    output::write(format, &status.items()).map_err(CommandError::Usage)
 }
 
 /// What is said of a file.
@@ -60,7 +67,7 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
 /// # Errors
 /// The file's.
 pub fn items(disk: &dyn Disk, path: &Path) -> Result<[Item; 5], Error> {
-    Ok(read(disk, path)?.items())
+    Ok(read(disk, path, false)?.items())
 }
 
 impl Status {
@@ -77,9 +84,9 @@ impl Status {
     }
 }
 
-fn read(disk: &dyn Disk, path: &Path) -> Result<Status, Error> {
+fn read(disk: &dyn Disk, path: &Path, skips_hash: bool) -> Result<Status, Error> {
     let file = SnapshotReader::open_on(disk, path)?;
-    if !file.has_hash() {
+    if skips_hash || !file.has_hash() {
         return look(&file, path);
     }
     let (whole, status) = file.while_verifying(disk, || look(&file, path))?;
@@ -106,10 +113,10 @@ fn look(file: &SnapshotReader, path: &Path) -> Result<Status, Error> {
             let revision = RevisionKey::decode(key).ok_or_else(bad)?;
             let fields = Fields::parse(value).map_err(|_| bad())?;
             status.revision = revision.main;
-            keys.note(&value[fields.key], (!revision.tombstone).then_some(0));
+            keys.note(&value[fields.key], revision.tombstone, false);
         }
     }
-    status.total_key = keys.count();
+    status.total_key = keys.finish().keys;
     Ok(status)
 }
 

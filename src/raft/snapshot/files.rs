@@ -5,7 +5,7 @@
 //! damaged since is set aside as `<name>.bad` as soon as that is noticed, and another is written.
 
 use std::collections::BTreeSet;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -42,8 +42,6 @@ const WRITING: &str = ".db.tmp";
 const SENDING: &str = "sending-";
 /// Ends the names of damaged files that were set aside.
 const BAD: &str = ".bad";
-/// So much of what is written for clients may wait in the system's cache.
-const CACHED_BYTES_MAX: u64 = 256 << 20;
 /// Bytes copied at a time from a file that is not this member's.
 const COPY_BYTES: usize = 1 << 20;
 
@@ -761,8 +759,7 @@ impl Snapshots {
         let temporary = tempfile::Builder::new().prefix("sending-").tempdir_in(&dir.path)?;
         // What is sent in clear need not lie on the disk so.
         let file = dir.disk.open(&temporary.path().join("db"), Open::Create)?;
-        let to = file.clone();
-        let fill: Fill = Box::new(move |note| Ok(write(Box::new(Growing { file: to, bytes: 0, note }))?));
+        let fill: Fill = Box::new(move |to| Ok(write(to)?));
         Ok(TemporaryFile { bytes, file, fill })
     }
 }
@@ -774,32 +771,6 @@ fn look_at_files(shelf: Option<Arc<Shelf>>) -> impl FnMut(&Record) -> io::Result
     move |record: &Record| match (&shelf, record.block()) {
         (Some(shelf), Some(block)) if seen.insert(block.unread().as_ptr().addr()) => shelf.check(block.unread()),
         _ => Ok(()),
-    }
-}
-
-type Note = Box<dyn FnMut(&[u8]) -> bool + Send>;
-
-/// A file that others read while it is written.
-struct Growing {
-    file: Arc<dyn File>,
-    bytes: u64,
-    /// Is shown what was written; says whether anybody still wants it.
-    note: Note,
-}
-
-impl Write for Growing {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // The first part has mostly been read, and is gone, before the system writes it to the disk.
-        match self.bytes < CACHED_BYTES_MAX {
-            true => self.file.write_at(self.bytes, bytes)?,
-            false => fs::write_paced(&*self.file, self.bytes, bytes)?,
-        }
-        self.bytes += bytes.len() as u64;
-        if (self.note)(bytes) { Ok(bytes.len()) } else { Err(io::ErrorKind::BrokenPipe.into()) }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 

@@ -9,7 +9,9 @@ use crate::proto::Fields;
 use crate::raft::applied_state::AppliedState;
 use crate::state::meta::Meta;
 use crate::storage::engine::RevisionKey;
-use crate::storage::etcd_file::{Bucket, Error, Finished, Layout, LiveKeys, Manner, SnapshotReader, SnapshotWriter};
+use crate::storage::etcd_file::{
+    Bucket, Counted, Error, Finished, Layout, LiveKeys, Manner, SnapshotReader, SnapshotWriter,
+};
 use crate::storage::fs::Disk;
 
 /// The records are gone through so often at most: to be checked, to measure what compaction has left of them, and to be written.
@@ -43,28 +45,30 @@ impl<'a> Transcript<'a> {
     /// What is wrong with the file.
     pub fn new(applied_state: AppliedState, meta: Meta, records: Records<'a>) -> Result<Self, Error> {
         let (mut keys, mut are_kept, mut last) = (LiveKeys::default(), Vec::new(), None);
-        let mut measured = SnapshotWriter::measuring();
+        let (mut measured, mut mark) = (SnapshotWriter::measuring(), None);
         put(&mut measured, &applied_state, &meta, |to| {
             records.copy(to, 0, |place, key, value| {
                 let revision = RevisionKey::decode(key).filter(|revision| u32::try_from(revision.sub).is_ok())?;
                 let reached = Some((revision.main, revision.sub));
                 let record = Fields::parse(value).ok().filter(|_| reached > last)?;
                 last = reached;
-                // As `state::hash` has it: the newest there is at the compacted revision, and a removal only if it was made just there.
-                let before = keys.note(&value[record.key], (!revision.tombstone).then_some(place));
-                if let Some(before) = before.filter(|_| revision.main <= meta.compact_revision) {
-                    are_kept[before] = false;
+                if record.key.is_empty() {
+                    mark = (!revision.tombstone).then_some(place);
                 }
+                keys.note(&value[record.key], revision.tombstone, revision.main <= meta.compact_revision);
+                // As `state::hash` has it: the newest there is at the compacted revision, and a removal only if it was made just there.
                 are_kept.push(!revision.tombstone || revision.main >= meta.compact_revision);
                 Some(true)
             })
         })?;
         let mut layout = measured.end()?;
+        let Counted { keys, are_superseded } = keys.finish();
+        are_kept.iter_mut().zip(are_superseded).for_each(|(is_kept, is_superseded)| *is_kept &= !is_superseded);
         // What has no key is nobody's: it marks a revision, and here comes a newer one.
-        if let Some(mark) = keys.note(&[], None).filter(|_| records.marked.is_some()) {
+        if let Some(mark) = mark.filter(|_| records.marked.is_some()) {
             are_kept[mark] = false;
         }
-        let keys = keys.count();
+        let keys = keys - usize::from(mark.is_some());
         if are_kept.contains(&false) {
             let mut measured = SnapshotWriter::measuring();
             put(&mut measured, &applied_state, &meta, |to| {

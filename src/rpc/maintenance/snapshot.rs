@@ -1,15 +1,18 @@
 //! The answer to `Snapshot`: a copy of the data in etcd's file format, in blobs, and at its end the SHA-256 of it all,
 //! by which etcd's tools check the file that they make of it.
 //!
-//! A copy is a file on this member's disk, and that costs: so those who ask before one is begun share it, there are at most
+//! A copy costs, and may be a file on this member's disk (`parts`): so those who ask before one is begun share it, there are at most
 //! `COPIES_MAX`, and the next waits until somebody has read the last one to its end, or for `UNREAD_PAUSE`. Who reads holds no
 //! thread: helpers read a few blobs when HTTP/2 asks for them. Who does not read loses his copy ([`Lent`]).
 
+mod parts;
+
+use std::io::{self, Write};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::stream;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
@@ -18,6 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_stream::Stream;
 use tonic::Status;
 
+use self::parts::{PART_BYTES, Part, Position};
 use super::Error;
 use crate::blocking::{self, Begin, Pool, PoolError, Together};
 use crate::mutants::{Mutant, planted};
@@ -27,8 +31,6 @@ use crate::storage::fs::File;
 
 /// A blob's bytes, as etcd's.
 const BLOB_BYTES: usize = 32 * 1024;
-/// Blobs read at once.
-const BLOBS_AHEAD: u64 = 4;
 /// Copies on the disk, one of which may be being made.
 const COPIES_MAX: usize = 3;
 /// Clients that are sent a copy at the same time; more are refused.
@@ -49,19 +51,18 @@ impl Default for Patience {
     }
 }
 
-/// A copy of the data: a file with etcd's database, without the checksum at its end. Clients read it while it is written.
+/// A copy of the data: etcd's database, without the checksum at its end. Clients read it while it is written.
 pub struct Copy {
     /// How long the database is.
     pub bytes: u64,
-    /// Its disk space is free again when it is closed.
+    /// Empty, for what they do not take at once. Its disk space is free again when it is closed.
     pub file: Arc<dyn File>,
     /// Writes it; called on a thread that may block.
     pub fill: Fill,
 }
 
-/// Writes a copy from its start to its end. It calls back with each part when it is there, and ends early when it hears `false`.
-/// The text of an error is for the client.
-pub type Fill = Box<dyn FnOnce(Box<dyn FnMut(&[u8]) -> bool + Send>) -> Result<(), String> + Send>;
+/// Writes a copy to a stream, from its start to its end. The text of an error is for the client.
+pub type Fill = Box<dyn FnOnce(Box<dyn Write + Send>) -> Result<(), String> + Send>;
 
 /// Begins a [`struct@Copy`]; called on a thread that may block. The text of an error is for the client.
 pub type SnapshotSource = Arc<dyn Fn() -> Result<Copy, String> + Send + Sync>;
@@ -73,7 +74,7 @@ pub type Blobs = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>>
 pub struct Copies {
     source: SnapshotSource,
     patience: Patience,
-    next: Together<Result<Arc<SharedCopy>, Error>>,
+    next: Together<Result<Share, Error>>,
     maker: Pool,
     room: Arc<Semaphore>,
     /// Held by whoever waits for room, too.
@@ -96,6 +97,9 @@ struct SharedCopy {
     _room: OwnedSemaphorePermit,
 }
 
+/// A copy, and where one reader is in it.
+type Share = (Arc<SharedCopy>, Position);
+
 /// The beginning of a copy.
 #[derive(Default)]
 struct Written {
@@ -114,7 +118,7 @@ impl Drop for SharedCopy {
 /// One client's way through a copy.
 struct Reader {
     reads: Pool,
-    copy: Lent<Arc<SharedCopy>>,
+    copy: Lent<Share>,
     at: u64,
     /// Read and not sent, last first.
     ahead: Vec<pb::SnapshotResponse>,
@@ -165,12 +169,12 @@ impl Copies {
     }
 
     /// The next copy to be made.
-    fn copy(self: &Arc<Self>) -> impl Future<Output = Result<Arc<SharedCopy>, Error>> + Send + use<> {
+    fn copy(self: &Arc<Self>) -> impl Future<Output = Result<Share, Error>> + Send + use<> {
         let copies = self.clone();
         self.next.join(|begin| async move { copies.make(begin).await })
     }
 
-    async fn make(&self, begin: Begin<Result<Arc<SharedCopy>, Error>>) -> Result<Arc<SharedCopy>, Error> {
+    async fn make(&self, begin: Begin<Result<Share, Error>>) -> Result<Share, Error> {
         let waits = self.waiting.clone();
         let room = self.room.clone().acquire_owned().await.map_err(|_| Error::from(PoolError::Ended))?;
         drop(waits);
@@ -187,13 +191,14 @@ impl Copies {
             begin.now();
             let Copy { bytes, file, fill } = source().map_err(Error::Snapshot)?;
             not_before.send_replace(Some(Instant::now() + pause));
-            Ok::<_, Error>((SharedCopy { bytes, written, file: Some(file), not_before, _room: room }, fill))
+            let parts = parts::begin(file.clone());
+            Ok::<_, Error>((SharedCopy { bytes, written, file: Some(file), not_before, _room: room }, fill, parts))
         };
-        let (copy, fill) = self.maker.run(make).await??;
+        let (copy, fill, (parts, start)) = self.maker.run(make).await??;
         let maker = self.maker.clone();
         // It ends by itself when nobody holds the copy any more.
-        tokio::spawn(async move { maker.run(move || write(fill, progress)).await });
-        Ok(Arc::new(copy))
+        tokio::spawn(async move { maker.run(move || write(fill, parts, progress)).await });
+        Ok((Arc::new(copy), start))
     }
 }
 
@@ -211,19 +216,42 @@ impl SharedCopy {
 }
 
 /// Writes a copy, and tells whoever reads it how far it is.
-fn write(fill: Fill, progress: watch::Sender<Result<Written, String>>) {
-    let so_far = Arc::new(Mutex::new((0, Context::new(&SHA256))));
-    let (progress, sum) = (Arc::new(progress), so_far.clone());
-    let told = progress.clone();
-    let filled = fill(Box::new(move |part| {
-        let (bytes, hash) = &mut *sum.lock();
-        *bytes += part.len() as u64;
-        hash.update(part);
-        told.send(Ok(Written { bytes: *bytes, checksum: None })).is_ok()
-    }));
-    let (bytes, hash) = &*so_far.lock();
+fn write(fill: Fill, parts: parts::Writer, progress: watch::Sender<Result<Written, String>>) {
+    let out = Arc::new(Mutex::new(Out { parts, hash: Context::new(&SHA256), progress }));
+    let filled = fill(Box::new(ToReaders(out.clone())));
+    let Out { parts, hash, progress } = &mut *out.lock();
+    let ended = filled.and_then(|()| parts.end_part().map_err(|error| error.to_string()));
     let checksum = Some(Bytes::copy_from_slice(hash.clone().finish().as_ref()));
-    drop(progress.send_replace(filled.map(|()| Written { bytes: *bytes, checksum })));
+    drop(progress.send_replace(ended.map(|()| Written { bytes: parts.bytes(), checksum })));
+}
+
+/// Where a copy is written.
+struct Out {
+    parts: parts::Writer,
+    hash: Context,
+    progress: watch::Sender<Result<Written, String>>,
+}
+
+/// Locked by the one who writes, and when he is done.
+struct ToReaders(Arc<Mutex<Out>>);
+
+impl Write for ToReaders {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Out { parts, hash, progress } = &mut *self.0.lock();
+        let (before, taken) = (parts.bytes(), parts.add(bytes)?);
+        hash.update(&bytes[..taken]);
+        if parts.bytes() > before {
+            // It fails when nobody reads any more.
+            progress
+                .send(Ok(Written { bytes: parts.bytes(), checksum: None }))
+                .map_err(|_| io::ErrorKind::BrokenPipe)?;
+        }
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 enum Step {
@@ -232,13 +260,7 @@ enum Step {
 }
 
 impl Reader {
-    fn new(
-        copy: Arc<SharedCopy>,
-        reads: Pool,
-        place: OwnedSemaphorePermit,
-        stalled_after: Duration,
-        waiting: Weak<()>,
-    ) -> Self {
+    fn new(copy: Share, reads: Pool, place: OwnedSemaphorePermit, stalled_after: Duration, waiting: Weak<()>) -> Self {
         let copy = Lent::new(copy, stalled_after, move || waiting.strong_count() > 1);
         Self { reads, copy, at: 0, ahead: Vec::new(), _place: place }
     }
@@ -248,9 +270,8 @@ impl Reader {
         if let Some(blob) = self.ahead.pop() {
             return Ok(Some(blob));
         }
-        let Some(copy) = self.copy.take(|copy| (copy.clone(), BLOBS_AHEAD * BLOB_BYTES as u64)) else {
-            return Err(Error::Snapshot("it was not read for too long".into()));
-        };
+        let taken_back = || Error::Snapshot("it was not read for too long".into());
+        let copy = self.copy.take(|(copy, _)| (copy.clone(), PART_BYTES as u64)).ok_or_else(taken_back)?;
         let (at, bytes) = (self.at, copy.bytes);
         if at > bytes {
             return Ok(None);
@@ -262,18 +283,15 @@ impl Reader {
             copy.not_before.send_replace(None);
             return Ok(checksum.map(|checksum| response(0, checksum)));
         }
-        let end = bytes.min(at + BLOBS_AHEAD * BLOB_BYTES as u64);
+        let end = bytes.min(at + PART_BYTES as u64);
         copy.wait(|written| written.bytes >= end).await?;
-        let read = move || {
-            let mut blobs = BytesMut::zeroed((end - at) as usize);
-            let read = copy.file.as_ref().expect("it is there until the copy is dropped").read_at(at, &mut blobs)?;
-            if read < blobs.len() {
-                return Err(std::io::ErrorKind::UnexpectedEof.into());
+        let blobs = match self.copy.take(|(_, position)| (position.advance(end), 0)).ok_or_else(taken_back)? {
+            Part::Held(blobs) => blobs,
+            Part::Filed(part) => {
+                let read = move || part.read(copy.file.as_deref().expect("it is there until the copy is dropped"));
+                self.reads.run_for_reader(read).await?.map_err(|error| Error::Snapshot(error.to_string()))?
             }
-            Ok::<_, std::io::Error>(blobs.freeze())
         };
-        let read = self.reads.run_for_reader(read).await?;
-        let blobs = read.map_err(|error| Error::Snapshot(error.to_string()))?;
         for start in (0..blobs.len()).step_by(BLOB_BYTES) {
             let blob = blobs.slice(start..blobs.len().min(start + BLOB_BYTES));
             self.at += blob.len() as u64;
@@ -307,13 +325,9 @@ mod tests {
         let source: SnapshotSource = Arc::new(move || {
             count.fetch_add(1, Ordering::Relaxed);
             let file = SimDisk::new().open(Path::new("/copy"), Open::Create).unwrap();
-            let (to, content) = (file.clone(), content.clone());
-            let fill: Fill = Box::new(move |mut note| {
-                for (part, at) in content.chunks(50_000).zip((0..).step_by(50_000)) {
-                    to.write_at(at, part).unwrap();
-                    note(part);
-                }
-                Ok(())
+            let content = content.clone();
+            let fill: Fill = Box::new(move |mut to| {
+                content.chunks(50_000).try_for_each(|part| to.write_all(part)).map_err(|error| error.to_string())
             });
             Ok(Copy { bytes, file, fill })
         });

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 
 use super::{Bucket, Error, SnapshotReader};
-use crate::proto::Record;
+use crate::proto::Fields;
 use crate::storage::engine::RevisionKey;
 
 /// What etcd says of a member's keys and their history.
@@ -66,23 +66,28 @@ impl SnapshotReader {
         Ok(HashKv { hash, revision, compact_revision })
     }
 
-    /// The newest revision of all, and the newest of each key at `revision`, of those that exist then. Without a compaction
+    /// The newest revision of all, and the newest of each key at `revision`, of those that exist then. Without a
     /// compacted revision nobody asks for the latter.
     fn current_at(&self, revision: i64, compact_revision: i64) -> Result<(i64, HashSet<(i64, i64)>), Error> {
+        if compact_revision < 0 {
+            let newest =
+                |key: Vec<u8>| RevisionKey::decode(&key).map(|key| key.main).ok_or_else(|| self.bad_revision(&key));
+            return Ok((self.last_key(Bucket::Key)?.map_or(Ok(0), newest)?, HashSet::new()));
+        }
         let mut newest = 0;
         let mut current: HashMap<Box<[u8]>, (i64, i64)> = HashMap::new();
         self.each_revision(|key, bytes, value| {
             newest = key.main;
-            if key.main > revision || compact_revision < 0 {
+            if key.main > revision {
                 return Ok(());
             }
-            let record = Record::from_bytes(value).map_err(|_| self.bad_revision(bytes))?;
+            let name = &value[Fields::parse(value).map_err(|_| self.bad_revision(bytes))?.key];
             if key.tombstone {
-                current.remove(record.key());
-            } else if let Some(place) = current.get_mut(record.key()) {
+                current.remove(name);
+            } else if let Some(place) = current.get_mut(name) {
                 *place = (key.main, key.sub);
             } else {
-                current.insert(record.key().into(), (key.main, key.sub));
+                current.insert(name.into(), (key.main, key.sub));
             }
             Ok(())
         })?;

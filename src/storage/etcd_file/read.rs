@@ -2,6 +2,7 @@
 //! bucket is left after as many pages as the file has, so that pages pointing at each other end.
 
 use std::cmp::Ordering;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -20,8 +21,8 @@ const DEPTH_MAX: usize = 64;
 /// Page sizes that exist on machines.
 const PAGE_BYTES_MIN: u64 = 512;
 const PAGE_BYTES_MAX: u64 = 1 << 16;
-/// As much of a page's overflow as is read with it, if the one before had so much.
-const READ_TOGETHER_BYTES: usize = 1 << 16;
+/// Where pages follow each other in the file, so many bytes of them are read together at most.
+const AHEAD_BYTES_MAX: u64 = 128 << 10;
 /// etcd's own test for a hash behind the image.
 const SECTOR: u64 = 512;
 
@@ -142,17 +143,16 @@ impl BoltFile {
         Cursor::at_page(self, self.meta.root, BUCKET)
     }
 
-    /// Reads a page with its overflow into the memory of another one, which is mostly as long.
-    fn node(&self, page: u64, mut bytes: Vec<u8>) -> Result<Node, Error> {
+    /// Reads a page with its overflow into the memory of another one.
+    fn node(&self, page: u64, mut bytes: Vec<u8>, ahead: &mut Ahead) -> Result<Node, Error> {
         let corrupt = |reason: &str| self.corrupt(format!("page {page}: {reason}"));
         let page_bytes = u64::from(self.meta.page_bytes);
         if page < 2 || page >= self.meta.pages {
             return Err(corrupt("outside of the file"));
         }
-        let left = (self.meta.pages - page) * page_bytes;
-        let read = (bytes.len().min(READ_TOGETHER_BYTES) as u64).clamp(page_bytes, left) as usize;
-        bytes.resize(read, 0);
-        self.read_at(&mut bytes, page * page_bytes)?;
+        let read = page_bytes as usize;
+        bytes.resize(bytes.len().max(read), 0);
+        ahead.read(self, &mut bytes[..read], page * page_bytes)?;
         if u64_at(&bytes, 0) != Some(page) {
             return Err(corrupt("bears another number"));
         }
@@ -167,7 +167,7 @@ impl BoltFile {
         }
         bytes.resize(whole, 0);
         if whole > read {
-            self.read_at(&mut bytes[read..], page * page_bytes + read as u64)?;
+            ahead.read(self, &mut bytes[read..], page * page_bytes + read as u64)?;
         }
         Node::new(bytes).ok_or_else(|| corrupt("neither leaf nor branch"))
     }
@@ -186,6 +186,40 @@ impl BoltFile {
 fn meta_offsets() -> impl Iterator<Item = u64> {
     let sizes = PAGE_BYTES_MIN.trailing_zeros()..=PAGE_BYTES_MAX.trailing_zeros();
     std::iter::once(0).chain(sizes.map(|bits| 1 << bits))
+}
+
+/// Saves calls of the system where pages follow each other. No more is read ahead than has followed so far, so that a file whose pages lie
+/// anywhere is read twice at worst.
+#[derive(Debug, Default)]
+struct Ahead {
+    at: u64,
+    bytes: Vec<u8>,
+    /// What was asked for last, with all before it that it follows.
+    run: Range<u64>,
+}
+
+impl Ahead {
+    fn read(&mut self, file: &BoltFile, buffer: &mut [u8], at: u64) -> Result<(), Error> {
+        let end = at + buffer.len() as u64;
+        // A branch may lie between two leaves.
+        let follows = (self.run.end..=self.run.end + u64::from(file.meta.page_bytes)).contains(&at);
+        self.run = if follows { self.run.start } else { at }..end;
+        if at < self.at || end > self.at + self.bytes.len() as u64 {
+            let wanted = (at - self.run.start).min(AHEAD_BYTES_MAX).min(file.used_bytes() - at) as usize;
+            if wanted < 4 * buffer.len() {
+                return file.read_at(buffer, at);
+            }
+            self.at = at;
+            self.bytes.resize(wanted, 0);
+            if file.read_at(&mut self.bytes, at).is_err() {
+                // The fault may be in a page that nobody wants.
+                self.bytes.clear();
+                return file.read_at(buffer, at);
+            }
+        }
+        buffer.copy_from_slice(&self.bytes[(at - self.at) as usize..(end - self.at) as usize]);
+        Ok(())
+    }
 }
 
 /// A page with its overflow, or an inline leaf.
@@ -240,16 +274,25 @@ pub struct Cursor<'a> {
     pages_left: u64,
     /// The memory of the last leaf that was left behind.
     spare: Vec<u8>,
+    ahead: Ahead,
 }
 
 impl<'a> Cursor<'a> {
     fn new(file: &'a BoltFile, root: Node, flags: u32) -> Self {
         let pages_left = file.meta.pages;
-        Self { file, path: vec![(root, 0)], flags, last_key: None, pages_left, spare: Vec::new() }
+        Self {
+            file,
+            path: vec![(root, 0)],
+            flags,
+            last_key: None,
+            pages_left,
+            spare: Vec::new(),
+            ahead: Ahead::default(),
+        }
     }
 
     fn at_page(file: &'a BoltFile, page: u64, flags: u32) -> Result<Self, Error> {
-        Ok(Self::new(file, file.node(page, Vec::new())?, flags))
+        Ok(Self::new(file, file.node(page, Vec::new(), &mut Ahead::default())?, flags))
     }
 
     /// The next key and value; `None` at the end.
@@ -303,7 +346,7 @@ impl<'a> Cursor<'a> {
 
     /// Goes to a node below the one at hand.
     fn descend(&mut self, page: u64, depth: usize) -> Result<(), Error> {
-        let node = self.file.node(page, std::mem::take(&mut self.spare))?;
+        let node = self.file.node(page, std::mem::take(&mut self.spare), &mut self.ahead)?;
         // With those that it overflows into: no page belongs to two nodes.
         let pages = node.bytes.len() as u64 / u64::from(self.file.meta.page_bytes);
         let left = self.pages_left.checked_sub(pages).filter(|_| depth < DEPTH_MAX);

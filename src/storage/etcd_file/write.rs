@@ -24,7 +24,8 @@ const FIRST_PAGE: u64 = 2;
 /// bbolt's own limits.
 const KEY_BYTES_MAX: usize = 32768;
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
-const BUFFER_BYTES: usize = 1 << 20;
+/// What is copied and hashed at a time stays in the processor's cache.
+const BUFFER_BYTES: usize = 256 << 10;
 /// A leaf takes further pages, up to so many, while more than this part of it would be left empty: of records of 2 KiB only one
 /// fits into a page.
 const LEAF_PAGES_MAX: usize = 16;
@@ -53,7 +54,7 @@ enum Out {
 }
 
 /// Parts of [`BUFFER_BYTES`] that may wait to be written, or hashed.
-const PARTS_MAX: usize = 8;
+const PARTS_MAX: usize = 32;
 
 /// A file that is written and hashed by a thread each, where nobody else needs the processor: either takes as long as all the rest.
 struct Beside {
@@ -68,9 +69,8 @@ impl Beside {
         let (to_disk, written) = sync_channel::<Arc<Vec<u8>>>(PARTS_MAX);
         let (to_hash, hashed) = sync_channel::<Arc<Vec<u8>>>(PARTS_MAX);
         let writing = std::thread::spawn(move || -> std::io::Result<Arc<dyn File>> {
-            let mut out = Stream::new(file, 0, 0);
-            written.into_iter().try_for_each(|part| out.write_all(&part))?;
-            Ok(out.into_file())
+            written.into_iter().try_fold(0, |at, part| file.write_at(at, &part).map(|()| at + part.len() as u64))?;
+            Ok(file)
         });
         let hashing = std::thread::spawn(move || {
             let mut hash = Context::new(&SHA256);

@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock};
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags, fallocate, flock};
 use rustix::io::Errno;
 
+use super::long::LongFile;
 use super::{Disk, File, Kind, Lock, Map, Open, Space};
 
 /// Nobody but the owner reads a member's files, as with etcd.
@@ -70,6 +71,13 @@ impl Disk for RealDisk {
             Open::Create => options.write(true).create(true).truncate(true),
         };
         Ok(Arc::new(RealFile(options.open(path)?)))
+    }
+
+    fn create_long(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        let file = self.open(path, Open::Create)?;
+        // Not every file system can.
+        let Ok(pages) = self.open(path, Open::WritePages) else { return Ok(file) };
+        Ok(Arc::new(LongFile::new(file, pages)))
     }
 
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
