@@ -441,7 +441,11 @@ pub async fn ask_members(
     linearizable: bool,
     deadline: Duration,
 ) -> Result<peer::MembersResponse, CallError> {
-    let (line, request) = (line_to(dial, urls), members_request(linearizable));
+    // Who asks so expects that nobody may be there, and says himself when that matters.
+    let unwarned = Links::default();
+    unwarned.set_new(true);
+    let line = line(dial, Arc::new(Addresses::new(urls)), None, Some(unwarned));
+    let request = members_request(linearizable);
     tokio::time::timeout(deadline, line.ask(&request)).await.unwrap_or_else(|_| {
         Err(CallError::Unknown(Status::deadline_exceeded(format!("no answer within {deadline:?}"))))
     })
