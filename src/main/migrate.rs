@@ -2,10 +2,12 @@
 //!
 //! Here is the talking, as a client like any other; what becomes of it is `kelson::standby`'s.
 
-#[path = "migrate/back.rs"]
-mod back;
+#[path = "migrate/fence.rs"]
+mod fence;
 #[path = "migrate/page.rs"]
 mod page;
+#[path = "migrate/replay.rs"]
+mod replay;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -48,10 +50,10 @@ For another site, let it follow with --standby, which waits for the old cluster 
 says how far it is, and so does a page for Prometheus with --listen-metrics-urls. When the old cluster is lost, stop it;
 --finish --without-source ends with what is there, and names what is lost.
 
-The way back, to an etcd that was started on a snapshot of this cluster and that nobody else writes to: with --to it is
-told what has changed since, with the same revisions, versions and leases, one revision after the other. Nothing is kept
-in between, so that it may be stopped at any time, but not for longer than the shortest lease lasts. What etcd's API
-cannot be given is what has changed of users and roles since the snapshot.
+Into a cluster that runs, kelson's or etcd's, and so also the way back: restore a snapshot of the old cluster on each of its
+members, start them, and let nobody else write there. With --to they are told what has changed since, with the same
+revisions, versions and leases. Nothing is kept in between, so that it may be stopped at any time, but not for longer than
+the shortest lease lasts. What has changed of users and roles since the snapshot no API can be given: --finish says so.
 
 The flags for TLS and users are those of etcdctl, and may stand in its variables. Where there are users it must be root who
 asks; an etcd 3.4 does not tell of passwords that are changed meanwhile. Other members join the new one with `etcdctl
@@ -67,7 +69,7 @@ Examples:
 
 const OWN: &[Flag] = &[
     Flag::text("from", "URLS", "Members of the cluster to follow; when one does not answer, the next one is asked."),
-    Flag::text("to", "URL", "In place of a directory: a member of the etcd cluster that is to follow."),
+    Flag::text("to", "URL", "In place of a directory: a member of the running cluster that is to follow."),
     Flag::text("data-dir", "DIR", "The directory to make, or to go on with. Default: the name and \".etcd\""),
     Flag::text("wal-dir", "DIR", "A directory for the log, if it is not to be below the data directory."),
     Flag::text("name", "NAME", "The new member's name. Default: default"),
@@ -86,6 +88,7 @@ const OWN: &[Flag] = &[
     flags::KMS,
 ];
 
+const FENCE_NEEDS_USER: &str = "--fence needs --user NAME:PASSWORD for the way back";
 const ENVIRONMENT: &str = "ETCDCTL";
 /// Before the source is asked again after it has not answered.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -99,8 +102,6 @@ const TELL_INTERVAL: Duration = Duration::from_secs(10);
 const HASH_INTERVAL: Duration = Duration::from_secs(600);
 /// Bytes of keys and values after which what the watch has told is written down, whatever more has come.
 const BYTES_AT_ONCE: usize = 4 << 20;
-/// Revisions that may be missing when the source is fenced: who is written to all the time is never quite reached.
-const BEHIND_FENCE_MAX: i64 = 10_000;
 /// When these have to be compared one by one.
 const KEYS_AT_ONCE: i64 = 1000;
 /// Leases that are asked for, renewed or made together.
@@ -136,15 +137,16 @@ fn migrate(given: &Given) -> Result<String, String> {
         return Err("--standby goes on, and --finish ends: give one of them".to_owned());
     }
     if let Some(to) = given.value("to") {
-        if is_fencing || is_alone || is_standby || given.value("data-dir").is_some() {
-            let reason = "--to takes the place of --data-dir, and goes without --fence, --without-source and --standby";
+        if is_alone || is_standby || given.value("data-dir").is_some() {
+            let reason = "--to takes the place of --data-dir, and goes without --without-source and --standby";
             return Err(reason.to_owned());
         }
         let from = given.value("from").ok_or("--from URL says which cluster to follow")?;
         let (from, to) = (Source::new(given, from)?, Source::new(given, to)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
-        return runtime.block_on(back::follow(&from, &to, is_last));
+        let fence = is_fencing.then(|| from.credentials().ok_or(FENCE_NEEDS_USER)).transpose()?;
+        return runtime.block_on(replay::follow(&from, &to, is_last, fence));
     }
     let config = crate::snapshot::config(given)?;
     let dir = config.data_dir.clone().unwrap_or_default();
@@ -155,9 +157,7 @@ fn migrate(given: &Given) -> Result<String, String> {
         (Some(_), true) => return Err("--without-source asks nobody: leave out --from".to_owned()),
     };
     let fence = match (sources.first(), is_fencing) {
-        (Some(source), true) => {
-            Some(source.credentials().ok_or("--fence needs --user NAME:PASSWORD for the way back")?)
-        }
+        (Some(source), true) => Some(source.credentials().ok_or(FENCE_NEEDS_USER)?),
         _ => None,
     };
     let standby = Standby::open(&config).map_err(|error| error.to_string())?;
@@ -191,11 +191,7 @@ fn migrate(given: &Given) -> Result<String, String> {
     let end = end(migration.standby, &dir, &format!("hash {hash}, as there"))?;
     Ok(match migration.fence {
         None => end,
-        Some((name, _)) => format!(
-            "{end}The old cluster lets in nobody but {name}. To take that back: etcdctl --endpoints {} --user {name} auth \
-             disable\n",
-            migration.source.endpoint
-        ),
+        Some((name, _)) => end + &fence::way_back(migration.source, name),
     })
 }
 
@@ -265,6 +261,15 @@ enum Break {
 impl From<kelson::Error> for Break {
     fn from(error: kelson::Error) -> Self {
         Self::Fatal(error.to_string())
+    }
+}
+
+impl From<fence::Refusal> for Break {
+    fn from(refusal: fence::Refusal) -> Self {
+        match refusal {
+            fence::Refusal::Source(reason) => Self::Source(reason),
+            fence::Refusal::Fatal(reason) => Self::Fatal(reason),
+        }
     }
 }
 
@@ -435,8 +440,9 @@ impl Migration<'_> {
             }
             return Ok(None);
         }
-        if let Some((name, password)) = self.fence.filter(|_| !is_fenced && behind <= BEHIND_FENCE_MAX) {
-            self.has_fenced = self.fence(session, name, password).await?;
+        if let Some(user @ (name, _)) = self.fence.filter(|_| !is_fenced && behind <= fence::BEHIND_MAX) {
+            let had_users = self.standby.state().is_some_and(|store| store.auth().load().is_enabled());
+            self.has_fenced = fence::raise(self.source, session, user, had_users).await?;
             if self.has_fenced {
                 return Err(Break::Fenced);
             }
@@ -588,45 +594,6 @@ impl Migration<'_> {
             let Some(last) = there.kvs.last().filter(|_| there.more) else { return Ok(()) };
             range.key = [last.key(), &[0]].concat().into();
         }
-    }
-
-    /// Makes a user who may do everything, and then lets in nobody else: whatever was not written by then is refused. What an earlier
-    /// fence has left there serves again; `false` when that still stands.
-    async fn fence(&self, session: &Session, name: &str, password: &str) -> Result<bool, Break> {
-        if name != ROOT {
-            return Err(Break::Fatal(
-                "--fence needs the user root: etcd turns authentication on for no other".to_owned(),
-            ));
-        }
-        let mut auth = AuthClient::new(session.channel.clone());
-        let users = self.answered(auth.user_list(session.ask(pb::AuthUserListRequest {})).await)?.users;
-        if let Some(other) = users.iter().find(|user| *user != name) {
-            return Err(Break::Fatal(format!(
-                "--fence is for a cluster without users, and {} has the user {other}, who would be let in: stop the clients \
-                 instead, and leave out --fence",
-                self.source.endpoint
-            )));
-        }
-        if self.standby.state().is_some_and(|store| store.auth().load().is_enabled()) {
-            return Ok(false);
-        }
-        if users.is_empty() {
-            let user = pb::AuthUserAddRequest { name: name.into(), password: password.into(), ..Default::default() };
-            self.answered(auth.user_add(session.ask(user)).await)?;
-        } else {
-            let (name, password) = (name.into(), password.into());
-            let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-            self.answered(auth.user_change_password(session.ask(change)).await)?;
-        }
-        if let Err(status) = auth.role_add(session.ask(pb::AuthRoleAddRequest { name: ROOT.into() })).await
-            && !status.message().contains("already exists")
-        {
-            return Err(Break::Source(self.source.refusal(&status)));
-        }
-        let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: ROOT.into() };
-        self.answered(auth.user_grant_role(session.ask(grant)).await)?;
-        self.answered(auth.auth_enable(session.ask(pb::AuthEnableRequest {})).await)?;
-        Ok(true)
     }
 
     async fn place(&self, session: &Session) -> Result<Place, Break> {

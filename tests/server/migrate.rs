@@ -1000,3 +1000,49 @@ async fn an_etcd_follows_and_gets_the_same_revisions() {
     let refused = refusal(&[&["migrate"][..], &args].concat());
     assert!(refused.contains("let nobody else write there"), "{refused}");
 }
+
+/// Into three members of ours that run, while clients write until the fence stands, and the follower is killed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_running_cluster_follows_and_gets_all_that_was_acknowledged() {
+    for program in followed() {
+        let (scratch, peer_urls) = (Scratch::new(), [free_url(), free_url(), free_url()]);
+        let source = Member::start(&program, &scratch.path("old"), None).await;
+        let client = source.client().await;
+        client.fill().await;
+        client.goes_on_behind(client.see().await.revision).await;
+        let members = restored_three(&source, &scratch, &peer_urls).await;
+        let args = ["--from", &source.url, "--to", &members[1].url];
+        for round in 0..3 {
+            let _follower = Follower::start(&args);
+            let puts = (0..LAST_PUTS).map(|number| format!("/while/{}", number % 7)).collect::<Vec<_>>();
+            futures_util::future::join_all(puts.iter().map(|key| client.put(key, b"again", round % 2 * LEASE))).await;
+            client.delete("/while/2", "/while/5").await;
+        }
+        let writer = tokio::spawn(write_until_refused(source.client().await));
+        let finish = [&["migrate"][..], &args, &["--finish", "--fence", "--user", "root:secret"]].concat();
+        let said = text(KELSON, &finish);
+        assert!(said.contains("with the same hash") && said.contains("auth disable"), "{said}");
+        assert_eq!(text(KELSON, &finish), said, "whoever was killed behind the fence may ask again");
+        let last = format!("/fenced/{}", writer.await.unwrap());
+        text(KELSON, &["ctl", "--endpoints", &source.url, "--user", "root:secret", "auth", "disable"]);
+        let there = members[2].client().await.all_at(0).await.unwrap().kvs;
+        assert!(there.iter().any(|record| record.key() == last.as_bytes()));
+        assert_eq!(there, client.all_at(0).await.unwrap().kvs);
+
+        // The fence has left its user.
+        let refused = refusal(&[&["migrate"][..], &args, &["--finish"]].concat());
+        assert!(refused.contains("but not what has changed of users and roles"), "{refused}");
+    }
+}
+
+/// Three members that begin with the snapshot of another.
+async fn restored_three(source: &Member, scratch: &Scratch, peer_urls: &[String; 3]) -> Vec<Member> {
+    let (file, cluster) = (scratch.path("s.db"), initial_cluster(peer_urls));
+    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.url]);
+    for (name, url) in NAMES.into_iter().zip(peer_urls) {
+        let (data, who) = (scratch.path(name), ["--name", name, "--initial-advertise-peer-urls", url]);
+        let restore = ["snapshot", "restore", &file, "--data-dir", &data, "--initial-cluster", &cluster];
+        text(KELSON, &[&restore[..], &who].concat());
+    }
+    three(Path::new(KELSON), scratch, peer_urls, &[]).await
+}

@@ -1,9 +1,12 @@
-//! `kelson migrate --to`: the way back, while everybody goes on writing here. An etcd that was started on this cluster's snapshot
-//! is told what has changed since, as by any other client.
+//! `kelson migrate --to`: into a cluster that runs, and so also the way back, while everybody goes on writing here. A cluster that was
+//! started on this one's snapshot is told what has changed since, as by any other client.
 //!
 //! Its revisions cannot be forced either, and need not be: where nobody else writes, the same changes in the same order get the
 //! same ones. Each revision of the source is one transaction there, which comes whole or not at all, and the revision that
 //! answers it must be the source's. So nothing has to be kept here: where to go on is how far the other one is.
+//!
+//! Many are under way at once, and nothing promises their order. So each does nothing unless a key that the one before it puts has its
+//! revision; what came too early is sent again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,14 +15,17 @@ use futures_util::future::try_join_all;
 use futures_util::{FutureExt, StreamExt, stream};
 use kelson::clock::Clock;
 use kelson::proto::{Record, etcdserverpb as pb, mvccpb};
+use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
+use pb::maintenance_client::MaintenanceClient;
 use pb::request_op::Request as Op;
 use tokio::time::{Interval, MissedTickBehavior};
-use tonic::{Code, Status};
+use tonic::{Code, Status, Streaming};
 
 use super::{
-    KEYS_AT_ONCE, LEASES_AT_ONCE, LOOK_INTERVAL, RETRY_PAUSE, TELL_INTERVAL, TTL_OF_THE_DEAD, place, tell, ttl, watch,
+    KEYS_AT_ONCE, LEASES_AT_ONCE, LOOK_INTERVAL, RETRY_PAUSE, TELL_INTERVAL, TTL_OF_THE_DEAD, fence, place, tell, ttl,
+    watch,
 };
 use crate::source::{Session, Source};
 
@@ -27,28 +33,41 @@ use crate::source::{Session, Source};
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Operations of one transaction. etcd takes 128 by default, those of three transactions within each other together.
 const OPS_AT_ONCE: usize = 40;
+/// Revisions that are under way at most, and their bytes beyond the first one's.
+const REVISIONS_AT_ONCE: usize = 256;
+const BYTES_AT_ONCE: usize = 1 << 20;
 
 /// Why following ended.
 enum Break {
     /// One of the two does not answer.
     Silence(String),
+    /// The source lets in only who logs in now.
+    Fenced,
     /// Trying again would not help.
     Fatal(String),
 }
 
-/// Follows until both have the same, if that is asked for, else for ever; says how far they came.
-pub async fn follow(from: &Source, to: &Source, is_last: bool) -> Result<String, String> {
-    let mut has_followed = false;
+impl From<fence::Refusal> for Break {
+    fn from(refusal: fence::Refusal) -> Self {
+        match refusal {
+            fence::Refusal::Source(reason) => Self::Silence(reason),
+            fence::Refusal::Fatal(reason) => Self::Fatal(reason),
+        }
+    }
+}
+
+/// Follows until both have the same, if that is asked for, else for ever; says how far they came. `fence` is whom the source is to let in
+/// at the end.
+pub async fn follow(from: &Source, to: &Source, is_last: bool, fence: Option<(&str, &str)>) -> Result<String, String> {
+    let mut follower = Follower { from, to, is_last, fence, has_followed: false, has_fenced: false, at_once: 1 };
     loop {
-        match (Follower { from, to, is_last, has_followed: &mut has_followed }).run().await {
-            Ok(revision) => {
-                return Ok(format!(
-                    "{} has everything up to revision {revision}, key by key: the clients go there\n",
-                    to.endpoint
-                ));
+        match follower.run().await {
+            Ok(end) => {
+                return Ok(end + &follower.fence.map(|(name, _)| fence::way_back(from, name)).unwrap_or_default());
             }
             Err(Break::Fatal(reason)) => return Err(reason),
-            Err(Break::Silence(reason)) if !has_followed => return Err(reason),
+            Err(Break::Fenced) => follower.has_fenced = true,
+            Err(Break::Silence(reason)) if !follower.has_followed => return Err(reason),
             Err(Break::Silence(reason)) => {
                 tell(&format!("{reason}; trying again"));
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -61,11 +80,15 @@ struct Follower<'a> {
     from: &'a Source,
     to: &'a Source,
     is_last: bool,
-    has_followed: &'a mut bool,
+    fence: Option<(&'a str, &'a str)>,
+    has_followed: bool,
+    has_fenced: bool,
+    /// How many revisions are sent together: twice as many as came in their order last time.
+    at_once: usize,
 }
 
 impl Follower<'_> {
-    async fn run(&mut self) -> Result<i64, Break> {
+    async fn run(&mut self) -> Result<String, Break> {
         let here = self.from.log_in().await.map_err(Break::Silence)?;
         let there = self.to.log_in().await.map_err(Break::Silence)?;
         let reached = self.reached(&there).await?;
@@ -73,34 +96,26 @@ impl Follower<'_> {
             return Err(self.unlike(reached, "it is ahead"));
         }
         let mut renewal = Renewal::new(reached);
-        self.compare(&here, &there, &mut renewal).await?;
+        // Behind a fence the clients wait, and everything is compared at the end.
+        if !self.has_fenced {
+            self.compare(&here, &there, &mut renewal).await?;
+        }
         let (mut changes, _open) = watch(&here, reached + 1).await.map_err(|status| self.silent(self.from, &status))?;
-        *self.has_followed = true;
+        self.has_followed = true;
         let (clock, mut told) = (Clock::system(), None::<Duration>);
         let mut look = tokio::time::interval(LOOK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 answer = changes.next() => {
-                    let answer = answer.unwrap_or_else(|| Err(Status::unavailable("its watch has ended")));
-                    let answer = answer.map_err(|status| self.silent(self.from, &status))?;
-                    if answer.canceled {
-                        return Err(match answer.compact_revision {
-                            0 => Break::Silence(format!("{}: {}", self.from.endpoint, answer.cancel_reason)),
-                            compacted => {
-                                let why = format!("what follows is compacted, up to {compacted}");
-                                self.unlike(renewal.reached, &why)
-                            }
-                        });
-                    }
-                    let mut events = answer.events.into_iter().peekable();
-                    while let Some(revision) = events.peek().map(revision_of) {
-                        let mut changed = Vec::new();
-                        while let Some(event) = events.next_if(|event| revision_of(event) == revision) {
-                            changed.push(event);
-                        }
-                        self.write(&here, &there, revision, changed).await?;
-                        renewal.reached = revision;
+                    let events = self.gather(answer, &mut changes, renewal.reached)?;
+                    let revisions: Vec<_> = events.chunk_by(|a, b| revision_of(a) == revision_of(b)).collect();
+                    let mut rest = &revisions[..];
+                    while !rest.is_empty() {
+                        let sent = together(rest, self.at_once);
+                        let done = self.write(&here, &there, &rest[..sent]).await?;
+                        self.at_once = REVISIONS_AT_ONCE.min(if done < sent { 2 * done } else { self.at_once.max(2 * done) });
+                        (renewal.reached, rest) = (revision_of(&rest[done - 1][0]), &rest[done..]);
                         self.renew_if_due(&mut renewal, &here, &there).await?;
                     }
                 }
@@ -114,11 +129,15 @@ impl Follower<'_> {
                         told = Some(clock.now());
                         tell(&format!("revision {reached}, {behind} behind {}", self.from.endpoint));
                     }
+                    if behind <= fence::BEHIND_MAX {
+                        self.raise_fence(&here, &there).await?;
+                    }
                     if self.is_last && behind == 0 && self.renew(&mut renewal, &here, &there).await? {
                         self.copy_all(&here, &there, &mut renewal).await?;
-                        self.compare(&here, &there, &mut renewal).await?;
+                        let how = self.compare(&here, &there, &mut renewal).await?;
                         if self.newest(&here).await? == reached {
-                            return Ok(reached);
+                            let end = format!("{} has everything up to revision {reached}, {how}", self.to.endpoint);
+                            return self.end(&here, &there, &end).await;
                         }
                     }
                 }
@@ -126,32 +145,90 @@ impl Follower<'_> {
         }
     }
 
-    /// Does there what made one revision here.
-    async fn write(
+    /// What the watch has told, and what more has come meanwhile: who keeps up is told each revision by itself.
+    fn gather(
         &self,
-        here: &Session,
-        there: &Session,
-        revision: i64,
-        events: Vec<mvccpb::Event>,
-    ) -> Result<(), Break> {
-        let mut changes = Vec::new();
-        for event in events {
-            let Some(record) = event.kv.as_ref() else { continue };
-            let key = bytes::Bytes::copy_from_slice(record.key());
-            changes.push(if event.r#type() == mvccpb::event::EventType::Put {
-                if record.lease() != 0 {
-                    let granted = self.ttl(here, record.lease()).await?;
-                    self.grant(there, record.lease(), granted).await?;
-                }
-                let compare = is_older(key.clone(), revision);
-                let (value, lease) = (record.value().to_vec().into(), record.lease());
-                (Some(compare), Op::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() }))
-            } else {
-                (None, Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }))
-            });
+        first: Option<Result<pb::WatchResponse, Status>>,
+        changes: &mut Streaming<pb::WatchResponse>,
+        reached: i64,
+    ) -> Result<Vec<mvccpb::Event>, Break> {
+        let (mut next, mut events, mut bytes) = (Some(first), Vec::new(), 0);
+        while let Some(answer) = next {
+            let answer = answer.unwrap_or_else(|| Err(Status::unavailable("its watch has ended")));
+            let answer = answer.map_err(|status| self.silent(self.from, &status))?;
+            if answer.canceled {
+                return Err(match answer.compact_revision {
+                    0 => Break::Silence(format!("{}: {}", self.from.endpoint, answer.cancel_reason)),
+                    compacted => self.unlike(reached, &format!("what follows is compacted, up to {compacted}")),
+                });
+            }
+            bytes += bytes_of(&answer.events);
+            events.extend(answer.events);
+            next = if bytes < BYTES_AT_ONCE { changes.next().now_or_never() } else { None };
         }
+        Ok(events)
+    }
+
+    /// Sees to it that the source is fenced, if that is asked for.
+    async fn raise_fence(&mut self, here: &Session, there: &Session) -> Result<(), Break> {
+        let Some(user @ (name, _)) = self.fence.filter(|_| !self.has_fenced) else { return Ok(()) };
+        // Only where users count does anybody get a token.
+        let had_users = there.token.is_some();
+        if here.token.is_some() && !had_users {
+            self.has_fenced = true;
+        } else if fence::raise(self.from, here, user, had_users).await? {
+            return Err(Break::Fenced);
+        } else {
+            // Whoever writes there may do so as this user, and is waited for.
+            self.fence = None;
+            tell(&format!(
+                "{} lets in nobody but {name} already, and so does {}",
+                self.from.endpoint, self.to.endpoint
+            ));
+        }
+        Ok(())
+    }
+
+    /// The last words. No watch tells of users and roles, and no answer of passwords; but their changes are numbered.
+    async fn end(&self, here: &Session, there: &Session, end: &str) -> Result<String, Break> {
+        let mut found = Vec::new();
+        for (source, session) in [(self.from, here), (self.to, there)].into_iter().filter(|_| !self.has_fenced) {
+            match AuthClient::new(session.channel.clone()).auth_status(session.ask(pb::AuthStatusRequest {})).await {
+                Ok(status) => found.push((status.get_ref().enabled, status.get_ref().auth_revision)),
+                // etcd 3.4 does not say.
+                Err(status) if status.code() == Code::Unimplemented => {}
+                Err(status) => return Err(self.silent(source, &status)),
+            }
+        }
+        match found[..] {
+            [ours, theirs] if ours != theirs => Err(Break::Fatal(format!(
+                "{end}, but not what has changed of users and roles since its snapshot: change them there, too, before the \
+                 clients go there"
+            ))),
+            _ => Ok(format!("{end}: the clients go there\n")),
+        }
+    }
+
+    /// Does there what made some revisions here, each of which is its events; says how many were done, which is the first at least.
+    async fn write(&self, here: &Session, there: &Session, revisions: &[&[mvccpb::Event]]) -> Result<usize, Break> {
+        let leases: BTreeSet<i64> = revisions.iter().flat_map(|events| puts(events)).map(Record::lease).collect();
+        let grant = |id| async move { self.grant(there, id, self.ttl(here, id).await?).await };
+        for ids in leases.into_iter().filter(|id| *id != 0).collect::<Vec<_>>().chunks(LEASES_AT_ONCE) {
+            try_join_all(ids.iter().copied().map(grant)).await?;
+        }
+        let before = std::iter::once(None).chain(revisions.iter().map(|events| puts(events).next()));
+        let sent = revisions.iter().zip(before).map(|(events, before)| self.send(there, events, before));
+        let are_done = try_join_all(sent).await?;
+        Ok(are_done.into_iter().take_while(|is_done| *is_done).count())
+    }
+
+    /// One revision; `false` if it came earlier than a record that the one `before` it has put.
+    async fn send(&self, there: &Session, events: &[mvccpb::Event], before: Option<&Record>) -> Result<bool, Break> {
+        let revision = revision_of(&events[0]);
+        let mut txn = txn(events.iter().filter_map(change).collect());
+        txn.compare.extend(before.map(|record| compare_revision(record, pb::compare::CompareResult::Equal)));
         let mut client = KvClient::new(there.channel.clone()).max_encoding_message_size(usize::MAX);
-        let answer = client.txn(there.ask(txn(changes))).await.map_err(|status| match status.code() {
+        let answer = client.txn(there.ask(txn)).await.map_err(|status| match status.code() {
             Code::InvalidArgument | Code::ResourceExhausted => Break::Fatal(format!(
                 "{} refuses revision {revision} ({}): start it with as much --max-txn-ops, --max-request-bytes and \
                  --quota-backend-bytes as {} has",
@@ -162,9 +239,16 @@ impl Follower<'_> {
             _ => self.silent(self.to, &status),
         })?;
         let answer = answer.into_inner();
-        let reached = answer.header.map_or(0, |header| header.revision);
-        // What was done already, and whose answer was lost, is not done again.
-        if reached == revision { Ok(()) } else { Err(self.unlike(revision, &format!("it went on to {reached}"))) }
+        match answer.header.map_or(0, |header| header.revision) {
+            _ if !answer.succeeded && before.is_some() => Ok(false),
+            // What was done already, and whose answer was lost, is not done again.
+            reached if reached == revision => Ok(true),
+            // Several of them may have been. Whether that is all is compared at the next attempt.
+            reached if reached > revision && !answer.succeeded => {
+                Err(Break::Silence(format!("{} has come to revision {reached} meanwhile", self.to.endpoint)))
+            }
+            reached => Err(self.unlike(revision, &format!("it went on to {reached}"))),
+        }
     }
 
     /// Makes a lease there, if it is not there yet; `granted` is for how long it is here, if it is alive. One that was revoked here and
@@ -227,7 +311,7 @@ impl Follower<'_> {
             }
         }
         // Nothing is written to a cluster that may be another one.
-        let missing: Vec<i64> = alive.difference(&known).copied().filter(|_| *self.has_followed).collect();
+        let missing: Vec<i64> = alive.difference(&known).copied().filter(|_| self.has_followed).collect();
         self.copy(&missing[..missing.len().min(LEASES_AT_ONCE)], here, there).await?;
         Ok(missing.len() <= LEASES_AT_ONCE)
     }
@@ -240,8 +324,29 @@ impl Follower<'_> {
         }
     }
 
-    /// Compares all keys that there were at the revision that was reached.
-    async fn compare(&self, here: &Session, there: &Session, renewal: &mut Renewal) -> Result<(), Break> {
+    /// Compares what there was at the revision that was reached, and says how. Hashes are of the history, too, and so differ where only
+    /// one has been compacted.
+    async fn compare(&self, here: &Session, there: &Session, renewal: &mut Renewal) -> Result<String, Break> {
+        let revision = renewal.reached;
+        let hash = async |session: &Session| {
+            let ask = session.ask(pb::HashKvRequest { revision });
+            let answer = MaintenanceClient::new(session.channel.clone()).hash_kv(ask).await.ok()?.into_inner();
+            Some((answer.hash, answer.compact_revision))
+        };
+        let mut hashes = std::pin::pin!(futures_util::future::join(hash(here), hash(there)));
+        let hashes = loop {
+            tokio::select! {
+                hashes = &mut hashes => break hashes,
+                _ = renewal.due.tick() => self.renew(renewal, here, there).await.map(drop)?,
+            }
+        };
+        match hashes {
+            (Some(ours), Some(theirs)) if ours == theirs => Ok(format!("with the same hash, {}", ours.0)),
+            _ => self.compare_keys(here, there, renewal).await.map(|()| "key by key".to_owned()),
+        }
+    }
+
+    async fn compare_keys(&self, here: &Session, there: &Session, renewal: &mut Renewal) -> Result<(), Break> {
         let revision = renewal.reached;
         let all = || bytes::Bytes::from_static(&[0]);
         let mut range =
@@ -326,6 +431,36 @@ fn revision_of(event: &mvccpb::Event) -> i64 {
     event.kv.as_ref().map_or(0, Record::mod_revision)
 }
 
+fn puts(events: &[mvccpb::Event]) -> impl Iterator<Item = &Record> {
+    events.iter().filter(|event| event.r#type() == mvccpb::event::EventType::Put).filter_map(|event| event.kv.as_ref())
+}
+
+fn bytes_of(events: &[mvccpb::Event]) -> usize {
+    events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.as_bytes().len()).sum()
+}
+
+/// How many of the next revisions go together. Behind one that only removes there is nothing to ask for.
+fn together(revisions: &[&[mvccpb::Event]], most: usize) -> usize {
+    let mut bytes = 0;
+    let has_room = |events: &&&[mvccpb::Event]| {
+        bytes += bytes_of(events);
+        bytes <= BYTES_AT_ONCE && puts(events).next().is_some()
+    };
+    (revisions.iter().take_while(has_room).count() + 1).min(most).min(revisions.len())
+}
+
+/// What does the same there, and what holds until it is done.
+fn change(event: &mvccpb::Event) -> Option<(Option<pb::Compare>, Op)> {
+    let record = event.kv.as_ref()?;
+    let key = bytes::Bytes::copy_from_slice(record.key());
+    if event.r#type() != mvccpb::event::EventType::Put {
+        return Some((None, Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })));
+    }
+    let (value, lease) = (record.value().to_vec().into(), record.lease());
+    let is_older = compare_revision(record, pb::compare::CompareResult::Less);
+    Some((Some(is_older), Op::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })))
+}
+
 /// One transaction for any number of changes, each with what must hold. A lease that runs out removes more keys at once than etcd
 /// takes operations, and so does a range that is deleted: transactions within it have room for them.
 fn txn(mut changes: Vec<(Option<pb::Compare>, Op)>) -> pb::TxnRequest {
@@ -340,13 +475,13 @@ fn txn(mut changes: Vec<(Option<pb::Compare>, Op)>) -> pb::TxnRequest {
     all(&changes)
 }
 
-/// Holds until the key was written at this revision.
-fn is_older(key: bytes::Bytes, revision: i64) -> pb::Compare {
+/// Compares the revision at which a key was last written with its record's.
+fn compare_revision(record: &Record, result: pb::compare::CompareResult) -> pb::Compare {
     pb::Compare {
-        key,
+        key: bytes::Bytes::copy_from_slice(record.key()),
         target: pb::compare::CompareTarget::Mod.into(),
-        result: pb::compare::CompareResult::Less.into(),
-        target_union: Some(pb::compare::TargetUnion::ModRevision(revision)),
+        result: result.into(),
+        target_union: Some(pb::compare::TargetUnion::ModRevision(record.mod_revision())),
         ..Default::default()
     }
 }
@@ -392,7 +527,7 @@ mod tests {
             let key = |number: usize| bytes::Bytes::from(format!("/{number}"));
             let change = |number| {
                 let put = pb::PutRequest { key: key(number), ..Default::default() };
-                (Some(is_older(key(number), 7)), Op::RequestPut(put))
+                (Some(pb::Compare::default()), Op::RequestPut(put))
             };
             let mut keys = Vec::new();
             let counted = count(&txn((0..size).map(change).collect()), &mut keys);
