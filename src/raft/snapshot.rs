@@ -38,7 +38,7 @@ const META_KEY: &[u8] = b"state";
 /// Records that are asked of the disk together, when memory is short.
 const CALLED_AHEAD: usize = 256;
 /// From this length on a file is compared with its hash while it is read, on a thread of its own.
-const VERIFIED_BESIDE_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 8 << 20 };
+const VERIFIED_BESIDE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 8 << 20 };
 
 /// What a snapshot file is made of.
 pub trait Content {

@@ -5,13 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::clock::Clock;
-use crate::storage::fs::Disk;
+use crate::storage::fs::{Disk, STEP_BYTES};
 use crate::storage::room;
 
 /// A file grows no faster than this, so that the log's disk keeps room for writes.
 const BYTES_PER_SECOND: u64 = 64 << 20;
-/// Bytes written between two looks at the clock and at the room that is left.
-const STEP_BYTES: u64 = 4 << 20;
 /// What a file adds to the records in it, at least.
 const FILE_BYTES_MIN: u64 = 1 << 20;
 /// What a snapshot leaves free for the log.

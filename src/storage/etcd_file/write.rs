@@ -279,7 +279,7 @@ impl BoltWriter {
     pub fn measured(file: Arc<dyn File>, path: &Path, layout: &Layout, is_alone: bool) -> Result<Self, Error> {
         let out = match is_alone {
             true => Out::Beside(Beside::new(file)),
-            false => Out::File(Stream::new(file, 0, 0), Some(Box::new(Context::new(&SHA256)))),
+            false => Out::File(Stream::beside_log(file), Some(Box::new(Context::new(&SHA256)))),
         };
         Ok(Self { measured: Some(*layout), ..Self::begin(out, path, &layout.encode())? })
     }
