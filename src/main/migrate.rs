@@ -480,7 +480,9 @@ impl Migration<'_> {
             // Where users do not count, their names and passwords open nothing.
             None => self.source.credentials().map(|_| session.token.is_some()),
         };
-        if self.fence.is_some() && is_enabled == Some(true) && !here.is_enabled() {
+        if let Some((name, _)) = self.fence.filter(|_| is_enabled == Some(true) && !here.is_enabled()) {
+            // Somebody else may have made users since the snapshot.
+            fence::expect_alone(self.source, session, name).await?;
             return Ok(true);
         }
         let is_same = match there {

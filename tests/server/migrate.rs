@@ -1046,3 +1046,23 @@ async fn restored_three(source: &Member, scratch: &Scratch, peer_urls: &[String;
     }
     three(Path::new(KELSON), scratch, peer_urls, &[]).await
 }
+
+/// Whoever had turned authentication on since the snapshot was taken for an earlier fence, and his users' writes were left behind.
+#[tokio::test]
+async fn users_that_came_after_the_snapshot_are_no_fence() {
+    let scratch = Scratch::new();
+    let (file, running, standing) = (scratch.path("s.db"), scratch.path("running"), scratch.path("standing"));
+    let source = Member::start(KELSON, &scratch.path("old"), None).await;
+    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.url]);
+    text(KELSON, &["snapshot", "restore", &file, "--data-dir", &running]);
+    let target = Member::start(KELSON, &running, None).await;
+    drop(Follower::start(&["--from", &source.url, "--data-dir", &standing]));
+    for words in ["user add root:secret", "user add alice:hers", "user grant-role root root", "auth enable"] {
+        text(KELSON, &["ctl", "--endpoints", &source.url].into_iter().chain(words.split(' ')).collect::<Vec<_>>());
+    }
+    for into in [["--to", &target.url], ["--data-dir", &standing]] {
+        let finish = ["migrate", "--from", &source.url, "--finish", "--fence", "--user", "root:secret"];
+        let refused = refusal(&[&finish[..], &into].concat());
+        assert!(refused.contains("has the user alice"), "{refused}");
+    }
+}

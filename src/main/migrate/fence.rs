@@ -26,25 +26,13 @@ pub async fn raise(
     (name, password): (&str, &str),
     had_users: bool,
 ) -> Result<bool, Refusal> {
-    if name != ROOT {
-        return Err(Refusal::Fatal(
-            "--fence needs the user root: etcd turns authentication on for no other".to_owned(),
-        ));
-    }
+    let is_there = expect_alone(source, session, name).await?;
     let refused = |status: Status| Refusal::Source(source.refusal(&status));
     let mut auth = AuthClient::new(session.channel.clone());
-    let users = auth.user_list(session.ask(pb::AuthUserListRequest {})).await.map_err(refused)?.into_inner().users;
-    if let Some(other) = users.iter().find(|user| *user != name) {
-        return Err(Refusal::Fatal(format!(
-            "--fence is for a cluster without users, and {} has the user {other}, who would be let in: stop the clients \
-             instead, and leave out --fence",
-            source.endpoint
-        )));
-    }
     if had_users {
         return Ok(false);
     }
-    if users.is_empty() {
+    if !is_there {
         let user = pb::AuthUserAddRequest { name: name.into(), password: password.into(), ..Default::default() };
         auth.user_add(session.ask(user)).await.map_err(refused)?;
     } else {
@@ -61,6 +49,26 @@ pub async fn raise(
     auth.user_grant_role(session.ask(grant)).await.map_err(refused)?;
     auth.auth_enable(session.ask(pb::AuthEnableRequest {})).await.map_err(refused)?;
     Ok(true)
+}
+
+/// Refuses a source where a fence would let in others than this user; says whether he is there.
+pub async fn expect_alone(source: &Source, session: &Session, name: &str) -> Result<bool, Refusal> {
+    if name != ROOT {
+        return Err(Refusal::Fatal(
+            "--fence needs the user root: etcd turns authentication on for no other".to_owned(),
+        ));
+    }
+    let refused = |status: Status| Refusal::Source(source.refusal(&status));
+    let mut auth = AuthClient::new(session.channel.clone());
+    let users = auth.user_list(session.ask(pb::AuthUserListRequest {})).await.map_err(refused)?.into_inner().users;
+    if let Some(other) = users.iter().find(|user| *user != name) {
+        return Err(Refusal::Fatal(format!(
+            "--fence is for a cluster without users, and {} has the user {other}, who would be let in: stop the clients \
+             instead, and leave out --fence",
+            source.endpoint
+        )));
+    }
+    Ok(!users.is_empty())
 }
 
 /// What the user is told of it at the end.

@@ -65,7 +65,12 @@ pub async fn follow(from: &Source, to: &Source, is_last: bool, fence: Option<(&s
             Ok(end) => {
                 return Ok(end + &follower.fence.map(|(name, _)| fence::way_back(from, name)).unwrap_or_default());
             }
-            Err(Break::Fatal(reason)) => return Err(reason),
+            Err(Break::Fatal(reason)) => {
+                let fence = follower.fence.filter(|_| follower.has_fenced);
+                return Err(fence
+                    .into_iter()
+                    .fold(reason, |reason, (name, _)| reason + "\n" + fence::way_back(from, name).trim_end()));
+            }
             Err(Break::Fenced) => follower.has_fenced = true,
             Err(Break::Silence(reason)) if !follower.has_followed => return Err(reason),
             Err(Break::Silence(reason)) => {
@@ -135,7 +140,8 @@ impl Follower<'_> {
                     if self.is_last && behind == 0 && self.renew(&mut renewal, &here, &there).await? {
                         self.copy_all(&here, &there, &mut renewal).await?;
                         let how = self.compare(&here, &there, &mut renewal).await?;
-                        if self.newest(&here).await? == reached {
+                        // Behind a fence only leases run out, as they will there.
+                        if self.has_fenced || self.newest(&here).await? == reached {
                             let end = format!("{} has everything up to revision {reached}, {how}", self.to.endpoint);
                             return self.end(&here, &there, &end).await;
                         }
@@ -175,6 +181,8 @@ impl Follower<'_> {
         // Only where users count does anybody get a token.
         let had_users = there.token.is_some();
         if here.token.is_some() && !had_users {
+            // An earlier call has raised it, unless somebody else has made users since.
+            fence::expect_alone(self.from, here, name).await?;
             self.has_fenced = true;
         } else if fence::raise(self.from, here, user, had_users).await? {
             return Err(Break::Fenced);
@@ -504,6 +512,17 @@ mod tests {
         assert_eq!(renewal.choose(&alive, &known, 90), [1], "whatever is written meanwhile");
         assert_eq!(renewal.choose(&alive, &BTreeSet::from([1]), 90), [1]);
         assert!(renewal.over.is_empty());
+    }
+
+    #[test]
+    fn no_revision_is_sent_with_one_before_it_of_which_nothing_can_be_asked() {
+        let event = |kind: mvccpb::event::EventType| {
+            [mvccpb::Event { r#type: kind.into(), kv: Some(Record::tombstone(b"k", 1)), ..Default::default() }]
+        };
+        let (put, removal) = (event(mvccpb::event::EventType::Put), event(mvccpb::event::EventType::Delete));
+        let revisions = [&put[..], &put, &removal, &put];
+        assert_eq!([0, 2, 3].map(|from| together(&revisions[from..], 9)), [3, 1, 1]);
+        assert_eq!(together(&revisions, 2), 2);
     }
 
     /// The operations in a transaction and those within it, and how many etcd counts.
