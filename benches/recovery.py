@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Measures what an operator waits for who saves, restores, moves, backs up and encrypts, beside etcd and its tools: Markdown tables.
 
-    benches/recovery.py                    about a quarter of an hour: all parts
+    benches/recovery.py                    about ten minutes: all parts
     benches/recovery.py --only files       save, status and restore, and a start on etcd's directory
     benches/recovery.py --only backup      what puts wait for while a backup is taken
     benches/recovery.py --only encryption  what it costs a put
-    benches/recovery.py --only migration   a cluster of etcd's is followed under load
+    benches/recovery.py --only migration   an etcd is followed under load
 
 Needs Linux, cargo, etcd 3.7.3 with etcdctl and etcdutl, and room for the data eight times.
 """
