@@ -204,7 +204,9 @@ def attended_table(servers: dict[str, dict[str, float]]) -> str:
     lines = [f"| resident kB each | {' | '.join(servers)} | ratio |", "|---|" + "---:|" * (len(servers) + 1)]
     for name in next(iter(servers.values())):
         values = [figures[name] for figures in servers.values()]
-        lines.append(f"| {name} | {' | '.join(f'{value:.2f}' for value in values)} | {values[-1] / max(values[0], 1e-9):.2f} |")
+        # A collector of garbage may give back more meanwhile than they take.
+        ratio = f"{values[-1] / values[0]:.2f}" if values[0] > 0 else "—"
+        lines.append(f"| {name} | {' | '.join(f'{value:.2f}' for value in values)} | {ratio} |")
     return "\n".join(lines)
 
 
