@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Fills a member with more than its memory holds, and measures it at each size: a Markdown table and a plot.
 
-    benches/large.py                                  1, 3 and 10 GB of values on a member that may have 2 GB of memory
+    benches/large.py                                  1, 3 and 8 GB of values on a member that may have 2 GB of memory
     benches/large.py --gigabytes 1 3 --memory 0.5     the same, smaller
     benches/large.py --server etcd                    etcd 3.7.3 in its place
 
@@ -206,7 +206,7 @@ def plot(sizes: dict[float, dict[str, float]]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--gigabytes", type=float, nargs="+", default=[1, 3, 10], help="sizes of the store, in values of 1 KiB")
+    parser.add_argument("--gigabytes", type=float, nargs="+", default=[1, 3, 8], help="sizes of the store, in values of 1 KiB")
     parser.add_argument("--memory", type=float, default=2, help="gigabytes of memory that the member may have")
     parser.add_argument("--server", choices=["kelson", "etcd"], default="kelson")
     parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
