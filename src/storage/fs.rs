@@ -26,7 +26,7 @@ pub const PAGE_BYTES: usize = 4096;
 
 /// Bytes of a large file between two syncs.
 const PACE_BYTES: u64 = 4 << 20;
-/// The same for one that is written slowly, beside the log. With steps of 4 MiB the log's p99 was 2.3 times its usual; with these it is 1.1.
+/// The same for one that is written slowly, beside the log. With steps of 4 MiB the p99 of puts was 2.3 times its usual; with these it is 1.3.
 pub const STEP_BYTES: u64 = 512 << 10;
 
 /// How a file is opened.
