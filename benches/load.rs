@@ -82,10 +82,11 @@ async fn run(options: Arc<Options>) -> Result<bool, Error> {
     } else {
         (None, None)
     };
+    let known = client::mod_revisions(&mut channels[0], &options).await?;
     let mut clients = Vec::new();
     for id in 0..options.clients {
         let channel = channels[id % channels.len()].clone();
-        clients.push(Client::prepare(&options, &clock, channel, id as u64, watchers.clone()).await?);
+        clients.push(Client::prepare(&options, &clock, channel, id as u64, watchers.clone(), &known).await?);
     }
 
     let (warm_up, bounds) = bounds(&options);

@@ -1,5 +1,6 @@
 //! The clients: each has a share of a connection and does one operation after another.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,12 +10,15 @@ use super::grpc::{Channel, Error, Method, Receiver, Sender};
 use super::measure::{Counter, Stage, Turn};
 use super::options::{Options, Workload};
 use super::watchers::Watchers;
-use super::wire::{Fields, Message, prefix_end, put};
+use super::wire::{Fields, Message, Value, prefix_end, put};
 
 /// Time to live of a lease that is only granted to be revoked, or kept alive: longer than any run.
 const LEASE_TTL_SECONDS: i64 = 3_600;
 /// A put's value starts with the time it was sent at, in nanoseconds.
 pub const TIMESTAMP_BYTES: usize = 8;
+
+/// The mod revision of each key.
+pub type ModRevisions = BTreeMap<Vec<u8>, i64>;
 
 /// Small, fast random numbers (splitmix64); good enough to choose keys.
 pub struct Random(u64);
@@ -51,7 +55,7 @@ pub struct Client {
     value: Vec<u8>,
     /// `txn-cas` and `kubernetes`: the mod revision that this client believes each of its own keys to have.
     mod_revisions: Vec<i64>,
-    /// `keep-alive`: the lease and its stream.
+    /// `keep-alive` and `lease-life`: a lease, and the stream for renewals.
     lease: Option<(i64, Sender, Receiver)>,
     watchers: Option<Watchers>,
 }
@@ -67,6 +71,7 @@ impl Client {
         channel: Channel,
         id: u64,
         watchers: Option<Watchers>,
+        known: &ModRevisions,
     ) -> Result<Self, Error> {
         let mut random = Random::new(options.seed.wrapping_mul(0x1_0000).wrapping_add(id));
         let value = (0..options.value_bytes.max(TIMESTAMP_BYTES)).map(|_| random.next() as u8).collect();
@@ -76,6 +81,9 @@ impl Client {
             Workload::Kubernetes => (options.keys / options.clients as u64).max(1),
             _ => 0,
         };
+        let mod_revisions = (0..own_keys)
+            .map(|own| known.get(&key(options, own * options.clients as u64 + id)).copied().unwrap_or(0))
+            .collect();
         let mut client = Self {
             options: Arc::clone(options),
             clock: clock.clone(),
@@ -83,11 +91,11 @@ impl Client {
             random,
             id,
             value,
-            mod_revisions: vec![0; own_keys as usize],
+            mod_revisions,
             lease: None,
             watchers,
         };
-        if options.workload == Workload::KeepAlive {
+        if matches!(options.workload, Workload::KeepAlive | Workload::LeaseLife) {
             let lease = client.grant().await?;
             let (sender, receiver) = client.channel.stream(Method::LeaseKeepAlive).await?;
             client.lease = Some((lease, sender, receiver));
@@ -149,7 +157,9 @@ impl Client {
                 let lease = self.grant().await?;
                 self.revoke(lease).await?;
             }
-            Workload::KeepAlive => self.keep_alive().await?,
+            Workload::LeaseLife => self.lease_life().await?,
+            Workload::KeepAlive => self.keep_alive(None).await?,
+            Workload::List => return self.list().await,
             Workload::LogIn => drop(log_in(&mut self.channel, &self.options).await?),
             Workload::Fill => return self.fill(turn).await,
         }
@@ -157,6 +167,7 @@ impl Client {
     }
 
     async fn put(&mut self, turn: Turn) -> Result<(), Error> {
+        self.renew_value();
         self.value[..TIMESTAMP_BYTES].copy_from_slice(&(turn.due.as_nanos() as u64).to_le_bytes());
         let index = match &self.watchers {
             Some(watchers) => self.random.below(watchers.keys()),
@@ -197,6 +208,7 @@ impl Client {
 
     /// `If mod_revision(key) == known Then put Else get`, again with what the get says when it did not hold.
     async fn compare_and_swap(&mut self) -> Result<(), Error> {
+        self.renew_value();
         let own = self.random.below(self.mod_revisions.len() as u64);
         let key = self.key(own * self.options.clients as u64 + self.id);
         loop {
@@ -256,6 +268,38 @@ impl Client {
         }
     }
 
+    /// Returns the number of pages.
+    async fn list(&mut self) -> Result<u64, Error> {
+        let options = Arc::clone(&self.options);
+        let end = prefix_end(options.prefix.as_bytes());
+        let limit = options.limit.max(1);
+        let (mut revision, mut pages) = (0, 0);
+        for first in (0..options.keys).step_by(limit as usize) {
+            let start = self.key(first);
+            let request = Message::with_capacity(128).bytes(1, &start).bytes(2, &end).int(3, limit).int(4, revision);
+            let answer = self.channel.unary(Method::Range, request.frame()).await?;
+            if Fields::count(&answer, 2) as i64 != limit.min((options.keys - first) as i64) {
+                return Err(Error::Malformed("the range has not --keys keys; run fill first"));
+            }
+            if pages == 0 {
+                revision = Fields::bytes(&answer, 1).map_or(0, |header| Fields::int(header, 3));
+            }
+            pages += 1;
+        }
+        Ok(pages)
+    }
+
+    async fn lease_life(&mut self) -> Result<(), Error> {
+        self.renew_value();
+        let lease = self.grant().await?;
+        let mut key = self.key(self.id);
+        key.extend_from_slice(b"/leased");
+        let request = put(&key, &self.value).int(3, lease);
+        self.channel.unary(Method::Put, request.frame()).await?;
+        self.keep_alive(Some(lease)).await?;
+        self.revoke(lease).await
+    }
+
     async fn grant(&mut self) -> Result<i64, Error> {
         let request = Message::with_capacity(16).int(1, LEASE_TTL_SECONDS);
         let answer = self.channel.unary(Method::LeaseGrant, request.frame()).await?;
@@ -268,9 +312,10 @@ impl Client {
         Ok(())
     }
 
-    async fn keep_alive(&mut self) -> Result<(), Error> {
-        let (lease, sender, receiver) = self.lease.as_mut().expect("prepare opened the stream");
-        sender.send(Message::with_capacity(16).int(1, *lease).frame())?;
+    /// Renews a lease, or else the client's own.
+    async fn keep_alive(&mut self, lease: Option<i64>) -> Result<(), Error> {
+        let (own, sender, receiver) = self.lease.as_mut().expect("prepare opened the stream");
+        sender.send(Message::with_capacity(16).int(1, lease.unwrap_or(*own)).frame())?;
         let answer = receiver.next().await?;
         if Fields::int(&answer, 3) > 0 { Ok(()) } else { Err(Error::Malformed("the lease is gone")) }
     }
@@ -281,6 +326,7 @@ impl Client {
         let last = self.options.keys.min(first + self.options.batch);
         let mut request = Message::with_capacity((self.value.len() + 64) * self.options.batch as usize);
         for index in first..last {
+            self.renew_value();
             self.value[..TIMESTAMP_BYTES].copy_from_slice(&index.to_le_bytes());
             let operation =
                 Message::with_capacity(self.value.len() + 64).message(2, &put(&self.key(index), &self.value));
@@ -291,9 +337,36 @@ impl Client {
         Ok(last.saturating_sub(first))
     }
 
+    fn renew_value(&mut self) {
+        if self.options.incompressible {
+            for bytes in self.value.chunks_mut(size_of::<u64>()) {
+                let len = bytes.len();
+                bytes.copy_from_slice(&self.random.next().to_le_bytes()[..len]);
+            }
+        }
+    }
+
     fn key(&self, index: u64) -> Vec<u8> {
         key(&self.options, index)
     }
+}
+
+/// What guarded updates start from. Without it each key's first update would take two calls, and a slower server, which
+/// gets to fewer second ones, would seem dearer than it is.
+pub async fn mod_revisions(channel: &mut Channel, options: &Options) -> Result<ModRevisions, Error> {
+    let mut found = ModRevisions::new();
+    if !matches!(options.workload, Workload::TxnCas | Workload::Kubernetes) {
+        return Ok(found);
+    }
+    let end = key(options, options.keys + options.clients as u64);
+    let keys_only = Message::with_capacity(128).bytes(1, &key(options, 0)).bytes(2, &end).int(8, 1);
+    let answer = channel.unary(Method::Range, keys_only.frame()).await?;
+    for (field, value) in Fields::of(&answer) {
+        if let (2, Value::Bytes(record)) = (field, value) {
+            found.insert(Fields::bytes(record, 1).unwrap_or_default().to_vec(), Fields::int(record, 3));
+        }
+    }
+    Ok(found)
 }
 
 /// A token for whom the options name.

@@ -18,6 +18,8 @@ pub enum Workload {
     Page,
     /// A page from a random key to the end of a prefix, as a client that follows continue tokens asks for.
     PageNext,
+    /// A whole prefix in pages, all at the first one's revision; each page counts as an operation.
+    List,
     /// A count of a prefix.
     Count,
     /// A whole prefix with its values.
@@ -30,6 +32,8 @@ pub enum Workload {
     PutWatched,
     /// Grant a lease and revoke it.
     LeaseCycle,
+    /// Grant a lease, put a key with it, keep it alive and revoke it.
+    LeaseLife,
     /// Keep-alives, one stream a client.
     KeepAlive,
     /// Logs in, as `--user` again and again.
@@ -40,19 +44,21 @@ pub enum Workload {
     Fill,
 }
 
-const WORKLOADS: [(&str, Workload, &str); 16] = [
+const WORKLOADS: [(&str, Workload, &str); 18] = [
     ("put", Workload::Put, "puts of random keys"),
     ("put-one-client", Workload::Put, "the same, --clients 1 --conns 1"),
     ("get", Workload::Get, "gets of random keys; needs fill"),
     ("txn-cas", Workload::TxnCas, "if mod_revision then put else get"),
     ("page", Workload::Page, "first page of the prefix; needs fill"),
     ("page-next", Workload::PageNext, "a page from a random key on; needs fill"),
+    ("list", Workload::List, "the prefix in pages, at one revision; needs fill"),
     ("count", Workload::Count, "count_only of the prefix; needs fill"),
     ("range-full", Workload::RangeFull, "the whole prefix in one answer; needs fill"),
     ("watch-fan-out", Workload::WatchFanOut, "every watcher gets every event of one writer"),
     ("watch-prefixes", Workload::WatchPrefixes, "a prefix for each watcher, puts below all of them"),
     ("put-watched", Workload::PutWatched, "a key for each watcher, puts of all of them"),
     ("lease-cycle", Workload::LeaseCycle, "grant and revoke"),
+    ("lease-life", Workload::LeaseLife, "grant, put, keep-alive and revoke"),
     ("keep-alive", Workload::KeepAlive, "keep-alives, one stream a client"),
     ("log-in", Workload::LogIn, "logins with the same password; needs --user"),
     ("kubernetes", Workload::Kubernetes, "updates, gets, pages and counts, as API servers ask; needs fill"),
@@ -80,6 +86,8 @@ pub struct Options {
     pub prefix: String,
     /// Bytes of a value.
     pub value_bytes: usize,
+    /// Every value is new; else a client repeats his own, which whoever compresses them gains by.
+    pub incompressible: bool,
     /// Length of the measured stage.
     pub time: Duration,
     /// Length of the stage before it.
@@ -130,7 +138,9 @@ impl Options {
         let (clients, conns, keys) = match (name, workload) {
             ("put-one-client", _) => (1, 1, 10_000),
             (_, Workload::WatchFanOut) => (1, 1, 100),
-            (_, Workload::Page | Workload::PageNext | Workload::Count | Workload::RangeFull) => (4, 4, 10_000),
+            (_, Workload::Page | Workload::PageNext | Workload::List | Workload::Count | Workload::RangeFull) => {
+                (4, 4, 10_000)
+            }
             (_, Workload::TxnCas) => (100, 10, 1_000),
             (_, Workload::Fill) => (8, 2, 10_000),
             _ => (100, 10, 10_000),
@@ -150,6 +160,7 @@ impl Options {
             keys: number("keys").unwrap_or(keys).max(1),
             prefix: matches.get_one::<String>("prefix").expect("has a default").clone(),
             value_bytes: number("value-bytes").expect("has a default") as usize,
+            incompressible: matches.get_flag("incompressible"),
             time: seconds("seconds"),
             warm_up: seconds("warm-up"),
             requests: number("requests"),
@@ -210,6 +221,7 @@ fn command() -> Command {
         .arg(number("keys", "Number of keys"))
         .arg(Arg::new("prefix").long("prefix").value_name("TEXT").default_value("/bench/").help("Start of every key"))
         .arg(number("value-bytes", "Bytes of a value").default_value("256"))
+        .arg(flag("incompressible", "Every value is new; else a client repeats his own"))
         .arg(fraction("seconds", "Length of the measured stage").default_value("5"))
         .arg(fraction("warm-up", "Seconds of load before it").default_value("0.5"))
         .arg(number("requests", "End the measured stage after so many operations"))
