@@ -30,6 +30,10 @@ class Api:
     def connect(self, timeout=TIMEOUT_SECONDS):
         return http.client.HTTPSConnection("127.0.0.1", self.port, timeout=timeout, context=self.context)
 
+    def forget_connection(self):
+        """The next request of this thread takes a new one."""
+        self.local.connection = None
+
     def headers(self, kind="application/json"):
         return {"Authorization": f"Bearer {self.token}", "Content-Type": kind, "Accept": "application/json"}
 

@@ -1,6 +1,7 @@
 """What the store of a small control plane takes of memory. Started by `run.sh memory`."""
 
 import argparse
+import contextlib
 import json
 import os
 import signal
@@ -45,20 +46,27 @@ def measure(plane):
 
 def main():
     parser = argparse.ArgumentParser()
+    parser.add_argument("--seconds", type=float, default=SETTLE_SECONDS)
+    parser.add_argument("--json")
     parser.add_argument("--keep")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that what was started is stopped
     figures = {}
-    with tempfile.TemporaryDirectory(prefix="kelson-kubernetes-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="kelson-kubernetes-") as scratch, contextlib.ExitStack() as running:
+        # One starts after the other, and they wait together.
+        due = {}
         for store in ("kelson", "etcd"):
             plane = Plane(store, os.path.join(options.keep or scratch, store))
-            try:
-                start(plane)
-                time.sleep(SETTLE_SECONDS)
-                equal(plane.ended(), {}, "processes that ended:")
-                figures[store] = measure(plane)
-            finally:
-                plane.stop_all()
+            running.callback(plane.stop_all)
+            start(plane)
+            due[plane] = time.monotonic() + options.seconds
+        for plane, at in due.items():
+            time.sleep(max(at - time.monotonic(), 0))
+            equal(plane.ended(), {}, "processes that ended:")
+            figures[plane.store] = measure(plane)
+    if options.json:
+        with open(options.json, "w") as file:
+            json.dump(figures, file)
     print(f"{'':40}" + "".join(f"{store:>10}" for store in figures))
     for name in figures["kelson"]:
         print(f"{name:40}" + "".join(f"{found.get(name, '-'):>10}" for found in figures.values()))

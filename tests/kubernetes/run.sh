@@ -13,8 +13,12 @@
 #        tests/kubernetes/run.sh move [--quick] [--pods N] [--keep DIR]
 # moves a running control plane from etcd to kelson, back, and to kelson again, under load and with processes killed on the way.
 #
-#        tests/kubernetes/run.sh memory [--keep DIR]
+#        tests/kubernetes/run.sh memory [--seconds N] [--json FILE] [--keep DIR]
 # says how much memory kelson takes, and etcd, a minute after a control plane with three nodes has started on it.
+#
+#        tests/kubernetes/run.sh soak [--etcd] [--minutes N] [--objects N] [--rate N] [--json FILE] [--keep DIR]
+# keeps a control plane with 5,000 objects for an hour, changes two a second, says what the store takes meanwhile, and finds all at the end.
+#   --etcd        a second control plane on etcd, at the same time
 #
 # environment:
 #   KELSON     the binary (default target/release/kelson)
@@ -23,7 +27,7 @@
 #              ~/.cache/kelson-kube/conda-forge
 #   ETCD       etcd 3.7 (default from the PATH, then ~/.cache/kelson-peers/etcd)
 #
-# Needs python3 and openssl, no root and no containers. Listens on 127.0.0.1 only, on free ports. Stops what it started. Under 10 minutes a store.
+# Needs python3 and openssl, no root and no containers. Listens on 127.0.0.1 only, on free ports. Stops what it started. But for `soak`, under 10 minutes a store.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 export KELSON=${KELSON:-$(cd "$here/../.." && pwd)/target/release/kelson}
@@ -43,7 +47,7 @@ for program in kube-apiserver kube-controller-manager kube-scheduler; do
 done
 export PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 scenario=scenario
-if [ "${1:-}" = move ] || [ "${1:-}" = memory ]; then
+if [ "${1:-}" = move ] || [ "${1:-}" = memory ] || [ "${1:-}" = soak ]; then
   scenario=$1
   shift
 fi
