@@ -11,6 +11,7 @@ kept as JSON in benches/results/. Needs Python's standard library, cargo, and et
 """
 
 import argparse
+import contextlib
 import json
 import os
 import shutil
@@ -18,10 +19,9 @@ import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 import threading
 import time
-import urllib.request
+from collections.abc import Iterator
 from pathlib import Path
 
 import compare
@@ -31,26 +31,31 @@ MEMBERS = 3
 START_TIMEOUT_SECONDS = 60
 
 
-class Cluster:
-    """Three processes."""
+class Failed(SystemExit):
+    """A run of the load generator has failed; that ends the script, unless it knows better."""
 
-    def __init__(self, label: str, binary: Path, directory: Path, load: Path, flags: list[str]):
+
+class Cluster:
+    """Three processes, or as many as it is told."""
+
+    def __init__(self, label: str, binary: Path, directory: Path, load: Path, flags: list[str], size: int = MEMBERS):
         self.label, self.binary, self.directory, self.load, self.flags = label, binary, directory, load, flags
-        self.ports = compare.free_ports(2 * MEMBERS)
-        self.processes: list[subprocess.Popen | None] = [None] * MEMBERS
+        self.size = size
+        self.ports = compare.free_ports(2 * size)
+        self.processes: list[subprocess.Popen | None] = [None] * size
         self.figures: dict[str, list[dict]] = {}
         # What each member is started by, such as taskset; it becomes the member, so that its id is the member's.
-        self.launchers: list[list[str]] = [[] for _ in range(MEMBERS)]
+        self.launchers: list[list[str]] = [[] for _ in range(size)]
 
     def client(self, member: int) -> str:
         return f"127.0.0.1:{self.ports[member]}"
 
     def peer(self, member: int) -> str:
-        return f"http://127.0.0.1:{self.ports[MEMBERS + member]}"
+        return f"http://127.0.0.1:{self.ports[self.size + member]}"
 
     def start(self, member: int, of: int | None = None) -> None:
         """Starts a member of a cluster that has the first `of` of them, or all."""
-        names = ",".join(f"m{n}={self.peer(n)}" for n in range(of or MEMBERS))
+        names = ",".join(f"m{n}={self.peer(n)}" for n in range(of or self.size))
         client = f"http://{self.client(member)}"
         with open(self.directory / f"m{member}.log", "ab") as log:
             self.processes[member] = subprocess.Popen(
@@ -63,9 +68,9 @@ class Cluster:
                 stdout=log, stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL)
 
     def start_all(self) -> None:
-        for member in range(MEMBERS):
+        for member in range(self.size):
             self.start(member)
-        for member in range(MEMBERS):
+        for member in range(self.size):
             self.await_put(member)
 
     def put(self, member: int, timeout: float = 10) -> bool:
@@ -85,19 +90,12 @@ class Cluster:
 
     def status(self, member: int) -> dict:
         """What the member's metrics say of it."""
-        with urllib.request.urlopen(f"http://{self.client(member)}/metrics", timeout=5) as page:
-            lines = page.read().decode().splitlines()
-        values = {}
-        for line in lines:
-            name, _, value = line.rpartition(" ")
-            if name and not name.startswith("#"):
-                values[name] = value
-        return values
+        return compare.metrics(self.client(member))
 
     def leader(self) -> int:
         deadline = time.monotonic() + START_TIMEOUT_SECONDS
         while time.monotonic() < deadline:
-            for member in range(MEMBERS):
+            for member in range(self.size):
                 try:
                     if self.processes[member] and float(self.status(member).get("etcd_server_is_leader", 0)) == 1:
                         return member
@@ -106,35 +104,58 @@ class Cluster:
             time.sleep(0.02)
         sys.exit(f"{self.label} has no leader")
 
+    def pids(self) -> list[int]:
+        """Of the members that run."""
+        return [process.pid for process in self.processes if process and process.poll() is None]
+
     def cpu_seconds(self) -> float:
         total = 0
-        for process in self.processes:
-            if process and process.poll() is None:
-                fields = Path(f"/proc/{process.pid}/stat").read_text().rsplit(") ", 1)[1].split()
-                total += int(fields[11]) + int(fields[12])
+        for pid in self.pids():
+            fields = Path(f"/proc/{pid}/stat").read_text().rsplit(") ", 1)[1].split()
+            total += int(fields[11]) + int(fields[12])
         return total / TICKS
 
     def memory_bytes(self) -> int:
-        pages = [int(Path(f"/proc/{p.pid}/statm").read_text().split()[1]) for p in self.processes if p]
+        pages = [int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in self.pids()]
         return sum(pages) * os.sysconf("SC_PAGE_SIZE")
+
+    @contextlib.contextmanager
+    def generating(self, work: list[tuple[int, list[str]]]) -> Iterator[list[subprocess.Popen]]:
+        """Load generators, each at a member and with arguments of its own; none outlives this."""
+        generators = []
+        try:
+            for member, arguments in work:
+                command = [str(self.load), "--json", "--endpoint", self.client(member), *arguments]
+                generators.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True))
+            yield generators
+        finally:
+            for generator in generators:
+                generator.kill()
+                generator.wait()
+
+    def reports(self, generators: list[subprocess.Popen]) -> list[dict]:
+        """Waits for what they report."""
+        reports = []
+        for generator in generators:
+            output, errors = generator.communicate(timeout=compare.RUN_TIMEOUT_SECONDS)
+            if generator.returncode != 0:
+                raise Failed(f"{' '.join(generator.args[2:])} on {self.label} failed: {output.strip()} {errors.strip()}")
+            reports.append(json.loads(output))
+        return reports
+
+    def generate(self, work: list[tuple[int, list[str]]]) -> list[dict]:
+        """Runs load generators at the same time, and returns what they report."""
+        with self.generating(work) as generators:
+            return self.reports(generators)
 
     def run(self, name: str, members: int | list[int], arguments: list[str], seconds: float | None, seed: int) -> dict:
         """One run of the load generator against a member, or of one against each of several at the same time; keeps and returns
         what they report, with the CPU of all members."""
-        generators = []
+        length = ["--seconds", str(seconds), "--warm-up", "0"] if seconds else []
         before = self.cpu_seconds()
-        for member in members if isinstance(members, list) else [members]:
-            command = [str(self.load), "--json", "--endpoint", self.client(member),
-                       "--pid", str(self.processes[member].pid), "--seed", str(seed * MEMBERS + member), *arguments]
-            if seconds:
-                command += ["--seconds", str(seconds), "--warm-up", "0"]
-            generators.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True))
-        reports = []
-        for generator in generators:
-            output, errors = generator.communicate(timeout=900)
-            if generator.returncode != 0:
-                sys.exit(f"{name} on {self.label} failed: {output.strip()} {errors.strip()}")
-            reports.append(json.loads(output))
+        reports = self.generate([
+            (member, ["--pid", str(self.processes[member].pid), "--seed", str(seed * self.size + member), *arguments, *length])
+            for member in (members if isinstance(members, list) else [members])])
         spent = self.cpu_seconds() - before
         report = reports[0]
         report["operations"] = sum(each["operations"] for each in reports)
@@ -195,7 +216,7 @@ def steady(clusters: list[Cluster], rounds: int, seconds: float, only: list[str]
         if only and not any(text in name for text in only):
             continue
         for turn in range(rounds):
-            for cluster in clusters if turn % 2 == 0 else clusters[::-1]:
+            for cluster in compare.in_turn(turn, clusters):
                 leader = cluster.leader()
                 members = {"leader": leader, "follower": (leader + 1) % MEMBERS, "all": list(range(MEMBERS))}[where]
                 report = cluster.run(name, members, arguments, seconds, turn + 1)
@@ -206,7 +227,7 @@ def steady(clusters: list[Cluster], rounds: int, seconds: float, only: list[str]
         cpus = [[report["cpu_of_all_per_operation"] for report in reports] for reports in (one, two)]
         ratio = median(cpus[1]) / median(cpus[0])
         ratios = [b / a for a, b in zip(*cpus)]
-        met = "" if goal is None or other != "etcd" else f"≤ {compare.share(goal)}: {'met' if ratio <= goal else '**missed**'}"
+        met = "" if goal is None or other != "etcd" else f"≤ {compare.share(goal)}: {compare.verdict(ratio, goal)}"
         latencies = [f"{median([r['latency']['p50'] for r in reports]) / 1000:.3g} / "
                      f"{median([r['latency']['p99'] for r in reports]) / 1000:.3g}" for reports in (one, two)]
         lines.append(f"| {name} | {compare.micros(median(cpus[0]))} | {compare.micros(median(cpus[1]))} | {compare.share(ratio)} "
@@ -223,7 +244,7 @@ def half_rate(clusters: list[Cluster], rounds: int, seconds: float) -> list[str]
     lines = [f"Puts at {rate} a second, half of etcd's highest rate:", ""]
     name = "put at half of etcd's rate"
     for turn in range(rounds):
-        for cluster in clusters if turn % 2 == 0 else clusters[::-1]:
+        for cluster in compare.in_turn(turn, clusters):
             cluster.run(name, cluster.leader(), ["put", "--rate", str(rate)], seconds, turn + 1)
     for cluster in clusters:
         reports = cluster.figures[name]
@@ -239,7 +260,7 @@ def fail_over(clusters: list[Cluster], rounds: int) -> list[str]:
     lines = ["From `kill -9` of the leader to the first accepted put on another member, ms:", ""]
     waits: dict[str, list[float]] = {cluster.label: [] for cluster in clusters}
     for turn in range(rounds):
-        for cluster in clusters if turn % 2 == 0 else clusters[::-1]:
+        for cluster in compare.in_turn(turn, clusters):
             leader = cluster.leader()
             other = (leader + 1) % MEMBERS
             cluster.put(other)
@@ -261,7 +282,7 @@ def fail_over(clusters: list[Cluster], rounds: int) -> list[str]:
 
 
 def applied(cluster: Cluster, member: int) -> float:
-    return float(cluster.status(member)["etcd_debugging_mvcc_current_revision"])
+    return compare.revision(cluster.client(member))
 
 
 def catch_up(clusters: list[Cluster], writes: int) -> list[str]:
@@ -302,7 +323,7 @@ def large_snapshot(cluster: Cluster, keys: int, seconds: float) -> list[str]:
     """Latency of puts while a member without data is given a state of `keys` values of 1 KiB."""
     leader = cluster.leader()
     newcomer = (leader + 1) % MEMBERS
-    etcdctl = [str(compare.etcd_binary().parent / "etcdctl"), "--endpoints", f"http://{cluster.client(leader)}"]
+    etcdctl = [str(compare.peer_tool("etcdctl")), "--endpoints", f"http://{cluster.client(leader)}"]
     cluster.run("filling", leader, ["fill", "--prefix", "/large/", "--keys", str(keys), "--value-bytes", "1024",
                                     "--clients", "64", "--conns", "8"], None, 9)
     listed = json.loads(subprocess.run([*etcdctl, "member", "list", "-w", "json"], capture_output=True, check=True).stdout)
@@ -349,8 +370,36 @@ def large_snapshot(cluster: Cluster, keys: int, seconds: float) -> list[str]:
             f"p99 {during / 1000:.3g} ms (worst of {len(reports)} runs), usually {usual['latency']['p99'] / 1000:.3g} ms"]
 
 
+def measure(options: argparse.Namespace, clusters: list[Cluster]) -> list[str]:
+    """All parts that are asked for; returns their lines."""
+    rounds = options.rounds or (5 if options.full else 3)
+    seconds = options.seconds or (5 if options.full else 2)
+    for cluster in clusters:
+        cluster.start_all()
+        cluster.run("fill", cluster.leader(), ["fill", "--keys", compare.SMALL_KEYS], None, 0)
+    text = []
+    if "steady" not in options.skip:
+        text += steady(clusters, rounds, seconds, options.only) + [""]
+    if not options.only or options.full:
+        if "half-rate" not in options.skip:
+            text += half_rate(clusters, rounds, seconds) + [""]
+        if "fail-over" not in options.skip:
+            text += fail_over(clusters, rounds) + [""]
+        if options.full and "catch-up" not in options.skip:
+            text += catch_up(clusters, 100_000) + [""]
+        if options.full and "snapshot" not in options.skip:
+            text += ["A state of about 1 GB sent to a new member while puts go on:", ""]
+            for cluster in clusters:
+                text += large_snapshot(cluster, options.large_keys, seconds)
+                print(text[-1], file=sys.stderr)
+            text.append("")
+    memory = ", ".join(f"{cluster.label} {cluster.memory_bytes() / 1e6:.0f} MB" for cluster in clusters)
+    text.append(f"Memory of all three at the end: {memory}.")
+    return text
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = compare.command_line(__doc__, keeps=True)
     parser.add_argument("--full", action="store_true", help="everything, 5 rounds of 5 s")
     parser.add_argument("--rounds", type=int, help="rounds of each workload (3; --full 5)")
     parser.add_argument("--seconds", type=float, help="length of one run (2; --full 5)")
@@ -358,55 +407,22 @@ def main() -> None:
     parser.add_argument("--skip", action="append", default=[], metavar="TEXT", help="not these parts: "
                         "steady, half-rate, fail-over, catch-up, snapshot")
     parser.add_argument("--large-keys", type=int, default=900_000, help="keys of the large state (900,000)")
-    parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
     parser.add_argument("--before", type=Path, help="an earlier build of kelson, to compare with instead of etcd")
-    parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
-    parser.add_argument("--directory", type=Path, help="where data directories are made (target/)")
     options = parser.parse_args()
-    etcd = compare.etcd_binary()
-    load = options.load or compare.built(["bench", "--bench", "load", "--no-run"], "load")
-    kelson = options.kelson or compare.built(["build", "--release", "--bin", "kelson"], "kelson")
-    rounds = options.rounds or (5 if options.full else 3)
-    seconds = options.seconds or (5 if options.full else 2)
-    parent = options.directory or compare.REPOSITORY / "target"
-    parent.mkdir(parents=True, exist_ok=True)
-    work = Path(tempfile.mkdtemp(prefix="cluster-", dir=parent))
-    clusters = []
-    for label, binary in (("before", options.before) if options.before else ("etcd", etcd), ("kelson", kelson)):
-        (work / label).mkdir()
-        clusters.append(Cluster(label, binary, work / label, load, []))
+    etcd, load, kelson = compare.etcd_binary(), compare.load_binary(options), compare.kelson_binary(options)
     about = compare.surroundings(etcd)
-    try:
-        for cluster in clusters:
-            cluster.start_all()
-            cluster.run("fill", cluster.leader(), ["fill", "--keys", compare.SMALL_KEYS], None, 0)
-        text = []
-        if "steady" not in options.skip:
-            text += steady(clusters, rounds, seconds, options.only) + [""]
-        if not options.only or options.full:
-            if "half-rate" not in options.skip:
-                text += half_rate(clusters, rounds, seconds) + [""]
-            if "fail-over" not in options.skip:
-                text += fail_over(clusters, rounds) + [""]
-            if options.full and "catch-up" not in options.skip:
-                text += catch_up(clusters, 100_000) + [""]
-            if options.full and "snapshot" not in options.skip:
-                text += ["A state of about 1 GB sent to a new member while puts go on:", ""]
-                for cluster in clusters:
-                    text += large_snapshot(cluster, options.large_keys, seconds)
-                    print(text[-1], file=sys.stderr)
-                text.append("")
-        memory = ", ".join(f"{cluster.label} {cluster.memory_bytes() / 1e6:.0f} MB" for cluster in clusters)
-        text.append(f"Memory of all three at the end: {memory}.")
-        print("\n".join(text))
-    finally:
-        for cluster in clusters:
-            cluster.stop()
-        shutil.rmtree(work, ignore_errors=True)
-    compare.RESULTS.mkdir(exist_ok=True)
-    kept = compare.RESULTS / time.strftime("%Y%m%dT%H%M%SZ-cluster.json", time.gmtime())
-    kept.write_text(json.dumps({"about": about, "text": text, "runs": {c.label: c.figures for c in clusters}}, indent=1))
-    print(f"kept as {kept.relative_to(compare.REPOSITORY)}", file=sys.stderr)
+    with compare.scratch(options, "cluster") as directory:
+        clusters = []
+        for label, binary in (("before", options.before) if options.before else ("etcd", etcd), ("kelson", kelson)):
+            (directory / label).mkdir()
+            clusters.append(Cluster(label, binary, directory / label, load, []))
+        try:
+            text = measure(options, clusters)
+        finally:
+            for cluster in clusters:
+                cluster.stop()
+    print("\n".join(text))
+    compare.keep_run(options, "cluster", about, text=text, runs={cluster.label: cluster.figures for cluster in clusters})
 
 
 if __name__ == "__main__":

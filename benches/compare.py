@@ -9,7 +9,7 @@ server's CPU time per operation, and latency. Every run is kept as JSON in bench
     benches/compare.py --full       every workload, longer and in more rounds
     benches/compare.py --control    etcd against itself: how far equal servers differ on this machine
     benches/compare.py --before OLD kelson against an earlier build of itself
-    benches/compare.py --memory     resident memory, disk and restarts instead, with plots: about ten minutes
+    benches/compare.py --memory     resident memory, disk and restarts instead, with plots: see memory.py
 
 Needs only Python's standard library, cargo, and etcd 3.7.3.
 """
@@ -20,7 +20,6 @@ import contextlib
 import json
 import os
 import platform
-import shutil
 import signal
 import socket
 import statistics
@@ -28,10 +27,10 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-
-import memory
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 RESULTS = REPOSITORY / "benches" / "results"
@@ -39,6 +38,8 @@ ETCD_VERSION = "3.7.3"
 LOG_BYTES = "bytes of the log"
 START_TIMEOUT_SECONDS = 30
 STOP_TIMEOUT_SECONDS = 20
+# Between two looks whether a server answers; a restart is measured to about this.
+PROBE_SECONDS = 0.02
 RUN_TIMEOUT_SECONDS = 900
 SMALL_KEYS = "10000"
 BIG_KEYS = "400000"
@@ -111,33 +112,52 @@ class Server:
     directory: Path
     process: subprocess.Popen | None = None
     port: int = 0
+    peer_port: int = 0
+    name: str = "bench"
+    # The members whom it joins, each as `NAME=URL`.
+    others: list[str] = field(default_factory=list)
+    # What it is started by; that becomes the server, so that its id is the server's.
+    launcher: list[str] = field(default_factory=list)
     runs: dict[str, list[dict]] = field(default_factory=dict)
     quota_bytes: int = 8 << 30
     # What shows that it answers.
     probe: list[str] = field(default_factory=lambda: ["put"])
     flags: list[str] = field(default_factory=list)
 
+    @property
+    def endpoint(self) -> str:
+        return f"127.0.0.1:{self.port}"
+
+    def peer(self) -> str:
+        """Its URL for other members. Its ports are chosen when they are first needed, and stay."""
+        if not self.port:
+            self.port, self.peer_port = free_ports(2)
+        return f"http://127.0.0.1:{self.peer_port}"
+
+    def launch(self) -> None:
+        """Starts it, and returns at once."""
+        peer = self.peer()
+        client = f"http://{self.endpoint}"
+        with open(self.directory / "server.log", "wb") as log:
+            self.process = subprocess.Popen(
+                [*self.launcher, str(self.binary), "--name", self.name, "--data-dir", str(self.directory / "data"),
+                 "--listen-client-urls", client, "--advertise-client-urls", client,
+                 "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
+                 "--initial-cluster", ",".join([*self.others, f"{self.name}={peer}"]), "--log-level", "warn",
+                 "--quota-backend-bytes", str(self.quota_bytes), *self.flags],
+                stdout=log, stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL)
+
     def start(self, load: Path) -> None:
         """Starts it, and returns once it has answered."""
-        self.port, peer_port = free_ports(2)
-        client, peer = f"http://127.0.0.1:{self.port}", f"http://127.0.0.1:{peer_port}"
-        log = open(self.directory / "server.log", "wb")
-        self.process = subprocess.Popen(
-            [str(self.binary), "--name", "bench", "--data-dir", str(self.directory / "data"),
-             "--listen-client-urls", client, "--advertise-client-urls", client,
-             "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-             "--initial-cluster", f"bench={peer}", "--log-level", "warn",
-             "--quota-backend-bytes", str(self.quota_bytes), *self.flags],
-            stdout=log, stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL)
-        log.close()
+        self.launch()
         deadline = time.monotonic() + START_TIMEOUT_SECONDS
-        probe = [str(load), "--endpoint", f"127.0.0.1:{self.port}", "--requests", "1", "--warm-up", "0", *self.probe]
+        probe = [str(load), "--endpoint", self.endpoint, "--requests", "1", "--warm-up", "0", *self.probe]
         while subprocess.run(probe, capture_output=True, timeout=60, check=False).returncode != 0:
             if self.process.poll() is not None:
                 sys.exit(f"{self.label} ended with code {self.process.returncode}:\n{self.log_tail()}")
             if time.monotonic() > deadline:
                 sys.exit(f"{self.label} did not answer within {START_TIMEOUT_SECONDS} s:\n{self.log_tail()}")
-            time.sleep(0.1)
+            time.sleep(PROBE_SECONDS)
 
     def log_tail(self) -> str:
         text = (self.directory / "server.log").read_text(errors="replace")
@@ -153,6 +173,10 @@ class Server:
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
 
     def run(self, load: Path, workload: Workload, seconds: float, seed: int) -> dict:
         """One run of a workload; keeps and returns its report."""
@@ -176,7 +200,7 @@ class Server:
 
     def report(self, load: Path, *arguments: str, timeout: float | None = None) -> dict:
         """One run of the load generator; returns its report."""
-        command = [str(load), "--json", "--endpoint", f"127.0.0.1:{self.port}", "--pid", str(self.process.pid), *arguments]
+        command = [str(load), "--json", "--endpoint", self.endpoint, "--pid", str(self.process.pid), *arguments]
         done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
         if done.returncode != 0:
             sys.exit(f"{' '.join(arguments)} on {self.label} failed: {done.stdout.strip()} {done.stderr.strip()}\n"
@@ -200,6 +224,18 @@ def free_ports(count: int) -> list[int]:
     finally:
         for one in sockets:
             one.close()
+
+
+def metrics(endpoint: str) -> dict[str, str]:
+    """What a server's metrics say of it."""
+    with urllib.request.urlopen(f"http://{endpoint}/metrics", timeout=5) as page:
+        lines = page.read().decode().splitlines()
+    return dict(line.rsplit(" ", 1) for line in lines if " " in line and not line.startswith("#"))
+
+
+def revision(endpoint: str) -> int:
+    """The newest one that a server has applied."""
+    return int(float(metrics(endpoint)["etcd_debugging_mvcc_current_revision"]))
 
 
 def figure(workload: Workload, report: dict) -> float:
@@ -233,7 +269,27 @@ def micros(value: float) -> str:
 
 
 def share(value: float) -> str:
-    return f"1/{1 / value:.3g}" if value < 1 else f"{value:.2f}"
+    return f"1/{micros(1 / value)}" if 0 < value < 1 else f"{value:.2f}"
+
+
+def verdict(found: float, goal: float) -> str:
+    return "met" if found <= goal else "**missed**"
+
+
+def in_turn(turn: int, servers: list) -> list:
+    """Who goes first changes from round to round."""
+    first = turn % len(servers)
+    return servers[first:] + servers[:first]
+
+
+def markdown(head: list[str], rows: list[list[str]]) -> str:
+    """A table with names in its first column, and figures in the others."""
+    lines = [f"| {' | '.join(cells)} |" for cells in (head, *rows)]
+    return "\n".join([lines[0], "|---|" + "---:|" * (len(head) - 1), *lines[1:]])
+
+
+def progress(text: str) -> None:
+    sys.stderr.write(f"{time.strftime('%H:%M:%S')} {text}\n")
 
 
 def table(first: Server, second: Server, workloads: list[Workload], goals: bool) -> str:
@@ -252,8 +308,7 @@ def table(first: Server, second: Server, workloads: list[Workload], goals: bool)
         ratio = medians[1] / max(medians[0], 1e-9)
         goal = ""
         if goals and workload.goal is not None:
-            met = "met" if ratio <= workload.goal else "**missed**"
-            goal = f"{'p50 ' if workload.metric == 'p50' else ''}≤ {share(workload.goal)}: {met}"
+            goal = f"{'p50 ' if workload.metric == 'p50' else ''}≤ {share(workload.goal)}: {verdict(ratio, workload.goal)}"
         memory = [max(report["server"]["memory_bytes"] for report in runs) / 1e6 for runs in (one, two)]
         cpus = [statistics.median(cpu(workload, report) for report in runs) for runs in (one, two)]
         lines.append(
@@ -301,6 +356,55 @@ def etcd_binary() -> Path:
     return binary
 
 
+def peer_tool(name: str) -> Path:
+    """A program that comes with etcd."""
+    tool = etcd_binary().with_name(name)
+    if not tool.is_file():
+        sys.exit(f"no {name} in {tool.parent}: it is in the same archive as etcd")
+    return tool
+
+
+def command_line(doc: str, keeps: bool = False) -> argparse.ArgumentParser:
+    """The options that all scripts have; `keeps` is for those that keep results."""
+    parser = argparse.ArgumentParser(description=doc, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
+    parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
+    parser.add_argument("--directory", type=Path, default=REPOSITORY / "target", help="where data directories are made (target/)")
+    if keeps:
+        parser.add_argument("--results", type=Path, default=RESULTS, help="where runs and plots are kept (benches/results/)")
+    return parser
+
+
+def kelson_binary(options: argparse.Namespace) -> Path:
+    return options.kelson or built(["build", "--release", "--bin", "kelson"], "kelson")
+
+
+def load_binary(options: argparse.Namespace) -> Path:
+    return options.load or built(["bench", "--bench", "load", "--no-run"], "load")
+
+
+@contextlib.contextmanager
+def scratch(options: argparse.Namespace, name: str) -> Iterator[Path]:
+    """A directory for the servers' data, which is gone afterwards. SIGTERM leaves all `with` and `finally` in good order."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("told to end"))
+    options.directory.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=f"{name}-", dir=options.directory, ignore_cleanup_errors=True) as directory:
+        yield Path(directory)
+
+
+def keep(options: argparse.Namespace, name: str, text: str) -> None:
+    """Writes a file among the results."""
+    options.results.mkdir(parents=True, exist_ok=True)
+    (options.results / name).write_text(text)
+    progress(f"kept: {options.results / name}")
+
+
+def keep_run(options: argparse.Namespace, kind: str, about: dict, **run: object) -> None:
+    """Writes a run as JSON, under the time at which it began."""
+    stamp = about["started"].replace("-", "").replace(":", "")
+    keep(options, f"{stamp}-{kind}.json", json.dumps({"about": about, **run}, indent=1, ensure_ascii=False) + "\n")
+
+
 def first_line(command: list[str]) -> str:
     try:
         done = subprocess.run(command, capture_output=True, text=True, cwd=REPOSITORY, timeout=30, check=False)
@@ -323,18 +427,19 @@ def surroundings(etcd: Path) -> dict:
     }
 
 
+def headline(about: dict) -> str:
+    return f"{about['etcd']}; commit {about['commit']}; {about['cores']} cores, {about['cpu']}; load average {about['load_average']:.1f}"
+
+
 def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = command_line(__doc__, keeps=True)
     parser.add_argument("--full", action="store_true", help="every workload, 5 rounds of 5 s")
     parser.add_argument("--control", action="store_true", help="etcd against itself")
-    parser.add_argument("--memory", action="store_true", help="resident memory, disk and restarts instead of CPU")
+    parser.add_argument("--memory", action="store_true", help="resident memory, disk and restarts instead of CPU; has a --help of its own")
     parser.add_argument("--rounds", type=int, help="rounds of each workload (3; --full 5)")
     parser.add_argument("--seconds", type=float, help="length of one run (2; --full 5)")
     parser.add_argument("--only", action="append", metavar="TEXT", help="only workloads whose name has TEXT in it")
-    parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
     parser.add_argument("--before", type=Path, help="an earlier build of kelson, to compare with instead of etcd")
-    parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
-    parser.add_argument("--directory", type=Path, help="where data directories are made (target/)")
     return parser.parse_args()
 
 
@@ -361,87 +466,36 @@ def measure(options: argparse.Namespace, load: Path, servers: list[Server]) -> N
             for workload in workloads:
                 if workload.big != big or (workload.once and turn > 0):
                     continue
-                order = servers if turn % 2 == 0 else servers[::-1]
-                for server in order:
+                for server in in_turn(turn, servers):
                     report = server.run(load, workload, seconds, seed=turn + 1)
                     print(f"round {turn + 1}/{1 if workload.once else rounds}: {workload.name}, {server.label}: "
                           f"{micros(figure(workload, report))} µs", file=sys.stderr)
 
 
-def compare_memory(options: argparse.Namespace, load: Path, binaries: list[tuple[str, Path]], directory: Path) -> dict:
-    """One server after the other, set by set; returns what each took."""
-    etcdctl = etcd_binary().with_name("etcdctl")
-    if not etcdctl.is_file():
-        sys.exit(f"no etcdctl in {etcdctl.parent}: it is in the same archive as etcd")
-    lives: dict[str, dict[str, memory.Life]] = {label: {} for label, _ in binaries}
-    for data in memory.SETS:
-        if options.only and not any(text in data.name for text in options.only):
-            continue
-        for label, binary in binaries:
-            print(f"{data.name}: {label}", file=sys.stderr)
-            own = Path(tempfile.mkdtemp(dir=directory))
-            lives[label][data.name] = memory.live(Server(label, binary, own), load, etcdctl, data)
-            shutil.rmtree(own, ignore_errors=True)
-        drawn = RESULTS / f"memory-{data.keys}x{data.value_bytes}.svg"
-        drawn.write_text(memory.plot(data, {label: sets[data.name] for label, sets in lives.items()}))
-        print(f"drawn: {drawn.relative_to(REPOSITORY)}", file=sys.stderr)
-    return lives
-
-
 def main() -> None:
+    if "--memory" in sys.argv:
+        # That script uses this one.
+        script = str(Path(__file__).with_name("memory.py"))
+        os.execv(sys.executable, [sys.executable, script, *(word for word in sys.argv[1:] if word != "--memory")])
     options = parse_arguments()
-    etcd = etcd_binary()
-    load = options.load or built(["bench", "--bench", "load", "--no-run"], "load")
-    if options.control:
-        candidate, label = etcd, "etcd again"
-    else:
-        candidate, label = options.kelson or built(["build", "--release", "--bin", "kelson"], "kelson"), "kelson"
-    binaries = [("before", options.before) if options.before else ("etcd", etcd), (label, candidate)]
+    etcd, load = etcd_binary(), load_binary(options)
+    candidate = ("etcd again", etcd) if options.control else ("kelson", kelson_binary(options))
+    binaries = [("before", options.before) if options.before else ("etcd", etcd), candidate]
     about = surroundings(etcd)
-    parent = options.directory or REPOSITORY / "target"
-    parent.mkdir(parents=True, exist_ok=True)
-    directory = Path(tempfile.mkdtemp(prefix="compare-", dir=parent))
-    if options.memory:
-        RESULTS.mkdir(exist_ok=True)
+    with scratch(options, "compare") as directory:
+        servers = [Server(label, binary, Path(tempfile.mkdtemp(dir=directory))) for label, binary in binaries]
         try:
-            lives = compare_memory(options, load, binaries, directory)
-            attended = {}
-            if not options.only or any(text in "clients" for text in options.only):
-                for name, binary in binaries:
-                    print(f"clients: {name}", file=sys.stderr)
-                    own = Path(tempfile.mkdtemp(dir=directory))
-                    attended[name] = memory.attended(Server(name, binary, own), load)
+            measure(options, load, servers)
         finally:
-            shutil.rmtree(directory, ignore_errors=True)
-        print(f"{about['etcd']}; commit {about['commit']}; {about['cores']} cores, {about['cpu']}\n")
-        print(memory.table(lives))
-        if attended:
-            print(memory.attended_table(attended))
-        return
-    servers = []
-    for name, binary in binaries:
-        own = directory / name.replace(" ", "-")
-        own.mkdir()
-        servers.append(Server(name, binary, own))
-    try:
-        measure(options, load, servers)
-    finally:
-        for server in servers:
-            server.stop()
-        shutil.rmtree(directory, ignore_errors=True)
+            for server in servers:
+                server.stop()
     about["load_average_after"] = os.getloadavg()[0]
-    RESULTS.mkdir(exist_ok=True)
     kind = "control" if options.control else "before" if options.before else "full" if options.full else "quick"
-    stamp = about["started"].replace("-", "").replace(":", "")
-    result = RESULTS / f"{stamp}-{kind}.json"
-    result.write_text(json.dumps(
-        {"about": about, "servers": {server.label: server.runs for server in servers}}, indent=1) + "\n")
-    print(f"{about['etcd']}; commit {about['commit']}; {about['cores']} cores, {about['cpu']}; "
-          f"load average {about['load_average']:.1f} before, {about['load_average_after']:.1f} after\n")
+    keep_run(options, kind, about, servers={server.label: server.runs for server in servers})
+    print(f"{headline(about)} before, {about['load_average_after']:.1f} after\n")
     print(table(servers[0], servers[1], WORKLOADS, goals=not (options.control or options.before)))
     if options.before:
         print(f"\n{parts_table(servers)}")
-    print(f"\nall runs: {result.relative_to(REPOSITORY)}", file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -9,11 +9,9 @@ second member joins. The third one is the laggard. It stands for another machine
 start at a fixed rate, and latency counts from when each was due. Needs cargo, and /dev/shm.
 """
 
-import argparse
 import json
 import os
 import shutil
-import signal
 import statistics
 import subprocess
 import sys
@@ -90,23 +88,15 @@ def row(name: str, windows: list[dict]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = compare.command_line(__doc__)
     parser.add_argument("--entries", type=int, default=5_000_000, help="in the leader's log (5,000,000)")
-    parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
-    parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
-    parser.add_argument("--directory", type=Path, help="where the leader's data directory is made (target/)")
     parser.add_argument("--log", type=Path, help="keeps the written log in this directory, or takes the one that is there")
     options = parser.parse_args()
-    # So that members and directories go.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("told to end"))
-    load = options.load or compare.built(["bench", "--bench", "load", "--no-run"], "load")
-    kelson = options.kelson or compare.built(["build", "--release", "--bin", "kelson"], "kelson")
-    parent = options.directory or compare.REPOSITORY / "target"
-    parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="laggard-", dir=parent) as disk, tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+    load, kelson = compare.load_binary(options), compare.kelson_binary(options)
+    with compare.scratch(options, "laggard") as disk, tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         cluster = Cluster("kelson", kelson, Path(memory), load, [*KEEPS_ALL, "--unsafe-no-fsync"])
         try:
-            kept = options.log or Path(disk) / "kept"
+            kept = options.log or disk / "kept"
             if not (kept / "entries").exists():
                 write_log(cluster, options.entries)
                 kept.mkdir(parents=True, exist_ok=True)
@@ -116,9 +106,9 @@ def main() -> None:
             entries = int((kept / "entries").read_text())
             # The log says where its member is.
             cluster.ports = json.loads((kept / "ports").read_text())
-            shutil.copytree(kept / "m0", Path(disk) / "m0")
-            cluster.directory, cluster.flags = Path(disk), [*KEEPS_ALL, "--initial-cluster-state", "existing"]
-            (Path(disk) / "m2").symlink_to(memory)
+            shutil.copytree(kept / "m0", disk / "m0")
+            cluster.directory, cluster.flags = disk, [*KEEPS_ALL, "--initial-cluster-state", "existing"]
+            (disk / "m2").symlink_to(memory)
             cluster.launchers[2] = ["chrt", "--idle", "0"]
             cluster.start(0, of=1)
             cluster.await_put(0)

@@ -3,241 +3,293 @@
 
     benches/large.py                                  1, 3 and 8 GB of values on a member that may have 2 GB of memory
     benches/large.py --gigabytes 1 3 --memory 0.5     the same, smaller
+    benches/large.py --gigabytes 30 --skip snapshot --skip compaction --skip laggard      without what takes long
     benches/large.py --server etcd                    etcd 3.7.3 in its place
+    benches/large.py --draw                           measures nothing: table and plot of all kept runs, the newest figure of each kind
 
-Needs Linux, root (the limit is a control group's), cargo, and the room on the disk three times.
+Each size is kept as soon as it is measured. Reads and puts go to the keys that the last step has added; no value compresses.
+Needs Linux, root (the limit is a control group's), cargo, and the room on the disk three times, with a laggard six times.
 """
 
 import argparse
 import contextlib
-import math
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import compare
 import memory
+import plots
 
 VALUE_BYTES = 1024
 KEYS_PER_GIGABYTE = 1_000_000
-READ_SECONDS = 5.0
-# Until what was written lies on the disk.
-SETTLE_SECONDS = 15
 # A member that ended in a hurry reads everything.
 compare.START_TIMEOUT_SECONDS = 900
+CATCH_UP_SECONDS_MAX = 3600
 # Behind at most so many events a watcher has proved how fast it catches up.
 EVENTS = 200_000
+# As `watch` prints them; lines cannot be counted, for values have line ends of their own.
+EVENT_START = b"PUT\n/"
+PROGRESS_SECONDS = 15
+FEW = ["--clients", "16", "--conns", "4"]
+PARTS = ["reads", "puts", "watch", "snapshot", "laggard", "compaction", "restart"]
 PLOTTED = ["get p50, ms", "get p99, ms", "page of 500 p50, ms", "put p99, ms", "restart to first answer, s",
-           "… CPU s a million keys", "resident, not from files, MB"]
-COLOURS = ["#1f77b4", "#d1495b", "#2a9d8f", "#e9a03b", "#6a4c93", "#555555", "#8ab17d"]
+           "… CPU s a million keys", "resident, not from files, MB", "laggard: has it all, s"]
+
+Sizes = dict[float, dict[str, float]]
 
 
-class Limit:
-    """A control group with so many bytes of memory, page cache included."""
-
-    def __init__(self, gigabytes: float):
-        root = Path("/sys/fs/cgroup")
-        is_v2 = (root / "cgroup.controllers").exists()
-        self.path = (root if is_v2 else root / "memory") / f"kelson-large-{os.getpid()}"
-        names = ("memory.max", "memory.current") if is_v2 else ("memory.limit_in_bytes", "memory.usage_in_bytes")
-        if is_v2:
-            with contextlib.suppress(OSError):
-                (root / "cgroup.subtree_control").write_text("+memory")
-        try:
-            self.path.mkdir()
-            (self.path / names[0]).write_text(str(int(gigabytes * 1e9)))
-        except OSError as error:
-            sys.exit(f"no control group for memory in {self.path.parent}: {error}; it takes root")
-        self.usage = self.path / names[1]
-
-    def take(self, pid: int) -> None:
-        (self.path / "cgroup.procs").write_text(str(pid))
-
-    def close(self) -> None:
+@contextlib.contextmanager
+def limited(name: str, gigabytes: float) -> Iterator[list[str]]:
+    """A control group with so many bytes of memory, page cache included: what starts a program in it."""
+    root = Path("/sys/fs/cgroup")
+    is_v2 = (root / "cgroup.controllers").exists()
+    path = (root if is_v2 else root / "memory") / f"kelson-large-{os.getpid()}-{name}"
+    if is_v2:
+        with contextlib.suppress(OSError):
+            (root / "cgroup.subtree_control").write_text("+memory")
+    try:
+        path.mkdir()
+        (path / ("memory.max" if is_v2 else "memory.limit_in_bytes")).write_text(str(int(gigabytes * 1e9)))
+    except OSError as error:
+        sys.exit(f"no control group for memory in {path.parent}: {error}; it takes root")
+    try:
+        yield ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(path / "cgroup.procs")]
+    finally:
         for _ in range(50):
             with contextlib.suppress(OSError):
-                self.path.rmdir()
-                return
+                path.rmdir()
+                break
             time.sleep(0.1)
 
 
-class Member(compare.Server):
-    """A server that starts within the limit."""
-
-    limit: Limit
-
-    def start(self, load: Path) -> None:
-        # Children are born into the group of who starts them.
-        own = Path("/proc/self/cgroup").read_text()
-        self.limit.take(os.getpid())
+@contextlib.contextmanager
+def member_within(options: argparse.Namespace, name: str, binary: Path, directory: Path) -> Iterator[compare.Server]:
+    """A server that will start within a limit of its own, and is gone afterwards."""
+    (directory / name).mkdir()
+    with limited(name, options.memory) as launcher:
+        member = compare.Server(options.server, binary, directory / name, name=name, launcher=launcher, quota_bytes=64 << 30,
+                                flags=list(options.flag))
         try:
-            super().start(load)
+            yield member
         finally:
-            leave(self.limit, own)
+            member.stop()
+            shutil.rmtree(member.directory, ignore_errors=True)
 
 
-def leave(limit: Limit, own: str) -> None:
-    """Goes back to the control group that this process had before."""
-    entry = next(line.split(":", 2) for line in own.splitlines() if line.split(":", 2)[1] in ("", "memory"))
-    (limit.path.parent / entry[2].strip("/") / "cgroup.procs").write_text(str(os.getpid()))
+@contextlib.contextmanager
+def peaks(member: compare.Server, figures: dict[str, float], what: str, gigabytes: float) -> Iterator[None]:
+    """Notes the most that a member has meanwhile of anonymous memory and of disk, and says now and then what it has."""
+    def anonymous() -> float:
+        return memory.anonymous(member.process.pid)
 
+    def say() -> None:
+        compare.progress(f"{gigabytes:g} GB, {what}: {anonymous():,.0f} MB anonymous, {memory.on_disk(member):,.0f} MB on the disk")
 
-def anonymous(pid: int) -> float:
-    """Megabytes that are no file's."""
-    return int(re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) / 1024
+    with (memory.sampled(anonymous, 0.05) as sizes, memory.sampled(lambda: memory.on_disk(member), 0.5) as disk,
+          memory.sampled(say, PROGRESS_SECONDS)):
+        yield
+    figures[f"{what}: anonymous at most, MB"] = max(sizes)
+    figures[f"{what}: disk at most, MB"] = max(disk)
 
 
 def major_faults(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[9])
 
 
-def measure(member: Member, load: Path, kelson: Path, gigabytes: float, before: float) -> dict[str, float]:
-    """Fills it up to a size and goes through what a member does."""
-    figures: dict[str, float] = {}
-    keys, prefix = int((gigabytes - before) * KEYS_PER_GIGABYTE), f"/{gigabytes:g}/"
-    endpoint = f"127.0.0.1:{member.port}"
+class Step:
+    """Fills a member up to a size, and has a method for each of the parts."""
 
-    def run(*arguments: str) -> dict:
-        return member.report(load, "--prefix", prefix, "--keys", str(keys), "--value-bytes", str(VALUE_BYTES),
-                             "--seconds", str(READ_SECONDS), *arguments)
+    def __init__(self, options: argparse.Namespace, member: compare.Server, gigabytes: float, before: float):
+        self.options, self.member, self.gigabytes = options, member, gigabytes
+        self.keys = round((gigabytes - before) * KEYS_PER_GIGABYTE)
+        self.first_revision = compare.revision(member.endpoint) + 1
+        self.figures: dict[str, float] = {}
 
-    def ctl(*arguments: str) -> list[str]:
-        return [str(kelson), "ctl", "--endpoints", endpoint, "--command-timeout", "3600s", *arguments]
+    def run(self, *arguments: str) -> dict:
+        return self.member.report(self.options.load, "--prefix", f"/{self.gigabytes:g}/", "--keys", str(self.keys), "--incompressible",
+                                  "--value-bytes", str(VALUE_BYTES), "--seconds", str(self.options.seconds), *arguments)
 
-    def milliseconds(name: str, report: dict, *quantiles: str) -> None:
+    def ctl(self, *arguments: str) -> list[str]:
+        return [str(self.options.kelson), "ctl", "--endpoints", self.member.endpoint, "--command-timeout", "3600s", *arguments]
+
+    def ask(self, *arguments: str) -> str:
+        return subprocess.run(self.ctl(*arguments), check=True, stdout=subprocess.PIPE, text=True).stdout
+
+    def latency(self, name: str, report: dict, *quantiles: str) -> None:
         for quantile in quantiles:
-            figures[f"{name} {quantile}, ms"] = report["latency"][quantile] / 1000
+            self.figures[f"{name} {quantile}, ms"] = report["latency"][quantile] / 1000
 
-    def revision() -> int:
-        said = subprocess.run(ctl("get", "none", "-w", "json"), check=True, capture_output=True, text=True).stdout
-        return int(re.search(r'"revision":(\d+)', said)[1])
+    def peaks(self, what: str) -> contextlib.AbstractContextManager:
+        return peaks(self.member, self.figures, what, self.gigabytes)
 
-    first, begun = revision(), time.monotonic()
-    run("fill", "--batch", "100")
-    figures["filled, keys a second"] = keys / (time.monotonic() - begun)
-    figures["… at its end, not from files, MB"] = anonymous(member.process.pid)
-    time.sleep(SETTLE_SECONDS)
-    figures["resident, not from files, MB"] = anonymous(member.process.pid)
-    figures["disk, MB"] = memory.on_disk(member.directory / "data")
-    faults, report = major_faults(member.process.pid), run("get", "--clients", "16", "--conns", "4")
-    milliseconds("get", report, "p50", "p99")
-    faults = major_faults(member.process.pid) - faults
-    figures["… from memory, %"] = 100 * max(0.0, 1 - faults / max(report["operations"], 1))
-    milliseconds("page of 500", run("page-next", "--clients", "4"), "p50", "p99")
-    milliseconds("count", run("count", "--clients", "1"), "p50")
-    milliseconds("put", run("put", "--clients", "16", "--conns", "4"), "p50", "p99")
+    def fill(self) -> None:
+        with self.peaks("filling"):
+            report = self.run("fill", "--batch", "100")
+            if report["operations"] != self.keys:
+                sys.exit(f"{report['operations']:,} of {self.keys:,} keys before the generator's time was over: take smaller steps")
+            self.figures["filled, keys a second"] = report["operations_per_second"]
+            # Until what was written lies on the disk.
+            time.sleep(3 * self.options.seconds)
+        self.figures["resident, not from files, MB"] = memory.anonymous(self.member.process.pid)
+        self.figures["disk, MB"] = memory.on_disk(self.member)
 
-    begun = time.monotonic()
-    watch = subprocess.Popen(ctl("watch", "/", "--prefix", "--rev", str(first + 1)), stdout=subprocess.PIPE)
-    lines, wanted = 0, 3 * min(EVENTS, keys)
-    while lines < wanted and (piece := watch.stdout.read1(1 << 20)):
-        lines += piece.count(b"\n")
-    watch.kill()
-    watch.wait()
-    figures["old events, a second"] = lines / 3 / (time.monotonic() - begun)
+    def reads(self) -> None:
+        pid = self.member.process.pid
+        faults, report = major_faults(pid), self.run("get", *FEW, "--warm-up", "0")
+        self.latency("get", report, "p50", "p99")
+        self.figures["… from memory, %"] = 100 * max(0.0, 1 - (major_faults(pid) - faults) / report["operations"])
+        self.latency("page of 500", self.run("page-next", "--clients", "4"), "p50", "p99")
+        self.latency("count", self.run("count", "--clients", "1"), "p50")
 
-    begun = time.monotonic()
-    snapshot = member.directory / "snapshot.db"
-    saving = subprocess.Popen(ctl("snapshot", "save", str(snapshot)), stdout=subprocess.DEVNULL)
-    milliseconds("put during a snapshot", run("put", "--clients", "16", "--conns", "4"), "p99")
-    if saving.wait() != 0:
-        sys.exit(f"no snapshot: {member.log_tail()}")
-    figures["snapshot save, s"] = time.monotonic() - begun
-    snapshot.unlink()
+    def puts(self) -> None:
+        self.latency("put", self.run("put", *FEW), "p50", "p99")
 
-    begun = time.monotonic()
-    subprocess.run(ctl("compact", "--physical", str(revision())), check=True, stdout=subprocess.DEVNULL)
-    figures["compaction, s"] = time.monotonic() - begun
+    def watch(self) -> None:
+        begun, events, wanted, rest = time.monotonic(), 0, min(EVENTS, self.keys), b""
+        with subprocess.Popen(self.ctl("watch", "/", "--prefix", "--rev", str(self.first_revision)), stdout=subprocess.PIPE) as watch:
+            while events < wanted and (piece := watch.stdout.read1(1 << 20)):
+                events += (rest + piece).count(EVENT_START)
+                rest = (rest + piece)[1 - len(EVENT_START):]
+            watch.kill()
+        if events < wanted:
+            sys.exit(f"the watch ended after {events:,} events: {self.member.log_tail()}")
+        self.figures["old events, a second"] = events / (time.monotonic() - begun)
 
-    member.stop()
-    begun = time.monotonic()
-    member.start(load)
-    figures["restart to first answer, s"] = time.monotonic() - begun
-    figures["… CPU s a million keys"] = memory.cpu_seconds(member.process.pid) / (gigabytes * KEYS_PER_GIGABYTE / 1e6)
-    endpoint = f"127.0.0.1:{member.port}"
-    milliseconds("get after a restart", run("get", "--clients", "16", "--conns", "4"), "p50", "p99")
-    return figures
+    def snapshot(self) -> None:
+        file = self.member.directory / "snapshot.db"
+
+        def save() -> None:
+            begun = time.monotonic()
+            self.ask("snapshot", "save", str(file))
+            self.figures["snapshot save, s"] = time.monotonic() - begun
+
+        with self.peaks("snapshot"):
+            _, report = memory.at_once(save, lambda: self.run("put", *FEW))
+        self.latency("put during a snapshot", report, "p99")
+        file.unlink()
+
+    def laggard(self) -> None:
+        """A member without data joins, as a learner, so that the first one stays the quorum; it has the same limit and the same disk."""
+        first = self.member
+        with member_within(self.options, "laggard", first.binary, first.directory.parent) as laggard:
+            laggard.others = [f"{first.name}={first.peer()}"]
+            laggard.flags += ["--initial-cluster-state", "existing"]
+            added = self.ask("member", "add", laggard.name, "--learner", f"--peer-urls={laggard.peer()}")
+            goal, begun = compare.revision(first.endpoint), time.monotonic()
+            laggard.launch()
+            with self.peaks("its leader"), peaks(laggard, self.figures, "laggard", self.gigabytes):
+                took, report = memory.at_once(lambda: await_revision(laggard, goal) - begun, lambda: self.run("put", *FEW, "--rate", "500"))
+            self.figures["laggard: has it all, s"] = took
+            self.latency("500 puts a second as it begins", report, "p99")
+            laggard.kill()
+            self.ask("member", "remove", re.search(r"Member\s+(\w+)", added)[1])
+
+    def compaction(self) -> None:
+        with self.peaks("compaction"):
+            begun = time.monotonic()
+            self.ask("compact", "--physical", str(compare.revision(self.member.endpoint)))
+            self.figures["compaction, s"] = time.monotonic() - begun
+
+    def restart(self) -> None:
+        self.member.stop()
+        begun = time.monotonic()
+        self.member.start(self.options.load)
+        self.figures["restart to first answer, s"] = time.monotonic() - begun
+        self.figures["… CPU s a million keys"] = memory.cpu_seconds(self.member.process.pid) / (self.gigabytes * KEYS_PER_GIGABYTE / 1e6)
+        self.latency("get after a restart", self.run("get", *FEW), "p50", "p99")
+
+    def measure(self, parts: list[str]) -> None:
+        self.fill()
+        for part in parts:
+            compare.progress(f"{self.gigabytes:g} GB: {part}")
+            getattr(self, part)()
+        most = max(size for name, size in self.figures.items() if name.endswith("disk at most, MB"))
+        live = self.gigabytes * KEYS_PER_GIGABYTE * (len(f"/{self.gigabytes:g}/") + 16 + VALUE_BYTES)
+        self.figures["disk at most, times the live keys and values (goal: 2.5)"] = most * 1e6 / live
 
 
-def table(sizes: dict[float, dict[str, float]]) -> str:
-    lines = [f"| | {' | '.join(f'{size:g} GB' for size in sizes)} |", "|---|" + "---:|" * len(sizes)]
-    for name in next(iter(sizes.values())):
-        values = [figures[name] for figures in sizes.values()]
-        shown = " | ".join(f"{value:.3g}" if value < 100 else f"{value:,.0f}" for value in values)
-        lines.append(f"| {name} | {shown} |")
-    return "\n".join(lines)
+def await_revision(member: compare.Server, goal: int) -> float:
+    """The time at which a member has it."""
+    deadline = time.monotonic() + CATCH_UP_SECONDS_MAX
+    while member.process.poll() is None and time.monotonic() < deadline:
+        with contextlib.suppress(OSError, KeyError):
+            if compare.revision(member.endpoint) >= goal:
+                return time.monotonic()
+        time.sleep(0.25)
+    sys.exit(f"the laggard does not catch up (exit code {member.process.returncode}):\n{member.log_tail()}")
 
 
-def plot(sizes: dict[float, dict[str, float]]) -> str:
-    """How each figure grows, by its value at the first size: both axes logarithmic, and the size itself as a dashed line."""
-    width, height, margin = 900, 360, 50
-    first = next(iter(sizes))
-    growth = {name: [max(figures[name] / max(sizes[first][name], 1e-9), 1e-3) for figures in sizes.values()] for name in PLOTTED}
-    growth["size"] = [size / first for size in sizes]
-    low = math.floor(min(0.0, *(math.log10(value) for values in growth.values() for value in values)))
-    high = math.ceil(max(1.0, *(math.log10(value) for values in growth.values() for value in values)))
-    most = math.log10(max(growth["size"])) or 1
+def table(sizes: Sizes) -> str:
+    names = dict.fromkeys(name for figures in sizes.values() for name in figures)
+    rows = [[name, *(compare.micros(figures[name]) if name in figures else "—" for figures in sizes.values())] for name in names]
+    return compare.markdown(["", *(f"{size:g} GB" for size in sizes)], rows)
 
-    def x(size: float) -> float:
-        return margin + math.log10(size / first) / most * (width - 6 * margin)
 
-    def y(value: float) -> float:
-        return height - margin - (math.log10(value) - low) / (high - low) * (height - 2 * margin)
+def plot(sizes: Sizes) -> str:
+    """How each figure grows, by its value at the smallest size that has it."""
+    series = {}
+    for name in PLOTTED:
+        if points := [(size, figures[name]) for size, figures in sizes.items() if figures.get(name)]:
+            series[name] = [(size, value / points[0][1]) for size, value in points]
+    series["the size itself"] = [(size, size / min(sizes)) for size in sizes]
+    return plots.lines("What grows with the store: times its first figure, over gigabytes", series, is_logarithmic=True)
 
-    parts = [f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" font-family="sans-serif" font-size="11">'
-             f'<rect width="100%" height="100%" fill="white"/><text x="{margin}" y="20" font-size="14">'
-             f'What grows with the store, times the figure at {first:g} GB</text>']
-    for power in range(low, high + 1):
-        parts.append(f'<line x1="{margin}" x2="{x(max(sizes)):.0f}" y1="{y(10**power):.0f}" y2="{y(10**power):.0f}" stroke="#ddd"/>'
-                     f'<text x="{margin - 6}" y="{y(10**power) + 4:.0f}" text-anchor="end">{10**power:g}</text>')
-    parts += [f'<text x="{x(size):.0f}" y="{height - 30}" text-anchor="middle">{size:g} GB</text>' for size in sizes]
-    for place, (name, values) in enumerate(growth.items()):
-        colour, dashes = (COLOURS[place], "") if name != "size" else ("#999999", ' stroke-dasharray="4"')
-        points = " ".join(f"{x(size):.1f},{y(value):.1f}" for size, value in zip(sizes, values))
-        parts.append(f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="1.5"{dashes}/>'
-                     f'<text x="{width - 4.6 * margin:.0f}" y="{40 + 15 * place}" fill="{colour}">{name}</text>')
-    return "\n".join([*parts, "</svg>\n"])
+
+def kept(options: argparse.Namespace) -> Sizes:
+    """The runs of this server within this limit; a later figure takes the place of an earlier one."""
+    sizes: Sizes = {}
+    for path in options.draw or sorted(options.results.glob("*-large.json")):
+        run = json.loads(path.read_text())
+        if (run["server"], run["memory_gigabytes"]) == (options.server, options.memory):
+            for size, figures in run["sizes"].items():
+                sizes.setdefault(float(size), {}).update(figures)
+    return dict(sorted(sizes.items()))
+
+
+def measure(options: argparse.Namespace, sizes: Sizes) -> None:
+    options.load, options.kelson = compare.load_binary(options), compare.kelson_binary(options)
+    binary = options.kelson if options.server == "kelson" else compare.etcd_binary()
+    parts = [part for part in PARTS if part in (options.only or PARTS) and part not in options.skip]
+    about = compare.surroundings(binary) | {"command": sys.argv[1:]}
+    with compare.scratch(options, "large") as directory, member_within(options, "bench", binary, directory) as member:
+        member.start(options.load)
+        for size in sorted(options.gigabytes):
+            step = Step(options, member, size, max(sizes, default=0))
+            try:
+                step.measure(parts)
+            finally:
+                sizes[size] = step.figures
+                compare.keep_run(options, "large", about, server=options.server, memory_gigabytes=options.memory, sizes=sizes)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = compare.command_line(__doc__, keeps=True)
     parser.add_argument("--gigabytes", type=float, nargs="+", default=[1, 3, 8], help="sizes of the store, in values of 1 KiB")
-    parser.add_argument("--memory", type=float, default=2, help="gigabytes of memory that the member may have")
+    parser.add_argument("--memory", type=float, default=2, help="gigabytes of memory that a member may have")
     parser.add_argument("--server", choices=["kelson", "etcd"], default="kelson")
-    parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
-    parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
-    parser.add_argument("--directory", type=Path, help="where data directories are made (target/)")
+    parser.add_argument("--flag", action="append", default=[], help="one more for the members, as --flag=--name=value")
+    parser.add_argument("--only", action="append", choices=PARTS, help="a part besides filling; may be given several times")
+    parser.add_argument("--skip", action="append", choices=PARTS, default=[], help="not this part")
+    parser.add_argument("--seconds", type=float, default=5, help="length of a run of reads or puts; three of them follow the filling (5)")
+    parser.add_argument("--draw", type=Path, nargs="*", metavar="RUN", help="only table and plot, of these kept runs or of all")
     options = parser.parse_args()
-    load = options.load or compare.built(["bench", "--bench", "load", "--no-run"], "load")
-    kelson = options.kelson or compare.built(["build", "--release", "--bin", "kelson"], "kelson")
-    binary = kelson if options.server == "kelson" else compare.etcd_binary()
-    parent = options.directory or compare.REPOSITORY / "target"
-    parent.mkdir(parents=True, exist_ok=True)
-    directory = Path(tempfile.mkdtemp(prefix="large-", dir=parent))
-    member = Member(options.server, binary, directory, quota_bytes=64 << 30)
-    member.limit = Limit(options.memory)
-    sizes: dict[float, dict[str, float]] = {}
+    sizes = {} if options.draw is None else kept(options)
     try:
-        member.start(load)
-        before = 0.0
-        for size in sorted(options.gigabytes):
-            sizes[size] = measure(member, load, kelson, size, before)
-            before = size
-            print(f"{size:g} GB: {sizes[size]}", file=sys.stderr, flush=True)
+        if options.draw is None:
+            measure(options, sizes)
+        elif not sizes:
+            sys.exit(f"no run of {options.server} within {options.memory:g} GB is kept")
     finally:
-        member.stop()
-        member.limit.close()
-        shutil.rmtree(directory, ignore_errors=True)
-    compare.RESULTS.mkdir(exist_ok=True)
-    drawn = compare.RESULTS / f"large-{options.server}.svg"
-    drawn.write_text(plot(sizes))
-    print(f"{options.server} within {options.memory:g} GB of memory; drawn: {drawn.relative_to(compare.REPOSITORY)}\n")
-    print(table(sizes))
+        if sizes:
+            print(f"{options.server} within {options.memory:g} GB of memory\n\n{table(sizes)}")
+    compare.keep(options, f"large-{options.server}.svg", plot(sizes))
 
 
 if __name__ == "__main__":

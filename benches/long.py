@@ -7,12 +7,9 @@
 Puts start at a fixed rate, and latency counts from when each was due. Needs what benches/compare.py needs.
 """
 
-import argparse
 import re
-import shutil
 import subprocess
 import sys
-import tempfile
 import threading
 from pathlib import Path
 
@@ -101,26 +98,19 @@ def table(servers: dict[str, dict[str, list[float]]]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = compare.command_line(__doc__)
     parser.add_argument("--revisions", type=int, default=500_000, help="how long the history is")
-    parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
-    parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
-    parser.add_argument("--directory", type=Path, help="where data directories are made (target/)")
     options = parser.parse_args()
-    load = options.load or compare.built(["bench", "--bench", "load", "--no-run"], "load")
-    kelson = options.kelson or compare.built(["build", "--release", "--bin", "kelson"], "kelson")
-    parent = options.directory or compare.REPOSITORY / "target"
-    parent.mkdir(parents=True, exist_ok=True)
+    load, kelson = compare.load_binary(options), compare.kelson_binary(options)
     figures = {}
     for label, binary in (("etcd", compare.etcd_binary()), ("kelson", kelson)):
-        directory = Path(tempfile.mkdtemp(prefix="long-", dir=parent))
-        server = compare.Server(label, binary, directory)
-        try:
-            server.start(load)
-            figures[label] = measure(server, load, kelson, options.revisions)
-        finally:
-            server.stop()
-            shutil.rmtree(directory, ignore_errors=True)
+        with compare.scratch(options, "long") as directory:
+            server = compare.Server(label, binary, directory)
+            try:
+                server.start(load)
+                figures[label] = measure(server, load, kelson, options.revisions)
+            finally:
+                server.stop()
     print(f"Puts of {VALUE_BYTES} B, {RATE} a second\n\n{table(figures)}")
 
 

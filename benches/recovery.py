@@ -10,7 +10,6 @@
 Needs Linux, cargo, etcd 3.7.3 with etcdctl and etcdutl, and room for the data eight times.
 """
 
-import argparse
 import base64
 import contextlib
 import json
@@ -29,6 +28,7 @@ from pathlib import Path
 
 import compare
 import memory
+from compare import in_turn, verdict
 
 VALUE_BYTES = 1024
 # Until what was written lies on the disk, and the member's own snapshot does.
@@ -74,14 +74,6 @@ def timed(*command: object) -> tuple[float, float]:
     if done.returncode != 0:
         sys.exit(f"{command} failed: {done.stderr}")
     return wall, after.children_user + after.children_system - before.children_user - before.children_system
-
-
-def in_turn(round_: int, pair: list) -> list:
-    return pair[::-1] if round_ % 2 else pair
-
-
-def verdict(found: float, goal: float) -> str:
-    return "met" if found <= goal else "**missed**"
 
 
 def first_answer(bench: Bench, server: compare.Server) -> tuple[float, float]:
@@ -254,20 +246,14 @@ PARTS = {part.__name__: part for part in (files, backup, encryption, migration)}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = compare.command_line(__doc__)
     parser.add_argument("--only", action="append", choices=PARTS, help="a part; may be given several times")
     parser.add_argument("--keys", type=int, default=1_000_000, help="how many values of 1 KiB the store has")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
-    parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
-    parser.add_argument("--directory", type=Path, help="where data directories are made (target/)")
     options = parser.parse_args()
-    load = options.load or compare.built(["bench", "--bench", "load", "--no-run"], "load")
-    kelson = options.kelson or compare.built(["build", "--release", "--bin", "kelson"], "kelson")
-    parent = options.directory or compare.REPOSITORY / "target"
-    parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="recovery-", dir=parent) as directory:
-        bench = Bench(kelson, load, Path(directory), options.keys, options.rounds)
+    load, kelson = compare.load_binary(options), compare.kelson_binary(options)
+    with compare.scratch(options, "recovery") as directory:
+        bench = Bench(kelson, load, directory, options.keys, options.rounds)
         for name in options.only or PARTS:
             print(f"## {name}\n\n{PARTS[name](bench)}\n", flush=True)
 

@@ -9,12 +9,9 @@ On one core means all three members on the same one; the attackers have the othe
 (jepsen/README.md). Exit code 1 where the term has changed or the innocent was not served. Needs what benches/compare.py needs.
 """
 
-import argparse
 import os
-import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import compare
@@ -32,28 +29,20 @@ def besiege(cluster: Cluster, jepsen: list[str], arguments: list[str]) -> bool:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = compare.command_line(__doc__)
     parser.add_argument("--target", choices=["kelson", "etcd"], default="kelson")
     parser.add_argument("--cores", choices=["all", "one"], help="only so (both)")
     parser.add_argument("--only", metavar="ATTACKS", help="only these attacks, such as lists,metrics; or `together`")
     parser.add_argument("--seconds", type=int, default=12, help="length of an attack (12)")
     parser.add_argument("--rounds", type=int, default=3, help="how often all attacks come together (3)")
-    parser.add_argument("--kelson", type=Path, help="a built kelson, instead of building it")
     parser.add_argument("--jepsen", type=Path, help="a built harness, instead of building it")
-    parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
-    parser.add_argument("--directory", type=Path, help="where data directories are made (target/)")
     options = parser.parse_args()
     first, *others = sorted(os.sched_getaffinity(0))
     if options.cores != "all" and not others:
         sys.exit("members and attackers cannot be kept apart on one core: use --cores all")
-    if options.target == "etcd":
-        binary = compare.etcd_binary()
-    else:
-        binary = options.kelson or compare.built(["build", "--release", "--bin", "kelson"], "kelson")
-    load = options.load or compare.built(["bench", "--bench", "load", "--no-run"], "load")
+    binary = compare.etcd_binary() if options.target == "etcd" else compare.kelson_binary(options)
+    load = compare.load_binary(options)
     jepsen = options.jepsen or compare.built(["build", "--manifest-path", "jepsen/Cargo.toml"], "jepsen")
-    parent = options.directory or compare.REPOSITORY / "target"
-    parent.mkdir(parents=True, exist_ok=True)
     length = ["--time", f"{options.seconds}s"]
     runs = [[*length, "--together"]] * options.rounds if options.only in (None, "together") else []
     if options.only != "together":
@@ -61,17 +50,17 @@ def main() -> None:
     borne = []
     for cores in [options.cores] if options.cores else ["all", "one"]:
         print(f"\n{options.target}, {'all members on one core' if cores == 'one' else 'all cores for all'}:\n", flush=True)
-        cluster = Cluster(options.target, binary, Path(tempfile.mkdtemp(prefix="siege-", dir=parent)), load, [])
-        attackers = [str(jepsen)]
-        if cores == "one":
-            cluster.launchers = [["taskset", "--cpu-list", str(first)]] * MEMBERS
-            attackers = ["taskset", "--cpu-list", ",".join(map(str, others)), *attackers]
-        try:
-            cluster.start_all()
-            borne += [besiege(cluster, attackers, arguments) for arguments in runs]
-        finally:
-            cluster.stop()
-            shutil.rmtree(cluster.directory, ignore_errors=True)
+        with compare.scratch(options, "siege") as directory:
+            cluster = Cluster(options.target, binary, directory, load, [])
+            attackers = [str(jepsen)]
+            if cores == "one":
+                cluster.launchers = [["taskset", "--cpu-list", str(first)]] * MEMBERS
+                attackers = ["taskset", "--cpu-list", ",".join(map(str, others)), *attackers]
+            try:
+                cluster.start_all()
+                borne += [besiege(cluster, attackers, arguments) for arguments in runs]
+            finally:
+                cluster.stop()
     sys.exit(0 if all(borne) else 1)
 
 

@@ -190,7 +190,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=21, help="starts of each kind")
     parser.add_argument("--seconds", type=int, default=20, help="how long the costs of an open page are measured")
     options = parser.parse_args()
-    kelson = (options.kelson or compare.built(["build", "--release", "--bin", "kelson"], "kelson")).resolve()
+    kelson = compare.kelson_binary(options).resolve()
     load = os.getloadavg()[0]
     took = {members: [] for members in STARTS}
     for number in range(options.rounds + 1):

@@ -60,8 +60,7 @@ def without_small_idlers(text: str) -> str:
 
 def run_members(kelson: Path, load: Path, directory: Path, members: int) -> None:
     """Puts load on so many members, and ends them, by which each writes what it has counted."""
-    cluster.MEMBERS = members
-    servers = cluster.Cluster(f"{members} recording", kelson, directory, load, [])
+    servers = cluster.Cluster(f"{members} recording", kelson, directory, load, [], members)
     try:
         servers.start_all()
         leader = servers.leader()
