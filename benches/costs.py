@@ -1,0 +1,104 @@
+"""What the kernel says of running members, by `perf`: wake-ups, system calls, and the functions that have the processor."""
+
+import collections
+import contextlib
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+CPU, WAKE_UPS, CALLS = "task-clock", "context-switches", "raw_syscalls:sys_enter"
+# System calls by what they are for; each one that is counted makes `perf` take longer to end.
+KINDS = {
+    "futex": ["futex"],
+    "epoll": ["epoll_wait", "epoll_pwait"],
+    "read": ["read", "recvfrom"],
+    "write": ["write", "writev", "sendto", "pwrite64"],
+    "sync": ["fdatasync", "fsync"],
+}
+SAMPLES_PER_SECOND = 1999
+BUSIEST_KEPT = 12
+
+
+def has(event: str) -> bool:
+    return subprocess.run(["perf", "stat", "-e", event, "true"], capture_output=True, check=False).returncode == 0
+
+
+@cache
+def events() -> list[str]:
+    """Those that can be counted here: system calls take root, and a kernel with their tracepoints."""
+    if not shutil.which("perf") or not has(WAKE_UPS):
+        sys.exit("this part needs `perf`, and the right to use it")
+    if not has(CALLS):
+        return [CPU, WAKE_UPS]
+    listed = subprocess.run(["perf", "list", "--raw-dump", "tracepoint"], capture_output=True, text=True, check=False).stdout.split()
+    named = [f"syscalls:sys_enter_{name}" for names in KINDS.values() for name in names]
+    return [CPU, WAKE_UPS, CALLS, *(event for event in named if event in listed)]
+
+
+@contextlib.contextmanager
+def attached(commands: list[list[str]]) -> Iterator[None]:
+    """Each `perf` lasts as long as a `cat`, which it starts when it is ready: so an echo says that it has begun."""
+    running = []
+    try:
+        for command in commands:
+            running.append(subprocess.Popen([*command, "--", "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0))
+        for perf in running:
+            with contextlib.suppress(BrokenPipeError):
+                perf.stdin.write(b"\n")
+            if not perf.stdout.readline():
+                sys.exit(f"{' '.join(perf.args)} failed: {perf.stderr.read().decode()}")
+        yield
+    finally:
+        for perf in running:
+            perf.stdin.close()
+        for perf in running:
+            perf.stderr.read()
+            perf.wait()
+
+
+@contextlib.contextmanager
+def counted(pids: list[int]) -> Iterator[dict[int, dict[str, float]]]:
+    """Afterwards this has for each process its `CPU µs`, `wake-ups` and, where they are counted, `system calls` and their kinds."""
+    found: dict[int, dict[str, float]] = {}
+    with tempfile.TemporaryDirectory() as scratch:
+        with attached([["perf", "stat", "-x", ";", "-e", ",".join(events()), "-o", f"{scratch}/{pid}", "-p", str(pid)] for pid in pids]):
+            yield found
+        for pid in pids:
+            lines = [line.split(";") for line in Path(f"{scratch}/{pid}").read_text().splitlines() if ";" in line]
+            # A process that never ran is `<not counted>`.
+            counts = {event.removesuffix(":u"): 0 if count.startswith("<") else float(count) for count, _, event, *_ in lines}
+            found[pid] = {"CPU µs": counts[CPU] * 1000, "wake-ups": counts[WAKE_UPS]}
+            if CALLS in counts:
+                found[pid]["system calls"] = counts[CALLS]
+                found[pid] |= {kind: sum(counts.get(f"syscalls:sys_enter_{name}", 0) for name in names) for kind, names in KINDS.items()}
+
+
+@contextlib.contextmanager
+def recorded(pids: list[int]) -> Iterator[dict[int, dict]]:
+    """Afterwards this has for each process the percent of its samples in the `kernel`, and in its busiest `threads`, `functions` and
+    `kernel functions`."""
+    found: dict[int, dict] = {}
+    with tempfile.TemporaryDirectory() as scratch:
+        file = f"{scratch}/perf.data"
+        with attached([["perf", "record", "-e", "cpu-clock", "-F", str(SAMPLES_PER_SECOND), "--no-buildid", "--no-buildid-cache", "-o", file,
+                        "-p", ",".join(map(str, pids))]]):
+            yield found
+        script = subprocess.run(["perf", "script", "-i", file, "-F", "comm,pid,ip,sym,dso"], capture_output=True, text=True, check=True).stdout
+    samples = collections.defaultdict(list)
+    for thread, pid, function, place in re.findall(r"^\s*(.*?)\s+(\d+)\s+[0-9a-f]+ (.*) \((.*)\)$", script, re.MULTILINE):
+        samples[int(pid)].append((thread, re.sub(r"(::h[0-9a-f]{16})?(\.llvm\.\d+)?$", "", function), place.startswith("[kernel")))
+    for pid in pids:
+        own = samples[pid]
+        found[pid] = {"samples": len(own), "kernel": 100 * sum(in_kernel for _, _, in_kernel in own) / max(len(own), 1),
+                      "threads": busiest([thread for thread, _, _ in own], len(own)),
+                      "functions": busiest([function for _, function, in_kernel in own if not in_kernel], len(own)),
+                      "kernel functions": busiest([function for _, function, in_kernel in own if in_kernel], len(own))}
+
+
+def busiest(names: list[str], samples: int) -> dict[str, float]:
+    return {name: round(100 * count / samples, 1) for name, count in collections.Counter(names).most_common(BUSIEST_KEPT)}
