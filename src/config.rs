@@ -231,6 +231,8 @@ pub struct Config {
     pub max_connections: usize,
     /// Memory that the process may have; 0 is what its container or its machine has. Kelson's own.
     pub memory_limit_bytes: u64,
+    /// Bytes of records that are taken to fit into it; 0 is two thirds of it. Kelson's own.
+    pub hot_bytes: u64,
     /// Bytes of answers that clients may leave unread, all together, and of requests that they may leave unfinished; 0 is an
     /// eighth of the memory. Kelson's own.
     pub unread_answer_bytes: usize,
@@ -595,6 +597,7 @@ impl Default for Config {
             max_connections: 10_000,
             disk_reserve: DiskReserve::Usual,
             memory_limit_bytes: 0,
+            hot_bytes: 0,
             unread_answer_bytes: 0,
             backup: Backup::default(),
             encryption: Encryption::default(),

@@ -74,6 +74,9 @@ pub mod tls;
 pub mod watch;
 
 pub use config::Config;
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use paging::set_hot_bytes_max;
 pub use server::{Error, Server};
 #[doc(hidden)]
 pub use server::{LenientHttp, export, inspect, migrate, restore, salvage, standby, verify};

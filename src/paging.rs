@@ -3,7 +3,7 @@
 //!
 //! Called by `proto`, for records that lie in a mapped file, and by all who read them. As long as everything fits, nobody asks.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use rustix::param::page_size;
 
@@ -18,9 +18,13 @@ const THIRDS: u64 = 2;
 
 /// What the process may have; without a server nobody says so, and it is enough.
 static MEMORY_BYTES: AtomicU64 = AtomicU64::new(u64::MAX);
+/// What records may take of it, if that is less than their thirds.
+static HOT_BYTES_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
 static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
 /// As of the last [`judge`].
 static IS_CROWDED: AtomicBool = AtomicBool::new(false);
+/// Never 0, which is the age of what was never compared.
+static AGE: AtomicU32 = AtomicU32::new(1);
 
 /// Counts a mapped file for as long as it is there.
 #[derive(Debug)]
@@ -45,11 +49,36 @@ pub fn set_memory(bytes: u64) {
     MEMORY_BYTES.store(bytes, Ordering::Relaxed);
 }
 
+/// Says how much of that memory records may take at most.
+pub fn set_hot_bytes_max(bytes: u64) {
+    HOT_BYTES_MAX.store(bytes, Ordering::Relaxed);
+}
+
+/// How many bytes of records fit into the memory.
+pub fn hot_bytes() -> usize {
+    let bytes = HOT_BYTES_MAX.load(Ordering::Relaxed).min(MEMORY_BYTES.load(Ordering::Relaxed) / 3 * THIRDS);
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
 /// Finds out whether all mapped files fit into the memory. Not while a member starts, which reads everything in order.
 pub fn judge() -> bool {
-    let is_crowded = MAPPED_BYTES.load(Ordering::Relaxed) > MEMORY_BYTES.load(Ordering::Relaxed) / 3 * THIRDS;
-    IS_CROWDED.store(is_crowded, Ordering::Relaxed);
+    let is_crowded = MAPPED_BYTES.load(Ordering::Relaxed) > hot_bytes() as u64;
+    if !IS_CROWDED.swap(is_crowded, Ordering::Relaxed) && is_crowded {
+        begin_age();
+    }
     is_crowded
+}
+
+/// Bytes of a mapped file that were found right are taken to be the same for as long as this is; but not in a crowd, where the system
+/// takes pages away all the time.
+#[inline]
+pub fn age() -> u32 {
+    AGE.load(Ordering::Acquire)
+}
+
+/// Has everything compared again before it is read.
+pub fn begin_age() {
+    AGE.fetch_add(1, Ordering::Release);
 }
 
 /// Whether they did not, when that was last found out.
@@ -61,6 +90,10 @@ pub fn is_crowded() -> bool {
 /// Whether bytes can be read without waiting for a disk; not, where the system does not tell.
 #[expect(unsafe_code, reason = "only the system knows, and there is no safe way to ask it")]
 pub fn is_here(bytes: &[u8]) -> bool {
+    if cfg!(feature = "simulation") {
+        // Its files are on the heap, and the way for what is far would never be taken.
+        return false;
+    }
     let (start, len) = pages(bytes);
     let part_bytes = PAGES * page_size();
     (0..len).step_by(part_bytes).all(|at| {

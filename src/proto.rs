@@ -6,6 +6,7 @@ mod codec;
 #[cfg_attr(not(feature = "full"), path = "proto/loggable/absent.rs")]
 pub mod loggable;
 mod place;
+mod sums;
 pub mod txn;
 
 use std::fmt;
@@ -23,6 +24,7 @@ use crate::paging;
 pub use codec::Codec;
 pub use place::Block;
 use place::Place;
+pub use sums::Sums;
 
 /// etcd's package `mvccpb`; its `KeyValue` is [`Record`].
 pub mod mvccpb {
@@ -106,6 +108,8 @@ pub struct Fields {
 
 /// Records that are asked of the disk at a time.
 const BROUGHT_TOGETHER: usize = 64;
+/// A shorter value is compared with the fields around it: that is one look instead of two.
+const PASSED_OVER_BYTES_MIN: usize = 512;
 
 const KEY: u32 = 1;
 const CREATE_REVISION: u32 = 2;
@@ -228,7 +232,7 @@ impl Record {
     pub fn bring(records: &[Self]) {
         for records in records.chunks(BROUGHT_TOGETHER) {
             records.iter().for_each(Self::call_for);
-            records.iter().for_each(|record| paging::bring(record.as_bytes()));
+            records.iter().for_each(|record| paging::bring(record.unread()));
         }
     }
 
@@ -248,10 +252,17 @@ impl Record {
         if fields.value.is_empty() {
             return self.clone();
         }
-        Self::put(Put { value: &[], ..self.as_put(&fields) })
+        // All but the value has been compared.
+        Self::put(Put { value: &[], ..put_of(self.unread(), &fields) })
     }
 
-    /// The encoded bytes.
+    /// The encoded bytes, whether they are as they were written or not: to measure them or to have them brought, never to be believed.
+    #[inline]
+    pub fn unread(&self) -> &[u8] {
+        self.0.unread()
+    }
+
+    /// The encoded bytes. Here as everywhere below, what comes from a file is [compared](Block::read) with its checksum.
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
@@ -261,13 +272,10 @@ impl Record {
     #[inline]
     pub fn key(&self) -> &[u8] {
         // The key is the first field, and keys are short: the usual case is two bytes before it.
-        let bytes = self.as_bytes();
-        match bytes.first() {
-            Some(&0x0a) => {
-                let len = bytes[1];
-                if len < 0x80 { &bytes[2..2 + usize::from(len)] } else { &bytes[self.fields().key] }
-            }
-            _ => &[],
+        match self.unread() {
+            // The two are compared with the key.
+            bytes @ [0x0a, len @ 0..0x80, ..] => &self.0.read(0..bytes.len().min(2 + usize::from(*len)))[2..],
+            bytes => &bytes[self.fields().key],
         }
     }
 
@@ -298,7 +306,20 @@ impl Record {
 
     /// The record taken apart, in one pass over its few field tags.
     pub fn fields(&self) -> Fields {
-        Fields::parse(self.as_bytes()).expect("a record holds a valid KeyValue")
+        let fields = Fields::parse(self.unread());
+        // What was looked at is compared before it is believed, and a long value, which may be on a disk, is not.
+        match &fields {
+            Ok(Fields { value, .. }) if value.len() >= PASSED_OVER_BYTES_MIN => {
+                self.0.read(0..value.start);
+                if value.end < self.size() {
+                    self.0.read(value.end..self.size());
+                }
+            }
+            _ => {
+                self.as_bytes();
+            }
+        }
+        fields.expect("a record holds a valid KeyValue")
     }
 
     fn as_put<'a>(&'a self, fields: &Fields) -> Put<'a> {
@@ -382,7 +403,7 @@ impl prost::Message for Record {
     }
 
     fn encoded_len(&self) -> usize {
-        self.as_bytes().len()
+        self.size()
     }
 
     fn clear(&mut self) {

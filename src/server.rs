@@ -369,6 +369,7 @@ impl Server {
         let tokens = Tokens::open(&config, clock.clone())?;
         let metrics = Arc::new(Metrics::new(&config));
         paging::set_memory(limit_bytes(config.memory_limit_bytes));
+        paging::set_hot_bytes_max(if config.hot_bytes == 0 { u64::MAX } else { config.hot_bytes });
         let open = || {
             let (config, metrics, clock) = (config.clone(), metrics.clone(), clock.clone());
             let disk = plumbing.disk.clone();

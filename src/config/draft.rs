@@ -276,6 +276,12 @@ impl Draft {
         Ok(())
     }
 
+    /// `--hot-bytes`.
+    pub fn set_hot_bytes(&mut self, text: &str) -> Result<(), String> {
+        self.config.hot_bytes = parse_bytes(text).map_err(|_| "expected bytes, or a number such as 64KiB or 2GiB")?;
+        Ok(())
+    }
+
     /// `--feature-gates`; a gate that changes nothing here is told.
     pub fn set_feature_gates(&mut self, text: &str) -> Result<(), String> {
         self.config.feature_gates.set(text)?;

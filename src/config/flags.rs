@@ -723,6 +723,14 @@ const OWN: &[Flag] = &[
          NOSPACE) until there is more again; 0 is the limit of its container, or the machine's memory.",
     ),
     Flag::own(
+        "hot-bytes",
+        "0",
+        Kind::Custom(Draft::set_hot_bytes),
+        "With more records than this a member reads them as if they came from the disk, and compares each with its \
+         checksum every time; it keeps a sixteenth of it as newest history, 8 MiB at most. 0 is two thirds of the memory. \
+         Below 32MiB files get small, which is for tests.",
+    ),
+    Flag::own(
         "unread-answer-bytes",
         "0",
         Kind::Usize(|d| &mut d.config.unread_answer_bytes),

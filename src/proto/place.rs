@@ -2,12 +2,13 @@
 
 use std::num::NonZeroU32;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use triomphe::ThinArc;
 
+use super::sums::Sums;
 use crate::paging;
 
 /// Bytes in which many records lie, in memory or in a file that is mapped there. It goes when the last of them does.
@@ -16,11 +17,9 @@ pub struct Block {
     bytes: Bytes,
     /// Bytes of records that their owner still counts as his.
     live_bytes: AtomicU64,
-    /// The checksum that the bytes must have, with [`UNCHECKED`], until it has been looked at; then 0.
-    unchecked: AtomicU64,
+    /// What the bytes must be, if they come from a disk.
+    sums: OnceLock<Sums>,
 }
-
-const UNCHECKED: u64 = 1 << 32;
 
 /// Two words, whichever it is: there is one for each version of each key.
 #[derive(Clone)]
@@ -37,58 +36,58 @@ impl Block {
     /// # Panics
     /// When they are 4 GiB or more.
     pub fn new(bytes: Bytes) -> Arc<Self> {
-        Self::with(bytes, 0)
+        assert!(u32::try_from(bytes.len()).is_ok(), "a block of {} bytes", bytes.len());
+        Arc::new(Self { bytes, live_bytes: AtomicU64::new(0), sums: OnceLock::new() })
     }
 
-    /// A block that another process has written, with the checksum that it had (CRC-32). It is compared when somebody first reads
-    /// here; if it is another one the process ends, for as with a file that cannot be read there is nothing else to answer.
+    /// Has whatever is [read](Block::read) here compared with these sums from now on.
     ///
     /// # Panics
-    /// As [`Block::new`].
-    pub fn found(bytes: Bytes, crc: u32) -> Arc<Self> {
-        Self::with(bytes, UNCHECKED | u64::from(crc))
+    /// When it has some already.
+    pub fn guard(&self, sums: Sums) {
+        assert!(self.sums.set(sums).is_ok(), "a block is guarded once");
     }
 
-    fn with(bytes: Bytes, unchecked: u64) -> Arc<Self> {
-        assert!(u32::try_from(bytes.len()).is_ok(), "a block of {} bytes", bytes.len());
-        Arc::new(Self { bytes, live_bytes: AtomicU64::new(0), unchecked: AtomicU64::new(unchecked) })
+    /// What it is guarded with.
+    pub fn sums(&self) -> Option<&Sums> {
+        self.sums.get()
     }
 
-    /// All of its bytes.
+    /// The bytes of a place. If they are not as they were written the process ends: as with a file that cannot be read, there is nothing
+    /// else to answer or to apply.
     #[inline]
-    pub fn as_bytes(&self) -> &[u8] {
-        if self.unchecked.load(Ordering::Relaxed) != 0 {
-            self.check();
+    pub fn read(&self, place: Range<usize>) -> &[u8] {
+        if let Some(sums) = self.sums.get()
+            && !sums.vouch_for(&place, paging::age())
+        {
+            self.compare(sums, place.clone());
         }
-        &self.bytes
+        &self.bytes[place]
     }
 
-    /// Lets the system begin to read the bytes of a place, should they be on a disk; or all, if they are still to be checked.
-    pub fn call_for(&self, place: Range<usize>) {
-        let is_checked = self.unchecked.load(Ordering::Relaxed) == 0;
-        paging::call_for(if is_checked { &self.bytes[place] } else { &self.bytes });
-    }
-
-    /// The same, whether they are as they were written or not: to know where they lie, not to read them.
+    /// All bytes, whether they are as they were written or not: to know where they lie, not to read them.
     pub fn unread(&self) -> &Bytes {
         &self.bytes
     }
 
+    /// Lets the system begin to read the bytes of a place, should they be on a disk.
+    pub fn call_for(&self, place: Range<usize>) {
+        paging::call_for(&self.bytes[place]);
+    }
+
     #[cold]
-    fn check(&self) {
-        if paging::is_crowded() {
-            paging::call_for(&self.bytes);
-        }
-        let unchecked = self.unchecked.load(Ordering::Relaxed);
-        if unchecked != 0 && crc32fast::hash(&self.bytes) != unchecked as u32 {
+    #[inline(never)]
+    fn compare(&self, sums: &Sums, place: Range<usize>) {
+        // In this order: the age that begins with a crowd is known after the crowd.
+        let (age, lasts) = (paging::age(), !paging::is_crowded());
+        if let Err(at) = sums.compare(&self.bytes, &place, age, lasts) {
             tracing::error!(
-                bytes = self.bytes.len(),
-                "records that were kept from before the start are damaged; this process ends, and the next one takes them \
-                 from the checkpoint"
+                at,
+                file_bytes = self.bytes.len(),
+                "the disk has damaged records of this member's state; it ends, and starts without them"
             );
             std::process::abort();
         }
-        self.unchecked.store(0, Ordering::Relaxed);
     }
 
     /// Bytes of records that are [kept](super::Record::count_in) and not [given up](super::Record::count_out).
@@ -122,7 +121,25 @@ impl Place {
     pub(super) fn as_bytes(&self) -> &[u8] {
         match self {
             Self::Heap(bytes) => &bytes.slice,
-            Self::Block { block, start, len } => &block.as_bytes()[*start as usize..][..len.get() as usize],
+            Self::Block { block, start, len } => block.read(*start as usize..*start as usize + len.get() as usize),
+        }
+    }
+
+    /// As [`Block::read`], of a part of the bytes; `part.end <= size`.
+    #[inline]
+    pub(super) fn read(&self, part: Range<usize>) -> &[u8] {
+        match self {
+            Self::Heap(bytes) => &bytes.slice[part],
+            Self::Block { block, start, .. } => block.read(*start as usize + part.start..*start as usize + part.end),
+        }
+    }
+
+    /// As [`Block::unread`].
+    #[inline]
+    pub(super) fn unread(&self) -> &[u8] {
+        match self {
+            Self::Heap(bytes) => &bytes.slice,
+            Self::Block { block, start, len } => &block.bytes[*start as usize..][..len.get() as usize],
         }
     }
 
@@ -141,15 +158,9 @@ impl Place {
         }
     }
 
-    /// Whether the bytes can be read without waiting, for a disk or for a whole block to be checked.
+    /// Whether the bytes can be read without waiting for a disk.
     pub(super) fn is_at_hand(&self) -> bool {
-        match self {
-            Self::Heap(_) => true,
-            Self::Block { block, start, len } => {
-                let bytes = &block.bytes[*start as usize..][..len.get() as usize];
-                block.unchecked.load(Ordering::Relaxed) == 0 && paging::is_here(bytes)
-            }
-        }
+        self.block().is_none() || paging::is_here(self.unread())
     }
 
     pub(super) fn count_in(&self) {

@@ -39,10 +39,11 @@ use tokio::sync::{oneshot, watch as channel};
 use super::applied_state::{AppliedState, Durable};
 use super::hibernation;
 use super::replica::Replica;
-use super::shelving;
+use super::shelving::{self, heap_bytes, volume_bytes};
 use crate::blocking::{Bell, Loop, SECOND_NICE, give_way};
 use crate::config::CompactionPauses;
 use crate::mutants::{Mutant, planted};
+use crate::paging;
 use crate::state::meta::Meta;
 use crate::state::{ChangeKind, Packing, Revision, Store, View, Volume};
 use crate::storage::engine::{self, Engine, WriteBatch};
@@ -75,12 +76,8 @@ const DROPPED_AT_ONCE: usize = if cfg!(test) { 8 } else { 1 << 14 };
 /// Slices of one round: what they drop is held in memory until it is deleted from the engine.
 const COMPACT_SLICES_MAX: usize = 2048;
 
-/// The newest history stays on the heap, where it is read most: so much of it …
-const HEAP_BYTES: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 8 << 20 };
-/// … and what is older is put away in pieces of this size.
-const VOLUME_BYTES: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 4 << 20 };
-/// So much that is new, in long records, is worth a file of its own in the engine.
-const FILE_BYTES_MIN: usize = VOLUME_BYTES / 4;
+/// What is new, in long records, is worth a file of its own in the engine if it is this part of a volume.
+const FILE_ONE_IN: usize = 4;
 /// The engine may hold so much in memory of what was written and read, …
 const HELD_BYTES_MAX: u64 = 32 << 20;
 /// … and after a while no more than this; what reading from the shelf took goes, too.
@@ -755,7 +752,7 @@ impl Writer {
     fn put_away(&mut self, durable: i64) {
         let store = &self.replica.store;
         let is_due = |volume: &mut Volume| {
-            store.history_heap_bytes() >= HEAP_BYTES + VOLUME_BYTES || volume.last() < store.compact_revision()
+            store.history_heap_bytes() >= heap_bytes() + volume_bytes() || volume.last() < store.compact_revision()
         };
         while let Some(volume) = self.waiting.pop_front_if(is_due) {
             store.settle(volume, self.replacements);
@@ -764,9 +761,9 @@ impl Writer {
             let replacements = store.replacements();
             // Without a disk all history stays on the heap, as small as it can be.
             let shelf = self.shelf.as_ref().filter(|_| self.waiting.is_empty());
-            let on_heap = shelf.and_then(|_| store.pack(durable, HEAP_BYTES, VOLUME_BYTES));
+            let on_heap = shelf.and_then(|_| store.pack(durable, heap_bytes(), volume_bytes()));
             let is_history = on_heap.is_some();
-            let Some(packing) = on_heap.or_else(|| store.repack(VOLUME_BYTES)) else { break };
+            let Some(packing) = on_heap.or_else(|| store.repack(volume_bytes())) else { break };
             let volume = match &self.shelf {
                 Some(shelf) => match shelving::put(shelf, packing) {
                     Ok(volume) => volume,
@@ -782,16 +779,21 @@ impl Writer {
             }
         }
         store.drop_empty_volumes();
+        if let Some(shelf) = &self.shelf {
+            shelf.judge();
+        }
     }
 
     /// Takes records from the heap that are still used, while the history in which they came has been compacted.
     fn put_left_away(&mut self, durable: i64) {
-        let Some(shelf) = self.shelf.as_ref().filter(|_| self.left_bytes >= VOLUME_BYTES as u64) else { return };
+        let Some(shelf) = self.shelf.as_ref().filter(|_| self.left_bytes >= volume_bytes() as u64) else { return };
         let store = &self.replica.store;
         let replacements = store.replacements();
         let before = store.compact_revision().min(durable + 1);
         // What would take a file for little waits for more.
-        for packing in store.pack_left(before, VOLUME_BYTES).filter(|left| left.as_bytes().len() >= VOLUME_BYTES / 4) {
+        for packing in
+            store.pack_left(before, volume_bytes()).filter(|left| left.as_bytes().len() >= volume_bytes() / 4)
+        {
             // The next round tries again.
             let Ok(volume) = shelving::put(shelf, packing) else { return };
             store.settle_left(volume, replacements);
@@ -865,7 +867,8 @@ impl Writer {
         // What is still to be taken out of the engine nobody would remember.
         let is_tidy = self.dropped.is_empty() && !inner.is_distrusted.load(Ordering::Acquire);
         let bytes = sizes.live_bytes + sizes.history_bytes;
-        let is_possible = |shelf: &&Arc<Shelf>| is_tidy && bytes >= HIBERNATION_BYTES_MIN && shelf.has_room(bytes);
+        let is_much = bytes >= HIBERNATION_BYTES_MIN.min(paging::hot_bytes() as u64);
+        let is_possible = |shelf: &&Arc<Shelf>| is_tidy && is_much && shelf.has_room(bytes);
         let Some(shelf) = self.shelf.as_ref().filter(is_possible) else { return Ok(false) };
         self.waiting.drain(..).for_each(|volume| store.settle(volume, self.replacements));
         let durable = match self.rebuild || store.replacements() != self.replacements {
@@ -963,17 +966,18 @@ impl Writer {
     fn write_files(&mut self, goal: &Goal) -> Result<(), engine::Error> {
         let (Some(engine), Some(shelf)) = (self.engine.as_deref_mut(), &self.shelf) else { return Ok(()) };
         let (store, up_to) = (&self.replica.store, goal.meta.revision);
+        let file_bytes_min = volume_bytes() / FILE_ONE_IN;
         let is_much = |packing: &Packing| {
-            packing.as_bytes().len() >= FILE_BYTES_MIN && packing.mean_record_bytes() > page::RECORD_BYTES_MAX
+            packing.as_bytes().len() >= file_bytes_min && packing.mean_record_bytes() > page::RECORD_BYTES_MAX
         };
         if store.has_put_away(self.written) {
             // These revisions are not on the heap any more, and would be passed over.
             return Ok(());
         }
-        while is_much(&store.pack_after(self.written, up_to, FILE_BYTES_MIN)) {
+        while is_much(&store.pack_after(self.written, up_to, file_bytes_min)) {
             // History is put away without gaps, so that what the engine has already may come first.
             let after = self.waiting.back().map_or(0, Volume::last);
-            let packing = store.pack_after(after, up_to, VOLUME_BYTES);
+            let packing = store.pack_after(after, up_to, volume_bytes());
             if after > self.written || packing.is_empty() {
                 return Ok(());
             }

@@ -19,7 +19,7 @@ use crate::storage::shelf::{Left, Shelf};
 
 const FILE: &str = "hibernated";
 /// To be raised with every change of what is written here or by the state. Another release does not read it, either.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
 const CRC_BYTES: usize = 4;
 const VOLUME_BYTES: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 4 << 20 };
 
@@ -158,7 +158,7 @@ fn read(shelf: &Shelf, bytes: &[u8]) -> Result<(LoadedState, Durable), String> {
         if !is_whole && crc32fast::hash(&bytes) != crc {
             return Err(format!("file {number} has lost something"));
         }
-        found.push((bytes, crc));
+        found.push(bytes);
     }
     let store = Store::awake(meta, found, rest).ok_or("it is no state")?;
     let Header { index, revision, compacted, .. } = header;

@@ -11,18 +11,33 @@ use std::time::Duration;
 
 use super::Node;
 use crate::blocking::Later;
+use crate::paging;
 use crate::storage::etcd_file::{self, HashCheck};
 use crate::storage::{engine, log};
 
 /// From a start to the first pass, and between two.
 const FIRST_AFTER: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_secs(600);
+/// So long records that were found right are read without another comparison, while all fit into the memory.
+const AGE: Duration = Duration::from_secs(10);
 /// Bytes read at a time, and in a second.
 const SLICE_BYTES: usize = 1 << 20;
 const BYTES_PER_SECOND: u64 = 4 << 20;
 
 /// Reads for as long as there is a node.
 pub(super) async fn run(node: Weak<Node>) {
+    futures_util::future::join(begin_ages(&node), read(&node)).await;
+}
+
+/// Lets whoever reads a record compare it again. Not on the checkpoint's thread, which may be busy for minutes.
+async fn begin_ages(node: &Weak<Node>) {
+    while let Some(rest) = node.upgrade().map(|node| node.meter().clock.until_next(AGE)) {
+        tokio::time::sleep(rest).await;
+        paging::begin_age();
+    }
+}
+
+async fn read(node: &Weak<Node>) {
     tokio::time::sleep(FIRST_AFTER).await;
     loop {
         match node.upgrade() {

@@ -2,16 +2,37 @@
 
 use std::sync::Arc;
 
+use crate::paging;
 use crate::state::{Keep, Packing, Volume};
 use crate::storage::shelf::Shelf;
 
+/// The newest history stays on the heap, where it is read most: so much of it, …
+const HEAP_BYTES_MAX: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 8 << 20 };
+/// … or this part of the memory for records.
+const HEAP_ONE_IN: usize = 16;
+/// What is older is put away in pieces of this size, …
+const VOLUME_BYTES_MAX: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 4 << 20 };
+/// … or of this part of that memory, …
+const VOLUME_ONE_IN: usize = 8;
+/// … but of no less than this.
+const VOLUME_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 4 << 10 };
 /// Less than this stays in memory: a file is worth its while only for much.
 const SHELF_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 << 9 } else { 1 << 20 };
+
+/// How much of the newest history stays on the heap.
+pub fn heap_bytes() -> usize {
+    (paging::hot_bytes() / HEAP_ONE_IN).min(HEAP_BYTES_MAX)
+}
+
+/// How much is put away at a time.
+pub fn volume_bytes() -> usize {
+    (paging::hot_bytes() / VOLUME_ONE_IN).clamp(VOLUME_BYTES_MIN, VOLUME_BYTES_MAX)
+}
 
 /// For a state that is rebuilt: what is much goes to the shelf. Where that fails it stays in memory.
 pub fn keep_on(shelf: Option<Arc<Shelf>>) -> Keep {
     Box::new(move |packing| match &shelf {
-        Some(shelf) if packing.as_bytes().len() >= SHELF_BYTES_MIN => {
+        Some(shelf) if packing.as_bytes().len() >= SHELF_BYTES_MIN.min(volume_bytes()) => {
             put(shelf, packing).unwrap_or_else(Packing::in_memory)
         }
         _ => packing.in_memory(),

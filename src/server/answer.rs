@@ -16,6 +16,7 @@ use prost::Message;
 use tonic::Status;
 
 use crate::blocking;
+use crate::paging;
 use crate::proto::txn::{self, put_head, with_head};
 use crate::proto::{Record, etcdserverpb as pb, peer};
 use crate::rpc::lent::{Lent, PATIENCE};
@@ -180,6 +181,8 @@ impl Pieces {
             match self.0.pop_front() {
                 Some(Piece::Encoded(bytes)) if frame.is_empty() => frame = bytes,
                 Some(Piece::Encoded(bytes)) => frame.extend_from_slice(&bytes),
+                // Until a client has taken it, its pages may have gone and come from the disk again, which nobody would compare.
+                Some(Piece::Record(record)) if paging::is_crowded() => frame.extend_from_slice(record.as_bytes()),
                 Some(Piece::Record(record)) if frame.is_empty() => return Some(Bytes::from_owner(RecordBytes(record))),
                 Some(piece @ Piece::Record(_)) => {
                     self.0.push_front(piece);
@@ -206,12 +209,11 @@ impl Pieces {
 fn fill(frame: &mut BytesMut, field: u32, records: &mut vec::IntoIter<Record>) -> Option<Record> {
     while frame.len() < FRAME_BYTES {
         let record = records.next()?;
-        let bytes = record.as_bytes();
-        put_head(field, bytes.len(), frame);
-        if bytes.len() >= SHARED_BYTES_MIN {
+        put_head(field, record.size(), frame);
+        if record.size() >= SHARED_BYTES_MIN {
             return Some(record);
         }
-        frame.extend_from_slice(bytes);
+        frame.extend_from_slice(record.as_bytes());
     }
     None
 }

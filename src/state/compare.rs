@@ -50,7 +50,7 @@ pub fn holds(reader: Reader<'_>, compare: &pb::Compare) -> bool {
     let end = reader.index.scan(range, NEWEST, |entry| {
         let Some(record) = entry.live() else { return goes_on(reader.afford(1)) };
         any = true;
-        if !reader.afford(compare_steps(record.as_bytes().len().min(wanted_bytes(compare)))) {
+        if !reader.afford(compare_steps(record.size().min(wanted_bytes(compare)))) {
             return ControlFlow::Break(());
         }
         goes_on(accepts(compare, order(compare, record)))

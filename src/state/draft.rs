@@ -285,5 +285,5 @@ impl<'a> Draft<'a> {
 }
 
 fn size(record: &Record) -> i64 {
-    record.as_bytes().len() as i64
+    record.size() as i64
 }

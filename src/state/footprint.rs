@@ -6,7 +6,7 @@ use super::volume::Volume;
 /// Bytes of memory. Those of records in files are not among them: the system decides what of these is in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Footprint {
-    /// Where each version of each key lies, and when keys came and went.
+    /// Where each version of each key lies, the checksums of files, and when keys came and went.
     pub index_bytes: u64,
     /// Keys and values that are not in files.
     pub record_bytes: u64,
@@ -21,12 +21,14 @@ impl Store {
     /// caller.
     pub fn footprint(&self) -> Footprint {
         let lease_bytes = self.leases.read().about_bytes();
-        let (index, history_bytes, volume_bytes) = {
+        let (index, history_bytes, volume_bytes, sum_bytes) = {
             let data = self.data.read();
             let volume_bytes: u64 = data.volumes.iter().map(Volume::heap_bytes).sum();
-            (data.index.clone(), data.history.batch_bytes(), volume_bytes)
+            let sum_bytes: u64 = data.volumes.iter().map(Volume::sum_bytes).sum();
+            (data.index.clone(), data.history.batch_bytes(), volume_bytes, sum_bytes)
         };
         let (index_bytes, lone_bytes) = index.bytes();
+        let index_bytes = index_bytes + sum_bytes;
         Footprint { index_bytes, record_bytes: lone_bytes + volume_bytes, history_bytes, lease_bytes }
     }
 }

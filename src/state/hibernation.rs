@@ -62,10 +62,9 @@ impl Store {
         output.finish()
     }
 
-    /// The store that was written; `None` when these are not the bytes of one. `found` are its volumes' bytes, with their
-    /// checksums.
-    pub fn awake(meta: Meta, found: Vec<(Bytes, u32)>, bytes: &[u8]) -> Option<Self> {
-        let blocks: Vec<Arc<Block>> = found.into_iter().map(|(bytes, crc)| Block::found(bytes, crc)).collect();
+    /// The store that was written; `None` when these are not the bytes of one. `found` are its volumes' bytes.
+    pub fn awake(meta: Meta, found: Vec<Bytes>, bytes: &[u8]) -> Option<Self> {
+        let blocks: Vec<Arc<Block>> = found.into_iter().map(Block::new).collect();
         let mut input = Input::new(bytes, &blocks);
         let volumes: Vec<Volume> =
             blocks.iter().map(|block| Volume::read_from(block, &mut input)).collect::<Option<_>>()?;

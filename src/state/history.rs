@@ -207,5 +207,5 @@ pub fn batches(volume: &Volume, index: &KeyIndex, after: i64, limits: Limits) ->
 
 /// Bytes of a batch's records.
 pub fn batch_bytes(batch: &EventBatch) -> usize {
-    batch.changes.iter().map(|change| change.record.as_bytes().len()).sum()
+    batch.changes.iter().map(|change| change.record.size()).sum()
 }

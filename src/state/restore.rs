@@ -258,5 +258,5 @@ fn by_key(versions: &[Version]) -> Vec<u32> {
 }
 
 fn bytes(version: &Version) -> u64 {
-    version.record().as_bytes().len() as u64
+    version.record().size() as u64
 }

@@ -117,7 +117,7 @@ impl View {
                 return ControlFlow::Break(Bytes::copy_from_slice(entry.key()));
             }
             let record = if request.keys_only { record.without_value() } else { record.clone() };
-            bytes += record.as_bytes().len();
+            bytes += record.size();
             page.records.push(record);
             ControlFlow::Continue(())
         });

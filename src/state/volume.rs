@@ -17,7 +17,7 @@ use bytes::Bytes;
 use super::dormant::{Input, Output};
 use super::event::Revision;
 use crate::paging;
-use crate::proto::{Block, Record};
+use crate::proto::{Block, Record, Sums};
 
 /// Items between two that can be found without reading those before.
 const ITEMS_PER_OFFSET: usize = if cfg!(test) { 3 } else { 128 };
@@ -69,6 +69,19 @@ pub struct Item {
     pub record: Record,
 }
 
+impl Contents {
+    /// How long the records of a volume of so many bytes are, on average.
+    fn mean_record_bytes(&self, volume_bytes: usize) -> usize {
+        let record_bytes = self.record_bytes as usize;
+        record_bytes * HEAD_BYTES / (volume_bytes - record_bytes).max(HEAD_BYTES)
+    }
+
+    /// The sums of a volume whose bytes are as they should be.
+    fn sums(&self, bytes: &[u8]) -> Sums {
+        Sums::of(bytes, self.mean_record_bytes(bytes.len()))
+    }
+}
+
 impl Listing {
     /// Notes a record of so many bytes, whose item begins at `at`, behind those before.
     fn add(&mut self, main: i64, at: usize, bytes: usize) {
@@ -108,7 +121,7 @@ impl Packing {
 
     /// Revisions, whether each is a tombstone, and where its record lies in the bytes.
     pub fn places(&self) -> impl Iterator<Item = (Revision, bool, Range<usize>)> {
-        places(&self.bytes, 0)
+        places(|place| self.bytes.get(place), 0)
     }
 
     /// Bytes written so far.
@@ -123,8 +136,7 @@ impl Packing {
 
     /// How long its records are, on average.
     pub fn mean_record_bytes(&self) -> usize {
-        let record_bytes = self.listing.contents.record_bytes as usize;
-        record_bytes * HEAD_BYTES / (self.bytes.len() - record_bytes).max(HEAD_BYTES)
+        self.listing.contents.mean_record_bytes(self.bytes.len())
     }
 
     /// Whether nothing was added.
@@ -135,7 +147,9 @@ impl Packing {
     /// The volume, where these bytes now lie elsewhere.
     pub fn at(self, bytes: Bytes) -> Volume {
         assert_eq!(bytes.len(), self.bytes.len(), "the bytes of another volume");
-        Volume { block: Block::new(bytes), contents: self.listing.finish() }
+        let block = Block::new(bytes);
+        block.guard(self.listing.contents.sums(&self.bytes));
+        Volume { block, contents: self.listing.finish() }
     }
 
     /// The volume, in memory.
@@ -147,11 +161,12 @@ impl Packing {
 }
 
 impl Volume {
-    /// What an earlier process wrote to these bytes, from main revision `first` on; `None` if that is no volume.
+    /// What an earlier process wrote to these bytes, from main revision `first` on; `None` if that is no volume. They are guarded
+    /// as they are now: the caller has yet to see whether the records that he wants are right.
     pub fn found(bytes: Bytes, first: i64) -> Option<Self> {
         let mut listing = Listing::default();
         let (mut end, mut before) = (0, None);
-        for (revision, _, range) in places(&bytes, 0) {
+        for (revision, _, range) in places(|place| bytes.get(place), 0) {
             if before.is_some_and(|before| revision <= before) || range.is_empty() {
                 return None;
             }
@@ -161,10 +176,14 @@ impl Volume {
             (end, before) = (range.end, Some(revision));
         }
         let is_whole = end == bytes.len() && !listing.contents.offsets.is_empty();
-        is_whole.then(|| Self { block: Block::new(bytes), contents: listing.finish() })
+        is_whole.then(|| {
+            let block = Block::new(bytes);
+            block.guard(listing.contents.sums(block.unread()));
+            Self { block, contents: listing.finish() }
+        })
     }
 
-    /// Writes where what lies here.
+    /// Writes where what lies here, and its sums.
     pub fn write_to(&self, output: &mut Output<'_>) {
         let Contents { offsets, last, record_bytes, .. } = &*self.contents;
         output.number(*last as u64);
@@ -176,9 +195,12 @@ impl Volume {
             output.number((at - at_before) as u64);
             (main_before, at_before) = (*main, *at);
         }
+        // What is in memory here is a file to whoever reads this.
+        let sums = self.block.sums().map_or_else(|| self.contents.sums(self.block.unread()).encode(), Sums::encode);
+        output.bytes(&sums);
     }
 
-    /// The volume of which that was written.
+    /// The volume of which that was written; its block is guarded from now on.
     pub fn read_from(block: &Arc<Block>, input: &mut Input<'_>) -> Option<Self> {
         let (last, record_bytes) = (input.number()? as i64, input.number()?);
         let mut offsets = Vec::with_capacity(input.count()?);
@@ -188,6 +210,7 @@ impl Volume {
             at = at.checked_add(usize::try_from(input.number()?).ok()?)?;
             offsets.push((main, at));
         }
+        block.guard(Sums::decode(input.bytes()?, block.unread().len())?);
         let contents = Contents { offsets, last, record_bytes, is_in_memory: false };
         Some(Self { block: block.clone(), contents: Arc::new(contents) })
     }
@@ -217,6 +240,11 @@ impl Volume {
         if self.contents.is_in_memory { self.block.unread().len() as u64 } else { 0 }
     }
 
+    /// What its checksums take there.
+    pub fn sum_bytes(&self) -> u64 {
+        self.block.sums().map_or(0, Sums::heap_bytes) as u64
+    }
+
     /// Bytes of records in it that the index has.
     pub fn live_bytes(&self) -> u64 {
         self.block.live_bytes()
@@ -237,7 +265,7 @@ impl Volume {
             // One after the other is how they are read.
             block.call_for(at..block.unread().len());
         }
-        let items = places(block.as_bytes(), at);
+        let items = places(|place| (place.end <= block.unread().len()).then(|| block.read(place)), at);
         items.skip_while(move |(revision, ..)| revision.main <= after).map(|(revision, is_tombstone, range)| Item {
             revision,
             is_tombstone,
@@ -246,10 +274,14 @@ impl Volume {
     }
 }
 
-/// Revisions in a block from the item at `at` on, whether each is a tombstone, and where its record lies.
-fn places(block: &[u8], mut at: usize) -> impl Iterator<Item = (Revision, bool, Range<usize>)> {
+/// Revisions in a block from the item at `at` on, whether each is a tombstone, and where its record lies. `read` gives the bytes of a
+/// place, if the block has them.
+fn places<'a>(
+    read: impl Fn(Range<usize>) -> Option<&'a [u8]>,
+    mut at: usize,
+) -> impl Iterator<Item = (Revision, bool, Range<usize>)> {
     std::iter::from_fn(move || {
-        let (head, _) = block.get(at..)?.split_first_chunk::<HEAD_BYTES>()?;
+        let head = read(at..at + HEAD_BYTES)?;
         let (main, rest) = head.split_first_chunk::<8>()?;
         let (sub, len) = rest.split_first_chunk::<4>()?;
         let (main, sub) = (i64::from_le_bytes(*main), u32::from_le_bytes(*sub).into());

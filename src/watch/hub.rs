@@ -444,8 +444,8 @@ impl Window {
 /// What a batch holds in memory, roughly.
 fn bytes_of(batch: &EventBatch) -> usize {
     let records = batch.changes.iter().map(|change| {
-        let previous = change.previous.as_ref().map_or(0, |record| record.as_bytes().len());
-        size_of_val(change) + change.record.as_bytes().len() + previous
+        let previous = change.previous.as_ref().map_or(0, |record| record.size());
+        size_of_val(change) + change.record.size() + previous
     });
     size_of::<EventBatch>() + records.sum::<usize>()
 }

@@ -45,6 +45,7 @@ mod operate;
 mod process;
 mod releases;
 mod requests;
+mod rot;
 mod round_trip;
 mod snapshot;
 mod state;

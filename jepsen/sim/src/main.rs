@@ -43,6 +43,9 @@ struct Args {
     /// Put a bug in: no-sync, lying-sync, batch-twice.
     #[arg(long)]
     mutant: Option<String>,
+    /// No record fits the memory: all that fills a file leaves the heap, and is read as if a disk had to bring it.
+    #[arg(long)]
+    cold: bool,
     /// Print the outcome as JSON and nothing else.
     #[arg(long)]
     json: bool,
@@ -74,6 +77,9 @@ fn one(args: &Args, seed: u64) -> anyhow::Result<ExitCode> {
     }
     if !args.json {
         println!("{plan}");
+    }
+    if args.cold {
+        kelson::set_hot_bytes_max(0);
     }
     let prints = args.trace;
     note_panics();
@@ -141,6 +147,7 @@ fn passed_on(args: &Args) -> Vec<String> {
         }
     }
     passed.extend(args.mutant.iter().map(|mutant| format!("--mutant={mutant}")));
+    passed.extend(args.cold.then(|| "--cold".to_owned()));
     passed
 }
 

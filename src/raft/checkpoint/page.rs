@@ -264,7 +264,7 @@ pub(super) fn entries(records: &[(Revision, bool, Record)]) -> Vec<Entry> {
     let mut entries: Vec<Entry> = Vec::new();
     let mut page: Option<Entry> = None;
     for ((revision, tombstone, record), at) in records.iter().zip(0..) {
-        if !is_paged(*revision, record.as_bytes()) {
+        if !is_paged(*revision, record.unread()) {
             entries.push(Entry { key: revision_key(*revision, *tombstone).encode(), records: vec![at] });
             continue;
         }

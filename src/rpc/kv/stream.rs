@@ -158,7 +158,7 @@ impl Walk {
         if budget.is_some_and(Budget::is_spent) {
             return Ok(records);
         }
-        let bytes: usize = records.iter().map(|record| record.as_bytes().len()).sum();
+        let bytes: usize = records.iter().map(|record| record.size()).sum();
         let fitting = keys_max * MESSAGE_BYTES / bytes.max(1);
         self.descend_keys = fitting.clamp(1, MESSAGE_KEYS_MAX.min(keys_max * DESCEND_GROWTH_MAX));
         if let Some(last) = records.last() {

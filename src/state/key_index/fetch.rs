@@ -12,6 +12,6 @@ pub fn fetch<'a>(records: impl Iterator<Item = &'a Record> + Clone) {
     if paging::is_crowded() {
         records.clone().for_each(Record::call_for);
     }
-    let read = records.fold(0_u8, |read, record| read ^ record.as_bytes().first().unwrap_or(&0));
+    let read = records.fold(0_u8, |read, record| read ^ record.unread().first().unwrap_or(&0));
     std::hint::black_box(read);
 }

@@ -76,7 +76,7 @@ fn awoken(store: &Store) -> Store {
     assert!(store.put_all_away(200, &mut |packing| Some(packing.in_memory())));
     let volumes = store.volumes();
     let bytes_of = |volume: &Volume| volume.block().unread().clone();
-    let found = volumes.iter().map(bytes_of).map(|bytes| (bytes.clone(), crc32fast::hash(&bytes))).collect();
+    let found = volumes.iter().map(bytes_of).collect();
     let mut written = Vec::new();
     let is_whole = store.hibernate(&volumes, store.revision(), &mut |part| {
         written.extend_from_slice(part);
