@@ -314,10 +314,23 @@ impl Shelf {
     /// from the disk.
     pub fn forget(&self) {
         let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
-        if files.iter().map(|file| file.map.bytes().len() as u64).sum::<u64>() >= FORGET_BYTES_MIN {
-            files.iter().for_each(|file| file.map.forget());
+        let is_crowded = self.was_crowded.load(Ordering::Relaxed);
+        if is_crowded || files.iter().map(|file| file.map.bytes().len() as u64).sum::<u64>() >= FORGET_BYTES_MIN {
+            files.iter().for_each(|file| forget(&*file.map, is_crowded));
         }
         self.judge();
+    }
+}
+
+/// Gives back a file's pages so that the system learns which of them were read. It keeps those of which it hears that twice before those
+/// that a list or a snapshot has passed once. But Linux, since 6.3, takes no note of reads in a file around which it is not to read.
+fn forget(map: &dyn Map, is_crowded: bool) {
+    if is_crowded {
+        map.read_around(true);
+    }
+    map.forget();
+    if is_crowded {
+        map.read_around(false);
     }
 }
 
@@ -422,6 +435,34 @@ mod tests {
         assert_eq!(checked().iter().filter(|checked| checked.is_err()).count(), 1);
         drop((whole, damaged));
         assert!(checked().into_iter().all(|checked| checked.is_ok_and(|bytes| bytes == 0)));
+    }
+
+    /// In a crowd the system never heard which pages were in use, and one pass over everything took them all from the memory.
+    #[test]
+    fn pages_are_given_back_while_the_system_takes_note_of_reads() {
+        #[derive(Default)]
+        struct Noting {
+            reads_around: AtomicBool,
+            is_noted: AtomicBool,
+        }
+        impl Map for Noting {
+            fn bytes(&self) -> &[u8] {
+                b"records"
+            }
+            fn forget(&self) {
+                self.is_noted.store(self.reads_around.load(Ordering::Relaxed), Ordering::Relaxed);
+            }
+            fn read_around(&self, is_on: bool) {
+                self.reads_around.store(is_on, Ordering::Relaxed);
+            }
+        }
+        for is_crowded in [false, true] {
+            let map = Noting::default();
+            map.read_around(!is_crowded);
+            forget(&map, is_crowded);
+            assert!(map.is_noted.into_inner());
+            assert_eq!(map.reads_around.into_inner(), !is_crowded);
+        }
     }
 
     #[test]
