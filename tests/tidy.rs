@@ -251,6 +251,19 @@ fn the_state_machine_names_nothing_that_differs_between_members() {
     expect_none(findings);
 }
 
+/// Everybody else knows the trait `Engine`, so that another engine is a change of one file.
+#[test]
+fn only_one_file_says_which_engine_a_checkpoint_has() {
+    let may_know = |path: &str| ["storage/sled", "storage/durable.rs"].iter().any(|own| path.starts_with(own));
+    let mut findings = Vec::new();
+    for source in sources().iter().filter(|source| !may_know(&source.path)) {
+        for (at, line) in source.code().filter(|(_, line)| line.contains("Sled") || line.contains("sled::")) {
+            findings.push(format!("src/{}:{at} names sled, which is for storage::durable: {line}", source.path));
+        }
+    }
+    expect_none(findings);
+}
+
 #[test]
 fn every_file_says_what_it_is() {
     let silent =

@@ -30,12 +30,12 @@ use crate::raft::log_store::LogStore;
 use crate::raft::snapshot::Snapshots;
 use crate::state::Store;
 use crate::storage::data_dir::{DataDir, ETCD_DB};
+use crate::storage::durable;
 use crate::storage::engine::{self, Engine};
 use crate::storage::fs::{Disk, RealDisk, SimDisk, is_passing, of_log};
 use crate::storage::log::{Log, LogOptions, Recovered};
 use crate::storage::room::Room;
 use crate::storage::shelf::Shelf;
-use crate::storage::sled::{SledConfig, SledEngine};
 
 /// Pages of the checkpoint that are kept in memory when read.
 const CHECKPOINT_CACHE_BYTES: usize = 32 << 20;
@@ -141,20 +141,13 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
     if data_dir.cipher().is_some_and(|cipher| cipher.current().is_some()) {
         warn_of_etcd(dir);
     }
-    let sled_config = sled_config(&data_dir);
-    let later = SledConfig { bytes_per_second: Some(RECOUNT_BYTES_PER_SECOND), ..sled_config.clone() };
-    let reopen = Box::new(move |may_renew| {
-        let empty = if may_renew { SledEngine::replace_outdated(&later)? } else { None };
-        let engine = match empty {
-            Some(empty) => empty,
-            None => SledEngine::reopen_or_set_aside(later.clone(), |_| Ok(()))?.0,
-        };
-        Ok(Box::new(engine) as Box<dyn Engine>)
-    });
+    let at_once = engine_options(&data_dir);
+    let later = durable::Options { bytes_per_second: Some(RECOUNT_BYTES_PER_SECOND), ..at_once.clone() };
+    let reopen = Box::new(move |may_renew| durable::reopen(&later, may_renew));
     let options = log_options(config, metrics, clock);
     let opened =
         open_on(Arc::new(RealDisk), &mut data_dir, options, metrics, reopen, |span, snapshot_index, shelf| {
-            open_checkpoint(sled_config, span, snapshot_index, shelf)
+            open_checkpoint(at_once, span, snapshot_index, shelf)
         })?;
     let dirs = vec![data_dir.state_dir(), data_dir.log_dir().to_owned()];
     let room = Arc::new(Room::new(Arc::new(RealDisk), dirs, config.disk_reserve));
@@ -337,7 +330,7 @@ impl Span {
 type OpenedEngine = (Box<dyn Engine>, bool);
 
 fn open_checkpoint(
-    config: SledConfig,
+    config: durable::Options,
     span: Span,
     snapshot_index: u64,
     shelf: Option<Arc<Shelf>>,
@@ -348,7 +341,7 @@ fn open_checkpoint(
     }
     let dir = config.dir.clone();
     let (sender, loaded) = sync_channel(1);
-    let opened = SledEngine::reopen_or_set_aside(config, move |engine| {
+    let opened = durable::open(config, move |engine| {
         let loaded = match load_checkpoint(engine, span, snapshot_index, shelf) {
             // The store is as good as before, and the start fails below.
             Err(error) if is_passing(&error) => Err(error),
@@ -356,17 +349,17 @@ fn open_checkpoint(
         };
         sender.send(loaded).map_err(|error| error.to_string())
     });
-    let (engine, aside) = match opened {
+    let durable::Opened { engine, is_replaced } = match opened {
         Err(error) if error.is_disk_full() => {
             tracing::warn!(%error, "the checkpoint is not opened; snapshot and log have to do");
             return Ok((None, None));
         }
         opened => opened?,
     };
-    let loaded = if aside.is_none() { loaded.recv().ok().transpose() } else { Ok(None) };
+    let loaded = if is_replaced { Ok(None) } else { loaded.recv().ok().transpose() };
     let loaded = loaded.map_err(|source| engine::Error::Io { what: "read", path: dir, source })?.flatten();
     let fresh = loaded.is_none();
-    Ok((Some((Box::new(engine), fresh)), loaded))
+    Ok((Some((engine, fresh)), loaded))
 }
 
 /// The state in an engine, if it can be continued with the log and no snapshot was installed over it.
@@ -388,8 +381,8 @@ fn load_checkpoint(
 }
 
 /// How the checkpoint of a member is opened.
-pub fn sled_config(dir: &DataDir) -> SledConfig {
-    SledConfig {
+pub fn engine_options(dir: &DataDir) -> durable::Options {
+    durable::Options {
         dir: dir.state_dir().join("checkpoint"),
         cipher: dir.cipher().cloned(),
         cache_bytes: CHECKPOINT_CACHE_BYTES,

@@ -17,10 +17,10 @@ use crate::raft::snapshot::StateView;
 use crate::state::Store;
 use crate::state::meta::Meta;
 use crate::storage::data_dir::{self, DataDir};
+use crate::storage::durable;
 use crate::storage::encrypted;
 use crate::storage::fs::{Disk, File, Kind, Open, PAGE_BYTES, RealDisk};
 use crate::storage::log::salvage::{Salvaged, salvage};
-use crate::storage::sled::SledConfig;
 
 /// Bytes of a file that are copied at a time.
 const COPY_BYTES: usize = 1 << 20;
@@ -122,12 +122,12 @@ fn refuse_without_key(dir: &DataDir) -> Result<(), String> {
 fn newest_state(dir: &DataDir, scratch_dir: &Path) -> Result<(Option<LoadedState>, Vec<String>), String> {
     let no_copy = |error: io::Error| format!("the checkpoint cannot be copied to {}: {error}", scratch_dir.display());
     let scratch = tempfile::Builder::new().prefix("checkpoint-").tempdir_in(scratch_dir).map_err(no_copy)?;
-    let config = recover::sled_config(dir);
+    let config = recover::engine_options(dir);
     let (checkpoint, copy) = (config.dir.clone(), scratch.path().join("copy"));
     if is_dir(&**dir.disk(), &checkpoint) {
         copy_dir(&**dir.disk(), &checkpoint, &copy).map_err(no_copy)?;
     }
-    let config = SledConfig { dir: copy.clone(), ..config };
+    let config = durable::Options { dir: copy.clone(), ..config };
     let [copy, checkpoint] = [copy, checkpoint].map(|path| path.display().to_string());
     let (mut newest, mut damage) = (None::<LoadedState>, Vec::new());
     verify::each_state(dir, config, |what, loaded| match loaded {

@@ -14,10 +14,10 @@ use crate::raft::checkpoint;
 use crate::raft::shelving::keep_on;
 use crate::raft::snapshot;
 use crate::storage::data_dir::DataDir;
+use crate::storage::durable;
 use crate::storage::encrypted;
 use crate::storage::fs::RealDisk;
 use crate::storage::log::{Log, LogOptions};
-use crate::storage::sled::{SledConfig, SledEngine};
 
 /// One thing that was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Re
     let (log, purged) = log(&dir);
     findings.push(Finding { what: "log".to_owned(), found: log });
     let (mut reached, mut is_state_there) = (0, false);
-    each_state(&dir, recover::sled_config(&dir), |what, loaded| {
+    each_state(&dir, recover::engine_options(&dir), |what, loaded| {
         let found = loaded.map(|loaded| {
             let Some(LoadedState { store, applied_state }) = loaded else { return "empty".to_owned() };
             let index = applied_state.log_id.map_or(0, |id| id.index);
@@ -71,7 +71,7 @@ pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Re
 /// Reads the states that a directory holds, one after the other: all snapshots, and the checkpoint, where `config` says that it is.
 pub(super) fn each_state(
     dir: &DataDir,
-    config: SledConfig,
+    config: durable::Options,
     mut take: impl FnMut(String, Result<Option<LoadedState>, String>),
 ) {
     for name in dir.disk().read_dir(&dir.snapshot_dir()).unwrap_or_default() {
@@ -116,9 +116,9 @@ fn log(dir: &DataDir) -> (Result<String, String>, u64) {
     }
 }
 
-fn checkpoint(config: SledConfig) -> Result<Option<LoadedState>, String> {
+fn checkpoint(config: durable::Options) -> Result<Option<LoadedState>, String> {
     let (sender, loaded) = sync_channel(1);
-    let examined = SledEngine::examine(config, move |engine| {
+    let examined = durable::examine(config, move |engine| {
         let loaded = checkpoint::load(engine, None).map_err(|error| error.to_string())?;
         sender.send(loaded).map_err(|error| error.to_string())
     });

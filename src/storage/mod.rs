@@ -4,6 +4,7 @@
 pub mod compressed;
 pub mod counted;
 pub mod data_dir;
+pub mod durable;
 pub mod encrypted;
 pub mod engine;
 pub mod etcd_file;

@@ -147,7 +147,7 @@ async fn send_snapshot(dir: &Dir, killed: Killed) {
     drop(opened);
     if killed == Killed::WhileTheCheckpointWasRebuilt {
         let data_dir = DataDir::open(Arc::new(RealDisk), dir.0.path(), None).unwrap();
-        let mut engine = SledEngine::open(sled_config(&data_dir)).unwrap();
+        let mut engine = durable::reopen(&engine_options(&data_dir), false).unwrap();
         let mut batch = WriteBatch::default();
         batch.delete(&meta_key("mark"));
         batch.delete(&meta_key("state"));
@@ -373,7 +373,7 @@ async fn a_checkpoint_is_not_set_aside_for_what_the_machine_lacks() {
     let shelf = Arc::new(Shelf::open(Arc::new(disk.clone()), "/records".into()).unwrap());
     disk.set_faults(Faults { fail_open_after: Some(0), ..Faults::default() });
     let span = Span { purged: 0, last: OLD };
-    let refused = open_checkpoint(sled_config(&data_dir), span, 0, Some(shelf)).map(drop).unwrap_err();
+    let refused = open_checkpoint(engine_options(&data_dir), span, 0, Some(shelf)).map(drop).unwrap_err();
     assert!(matches!(refused, Error::Checkpoint(_)), "{refused}");
     drop(data_dir);
     assert_eq!(dir.names(""), ["checkpoint", "records", "snapshot"]);
