@@ -158,6 +158,8 @@ pub struct ConfirmResponse {
     pub is_own: ::core::option::Option<bool>,
     #[prost(fixed64, tag = "3")]
     pub own: u64,
+    #[prost(uint32, tag = "4")]
+    pub entry_format: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadIndexRequest {

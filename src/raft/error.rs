@@ -18,6 +18,9 @@ pub enum Error {
     /// Too much is waiting already; nothing was proposed.
     #[error("too many requests")]
     TooManyRequests,
+    /// The member with this id has not said that it reads the command, see `entry_format`; nothing was proposed.
+    #[error("member {0:x} is away, or of an older build that may not read this request")]
+    Unreadable(u64),
     /// The member is shutting down; the outcome is unknown.
     #[error("server stopped")]
     Stopped,

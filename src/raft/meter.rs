@@ -49,7 +49,7 @@ impl Meter {
         server.request_duration_seconds.observe(op, fate.is_ok(), self.since(started));
         match fate {
             // What was refused at the door, here or at a shutdown, is no failed proposal in etcd either.
-            Ok(_) | Err(Error::TooManyRequests | Error::Stopped) => {}
+            Ok(_) | Err(Error::TooManyRequests | Error::Unreadable(_) | Error::Stopped) => {}
             Err(Error::NoLeader | Error::NotLeader | Error::LeaderChanged | Error::Timeout | Error::Fatal(_)) => {
                 server.proposals_failed.inc();
             }

@@ -15,6 +15,7 @@ pub mod compaction;
 pub mod copy;
 mod dial;
 mod directories;
+mod entry_format;
 pub mod error;
 pub mod fetch;
 mod forward;
@@ -71,6 +72,7 @@ use crate::metrics::Metrics;
 use crate::mutants::{Mutant, planted, shows_once_in};
 use crate::proto::etcdserverpb as pb;
 use crate::state::auth::Caller;
+use crate::state::command::FIRST_ENTRY_FORMAT;
 use crate::state::{Applied, Command, Store};
 use crate::storage::log::Log;
 use crate::storage::room::Room;
@@ -464,6 +466,11 @@ impl Node {
     /// [`Error`]; which of them leave the outcome unknown is said there.
     pub async fn propose(&self, command: Command) -> Result<Applied, Error> {
         let (op, started) = (meter::op(&command), self.meter().clock.now());
+        let format = command.entry_format();
+        if format > FIRST_ENTRY_FORMAT {
+            // Boxed, as the pause below.
+            Box::pin(self.check_entry_format(format)).await?;
+        }
         if let Some(pause) = self.pace() {
             // Boxed: it is seldom, and would make every write's future larger.
             Box::pin(tokio::time::sleep(pause)).await;
@@ -495,6 +502,8 @@ impl Node {
         if !self.is_leader() {
             return Err(Error::NotLeader);
         }
+        // Waiting for the others' word would be a break.
+        debug_assert_eq!(command.entry_format(), FIRST_ENTRY_FORMAT, "every member reads what only a leader proposes");
         let is_guarded = self.store().auth().is_enabled();
         let command = if is_guarded { Command::For(Box::new((Caller::Cluster, command))) } else { command };
         let (op, started) = (meter::op(&command), self.meter().clock.now());

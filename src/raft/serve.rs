@@ -25,6 +25,7 @@ use super::{Leadership, Node};
 use crate::blocking::Later;
 use crate::mutants::{Mutant, planted};
 use crate::proto::peer;
+use crate::state::command::ENTRY_FORMAT;
 
 /// Receipts that a planted bug gives before their entries are in the log.
 const RECEIPTS_MAX: usize = 64;
@@ -97,7 +98,8 @@ async fn read_at_once<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + 
 /// Says which of the secrets that a request asks about is `own`.
 pub(super) fn vouch(own: u64, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
     let is_own = request.shown.map(|shown| shown == own);
-    peer::ConfirmResponse { vote: None, is_own, own: if request.others.contains(&own) { own } else { 0 } }
+    let own = if request.others.contains(&own) { own } else { 0 };
+    peer::ConfirmResponse { is_own, own, ..peer::ConfirmResponse::default() }
 }
 
 impl Node {
@@ -333,12 +335,12 @@ impl Node {
         self.log_store.vote().as_ref().map(wire::vote)
     }
 
-    /// Says whom it has voted for, and which secret it has shown to the member that asks, if that is one of these.
+    /// Says whom it has voted for, which entries it reads, and which secret it has shown to the member that asks, if that is one of these.
     pub fn confirm_for_peer(&self, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
         let vouched = request
             .shown
             .map(|_| vouch(self.peers.secret_for(request.envelope.map_or(0, |envelope| envelope.from)), request));
-        peer::ConfirmResponse { vote: self.newest_vote(), ..vouched.unwrap_or_default() }
+        peer::ConfirmResponse { vote: self.newest_vote(), entry_format: ENTRY_FORMAT, ..vouched.unwrap_or_default() }
     }
 
     /// Clients wait at another member.

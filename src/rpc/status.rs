@@ -89,7 +89,7 @@ impl Error {
             Self::Check(error) => Cow::Owned(format!("{PREFIX}{error}")),
             Self::State(error) => state_text(*error),
             Self::PasswordTooLong | Self::VerifyOnly | Self::Bcrypt(_) => Cow::Owned(self.to_string()),
-            Self::Raft(error) => Cow::Borrowed(raft_text(error)),
+            Self::Raft(error) => raft_text(error),
             Self::Membership(_)
             | Self::AlarmAction
             | Self::DowngradeAction
@@ -151,6 +151,7 @@ impl Error {
                 | raft::Error::LeaderChanged
                 | raft::Error::Timeout
                 | raft::Error::TooManyRequests
+                | raft::Error::Unreadable(_)
                 | raft::Error::Stopped => false,
             },
             Self::Check(_)
@@ -315,14 +316,14 @@ fn raft_code(error: &raft::Error) -> Code {
         | raft::Error::Timeout
         | raft::Error::Stopped
         | raft::Error::Fatal(_) => Code::Unavailable,
-        raft::Error::NotLeader => Code::FailedPrecondition,
+        raft::Error::NotLeader | raft::Error::Unreadable(_) => Code::FailedPrecondition,
         // As for `NotEnoughStarted`.
         raft::Error::TooManyRequests => Code::Unknown,
     }
 }
 
-fn raft_text(error: &raft::Error) -> &'static str {
-    match error {
+fn raft_text(error: &raft::Error) -> Cow<'static, str> {
+    Cow::Borrowed(match error {
         raft::Error::NoLeader => "etcdserver: no leader",
         raft::Error::NotLeader => "etcdserver: not leader",
         raft::Error::LeaderChanged => "etcdserver: leader changed",
@@ -330,7 +331,8 @@ fn raft_text(error: &raft::Error) -> &'static str {
         raft::Error::TooManyRequests => "etcdserver: too many requests",
         // The cause is in this member's log; to a client the member is simply gone.
         raft::Error::Stopped | raft::Error::Fatal(_) => "etcdserver: server stopped",
-    }
+        raft::Error::Unreadable(_) => return Cow::Owned(format!("{PREFIX}{error}")),
+    })
 }
 
 #[cfg(test)]

@@ -24,6 +24,13 @@ use crate::proto::etcdserverpb as pb;
 /// Version of the batch format above.
 pub const FORMAT: u8 = 1;
 
+/// The format of entries that every member is taken to read: all commands but those that [`Command::entry_format`] names.
+pub const FIRST_ENTRY_FORMAT: u32 = 1;
+/// The newest one that this build reads. Whoever adds a command, or changes what one does, raises it and gives it to that command.
+pub const ENTRY_FORMAT: u32 = 2;
+/// Transactions within each other, with the outermost, that the first format has: prost's own code reads no more.
+const FIRST_LEVELS_MAX: usize = 50;
+
 /// A replicated operation. The numbers are on disk and on the wire: never reuse one.
 #[derive(Clone, Debug, PartialEq)]
 #[repr(u8)]
@@ -150,6 +157,27 @@ impl Command {
         }
     }
 
+    /// The format of entries that a member has to read for this command; `raft` proposes none that some member may not.
+    pub fn entry_format(&self) -> u32 {
+        match self {
+            Self::For(command) => command.1.entry_format(),
+            Self::Txn(txn) if levels(txn) > FIRST_LEVELS_MAX => 2,
+            Self::Downgrade(info) if info.enabled => 2,
+            // A downgrade is cancelled only where all have read that it began.
+            Self::Downgrade(_)
+            | Self::Put(_)
+            | Self::DeleteRange(_)
+            | Self::Txn(_)
+            | Self::Compact(_)
+            | Self::LeaseGrant(_)
+            | Self::LeaseRevoke(_)
+            | Self::Alarm(_)
+            | Self::Publish(_)
+            | Self::Auth(_)
+            | Self::Login(_) => FIRST_ENTRY_FORMAT,
+        }
+    }
+
     /// Takes a batch apart; keys and values are slices of it.
     ///
     /// # Errors
@@ -221,6 +249,15 @@ impl Command {
             }
         }
     }
+}
+
+/// How many transactions lie within each other, with this one.
+fn levels(txn: &pb::TxnRequest) -> usize {
+    let within = txn.success.iter().chain(&txn.failure).filter_map(|op| match &op.request {
+        Some(pb::request_op::Request::RequestTxn(txn)) => Some(levels(txn)),
+        _ => None,
+    });
+    1 + within.max().unwrap_or(0)
 }
 
 /// What the proposer of a command gets back. Headers are absent (`rpc` fills them), but for those inside a

@@ -1,4 +1,4 @@
-//! Data directories of earlier releases: this one goes on with them, and answers what they did.
+//! Data directories of earlier releases: this one goes on with them, and answers what they did. And what is kept from their members.
 //!
 //! `tests/fixtures/record.py` packs them; its last lines say which questions there are.
 
@@ -8,9 +8,15 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use kelson::config::{DiskReserve, Encryption};
+use kelson::proto::etcdserverpb as pb;
+use kelson::testing::Cluster;
 use kelson::{Config, Server};
+use pb::kv_client::KvClient;
+use pb::maintenance_client::MaintenanceClient;
 use serde_json::Value;
+use tonic::Code;
 
+use crate::common::{put_op, refusal, refused, then, txn_op, until};
 use crate::gateway::{Http, result};
 
 /// What no two starts share.
@@ -170,4 +176,38 @@ async fn what_a_release_has_encrypted_the_next_one_goes_on_with() {
         goes_on(&fixture, "encrypted", None).await;
         goes_on(&fixture, "encrypted", Some("checkpoint")).await;
     }
+}
+
+/// A put in so many transactions.
+fn nested(levels: usize) -> pb::TxnRequest {
+    (1..levels).fold(then(vec![put_op("deep", "v")]), |inner, _| then(vec![txn_op(inner)]))
+}
+
+/// An older member ends at an entry that it cannot read, and one that is away may come back as such. `tests/upgrade.py` has a real one.
+#[tokio::test]
+async fn what_older_builds_cannot_read_is_proposed_only_when_every_member_says_that_it_can() {
+    let mut cluster = Cluster::start(3).await.unwrap();
+    let leader = cluster.leader().await;
+    let (follower, away) = ((leader + 1) % 3, (leader + 2) % 3);
+    let id = cluster.member(away).id();
+    cluster.stop(away).await;
+    let text = format!("etcdserver: member {id:x} is away, or of an older build that may not read this request");
+    let action = pb::downgrade_request::DowngradeAction::Enable.into();
+    let downgrade = pb::DowngradeRequest { action, version: "3.6".into() };
+    for asked in [leader, follower] {
+        let channel = cluster.member(asked).channel();
+        let (mut kv, mut maintenance) = (KvClient::new(channel.clone()), MaintenanceClient::new(channel));
+        let before = kv.txn(nested(50)).await.unwrap().into_inner().header.unwrap().revision;
+        // On a busy machine the one that runs may be late with its answer, and be named instead.
+        let is_named = async || refusal(kv.clone().txn(nested(51)).await) == refused(Code::FailedPrecondition, &text);
+        until("the member is named", is_named).await;
+        assert_eq!(refusal(maintenance.downgrade(downgrade.clone()).await).0, Code::FailedPrecondition);
+        let after = kv.txn(nested(1)).await.unwrap().into_inner().header.unwrap().revision;
+        assert_eq!(after, before + 1, "nothing was done");
+    }
+    cluster.restart(away).await.unwrap();
+    let channel = cluster.member(follower).channel();
+    until("it is taken", async || KvClient::new(channel.clone()).txn(nested(51)).await.is_ok()).await;
+    cluster.await_same_state().await;
+    cluster.shutdown().await;
 }

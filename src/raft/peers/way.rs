@@ -626,7 +626,7 @@ mod tests {
                         let asked = peer::ConfirmRequest::decode(&asked[5..]).unwrap();
                         let own = if asked.others.contains(&SECRET) { SECRET } else { 0 };
                         let is_own = Some(asked.shown == Some(SECRET));
-                        answer(respond, framed(&peer::ConfirmResponse { is_own, own, vote: None }), "0");
+                        answer(respond, framed(&peer::ConfirmResponse { is_own, own, ..Default::default() }), "0");
                     });
                 }
             });
