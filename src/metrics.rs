@@ -163,6 +163,9 @@ pub struct Disk {
     pub scrub_damage: IntCounter,
     pub checkpoint_failures: IntGauge,
     pub outdated_bytes: IntGauge,
+    pub log_bytes: IntGauge,
+    pub snapshot_bytes: IntGauge,
+    pub state_bytes: IntGauge,
 }
 
 /// Backups.
@@ -485,6 +488,9 @@ impl Disk {
                 "Bytes of log, state, checkpoint and snapshot read again for damage.",
             ),
             scrub_damage: maker.counter("kelson_scrub_damage_total", "Damaged places that were found so."),
+            log_bytes: maker.gauge("kelson_disk_log_bytes", "What the log takes on the disk, with the segments that are prepared."),
+            snapshot_bytes: maker.gauge("kelson_disk_snapshot_bytes", "What this member's own snapshots take on the disk."),
+            state_bytes: maker.gauge("kelson_disk_state_bytes", "What the checkpoint and the files of records take on the disk."),
             outdated_bytes: maker.gauge(
                 "kelson_encryption_outdated_bytes",
                 "Bytes on the disk that are still to be written anew, for they are in clear or encrypted with an older key.",

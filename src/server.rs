@@ -46,6 +46,7 @@ mod traces;
 mod turn_timer;
 mod turns;
 mod unary;
+mod usage;
 pub mod verify;
 mod vouch;
 mod workers;

@@ -632,6 +632,9 @@ impl Node {
     /// How large the store is, for `Maintenance.Status` and the metrics: what counts against the quota. etcd tells the size of its
     /// file, too, and alerts compare that with the quota, and with what is used of it. Here both are this: the checkpoint's files
     /// may be larger, but that refuses no write, and nobody has to defragment them.
+    ///
+    /// What files take has metrics of its own (`storage::usage`). It would be no measure here: they hold records compressed, or twice, or
+    /// not yet, differently on each member, and whoever defragments by the difference of both sizes would never be done.
     pub fn db_bytes(&self) -> u64 {
         quota::used_bytes(self.store()).max(SIZE_BYTES_MIN)
     }

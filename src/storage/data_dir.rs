@@ -510,12 +510,12 @@ impl DataDir {
 
     /// Where the checkpoint and the member's own snapshot are.
     pub fn state_dir(&self) -> PathBuf {
-        self.root.join("member/state")
+        state_of(&self.root)
     }
 
     /// Where the member's own snapshot is.
     pub fn snapshot_dir(&self) -> PathBuf {
-        self.state_dir().join("snapshot")
+        snapshot_of(&self.root)
     }
 
     /// For who changes anything here on a thread that may outlive the member.
@@ -677,8 +677,18 @@ fn create(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
 }
 
 /// Where a member's log is.
-fn log_of(data_dir: &Path, wal_dir: Option<&Path>) -> PathBuf {
+pub(super) fn log_of(data_dir: &Path, wal_dir: Option<&Path>) -> PathBuf {
     wal_dir.map_or_else(|| data_dir.join("member/log"), Path::to_owned)
+}
+
+/// See [`DataDir::state_dir`].
+pub(super) fn state_of(data_dir: &Path) -> PathBuf {
+    data_dir.join("member/state")
+}
+
+/// See [`DataDir::snapshot_dir`].
+pub(super) fn snapshot_of(data_dir: &Path) -> PathBuf {
+    state_of(data_dir).join("snapshot")
 }
 
 /// Takes a directory's lock. A lock file without a living process behind it does not count. One that this process itself has

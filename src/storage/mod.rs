@@ -18,4 +18,5 @@ pub mod scratch;
 pub mod shelf;
 #[cfg_attr(not(feature = "full"), path = "sled/absent.rs")]
 pub mod sled;
+pub mod usage;
 pub mod workplace;

@@ -361,6 +361,39 @@ async fn the_size_is_near_the_quota_when_writes_are_refused_and_compaction_lower
 }
 
 #[tokio::test]
+async fn what_the_files_take_is_what_du_says() {
+    const VALUE_BYTES: usize = 256 << 10;
+    const VALUES: usize = 32;
+    let dir = tempfile::tempdir().unwrap();
+    let (data, log) = (dir.path().join("data"), dir.path().join("log"));
+    let config = Config { data_dir: Some(data.clone()), wal_dir: Some(log.clone()), ..Config::for_test() };
+    let server = Server::start(config).await.unwrap();
+    let channel = tonic::transport::Endpoint::from_shared(server.client_endpoint()).unwrap().connect_lazy();
+    let mut kv = pb::kv_client::KvClient::new(channel);
+    for key in 0..VALUES {
+        // Nothing that could be compressed, and so long that the files in which it lies have two names.
+        let mut value = vec![0; VALUE_BYTES];
+        getrandom::fill(&mut value).unwrap();
+        kv.put(pb::PutRequest { value: value.into(), ..put(&key.to_string(), "") }).await.unwrap();
+    }
+    assert!(server.node().checkpoint().flush().await);
+    server.node().snapshot_now().await.unwrap();
+    // It counts nothing twice, so that the state is without the snapshots.
+    let parts = [("snapshot", data.join("member/state/snapshot")), ("state", data.join("member/state")), ("log", log)];
+    until("the metrics say what du does", async || {
+        let du = std::process::Command::new("du").arg("-sk").args(parts.iter().map(|(_, dir)| dir)).output().unwrap();
+        let lines = String::from_utf8(du.stdout).unwrap();
+        let found: Vec<f64> = lines.lines().map(|line| line.split('\t').next().unwrap().parse().unwrap()).collect();
+        let scrape = Scrape::at(&server.client_endpoint()).await;
+        let said = parts.each_ref().map(|(part, _)| scrape.get(&format!("kelson_disk_{part}_bytes")));
+        let has_all = said[..2].iter().all(|bytes| *bytes >= (VALUES * VALUE_BYTES) as f64);
+        has_all && found == said.map(|bytes| (bytes / 1024.0).ceil())
+    })
+    .await;
+    server.shutdown().await;
+}
+
+#[tokio::test]
 async fn an_apply_that_takes_longer_than_asked_for_is_counted() {
     let config = Config { warning_apply_duration: std::time::Duration::ZERO, ..Config::for_test() };
     let member = Member::start_with(config).await;

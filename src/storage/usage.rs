@@ -1,0 +1,63 @@
+//! What the files of a member take on the disk, as `du` counts it: blocks, and once for a file with two names. For the metrics.
+//!
+//! It is not what the quota counts; `Node::db_bytes` says why.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use super::data_dir::{log_of, snapshot_of, state_of};
+
+/// The unit of `st_blocks`, whatever the file system's own.
+const BLOCK_BYTES: u64 = 512;
+
+/// Bytes on the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Usage {
+    /// The checkpoint and the files of records, with their garbage and with what was set aside.
+    pub state_bytes: u64,
+    /// The member's own snapshots, also one that is being written.
+    pub snapshot_bytes: u64,
+    /// The log, with the segments that are prepared.
+    pub log_bytes: u64,
+}
+
+impl Usage {
+    /// Looks at every file of a member, which may run meanwhile; blocks.
+    ///
+    /// # Errors
+    /// The file system's.
+    pub fn of(data_dir: &Path, wal_dir: Option<&Path>) -> io::Result<Self> {
+        let mut seen = BTreeSet::new();
+        // From the innermost on: snapshots lie below the state, and `--wal-dir` may be anywhere.
+        let snapshot_bytes = bytes_at(&snapshot_of(data_dir), &mut seen)?;
+        let state_bytes = bytes_at(&state_of(data_dir), &mut seen)?;
+        let log_bytes = bytes_at(&log_of(data_dir, wal_dir), &mut seen)?;
+        Ok(Self { state_bytes, snapshot_bytes, log_bytes })
+    }
+}
+
+/// Bytes of a file, or of a directory and all below it, but for what was seen before, by device and inode. Links are followed, for a
+/// directory may have been moved to another disk.
+fn bytes_at(path: &Path, seen: &mut BTreeSet<(u64, u64)>) -> io::Result<u64> {
+    let mut count = || {
+        let found = fs::metadata(path)?;
+        if !seen.insert((found.dev(), found.ino())) {
+            return Ok(0);
+        }
+        let mut bytes = found.blocks() * BLOCK_BYTES;
+        if found.is_dir() {
+            for entry in fs::read_dir(path)? {
+                bytes += bytes_at(&entry?.path(), seen)?;
+            }
+        }
+        io::Result::Ok(bytes)
+    };
+    match count() {
+        // It has gone meanwhile, or is not ours, as the `lost+found` of a disk that the log has for itself.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(0),
+        counted => counted,
+    }
+}
