@@ -10,7 +10,7 @@ pub struct Footprint {
     pub index_bytes: u64,
     /// Keys and values that are not in files.
     pub record_bytes: u64,
-    /// Batches of changes, without their records.
+    /// Batches of changes, without the records that the index has, too.
     pub history_bytes: u64,
     /// Leases and the keys attached to them, of which only the number is looked at.
     pub lease_bytes: u64,
@@ -78,6 +78,27 @@ mod tests {
         };
         assert!(in_files.put_all_away(1 << 14, &mut file));
         assert_eq!(in_files.footprint().record_bytes, 0);
+    }
+
+    /// Where keys are written again and again, as much as the newest history takes was nobody's.
+    #[test]
+    fn previous_records_that_only_the_history_keeps_on_the_heap_are_counted_with_it() {
+        let store = Store::new();
+        let write_all = || {
+            for key in 0..1000 {
+                let (key, value) = (format!("{key:05}").into(), vec![0; 1000].into());
+                assert!(
+                    store.apply(&Command::Put(pb::PutRequest { key, value, ..Default::default() })).0.response.is_ok()
+                );
+            }
+            store.revision()
+        };
+        let (first, _) = (write_all(), write_all());
+        let before = store.footprint().history_bytes;
+        assert!(before < 500_000, "{before}: the index has them");
+        store.settle(store.pack_after(0, first, 4 << 20).in_memory(), store.replacements());
+        let after = store.footprint().history_bytes;
+        assert!((1_000_000..1_500_000).contains(&after), "{after}");
     }
 
     #[test]

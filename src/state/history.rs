@@ -20,6 +20,9 @@ const CALLED_AHEAD_MAX: usize = 1000;
 /// What a batch with one change takes beside the record.
 const BATCH_BYTES: usize = 144;
 
+/// Batches that are looked at to say what all of them take.
+const MEASURED_BATCHES_MAX: usize = 256;
+
 /// Batches in revision order.
 #[derive(Debug, Default)]
 pub struct History {
@@ -88,10 +91,17 @@ impl History {
         self.bytes
     }
 
-    /// About what they take without their records.
+    /// About what they take without the records that the index has, too. Of a previous record that was put away since, they alone keep
+    /// the copy on the heap.
     pub fn batch_bytes(&self) -> u64 {
         let batches: usize = self.segments.iter().map(VecDeque::len).sum();
-        (batches * BATCH_BYTES + self.changes * size_of::<Change>()) as u64
+        let step = batches.div_ceil(MEASURED_BATCHES_MAX).clamp(1, SEGMENT);
+        let measured = self.segments.iter().flat_map(|segment| segment.iter().step_by(step));
+        let previous = measured.flat_map(|batch| &batch.changes).filter_map(|change| change.previous.as_ref());
+        // One in a file is not looked at.
+        let is_left = |record: &&Record| record.block().is_none() && record.mod_revision() <= self.settled;
+        let left_bytes: usize = previous.filter(is_left).map(Record::heap_bytes).sum();
+        (batches * BATCH_BYTES + self.changes * size_of::<Change>() + left_bytes * step) as u64
     }
 
     /// The volume that has the first revision after `after`, if it is not in memory and not after `up_to`.
