@@ -1,4 +1,7 @@
-//! `kelson inspect`: what is in a data directory on which no member runs.
+//! `kelson inspect`: what is in a data directory on which no member runs. Members that do are for `running`.
+
+#[path = "inspect/running.rs"]
+mod running;
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -10,14 +13,18 @@ use kelson::inspect::{Inspection, inspect, usage};
 
 use crate::flags::{self, Flag, Given};
 
-const HELP: &str = "Says what is in the data directory of a member, kelson's or etcd's, that does not run.
+const HELP: &str =
+    "Says what is in the data directory of a member, kelson's or etcd's, that does not run. Of members that run
+it says what their memory is used for; endpoints, TLS and users are then given as to kelson ctl.
 
 Usage:
   kelson inspect DIRECTORY [--prefix PREFIX] [--depth N]
+  kelson inspect URL
 
 Examples:
   kelson inspect /var/lib/etcd
   kelson inspect /var/lib/etcd --prefix /registry/pods/ --depth 1
+  kelson inspect http://127.0.0.1:2379
 ";
 
 const FLAGS: &[Flag] = &[
@@ -33,6 +40,9 @@ const LINES_MAX: usize = 30;
 
 /// Runs the command.
 pub fn run(args: Vec<OsString>) -> ExitCode {
+    if running::is_meant(&args) {
+        return running::run(args);
+    }
     let looked = Given::parse(args, FLAGS).and_then(|given| match given {
         None => Ok(format!("{HELP}\nFlags:\n{}", flags::describe(FLAGS))),
         Some(given) => look(&given),

@@ -1,11 +1,16 @@
-//! What a member says its memory is used for is what the kernel says it uses.
+//! What a member says its memory is used for is what the kernel says it uses; and the past is not in memory.
 
+use std::collections::BTreeMap;
+use std::process::Command;
+
+use kelson::proto::etcdserverpb as pb;
+use pb::watch_client::WatchClient;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::common::{put_op, then, until};
-use crate::processes::{Member, initial_cluster};
+use crate::common::{Duplex, put_op, range, then, until};
+use crate::processes::{KELSON, Member, initial_cluster};
 
 /// Keys enough that the program's own needs are a small part.
 const TXNS: usize = 1500;
@@ -64,4 +69,122 @@ async fn what_memory_is_used_for_is_known() {
     assert!((keys * 32..keys * 128).contains(&grown), "{}", full.0);
     // The kernel's figure and ours are taken apart from each other. The checkpoint says what it holds when it has ended a round.
     until("it is known what memory is used for", async || Split::of(&member).await.is_known()).await;
+}
+
+#[tokio::test]
+async fn inspect_says_what_the_memory_of_a_running_member_is_used_for() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut member = Member::new(directory.path(), "m");
+    member.start(&initial_cluster([&member]), "new");
+    member.ready().await;
+    member.client().put("k", &"v".repeat(1_000_000)).await;
+    let inspect = |args: &[&str]| {
+        let output = Command::new(KELSON).arg("inspect").args(args).output().unwrap();
+        (String::from_utf8(output.stdout).unwrap(), output.status.code())
+    };
+    let url = member.client_url.clone();
+    for args in [&[url.as_str()][..], &["--endpoints", &url]] {
+        let (text, code) = inspect(args);
+        assert_eq!(code, Some(0), "{text}");
+        let (head, parts) = text.split_once('\n').unwrap();
+        assert!(head.starts_with("m: ") && head.ends_with("B resident"), "{text}");
+        let parts: BTreeMap<_, _> = parts.lines().map(|line| line.trim().split_once(' ').unwrap()).collect();
+        for part in ["index", "records", "history", "log", "checkpoint", "connections", "watchers", "allocator"] {
+            assert!(parts.contains_key(part), "{part}: {text}");
+        }
+        assert_eq!(parts.len(), Split::of(&member).await.parts().count(), "{text}");
+        assert_eq!([parts["records"].trim(), parts["watchers"].trim()], ["1.0 MB", "0 B"], "{text}");
+    }
+    member.stop().await;
+    let (text, code) = inspect(&[&url]);
+    assert!(code == Some(2) && text.contains("is not reached"), "{text}");
+}
+
+/// Objects that are written again and again, so many of them in one revision: 64 MiB in all.
+const OBJECTS: usize = 2048;
+const OBJECT_BYTES: usize = 4096;
+const OBJECTS_AT_ONCE: usize = 16;
+const ROUNDS: usize = 8;
+/// The newest 8 MiB of history stay on the heap, and what is older leaves it 4 MiB at a time. Their previous records take as much again.
+const HEAP_BYTES_MAX: u64 = 14 << 20;
+
+fn object_key(object: usize) -> String {
+    format!("/registry/secrets/{object:05}")
+}
+
+fn object_value(object: usize, round: usize) -> String {
+    format!("{object:05}/{round:02}").repeat(OBJECT_BYTES / 8)
+}
+
+/// The revision that wrote an object in a round.
+fn object_revision(object: usize, round: usize) -> i64 {
+    (2 + (round * OBJECTS + object) / OBJECTS_AT_ONCE) as i64
+}
+
+#[track_caller]
+fn assert_is_object(record: &kelson::proto::Record, object: usize, round: usize) {
+    assert_eq!(record.key(), object_key(object).as_bytes());
+    assert_eq!((record.mod_revision(), record.version()), (object_revision(object, round), round as i64 + 1));
+    assert!(record.value() == object_value(object, round).as_bytes(), "the value of {object} in round {round}");
+}
+
+async fn await_past_off_the_heap(member: &Member) {
+    until("the past has left the heap", async || {
+        let split = Split::of(member).await;
+        // `other` is what the allocator has given out and nobody owns up to.
+        let [records, history, index, other] = ["records", "history", "index", "other"].map(|part| split.part(part));
+        println!("records {records}, history {history}, index {index}, other {other}");
+        records.max(history) <= HEAP_BYTES_MAX && records + history + index + other <= 3 * HEAP_BYTES_MAX
+    })
+    .await;
+}
+
+/// As Kubernetes' migration of storage versions does it.
+#[tokio::test]
+async fn objects_that_are_rewritten_without_a_compaction_leave_memory_and_their_past_stays_right() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut member = Member::new(directory.path(), "m");
+    member.start(&initial_cluster([&member]), "new");
+    member.ready().await;
+    let client = member.client();
+    let hash_at = async |revision| {
+        let answer = client.maintenance(0).hash_kv(pb::HashKvRequest { revision }).await;
+        answer.unwrap().into_inner().hash
+    };
+    let (mut kv, mut hashes) = (client.kv(0), Vec::new());
+    for round in 0..ROUNDS {
+        for first in (0..OBJECTS).step_by(OBJECTS_AT_ONCE) {
+            let put = |object| put_op(&object_key(object), &object_value(object, round));
+            kv.txn(then((first..first + OBJECTS_AT_ONCE).map(put).collect())).await.unwrap();
+        }
+        hashes.push(hash_at(object_revision(OBJECTS - 1, round)).await);
+    }
+    await_past_off_the_heap(&member).await;
+
+    for (round, hash) in hashes.into_iter().enumerate() {
+        let revision = object_revision(OBJECTS - 1, round);
+        assert_eq!(hash_at(revision).await, hash, "round {round}");
+        let all = pb::RangeRequest { revision, ..range("/", "0") };
+        let found = kv.range(all).await.unwrap().into_inner().kvs;
+        assert_eq!(found.len(), OBJECTS);
+        found.iter().enumerate().for_each(|(object, record)| assert_is_object(record, object, round));
+    }
+    let mut watches = WatchClient::new(member.route.channel(&member.client_url)).max_decoding_message_size(usize::MAX);
+    let mut watch = Duplex::open(|requests| async move { watches.watch(requests).await });
+    let (key, range_end) = ("/".into(), "0".into());
+    let create = pb::WatchCreateRequest { key, range_end, start_revision: 1, prev_kv: true, ..Default::default() };
+    watch.send(pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) }).await;
+    let mut seen = 0;
+    while seen < ROUNDS * OBJECTS {
+        for event in watch.next().await.unwrap().unwrap().events {
+            let (round, object) = (seen / OBJECTS, seen % OBJECTS);
+            assert_is_object(&event.kv.unwrap(), object, round);
+            match round.checked_sub(1) {
+                Some(before) => assert_is_object(&event.prev_kv.unwrap(), object, before),
+                None => assert!(event.prev_kv.is_none()),
+            }
+            seen += 1;
+        }
+    }
+    await_past_off_the_heap(&member).await;
 }
