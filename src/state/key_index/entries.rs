@@ -1,5 +1,4 @@
-//! The entries of a leaf, in as few bytes as most of them need: one version, written as the only change of its revision. What
-//! only some have beside that lies apart.
+//! The entries of a leaf, in as few bytes as most of them need: one version. What only some have beside that lies apart.
 
 use std::ops::Range;
 
@@ -25,7 +24,28 @@ pub struct Entries {
 #[derive(Clone, Debug)]
 struct Newest {
     record: Record,
-    main: i64,
+    when: When,
+}
+
+/// A main revision; or, negated bit by bit, one with a sub-revision in its lowest bits. Whoever loads a store does it in transactions.
+#[derive(Clone, Copy, Debug)]
+struct When(i64);
+
+const SUB_BITS: u32 = 16;
+
+impl When {
+    /// With the sub-revision if there is no room for it here, else with 0.
+    fn new(main: i64, sub: u32) -> (Self, u32) {
+        debug_assert!(main >= 0, "main revision {main}");
+        let fits = sub != 0 && sub >> SUB_BITS == 0 && main <= i64::MAX >> SUB_BITS;
+        if fits { (Self(!(main << SUB_BITS | i64::from(sub))), 0) } else { (Self(main), sub) }
+    }
+
+    /// Main revision and sub-revision, given what [`When::new`] had left of the latter.
+    #[inline]
+    fn get(self, left: u32) -> (i64, u32) {
+        if self.0 < 0 { (!self.0 >> SUB_BITS, !self.0 as u32 & ((1 << SUB_BITS) - 1)) } else { (self.0, left) }
+    }
 }
 
 const _: () = assert!(size_of::<Newest>() == 24, "there is one for each key");
@@ -34,7 +54,7 @@ const _: () = assert!(size_of::<Newest>() == 24, "there is one for each key");
 #[derive(Clone, Debug, Default)]
 struct Rest {
     older: List<Version>,
-    /// Sub-revision of the newest version.
+    /// Sub-revision of the newest version, where [`When`] does not have it.
     sub: u32,
 }
 
@@ -87,9 +107,10 @@ impl Entries {
     /// One of them.
     #[inline]
     pub fn get(&self, at: usize) -> Entry<'_> {
-        let Newest { record, main } = &self.newest[at];
+        let Newest { record, when } = &self.newest[at];
         let rest = has(self.has_rest, at).then(|| &self.rest[self.rest_before(at)]);
-        let newest = VersionRef::new(record, *main, rest.map_or(0, |rest| rest.sub), !has(self.live, at));
+        let (main, sub) = when.get(rest.map_or(0, |rest| rest.sub));
+        let newest = VersionRef::new(record, main, sub, !has(self.live, at));
         Entry::new(newest, rest.map(|rest| &rest.older))
     }
 
@@ -116,7 +137,8 @@ impl Entries {
     /// Adds a key with one version before what is at `at` now.
     pub fn insert(&mut self, at: usize, version: Version) {
         let Version { record, main, sub, tombstone } = version;
-        self.newest.insert(at, Newest { record, main });
+        let (when, sub) = When::new(main, sub);
+        self.newest.insert(at, Newest { record, when });
         self.live = with_gap(self.live, at) | u64::from(!tombstone) << at;
         self.has_rest = with_gap(self.has_rest, at);
         if sub != 0 {
@@ -128,7 +150,8 @@ impl Entries {
     pub fn push(&mut self, versions: Versions) {
         let Versions { newest: Version { record, main, sub, tombstone }, older } = versions;
         let at = self.len();
-        self.newest.push(Newest { record, main });
+        let (when, sub) = When::new(main, sub);
+        self.newest.push(Newest { record, when });
         self.live |= u64::from(!tombstone) << at;
         if sub != 0 || !older.is_empty() {
             self.has_rest |= 1 << at;
@@ -148,11 +171,11 @@ impl Entries {
         let Version { record, main, sub, tombstone } = version;
         let was_tombstone = !has(self.live, at);
         self.live = self.live & !(1 << at) | u64::from(!tombstone) << at;
-        let before = std::mem::replace(&mut self.newest[at], Newest { record, main });
+        let (when, sub) = When::new(main, sub);
+        let Newest { record, when } = std::mem::replace(&mut self.newest[at], Newest { record, when });
         let rest = self.rest_mut(at);
-        let sub_before = std::mem::replace(&mut rest.sub, sub);
-        let Newest { record, main } = before;
-        rest.older.push(Version { record, main, sub: sub_before, tombstone: was_tombstone });
+        let (main, sub) = when.get(std::mem::replace(&mut rest.sub, sub));
+        rest.older.push(Version { record, main, sub, tombstone: was_tombstone });
     }
 
     /// Lets the version of a key that was written at `revision` be read from another place; the bytes are the same. Returns the
@@ -205,9 +228,10 @@ impl Entries {
     fn into_versions(self) -> impl Iterator<Item = Versions> {
         let Self { newest, live, has_rest, rest } = self;
         let mut rest = rest.into_iter();
-        newest.into_iter().enumerate().map(move |(at, Newest { record, main })| {
+        newest.into_iter().enumerate().map(move |(at, Newest { record, when })| {
             let rest = if has(has_rest, at) { rest.next() } else { None };
             let Rest { older, sub } = rest.unwrap_or_default();
+            let (main, sub) = when.get(sub);
             Versions { newest: Version { record, main, sub, tombstone: !has(live, at) }, older }
         })
     }
@@ -295,10 +319,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_key_that_was_written_with_others_takes_no_more_than_one_that_was_written_alone() {
+        let bytes = |sub| {
+            let mut entries = Entries::default();
+            entries.insert(0, version(0, Revision { main: 9, sub }, false));
+            entries.bytes()
+        };
+        assert_eq!([bytes(1), bytes(65_535)], [bytes(0); 2]);
+    }
+
     proptest! {
         #[test]
         fn each_key_keeps_its_versions_whatever_is_done_to_others(
-            ops in proptest::collection::vec((0..KEYS, 0..3_i64, any::<bool>(), 0..10_u8), 1..60),
+            ops in proptest::collection::vec((0..KEYS, 0..5_usize, any::<bool>(), 0..10_u8), 1..60),
+            first in prop_oneof![Just(2), Just((i64::MAX >> SUB_BITS) - 20)],
         ) {
             let mut entries = Entries::default();
             let mut model: BTreeMap<usize, Known> = BTreeMap::new();
@@ -307,8 +342,8 @@ mod tests {
                 entries.push(Versions::new(version(key, revision, false)));
                 model.insert(key, vec![(revision, false)]);
             }
-            for (main, (key, sub, tombstone, what)) in (2..).zip(ops) {
-                let revision = Revision { main, sub };
+            for (main, (key, sub, tombstone, what)) in (first..).zip(ops) {
+                let revision = Revision { main, sub: [0, 1, 65_535, 65_536, u32::MAX.into()][sub] };
                 let at = model.range(..key).count();
                 match what {
                     0 => {
