@@ -45,8 +45,8 @@ use crate::config::CompactionPauses;
 use crate::mutants::{Mutant, planted};
 use crate::paging;
 use crate::state::meta::Meta;
-use crate::state::{ChangeKind, Packing, Revision, Store, View, Volume};
-use crate::storage::engine::{self, Engine, WriteBatch};
+use crate::state::{ChangeKind, Footprint, Packing, Placed, Revision, Store, Use, View, Volume};
+use crate::storage::engine::{self, Engine, PageKey, WriteBatch};
 use crate::storage::shelf::{Held, Shelf};
 
 pub use self::load::load;
@@ -69,6 +69,9 @@ const CHUNK_REVISIONS: usize = 4096;
 const CHUNK_BYTES: usize = 4 << 20;
 /// Keys visited by one slice of compaction; bounds the time the state is locked.
 const COMPACT_KEYS: usize = 512;
+/// Records that a rebuild compares with the engine at a time, and about their bytes.
+const REBUILT_RECORDS: usize = if cfg!(test) { 8 } else { 1 << 16 };
+const REBUILT_BYTES: usize = 32 << 20;
 /// Keys that a rebuild takes out of the engine at a time.
 const STALE_KEYS: usize = 1 << 16;
 /// Records that are taken out of the engine between two flushes. Few in tests, so that these take several.
@@ -90,6 +93,12 @@ const FIRST_GIVE_BACK_INTERVALS: u32 = 2;
 const HIBERNATION_BYTES_MIN: u64 = if cfg!(any(test, feature = "simulation")) { 1 } else { 8 << 20 };
 /// … and nobody waits longer than this for the end of a member that has many; but tests, on whatever disk.
 const HIBERNATION_MAX: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 1 });
+
+/// Beyond so many keys it has more time for each further million, for to build their index anew takes ten times that, …
+const HIBERNATION_KEYS: u64 = 2_000_000;
+const HIBERNATION_PER_MILLION: Duration = Duration::from_millis(500);
+/// … but ends before Kubernetes, after 30 s, does not wait any more.
+const HIBERNATION_MORE_MAX: Duration = Duration::from_secs(20);
 
 /// No data key has this id but by a chance of 2^-64, and then nothing is worse than a line in the log.
 const KEY_UNKNOWN: u64 = u64::MAX;
@@ -441,7 +450,8 @@ impl Inner {
     /// Leaves the state to the next process, if building it anew would take long.
     fn hibernate(&self, writer: &mut Writer) -> bool {
         let began = self.clock.now();
-        let is_time_left = || self.clock.now() - began < HIBERNATION_MAX;
+        let time = HIBERNATION_MAX + more_time_to_end(writer.replica.store.sizes().keys);
+        let is_time_left = || self.clock.now() - began < time;
         let is_left = writer.hibernate(self, &is_time_left).unwrap_or_else(|error| {
             tracing::info!(%error, "the state is not left for the next start, which reads the checkpoint");
             false
@@ -583,6 +593,12 @@ impl Inner {
             None => ControlFlow::Continue(self.wake.wait(requests, Some(INTERVAL))),
         }
     }
+}
+
+/// How much longer than usual the end of a member with so many keys may take, so that its next start is quick.
+pub fn more_time_to_end(keys: u64) -> Duration {
+    let millions = keys.saturating_sub(HIBERNATION_KEYS) as f64 / 1e6;
+    HIBERNATION_PER_MILLION.mul_f64(millions).min(HIBERNATION_MORE_MAX)
 }
 
 /// What the thread is asked for.
@@ -868,7 +884,10 @@ impl Writer {
         let is_tidy = self.dropped.is_empty() && !inner.is_distrusted.load(Ordering::Acquire);
         let bytes = sizes.live_bytes + sizes.history_bytes;
         let is_much = bytes >= HIBERNATION_BYTES_MIN.min(paging::hot_bytes() as u64);
-        let is_possible = |shelf: &&Arc<Shelf>| is_tidy && is_much && shelf.has_room(bytes);
+        // What lies in files is left where it is.
+        let Footprint { index_bytes, record_bytes, lease_bytes, .. } = store.footprint();
+        let written = index_bytes + record_bytes + lease_bytes;
+        let is_possible = |shelf: &&Arc<Shelf>| is_tidy && is_much && shelf.has_room(written);
         let Some(shelf) = self.shelf.as_ref().filter(is_possible) else { return Ok(false) };
         self.waiting.drain(..).for_each(|volume| store.settle(volume, self.replacements));
         let durable = match self.rebuild || store.replacements() != self.replacements {
@@ -1104,19 +1123,46 @@ fn rebuild(engine: &mut dyn Engine, batch: &mut WriteBatch, view: &View) -> Resu
     batch.delete(&engine::meta_key(META_KEY));
     engine.write(batch)?;
     batch.clear();
-    let records = view.records();
-    let entries = page::entries(&records);
-    let mut is_there = vec![false; entries.len()];
-    let mut expected = Vec::new();
+    let mut records = view.in_order(Use::Bytes).peekable();
     let mut from = engine::REVISIONS_START.to_vec();
     loop {
+        let (mut part, mut bytes) = (Vec::<Placed<'_>>::new(), 0);
+        // Pages are not parted.
+        while let Some(record) = records.next_if(|(revision, ..)| {
+            part.len() < REBUILT_RECORDS && bytes < REBUILT_BYTES
+                || part.last().is_some_and(|(last, ..)| PageKey::of(last.main) == PageKey::of(revision.main))
+        }) {
+            bytes += record.2.size();
+            part.push(record);
+        }
+        let Some((next, ..)) = records.peek() else {
+            return rebuild_part(engine, batch, &part, from, engine::REVISIONS_END);
+        };
+        let to = PageKey::of(next.main).least_key();
+        rebuild_part(engine, batch, &part, std::mem::replace(&mut from, to.to_vec()), &to)?;
+        engine.relieve(HELD_BYTES_MAX)?;
+    }
+}
+
+/// Lets the engine have these records, and no others, at `from <= key < to`.
+fn rebuild_part(
+    engine: &mut dyn Engine,
+    batch: &mut WriteBatch,
+    records: &[Placed<'_>],
+    mut from: Vec<u8>,
+    to: &[u8],
+) -> Result<(), engine::Error> {
+    let entries = page::entries(records);
+    let mut is_there = vec![false; entries.len()];
+    let mut expected = Vec::new();
+    loop {
         let mut last = None;
-        engine.scan(&from, engine::REVISIONS_END, &mut |key, value| {
+        engine.scan(&from, to, &mut |key, value| {
             match entries.binary_search_by(|entry| entry.key().cmp(key)) {
                 // What is there but different is overwritten below.
                 Ok(place) => {
                     expected.clear();
-                    entries[place].value(&records, &mut expected);
+                    entries[place].value(records, &mut expected);
                     is_there[place] = expected == value;
                 }
                 Err(_) => batch.delete(key),
@@ -1136,7 +1182,7 @@ fn rebuild(engine: &mut dyn Engine, batch: &mut WriteBatch, view: &View) -> Resu
     }
     for (entry, _) in entries.iter().zip(is_there).filter(|(_, is_there)| !is_there) {
         expected.clear();
-        entry.value(&records, &mut expected);
+        entry.value(records, &mut expected);
         batch.put(entry.key(), &expected);
         if batch.bytes() >= CHUNK_BYTES {
             engine.write(batch)?;

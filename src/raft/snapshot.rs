@@ -21,10 +21,9 @@ use super::applied_state::{AppliedState, LoadedState};
 use super::replica::Replica;
 use super::types::TypeConfig;
 use crate::mutants::{Mutant, planted};
-use crate::paging;
 use crate::proto::{Record, leasepb};
 use crate::state::meta::Meta;
-use crate::state::{Keep, Revision, Store, View};
+use crate::state::{Keep, Revision, Store, Use, View};
 use crate::storage::engine::RevisionKey;
 use crate::storage::etcd_file::{self, Bucket, ConfState, Finished, Layout, Manner, SnapshotReader, SnapshotWriter};
 use crate::storage::fs::{Disk, File};
@@ -35,8 +34,6 @@ pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 /// Keys of our bucket.
 const APPLIED_STATE_KEY: &[u8] = b"mark";
 const META_KEY: &[u8] = b"state";
-/// Records that are asked of the disk together, when memory is short.
-const CALLED_AHEAD: usize = 256;
 /// From this length on a file is compared with its hash while it is read, on a thread of its own.
 const VERIFIED_BESIDE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 8 << 20 };
 
@@ -89,30 +86,26 @@ impl StateView {
         manner: Manner,
         mut note: impl FnMut(&Record, u64) -> io::Result<()>,
     ) -> Result<Finished, etcd_file::Error> {
-        let records = self.view.records();
-        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.measure(&records), manner)?;
+        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.measure(), manner)?;
         let write_error = etcd_file::io("write", path);
-        self.put_into(&mut file, &records, true, |record, bytes| note(record, bytes).map_err(&write_error))?;
+        self.put_into(&mut file, Use::Bytes, |record, bytes| note(record, bytes).map_err(&write_error))?;
         file.finish()
     }
 
-    /// Writes everything, with the records that the view has, into a file or a stream; `reads` says whether it wants their bytes.
+    /// Writes everything, with the records that the view has, into a file or a stream, which may want only their sizes.
     fn put_into(
         &self,
         file: &mut SnapshotWriter,
-        records: &[(Revision, bool, Record)],
-        reads: bool,
+        wanted: Use,
         mut note: impl FnMut(&Record, u64) -> Result<(), etcd_file::Error>,
     ) -> Result<(), etcd_file::Error> {
         put(file, &self.applied_state, &self.meta, |file| {
-            for (place, (revision, tombstone, record)) in records.iter().enumerate() {
-                if reads && paging::is_crowded() && place.is_multiple_of(CALLED_AHEAD) {
-                    records[place..].iter().take(CALLED_AHEAD).for_each(|(.., record)| record.call_for());
-                }
-                let key = RevisionKey { main: revision.main, sub: revision.sub, tombstone: *tombstone };
+            for (revision, tombstone, record) in self.view.in_order(wanted) {
+                let key = RevisionKey { main: revision.main, sub: revision.sub, tombstone };
                 // etcd's record of a deletion is the bare key.
                 let bare = tombstone.then(|| Record::tombstone(record.key(), 0));
-                let bytes = bare.as_ref().unwrap_or(record).as_bytes();
+                let written = bare.as_ref().unwrap_or(record);
+                let bytes = if wanted == Use::Sizes { written.unread() } else { written.as_bytes() };
                 file.record(key, bytes)?;
                 note(record, bytes.len() as u64)?;
             }
@@ -126,12 +119,11 @@ impl StateView {
         self,
         mut look: impl FnMut(&Record) -> io::Result<()> + Send + 'static,
     ) -> (u64, impl FnOnce(Box<dyn Write + Send>) -> Result<(), etcd_file::Error>) {
-        let records = self.view.records();
-        let layout = self.measure(&records);
+        let layout = self.measure();
         let write = move |to: Box<dyn Write + Send>| -> Result<(), etcd_file::Error> {
             let mut file = SnapshotWriter::streaming(to, &layout)?;
             let read_error = etcd_file::io("read", Path::new("records"));
-            self.put_into(&mut file, &records, true, |record, _| look(record).map_err(&read_error))?;
+            self.put_into(&mut file, Use::Bytes, |record, _| look(record).map_err(&read_error))?;
             let written = file.end()?;
             assert_eq!(written, layout, "the same records were measured");
             Ok(())
@@ -140,9 +132,9 @@ impl StateView {
     }
 
     /// What the file looks like.
-    fn measure(&self, records: &[(Revision, bool, Record)]) -> Layout {
+    fn measure(&self) -> Layout {
         let mut measured = SnapshotWriter::measuring();
-        let layout = self.put_into(&mut measured, records, false, |_, _| Ok(())).and_then(|()| measured.end());
+        let layout = self.put_into(&mut measured, Use::Sizes, |_, _| Ok(())).and_then(|()| measured.end());
         layout.expect("nothing is written yet")
     }
 }

@@ -1,7 +1,8 @@
 //! etcd's `HashKV`: one number for what is kept, the same on every member and the same as etcd's for the same content.
 
 use super::event::Revision;
-use super::key_index::{Entry, FETCH, KeyIndex, KeyRange, VersionRef, fetch};
+use super::key_index::{Entry, KeyIndex, KeyRange, VersionRef};
+use super::order::{Placed, Use, in_order};
 use crate::mutants::{Mutant, planted};
 use crate::proto::Record;
 
@@ -32,26 +33,15 @@ pub fn hash_before_compaction(index: &KeyIndex, compact_revision: i64, at: i64) 
 }
 
 fn hash(index: &KeyIndex, compact_revision: i64, at: i64, counted_at: i64) -> u32 {
-    let mut versions: Vec<(Revision, bool, &Record)> = Vec::new();
-    index.for_each(|entry| {
+    let versions = in_order(index, Use::Bytes, |entry| {
         let current = current_at(entry, counted_at).map(VersionRef::revision);
-        for version in entry.versions() {
-            let (revision, tombstone) = (version.revision(), version.is_tombstone());
-            let is_kept = revision.main > compact_revision || (Some(revision) == current && !tombstone);
-            if (revision.main <= at || planted(Mutant::HashOfLater)) && is_kept {
-                versions.push((revision, tombstone, version.record()));
-            }
-        }
+        entry.versions().filter(move |version| {
+            let revision = version.revision();
+            let is_kept = revision.main > compact_revision || (Some(revision) == current && !version.is_tombstone());
+            (revision.main <= at || planted(Mutant::HashOfLater)) && is_kept
+        })
     });
-    versions.sort_unstable_by_key(|(revision, ..)| *revision);
-    let mut hash = crc32c::crc32c(b"key");
-    for versions in versions.chunks(FETCH) {
-        fetch(versions.iter().map(|(.., record)| *record));
-        for (revision, tombstone, record) in versions {
-            hash = add(hash, *revision, *tombstone, record);
-        }
-    }
-    hash
+    versions.fold(crc32c::crc32c(b"key"), |hash, (revision, tombstone, record)| add(hash, revision, tombstone, record))
 }
 
 fn add(hash: u32, revision: Revision, tombstone: bool, record: &Record) -> u32 {
@@ -65,20 +55,16 @@ fn add(hash: u32, revision: Revision, tombstone: bool, record: &Record) -> u32 {
 }
 
 /// The versions that compaction at `compact_revision` keeps, up to `at`, in revision order.
-pub fn kept(index: &KeyIndex, compact_revision: i64, at: i64) -> Vec<(Revision, bool, Record)> {
-    let mut kept = Vec::new();
-    index.for_each(|entry| {
+pub fn kept(index: &KeyIndex, compact_revision: i64, at: i64, wanted: Use) -> impl Iterator<Item = Placed<'_>> {
+    in_order(index, wanted, move |entry| {
         let keeper = current_at(entry, compact_revision)
             .filter(|version| !version.is_tombstone() || version.revision().main == compact_revision)
             .map(VersionRef::revision);
-        let versions = entry.versions().filter(|version| {
+        entry.versions().filter(move |version| {
             let revision = version.revision();
             revision.main <= at && (revision.main > compact_revision || Some(revision) == keeper)
-        });
-        kept.extend(versions.map(|version| (version.revision(), version.is_tombstone(), version.record().clone())));
-    });
-    kept.sort_unstable_by_key(|(revision, _, _)| *revision);
-    kept
+        })
+    })
 }
 
 /// The newest version of a key at main revision `at`.

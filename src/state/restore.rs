@@ -1,4 +1,7 @@
 //! Rebuilding a store from its records and its [`Meta`].
+//!
+//! An index is made quickest of versions that are sorted by key, but these take more memory meanwhile than it does itself. So that is done
+//! with the first ones only, and all further ones are written to it as they come.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +9,8 @@ use super::alarm::Alarms;
 use super::auth::Auth;
 use super::event::Revision;
 use super::history::History;
-use super::key_index::{Builder, FETCH, HEAD_BYTES, Version, Versions, fetch, head};
-use super::lease::Leases;
+use super::key_index::{Builder, FETCH, HEAD_BYTES, KeyIndex, Version, Versions, fetch, head};
+use super::lease::{LeaseMove, Leases};
 use super::meta::{Meta, RestoreError};
 use super::store::{Data, Sizes, Store};
 use super::volume::{Item, Packing, Volume};
@@ -15,6 +18,9 @@ use crate::proto::Record;
 
 /// Bytes of a volume in which restored records lie.
 const VOLUME_BYTES: usize = if cfg!(test) { 64 } else { 4 << 20 };
+
+/// Versions that are sorted at most, at 52 bytes each.
+const SORTED_MAX: usize = if cfg!(any(test, feature = "simulation")) { 16 } else { 1 << 21 };
 
 /// Says where a volume's bytes are to lie.
 pub type Keep = Box<dyn FnMut(Packing) -> Volume + Send>;
@@ -25,7 +31,9 @@ pub struct Restore {
     keep: Keep,
     packing: Packing,
     volumes: Vec<Volume>,
+    /// In revision order, as long as there is no index.
     versions: Vec<Version>,
+    indexed: Option<Indexed>,
     last: Option<Revision>,
     /// Whether a record came that is newer than the state to be rebuilt.
     is_full: bool,
@@ -35,7 +43,7 @@ impl Restore {
     /// Nothing but [`Store::meta`]. The records will lie where `keep` puts them.
     pub fn new(meta: Meta, keep: Keep) -> Self {
         let (packing, volumes, versions) = Default::default();
-        Self { meta, keep, packing, volumes, versions, last: None, is_full: false }
+        Self { meta, keep, packing, volumes, versions, indexed: None, last: None, is_full: false }
     }
 
     /// Adds the next record in revision order; those newer than `meta.revision` are ignored.
@@ -46,7 +54,7 @@ impl Restore {
         if self.is_full {
             return Ok(());
         }
-        if u32::try_from(revision.sub).is_err() {
+        if revision.main < 0 || u32::try_from(revision.sub).is_err() {
             return Err(RestoreError::Revision(revision));
         }
         if let Some(after) = self.last.filter(|after| revision <= *after) {
@@ -84,9 +92,7 @@ impl Restore {
         if !self.packing.is_empty() {
             self.put_away();
         }
-        let versions = items.iter().map(|item| Version::new(item.record.clone(), item.revision, item.is_tombstone));
-        self.versions.extend(versions);
-        self.volumes.push(volume.clone());
+        self.add(volume, items.iter().cloned());
         self.last = items.last().map(|item| item.revision).or(self.last);
         true
     }
@@ -96,15 +102,44 @@ impl Restore {
         if !self.packing.is_empty() {
             self.put_away();
         }
-        let order = by_key(&self.versions);
-        Store::build(self.meta, self.versions, &order, self.volumes)
+        let Self { meta, volumes, versions, indexed, .. } = self;
+        let Indexed { mut index, leases, sizes } = indexed.unwrap_or_else(|| Indexed::of(&meta, &versions));
+        drop((index.forget_reshapings(meta.compact_revision), index.shorten_reshapings()));
+        let data = Data {
+            index,
+            revision: meta.revision.max(1),
+            compact_revision: meta.compact_revision.max(0),
+            history: History::of(&volumes, meta.compact_revision),
+            volumes,
+            sizes,
+            alarms: Alarms::new(&meta.alarms),
+            members: meta.members.into_iter().map(|member| (member.id, member)).collect::<BTreeMap<_, _>>(),
+            downgrade: meta.downgrade,
+            replacements: 0,
+        };
+        Store::from_parts(leases, data, Auth::new(meta.auth))
     }
 
     fn put_away(&mut self) {
         let volume = (self.keep)(std::mem::take(&mut self.packing));
-        let items = volume.items(i64::MIN);
-        self.versions.extend(items.map(|item| Version::new(item.record, item.revision, item.is_tombstone)));
-        self.volumes.push(volume);
+        self.add(&volume, volume.items(i64::MIN));
+    }
+
+    fn add(&mut self, volume: &Volume, items: impl Iterator<Item = Item>) {
+        for Item { revision, is_tombstone, record } in items {
+            if self.versions.len() == SORTED_MAX {
+                self.indexed = Some(Indexed::of(&self.meta, &std::mem::take(&mut self.versions)));
+            }
+            let version = Version::new(record, revision, is_tombstone);
+            match &mut self.indexed {
+                Some(indexed) => indexed.write(version),
+                None => self.versions.push(version),
+            }
+        }
+        if let Some(indexed) = &mut self.indexed {
+            drop(indexed.index.shorten_reshapings());
+        }
+        self.volumes.push(volume.clone());
     }
 }
 
@@ -137,9 +172,18 @@ impl Store {
         }
         Ok(restore.finish())
     }
+}
 
-    /// `versions` in revision order; `order` their places by key, then revision.
-    fn build(meta: Meta, versions: Vec<Version>, order: &[u32], volumes: Vec<Volume>) -> Self {
+/// What follows from the versions so far.
+struct Indexed {
+    index: KeyIndex,
+    leases: Leases,
+    sizes: Sizes,
+}
+
+impl Indexed {
+    /// Of versions in revision order.
+    fn of(meta: &Meta, versions: &[Version]) -> Self {
         let mut keys = Keys {
             index: Builder::default(),
             leases: Leases::new(&meta.leases),
@@ -147,7 +191,7 @@ impl Store {
             open: None,
             reshaping: vec![false; versions.len()],
         };
-        for places in order.chunks(FETCH) {
+        for places in by_key(versions).chunks(FETCH) {
             fetch(places.iter().map(|place| versions[*place as usize].record()));
             for &place in places {
                 keys.push(place as usize, versions[place as usize].clone());
@@ -161,20 +205,26 @@ impl Store {
         {
             index.note_reshaping(version);
         }
-        drop(index.shorten_reshapings());
-        let data = Data {
-            index,
-            revision: meta.revision.max(1),
-            compact_revision: meta.compact_revision.max(0),
-            history: History::of(&volumes, meta.compact_revision),
-            volumes,
-            sizes: keys.sizes,
-            alarms: Alarms::new(&meta.alarms),
-            members: meta.members.into_iter().map(|member| (member.id, member)).collect::<BTreeMap<_, _>>(),
-            downgrade: meta.downgrade,
-            replacements: 0,
-        };
-        Self::from_parts(keys.leases, data, Auth::new(meta.auth))
+        Self { index, leases: keys.leases, sizes: keys.sizes }
+    }
+
+    /// Adds a version that is newer than all others.
+    fn write(&mut self, version: Version) {
+        let Self { index, leases, sizes } = self;
+        let record = version.record().clone();
+        record.count_in();
+        *if version.is_tombstone() { &mut sizes.history_bytes } else { &mut sizes.live_bytes } += bytes(&version);
+        index.write(record.key(), |entry| {
+            let before = entry.and_then(|entry| entry.live());
+            let superseded_bytes = before.map_or(0, |before| before.size() as u64);
+            sizes.live_bytes -= superseded_bytes;
+            sizes.history_bytes += superseded_bytes;
+            if !leases.is_empty() {
+                let (from, to) = (before.map_or(0, Record::lease), record.lease());
+                leases.follow(&[LeaseMove { record: record.clone(), from, to }]);
+            }
+            version
+        });
     }
 }
 

@@ -10,6 +10,7 @@ use super::error::Error;
 use super::event::Revision;
 use super::hash::{self, HashKv};
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
+use super::order::{Placed, Use};
 use super::range::Reader;
 use super::txn;
 use crate::paging;
@@ -130,9 +131,14 @@ impl View {
     }
 
     /// Every record that is kept, tombstones included, in revision order: what a snapshot holds. Independent of how far
-    /// physical compaction has come.
+    /// physical compaction has come. It takes 14 MB of memory, or 1.7 bytes for each if that is more.
+    pub fn in_order(&self, wanted: Use) -> impl Iterator<Item = Placed<'_>> {
+        hash::kept(&self.index, self.compact_revision, self.revision, wanted)
+    }
+
+    /// The same all at once, at 40 bytes each: for tests, which compare them.
     pub fn records(&self) -> Vec<(Revision, bool, Record)> {
-        hash::kept(&self.index, self.compact_revision, self.revision)
+        self.in_order(Use::Sizes).map(|(revision, tombstone, record)| (revision, tombstone, record.clone())).collect()
     }
 
     /// Hashes what is kept up to `revision` (0 = the view's newest), as etcd does.

@@ -415,6 +415,11 @@ impl PageKey {
         self.0 & !(PAGE_REVISIONS - 1)
     }
 
+    /// What lies before the keys of all its revisions and its own, and behind those of the pages before.
+    pub fn least_key(&self) -> [u8; 8] {
+        self.first().to_be_bytes()
+    }
+
     /// The bytes; compare as the pages do.
     pub fn encode(&self) -> EncodedKey {
         let mut bytes = [0; RevisionKey::TOMBSTONE_BYTES];

@@ -1,10 +1,14 @@
 //! Rebuilding the state from an engine. Long records stay where they are: the file that has them is mapped, and is a volume of the
 //! state as it is, unless the engine has something else for its revisions. Then they are copied, like short ones.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::ControlFlow;
+use std::panic::resume_unwind;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
+use std::thread;
 
 use bytes::Bytes;
 
@@ -16,6 +20,10 @@ use crate::state::meta::Meta;
 use crate::state::{Item, Restore, Revision, Volume};
 use crate::storage::engine::{self, Engine, Found, PageKey, RevisionKey, Stored};
 use crate::storage::shelf::Shelf;
+
+/// So many bytes of entries are handed from the thread that reads them to the one that uses them at a time, and so many such parts may wait.
+const PART_BYTES: usize = if cfg!(test) { 100 } else { 256 << 10 };
+const PARTS_MAX: usize = 32;
 
 /// Rebuilds the state from an engine, with its records on the shelf if there is one; `None` when it is empty.
 ///
@@ -33,34 +41,78 @@ pub fn load(engine: &dyn Engine, shelf: Option<&Arc<Shelf>>) -> io::Result<Optio
         .ok_or_else(|| invalid("it has an applied index but no state"))?;
     let meta = Meta::decode(&meta).map_err(io::Error::other)?;
     let restore = Restore::new(meta, keep_on(shelf.cloned()));
-    let mut loading = Loading { engine, shelf, restore, open: None, opened: BTreeSet::new() };
-    let (mut short, mut long) = (Vec::new(), Vec::new());
-    let mut page = None;
-    let mut visit = |key: &[u8], found: Found<'_>| {
-        let next = PageKey::at(key);
-        if page != next {
-            page = next;
-            loading.add(&mut short, &mut long)?;
-        }
-        match found {
-            Found::Value(value) => page::read(key, value, &mut short)?,
-            Found::Stored(stored) => {
-                let key = RevisionKey::decode(key).ok_or_else(|| invalid("a page lies in a file"))?;
-                long.push((Revision { main: key.main, sub: key.sub }, key.tombstone, stored));
-            }
-        }
-        io::Result::Ok(ControlFlow::Continue(()))
-    };
-    let refuse = |error| engine::Error::Visitor(Box::new(error));
-    let (from, to) = (engine::REVISIONS_START, engine::REVISIONS_END);
-    let scanned = match shelf {
-        Some(_) => engine.scan_unread(from, to, &mut |key, found| visit(key, found).map_err(refuse)),
-        None => engine.scan(from, to, &mut |key, value| visit(key, Found::Value(value)).map_err(refuse)),
-    };
-    scanned.map_err(io::Error::other)?;
-    loading.add(&mut short, &mut long)?;
+    let (files, page, short, long, open, opened) = Default::default();
+    let mut loading = Loading { shelf, files, page, short, long, restore, open, opened };
+    if cfg!(feature = "simulation") {
+        scan(engine, shelf.is_some(), |part| loading.take(part))?;
+    } else {
+        scan_beside(engine, &mut loading)?;
+    }
+    loading.add()?;
     loading.close()?;
     Ok(Some(LoadedState { store: loading.restore.finish(), applied_state }))
+}
+
+/// Reads the engine here, while another thread makes a state of it.
+fn scan_beside(engine: &dyn Engine, loading: &mut Loading<'_>) -> io::Result<()> {
+    let has_shelf = loading.shelf.is_some();
+    let (give, parts) = sync_channel(PARTS_MAX);
+    thread::scope(|scope| {
+        // It has the name of this one, by which whoever waits for the engine sees that something is being done.
+        let taking = thread::Builder::new()
+            .spawn_scoped(scope, || parts.into_iter().try_for_each(|part| loading.take(part)))
+            .map_err(|error| io::Error::new(io::ErrorKind::OutOfMemory, error))?;
+        let scanned =
+            scan(engine, has_shelf, move |part| give.send(part).map_err(|_| io::ErrorKind::BrokenPipe.into()));
+        // If it has ended early, it says why.
+        taking.join().unwrap_or_else(|panic| resume_unwind(panic)).and(scanned)
+    })
+}
+
+/// Hands on all entries of revisions; those in files unread, if somebody `maps` these.
+fn scan(engine: &dyn Engine, maps: bool, mut hand_on: impl FnMut(Part) -> io::Result<()>) -> io::Result<()> {
+    let mut part = Part::default();
+    let mut visit = |key: &[u8], found: Found<'_>| {
+        part.push(engine, key, found);
+        if part.bytes.len() >= PART_BYTES {
+            let next = Part { bytes: Vec::with_capacity(2 * PART_BYTES), ..Part::default() };
+            hand_on(std::mem::replace(&mut part, next)).map_err(|error| engine::Error::Visitor(Box::new(error)))?;
+        }
+        Ok(ControlFlow::Continue(()))
+    };
+    let (from, to) = (engine::REVISIONS_START, engine::REVISIONS_END);
+    let scanned = match maps {
+        true => engine.scan_unread(from, to, &mut visit),
+        false => engine.scan(from, to, &mut |key, value| visit(key, Found::Value(value))),
+    };
+    scanned.map_err(io::Error::other)?;
+    hand_on(part)
+}
+
+/// Entries of the engine that follow each other.
+#[derive(Default)]
+struct Part {
+    /// Of each the key, and its value unless that lies in a file.
+    bytes: Vec<u8>,
+    /// How long key and value are.
+    entries: Vec<(usize, usize, Option<Stored>)>,
+    /// Where the files are that they name.
+    files: BTreeMap<u32, Option<PathBuf>>,
+}
+
+impl Part {
+    fn push(&mut self, engine: &dyn Engine, key: &[u8], found: Found<'_>) {
+        let (value, stored) = match found {
+            Found::Value(value) => (value, None),
+            Found::Stored(stored) => {
+                self.files.entry(stored.file).or_insert_with(|| engine.file(stored.file));
+                (&[][..], Some(stored))
+            }
+        };
+        self.bytes.extend_from_slice(key);
+        self.bytes.extend_from_slice(value);
+        self.entries.push((key.len(), value.len(), stored));
+    }
 }
 
 fn invalid(reason: &str) -> io::Error {
@@ -80,8 +132,13 @@ enum Value {
 }
 
 struct Loading<'a> {
-    engine: &'a dyn Engine,
     shelf: Option<&'a Arc<Shelf>>,
+    /// The engine's, by their numbers.
+    files: BTreeMap<u32, Option<PathBuf>>,
+    /// The neighbouring revisions at hand, and their records so far.
+    page: Option<PageKey>,
+    short: Vec<(Revision, bool, Record)>,
+    long: Vec<(Revision, bool, Stored)>,
     restore: Restore,
     open: Option<OpenFile>,
     /// The files that were ever open.
@@ -98,18 +155,36 @@ struct OpenFile {
 }
 
 impl Loading<'_> {
-    /// Adds the records of neighbouring revisions, which follow all those before.
-    fn add(
-        &mut self,
-        short: &mut Vec<(Revision, bool, Record)>,
-        long: &mut Vec<(Revision, bool, Stored)>,
-    ) -> io::Result<()> {
+    /// Takes entries that follow all those before.
+    fn take(&mut self, part: Part) -> io::Result<()> {
+        self.files.extend(part.files);
+        let mut rest = &part.bytes[..];
+        for (key_bytes, value_bytes, stored) in part.entries {
+            let (entry, behind) = rest.split_at(key_bytes + value_bytes);
+            let (key, value) = entry.split_at(key_bytes);
+            rest = behind;
+            if std::mem::replace(&mut self.page, PageKey::at(key)) != self.page {
+                self.add()?;
+            }
+            match stored {
+                None => page::read(key, value, &mut self.short)?,
+                Some(stored) => {
+                    let key = RevisionKey::decode(key).ok_or_else(|| invalid("a page lies in a file"))?;
+                    self.long.push((Revision { main: key.main, sub: key.sub }, key.tombstone, stored));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the records of the revisions at hand.
+    fn add(&mut self) -> io::Result<()> {
+        let Self { short, long, restore, .. } = self;
         if long.is_empty() && self.open.is_none() {
             // Those with an entry of their own lie before the page of the others.
             short.sort_by_key(|(revision, ..)| *revision);
-            return short
-                .drain(..)
-                .try_for_each(|(revision, tombstone, record)| self.push(revision, tombstone, record));
+            let push = |(revision, tombstone, record)| restore.push::<io::Error>(revision, tombstone, record);
+            return short.drain(..).try_for_each(push).map_err(io::Error::other);
         }
         let read = short.drain(..).map(|(revision, is_tombstone, record)| Change {
             revision,
@@ -194,7 +269,7 @@ impl Loading<'_> {
     }
 
     fn map(&self, number: u32) -> io::Result<Bytes> {
-        let (Some(shelf), Some(path)) = (self.shelf, self.engine.file(number)) else {
+        let (Some(shelf), Some(path)) = (self.shelf, self.files.get(&number).cloned().flatten()) else {
             return Err(invalid("it has no such file"));
         };
         let shared = shelf.share(&path);

@@ -11,7 +11,7 @@ use std::collections::btree_map::Entry as MapEntry;
 use std::io;
 
 use crate::proto::Record;
-use crate::state::Revision;
+use crate::state::{Placed, Revision};
 use crate::storage::engine::{self, EncodedKey, Engine, PAGE_REVISIONS, PageKey, RevisionKey, Stored, WriteBatch};
 
 /// Longest record of a page …
@@ -22,9 +22,6 @@ const SUBS_MAX: i64 = 4;
 const TOMBSTONE: u8 = 1 << 7;
 const MAIN_BITS: u32 = PAGE_REVISIONS.trailing_zeros();
 const HEAD_BYTES: usize = 3;
-
-/// A record at its place in MVCC time; the flag says whether it is a tombstone.
-pub(super) type Placed<'a> = (Revision, bool, &'a Record);
 
 fn is_paged(revision: Revision, record: &[u8]) -> bool {
     revision.sub < SUBS_MAX && record.len() <= RECORD_BYTES_MAX
@@ -248,7 +245,7 @@ impl Entry {
     }
 
     /// Writes its value behind what the buffer holds.
-    pub(super) fn value(&self, records: &[(Revision, bool, Record)], value: &mut Vec<u8>) {
+    pub(super) fn value(&self, records: &[Placed<'_>], value: &mut Vec<u8>) {
         let is_page = PageKey::decode(&self.key).is_some();
         for (revision, tombstone, record) in self.records.iter().map(|&at| &records[at as usize]) {
             match is_page {
@@ -260,7 +257,7 @@ impl Entry {
 }
 
 /// The entries of records that ascend, in the order of their keys.
-pub(super) fn entries(records: &[(Revision, bool, Record)]) -> Vec<Entry> {
+pub(super) fn entries(records: &[Placed<'_>]) -> Vec<Entry> {
     let mut entries: Vec<Entry> = Vec::new();
     let mut page: Option<Entry> = None;
     for ((revision, tombstone, record), at) in records.iter().zip(0..) {
@@ -353,6 +350,7 @@ mod tests {
                 laid_out.push((key.to_vec(), value.to_vec()));
                 Ok(std::ops::ControlFlow::Continue(()))
             }).unwrap();
+            let expected: Vec<Placed<'_>> = expected.iter().map(|(at, tombstone, record)| (*at, *tombstone, record)).collect();
             let entries: Vec<_> = entries(&expected)
                 .iter()
                 .map(|entry| {

@@ -153,7 +153,7 @@ fn holds(disk: &Mutex<MemoryEngine>, store: &Store, index: u64) -> bool {
     loaded.applied_state.log_id == applied_state(index).log_id
         && loaded.store.meta() == store.meta()
         && loaded.store.view().records() == records
-        && keys == page::entries(&records).len()
+        && keys == page::entries(&store.view().in_order(Use::Sizes).collect::<Vec<_>>()).len()
 }
 
 fn install(replica: &Replica, store: &Store) {
