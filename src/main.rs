@@ -304,6 +304,7 @@ async fn run(
         reason = &mut asked => {
             tracing::info!(signal = reason, "received signal; shutting down");
             tell_manager("STOPPING=1");
+            stop::allow(server.more_time_to_end());
             stop::in_time(server.shutdown()).await;
             Ok(())
         }
@@ -360,6 +361,7 @@ fn block_on(member: impl Future<Output = Result<(), String>>) -> ExitCode {
         Err(error) => return complain(&format!("cannot start the runtime: {error}")),
     };
     runtime.spawn(pages::grow());
+    runtime.spawn(pages::shed());
     match runtime.block_on(member) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -49,6 +49,11 @@ pub fn set_memory(bytes: u64) {
     MEMORY_BYTES.store(bytes, Ordering::Relaxed);
 }
 
+/// What [`set_memory`] was told.
+pub fn memory_bytes() -> u64 {
+    MEMORY_BYTES.load(Ordering::Relaxed)
+}
+
 /// Says how much of that memory records may take at most.
 pub fn set_hot_bytes_max(bytes: u64) {
     HOT_BYTES_MAX.store(bytes, Ordering::Relaxed);

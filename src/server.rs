@@ -612,6 +612,11 @@ impl Server {
         self.stop().await;
     }
 
+    /// How much longer than usual [`Server::shutdown`] may take: nothing up to two million keys, 20 s at most.
+    pub fn more_time_to_end(&self) -> Duration {
+        raft::checkpoint::more_time_to_end(self.node.store().sizes().keys)
+    }
+
     /// Gives the leadership, if this member has it, to another that takes it in time.
     pub(crate) async fn hand_over(&self, at_most: Duration) {
         let node = self.node.clone();

@@ -3,7 +3,7 @@
 //! Huge pages saved a busy member a seventh of its CPU a put when it held half a gigabyte, and nothing that could be measured
 //! with 90 or 150 MB (benches/HISTORY.md). They cost memory: the allocator's first ones hold mostly nothing, 24 MB in a member that
 //! has no data, and the system makes huge pages of what has been given back in between. So they are off until the process has
-//! used [`SMALL_BYTES`]; whatever it uses from then on comes in huge pages.
+//! used [`SMALL_BYTES`]; whatever it uses from then on comes in huge pages, unless it has little more than that.
 
 use std::time::Duration;
 
@@ -11,9 +11,13 @@ use kelson::reserve::memory;
 
 /// Below this their gain is too small to see; files that the process reads do not count.
 const SMALL_BYTES: u64 = 512 << 20;
+/// They are off again when the process uses this part of what it may have.
+const USED_ONE_IN: u64 = 4;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// By then a member has started and opened its checkpoint's engine for the first time, or it waits for others.
 const START: Duration = Duration::from_secs(10);
+/// The last time is after a day.
+const SHEDDINGS: u32 = 14;
 /// The allocator's option for the milliseconds after which it gives back what is free, and their number. Its own default, a
 /// second, is rarely reached before the next call comes, and after a burst there may be none: it would keep fifty megabytes.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
@@ -46,16 +50,26 @@ pub fn start_large() {
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, -1) }
 }
 
-/// Returns when the process is large.
+/// Allows huge pages while the process is large, and far from its limit.
 pub async fn grow() {
     tokio::time::sleep(START).await;
-    if let Err(error) = forget_start() {
-        tracing::debug!(%error, "the program's pages stay in memory");
+    let near_bytes = memory::allowed_bytes() / USED_ONE_IN;
+    for (below_bytes, is_allowed) in [(SMALL_BYTES, SMALL_BYTES < near_bytes), (near_bytes, false)] {
+        while memory::used_bytes().is_some_and(|bytes| bytes < below_bytes) {
+            tokio::time::sleep(INTERVAL).await;
+        }
+        allow(is_allowed);
     }
-    while memory::used_bytes().is_some_and(|bytes| bytes < SMALL_BYTES) {
-        tokio::time::sleep(INTERVAL).await;
+}
+
+/// Lets go of the program's own pages after the start, and again each time the process has become twice as old: clients have a start, too.
+pub async fn shed() {
+    for doublings in 0..SHEDDINGS {
+        tokio::time::sleep(START * 2_u32.pow(doublings.saturating_sub(1))).await;
+        if let Err(error) = forget_start() {
+            tracing::debug!(%error, "the program's pages stay in memory");
+        }
     }
-    allow(true);
 }
 
 /// Lets go of the program's own pages, most of which only the start needed: ten megabytes. What is called again is still in the

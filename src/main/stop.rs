@@ -1,9 +1,11 @@
 //! Waits for the signals that ask a member to stop, and sees to it that it then stops soon, whatever state it is in.
 //!
 //! Ending without ado is always safe: whatever was acknowledged is in the log. An orderly end only spares others time, so
-//! it may take [`ORDERLY_STOP_MAX`] and no more, and a member that does not serve yet has nobody to spare.
+//! it may take [`ORDERLY_STOP_MAX`] and no more, and a member that does not serve yet has nobody to spare. Only one with millions of keys is
+//! [allowed](allow) more, to leave their index to the next process.
 
 use std::io;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use kelson::mutants::{Mutant, planted};
@@ -18,6 +20,18 @@ const ORDERLY_STOP_MAX: Duration = Duration::from_millis(1800);
 /// When the process ends whatever it does, from the first signal on, and from the second.
 const STOP_MAX: Duration = Duration::from_millis(1950);
 const SECOND_STOP_MAX: Duration = Duration::from_millis(100);
+
+/// What is added to the limits after the first signal.
+static MORE_TIME: OnceLock<Duration> = OnceLock::new();
+
+/// Gives the stop that has just begun more time.
+pub fn allow(more: Duration) {
+    MORE_TIME.get_or_init(|| more);
+}
+
+fn more_time() -> Duration {
+    MORE_TIME.get().copied().unwrap_or_default()
+}
 
 /// Ends the process in time also where nothing else runs any more: whoever writes a line of the log waits for as long as nobody reads it.
 /// That takes a thread which writes none. To be called behind [`asked`], or a signal between the two is heard here alone.
@@ -39,8 +53,13 @@ pub fn at_the_latest() {
 async fn last_moment() -> io::Result<i32> {
     let (mut terminate, mut interrupt) = signals()?;
     next(&mut terminate, &mut interrupt).await;
-    if tokio::time::timeout(STOP_MAX, next(&mut terminate, &mut interrupt)).await.is_err() {
-        return Ok(0);
+    let time_is_up = async {
+        tokio::time::sleep(STOP_MAX).await;
+        tokio::time::sleep(more_time()).await;
+    };
+    tokio::select! {
+        () = time_is_up => return Ok(0),
+        _ = next(&mut terminate, &mut interrupt) => {}
     }
     tokio::time::sleep(SECOND_STOP_MAX).await;
     Ok(TOLD_TWICE)
@@ -89,8 +108,9 @@ pub async fn unless<T>(asked: impl Future<Output = &'static str>, start: impl Fu
 /// Waits for an orderly end, and ends the process without it when it takes too long: nobody who could take the leadership,
 /// or calls that wait for a quorum.
 pub async fn in_time(end: impl Future<Output = ()>) {
-    if tokio::time::timeout(ORDERLY_STOP_MAX, end).await.is_err() {
-        tracing::warn!(limit = ?ORDERLY_STOP_MAX, "not everything was in order by the time limit; stopping at once");
+    let limit = ORDERLY_STOP_MAX + more_time();
+    if tokio::time::timeout(limit, end).await.is_err() {
+        tracing::warn!(?limit, "not everything was in order by the time limit; stopping at once");
         std::process::exit(0);
     }
 }

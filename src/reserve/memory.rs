@@ -23,6 +23,11 @@ pub fn limit_bytes(configured: u64) -> u64 {
     known.min().unwrap_or(UNKNOWN_BYTES)
 }
 
+/// That limit, as the member that was started last in this process has found it; no limit before.
+pub fn allowed_bytes() -> u64 {
+    crate::paging::memory_bytes()
+}
+
 /// Where the limits are of the control groups that a process is in, and of those around them, by its page in `/proc`.
 fn limit_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();

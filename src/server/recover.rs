@@ -183,12 +183,14 @@ fn open_on(
         // Of a process that was killed; the log may need the room.
         records.sweep()?;
     }
-    let (log, recovered) = Log::open(of_log(disk.clone()), data_dir.log_dir(), options)?;
+    // Its files are in clear, as memory is: what is encrypted elsewhere stays on the heap.
+    let shelf = Some(records.clone()).filter(|_| cipher.as_ref().is_none_or(|cipher| cipher.current().is_none()));
+    let left = shelf.as_deref().filter(|shelf| hibernation::is_left(shelf));
+    let (log, awake) = while_awaking(left, || Log::open(of_log(disk.clone()), data_dir.log_dir(), options));
+    let (log, recovered) = log?;
     let room = Arc::new(Room::new(disk.clone(), vec![data_dir.state_dir()], DiskReserve::Usual));
     let log = Arc::new(log);
     let span = Span::of(&log, &recovered)?;
-    // Its files are in clear, as memory is: what is encrypted elsewhere stays on the heap.
-    let shelf = Some(records.clone()).filter(|_| cipher.as_ref().is_none_or(|cipher| cipher.current().is_none()));
     let workplace = data_dir.workplace().clone();
     let snapshots = Snapshots::open_at(workplace, disk, data_dir.snapshot_dir(), cipher.as_ref())?;
     if let Some(shelf) = &shelf {
@@ -196,7 +198,7 @@ fn open_on(
     }
     let snapshot_index =
         snapshots.newest_applied_state()?.and_then(|applied_state| applied_state.log_id).map_or(0, |id| id.index);
-    let awake = shelf.as_ref().and_then(|shelf| hibernation::awake(shelf)).filter(|(loaded, durable)| {
+    let awake = awake.filter(|(loaded, durable)| {
         let applied_state = &loaded.applied_state;
         let applied = applied_state.log_id.map_or(0, |id| id.index);
         // openraft purges a log that ends before the state; the checkpoint may need it.
@@ -260,6 +262,20 @@ fn open_on(
         Box::new(move |took| flush_metrics.disk.backend_commit_seconds.observe(took.as_secs_f64())),
     );
     Ok(Opened { data_dir: None, log, recovered, store, applied_state, checkpoint, snapshots, room })
+}
+
+/// Does something while the state that was left on a shelf is read: that and the log take about equally long.
+fn while_awaking<T>(left: Option<&Shelf>, work: impl FnOnce() -> T) -> (T, Option<(LoadedState, Durable)>) {
+    let Some(shelf) = left else { return (work(), None) };
+    let awake = || hibernation::awake(shelf);
+    // A simulation, and tests that count what is asked of the disk, want the same order each time.
+    if cfg!(any(test, feature = "simulation")) {
+        return (work(), awake());
+    }
+    std::thread::scope(|scope| match std::thread::Builder::new().name("awake".to_owned()).spawn_scoped(scope, awake) {
+        Ok(thread) => (work(), thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))),
+        Err(_) => (work(), awake()),
+    })
 }
 
 /// Opens a member of a simulation, whose log and snapshots are on `disk` and whose checkpoint is `engine`, which outlives
