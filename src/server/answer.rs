@@ -189,13 +189,16 @@ impl Pieces {
                     break;
                 }
                 Some(Piece::Records(field, mut records)) => {
-                    frame.reserve(FRAME_BYTES);
+                    frame.reserve(FRAME_BYTES - frame.len());
                     let large = fill(&mut frame, field, &mut records);
-                    if records.len() > 0 {
+                    let is_left = records.len() > 0;
+                    if is_left {
                         self.0.push_front(Piece::Records(field, records));
                     }
                     if let Some(record) = large {
                         self.0.push_front(Piece::Record(record));
+                    } else if is_left {
+                        break;
                     }
                 }
                 None => break,
@@ -205,9 +208,14 @@ impl Pieces {
     }
 }
 
-/// Encodes records until the frame is full or one is too large to be copied: its head is written, it is given back.
+/// Encodes records until the next does not fit into the frame, which would be copied if it grew, or one is too large to be copied: its head
+/// is written, it is given back.
 fn fill(frame: &mut BytesMut, field: u32, records: &mut vec::IntoIter<Record>) -> Option<Record> {
-    while frame.len() < FRAME_BYTES {
+    let fits = |frame: &BytesMut, record: &Record| {
+        let copied = if record.size() >= SHARED_BYTES_MIN { 0 } else { record.size() };
+        frame.len() + with_head(record.size()) - record.size() + copied <= FRAME_BYTES
+    };
+    while fits(frame, records.as_slice().first()?) {
         let record = records.next()?;
         put_head(field, record.size(), frame);
         if record.size() >= SHARED_BYTES_MIN {
@@ -351,7 +359,7 @@ mod tests {
     async fn a_long_answer_comes_in_pieces_that_are_together_what_it_encodes_to() {
         assert_eq!(frames(range(3, 10)).await.len(), 1);
         let sizes = frames(range(10_000, 100)).await;
-        assert!(sizes.len() > 10 && sizes.iter().all(|&size| size < FRAME_BYTES + SHARED_BYTES_MIN), "{sizes:?}");
+        assert!(sizes.len() > 10 && sizes.iter().all(|&size| size <= FRAME_BYTES), "{sizes:?}");
         let sizes = frames(range(5, 1 << 20)).await;
         assert!(sizes.iter().filter(|&&size| size > 1 << 20).count() == 5, "a large record is not copied: {sizes:?}");
     }
