@@ -1,7 +1,7 @@
 //! etcd's `HashKV`: one number for what is kept, the same on every member and the same as etcd's for the same content.
 
 use super::event::Revision;
-use super::key_index::{Entry, KeyIndex, KeyRange, VersionRef};
+use super::key_index::{KeyIndex, KeyRange, VersionRef};
 use super::order::{Placed, Use, in_order};
 use crate::mutants::{Mutant, planted};
 use crate::proto::Record;
@@ -34,12 +34,12 @@ pub fn hash_before_compaction(index: &KeyIndex, compact_revision: i64, at: i64) 
 
 fn hash(index: &KeyIndex, compact_revision: i64, at: i64, counted_at: i64) -> u32 {
     let versions = in_order(index, Use::Bytes, |entry| {
-        let current = current_at(entry, counted_at).map(VersionRef::revision);
-        entry.versions().filter(move |version| {
+        let current = entry.current_at(counted_at).map(VersionRef::revision);
+        move |version: VersionRef<'_>| {
             let revision = version.revision();
             let is_kept = revision.main > compact_revision || (Some(revision) == current && !version.is_tombstone());
             (revision.main <= at || planted(Mutant::HashOfLater)) && is_kept
-        })
+        }
     });
     versions.fold(crc32c::crc32c(b"key"), |hash, (revision, tombstone, record)| add(hash, revision, tombstone, record))
 }
@@ -57,19 +57,15 @@ fn add(hash: u32, revision: Revision, tombstone: bool, record: &Record) -> u32 {
 /// The versions that compaction at `compact_revision` keeps, up to `at`, in revision order.
 pub fn kept(index: &KeyIndex, compact_revision: i64, at: i64, wanted: Use) -> impl Iterator<Item = Placed<'_>> {
     in_order(index, wanted, move |entry| {
-        let keeper = current_at(entry, compact_revision)
+        let keeper = entry
+            .current_at(compact_revision)
             .filter(|version| !version.is_tombstone() || version.revision().main == compact_revision)
             .map(VersionRef::revision);
-        entry.versions().filter(move |version| {
+        move |version: VersionRef<'_>| {
             let revision = version.revision();
             revision.main <= at && (revision.main > compact_revision || Some(revision) == keeper)
-        })
+        }
     })
-}
-
-/// The newest version of a key at main revision `at`.
-fn current_at(entry: Entry<'_>, at: i64) -> Option<VersionRef<'_>> {
-    entry.versions().find(|version| version.revision().main <= at)
 }
 
 /// A revision as a key of etcd's bucket: main and sub as big-endian numbers with `_` between them, `t` behind a

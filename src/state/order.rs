@@ -34,19 +34,25 @@ pub enum Use {
     Sizes,
 }
 
-/// The versions that `select` gives of each entry, oldest first.
-pub fn in_order<'a, I: Iterator<Item = VersionRef<'a>>>(
+/// The versions for which holds what `select` gives for their entry, oldest first.
+pub fn in_order<'a, F: Fn(VersionRef<'a>) -> bool>(
     index: &'a KeyIndex,
     wanted: Use,
-    select: impl Fn(Entry<'a>) -> I,
+    select: impl Fn(Entry<'a>) -> F,
 ) -> impl Iterator<Item = Placed<'a>> {
-    let (runs, versions_each) = runs(index, &select);
+    let (runs, versions_each) = runs(index);
     runs.into_iter().flat_map(move |revisions| {
         let mut versions = Vec::with_capacity(versions_each + versions_each / 8);
         index.for_each(|entry| {
-            if entry.newest().revision() >= revisions.start {
-                versions.extend(select(entry).filter(|version| revisions.contains(&version.revision())));
+            if entry.newest().revision() < revisions.start {
+                return;
             }
+            let is_selected = select(entry);
+            entry.for_each_version(|version| {
+                if revisions.contains(&version.revision()) && is_selected(version) {
+                    versions.push(version);
+                }
+            });
         });
         versions.sort_unstable_by_key(|version| version.revision());
         Run { versions, wanted, next: 0, called: 0, calls_at: 0 }
@@ -54,18 +60,15 @@ pub fn in_order<'a, I: Iterator<Item = VersionRef<'a>>>(
 }
 
 /// The revisions of each run, without gaps, and about how many versions one has.
-fn runs<'a, I: Iterator<Item = VersionRef<'a>>>(
-    index: &'a KeyIndex,
-    select: &impl Fn(Entry<'a>) -> I,
-) -> (Vec<Range<Revision>>, usize) {
+fn runs(index: &KeyIndex) -> (Vec<Range<Revision>>, usize) {
     let (mut sample, mut versions) = (Vec::new(), 0_usize);
     index.for_each(|entry| {
-        for version in select(entry) {
+        entry.for_each_version(|version| {
             versions += 1;
             if versions.is_multiple_of(SAMPLED_ONE_IN) {
                 sample.push(version.revision());
             }
-        }
+        });
     });
     sample.sort_unstable();
     let runs = versions.div_ceil(RUN_VERSIONS).clamp(1, RUNS_MAX);
@@ -164,7 +167,7 @@ mod tests {
     fn every_version_comes_once_and_in_its_turn() {
         for versions in [0, 1, 6, 7, 100, 3000] {
             let (index, revisions) = index(versions);
-            assert!(in_order(&index, Use::Bytes, Entry::versions).map(|(revision, ..)| revision).eq(revisions));
+            assert!(in_order(&index, Use::Bytes, |_| |_| true).map(|(revision, ..)| revision).eq(revisions));
         }
     }
 
@@ -172,7 +175,7 @@ mod tests {
     #[test]
     fn a_small_part_of_many_versions_is_in_memory_at_a_time() {
         let (index, revisions) = index(3000);
-        let (runs, _) = runs(&index, &Entry::versions);
+        let (runs, _) = runs(&index);
         let lengths = runs.iter().map(|run| revisions.iter().filter(|revision| run.contains(revision)).count());
         let longest = lengths.max().unwrap();
         assert!(runs.len() == RUNS_MAX && longest < 2 * revisions.len() / RUNS_MAX, "{longest} in one of {runs:?}");

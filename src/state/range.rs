@@ -132,8 +132,7 @@ impl Reader<'_> {
         // etcd takes the limit before it sorts when no order is named, though it then sorts all the same.
         let fetch = if order == SortOrder::None && !filters(request) { limit.saturating_add(1) } else { usize::MAX };
         let mut records = self.collect(request, range, at, count, fetch);
-        let bytes =
-            if target == SortTarget::Value { records.iter().map(|record| record.size()).sum() } else { 0 };
+        let bytes = if target == SortTarget::Value { records.iter().map(|record| record.size()).sum() } else { 0 };
         if !self.afford(budget::sort_steps(records.len(), bytes)) {
             return Ok(response);
         }

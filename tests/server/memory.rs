@@ -66,7 +66,7 @@ async fn what_memory_is_used_for_is_known() {
     let full = Split::of(&member).await;
     let keys = (TXNS * PUTS) as u64;
     let grown = full.part("index") - idle.part("index");
-    assert!((keys * 32..keys * 128).contains(&grown), "{}", full.0);
+    assert!((keys * 32..keys * 60).contains(&grown), "{}", full.0);
     // The kernel's figure and ours are taken apart from each other. The checkpoint says what it holds when it has ended a round.
     until("it is known what memory is used for", async || Split::of(&member).await.is_known()).await;
 }

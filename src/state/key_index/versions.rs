@@ -223,6 +223,21 @@ impl<'a> Entry<'a> {
         std::iter::once(self.newest).chain(older)
     }
 
+    /// The same for a walk over millions of keys, of which most have one version: an iterator over none costs more than the rest.
+    #[inline]
+    pub fn for_each_version(self, mut visit: impl FnMut(VersionRef<'a>)) {
+        visit(self.newest);
+        if let Some(older) = self.older {
+            older.iter().for_each(|version| visit(version.as_ref()));
+        }
+    }
+
+    /// The newest version at main revision `at`, which may be a tombstone.
+    #[inline]
+    pub fn current_at(self, at: i64) -> Option<VersionRef<'a>> {
+        if self.newest.main <= at { Some(self.newest) } else { self.older?.newest_at(at).map(Version::as_ref) }
+    }
+
     /// Whether [`Versions::compact`] would drop anything.
     pub fn has_garbage(self, at: i64) -> bool {
         if self.newest.main <= at {
