@@ -305,7 +305,8 @@ async fn run(
             tracing::info!(signal = reason, "received signal; shutting down");
             tell_manager("STOPPING=1");
             stop::allow(server.more_time_to_end());
-            stop::in_time(server.shutdown()).await;
+            let left = server.node().checkpoint().written_for_good();
+            stop::in_time(server.shutdown(), left).await;
             Ok(())
         }
         // Nothing more is written, answered or flushed: what was acknowledged is in the log, the rest is unknown.
@@ -361,7 +362,6 @@ fn block_on(member: impl Future<Output = Result<(), String>>) -> ExitCode {
         Err(error) => return complain(&format!("cannot start the runtime: {error}")),
     };
     runtime.spawn(pages::grow());
-    runtime.spawn(pages::shed());
     match runtime.block_on(member) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -59,6 +59,11 @@ pub fn set_hot_bytes_max(bytes: u64) {
     HOT_BYTES_MAX.store(bytes, Ordering::Relaxed);
 }
 
+/// Bytes of all files that are [`Mapped`].
+pub fn mapped_bytes() -> u64 {
+    MAPPED_BYTES.load(Ordering::Relaxed)
+}
+
 /// How many bytes of records fit into the memory.
 pub fn hot_bytes() -> usize {
     let bytes = HOT_BYTES_MAX.load(Ordering::Relaxed).min(MEMORY_BYTES.load(Ordering::Relaxed) / 3 * THIRDS);
@@ -90,6 +95,12 @@ pub fn begin_age() {
 #[inline]
 pub fn is_crowded() -> bool {
     IS_CROWDED.load(Ordering::Relaxed)
+}
+
+/// Bytes of mapped files, the program's among them, that count as this process's memory now; `None` where nobody tells.
+pub fn resident_bytes() -> Option<u64> {
+    let pages: u64 = std::fs::read_to_string("/proc/self/statm").ok()?.split(' ').nth(2)?.parse().ok()?;
+    Some(pages * page_size() as u64)
 }
 
 /// Whether bytes can be read without waiting for a disk; not, where the system does not tell.

@@ -143,7 +143,7 @@ async fn serve(
     tokio::select! {
         reason = &mut asked => {
             tracing::info!(reason, "stopping");
-            stop::in_time(cluster.shutdown()).await;
+            stop::in_time(cluster.shutdown(), std::future::ready(())).await;
             Ok(())
         }
         reason = control.serve(&mut cluster, tally.as_deref()) => {

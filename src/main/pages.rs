@@ -16,8 +16,6 @@ const USED_ONE_IN: u64 = 4;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// By then a member has started and opened its checkpoint's engine for the first time, or it waits for others.
 const START: Duration = Duration::from_secs(10);
-/// The last time is after a day.
-const SHEDDINGS: u32 = 14;
 /// The allocator's option for the milliseconds after which it gives back what is free, and their number. Its own default, a
 /// second, is rarely reached before the next call comes, and after a burst there may be none: it would keep fifty megabytes.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
@@ -53,23 +51,18 @@ pub fn start_large() {
 /// Allows huge pages while the process is large, and far from its limit.
 pub async fn grow() {
     tokio::time::sleep(START).await;
-    let near_bytes = memory::allowed_bytes() / USED_ONE_IN;
-    for (below_bytes, is_allowed) in [(SMALL_BYTES, SMALL_BYTES < near_bytes), (near_bytes, false)] {
-        while memory::used_bytes().is_some_and(|bytes| bytes < below_bytes) {
-            tokio::time::sleep(INTERVAL).await;
-        }
-        allow(is_allowed);
+    if let Err(error) = forget_start() {
+        tracing::debug!(%error, "the program's pages stay in memory");
     }
-}
-
-/// Lets go of the program's own pages after the start, and again each time the process has become twice as old: clients have a start, too.
-pub async fn shed() {
-    for doublings in 0..SHEDDINGS {
-        tokio::time::sleep(START * 2_u32.pow(doublings.saturating_sub(1))).await;
-        if let Err(error) = forget_start() {
-            tracing::debug!(%error, "the program's pages stay in memory");
+    let mut is_allowed = false;
+    // A member that takes over etcd's data, or looks for others, knows its limit only afterwards.
+    while let Some(bytes) = memory::used_bytes().filter(|bytes| *bytes < memory::allowed_bytes() / USED_ONE_IN) {
+        if bytes >= SMALL_BYTES && !std::mem::replace(&mut is_allowed, true) {
+            allow(true);
         }
+        tokio::time::sleep(INTERVAL).await;
     }
+    allow(false);
 }
 
 /// Lets go of the program's own pages, most of which only the start needed: ten megabytes. What is called again is still in the

@@ -106,12 +106,19 @@ pub async fn unless<T>(asked: impl Future<Output = &'static str>, start: impl Fu
 }
 
 /// Waits for an orderly end, and ends the process without it when it takes too long: nobody who could take the leadership,
-/// or calls that wait for a quorum.
-pub async fn in_time(end: impl Future<Output = ()>) {
-    let limit = ORDERLY_STOP_MAX + more_time();
-    if tokio::time::timeout(limit, end).await.is_err() {
-        tracing::warn!(?limit, "not everything was in order by the time limit; stopping at once");
-        std::process::exit(0);
+/// or calls that wait for a quorum. What was [allowed](allow) beyond the usual is of no use once the state is `left`.
+pub async fn in_time(end: impl Future<Output = ()>, left: impl Future<Output = ()>) {
+    let time_is_up = async {
+        tokio::time::sleep(ORDERLY_STOP_MAX).await;
+        tokio::time::timeout(more_time(), left).await
+    };
+    tokio::select! {
+        () = end => {}
+        _ = time_is_up => {
+            let limit = ORDERLY_STOP_MAX + more_time();
+            tracing::warn!(?limit, "not everything was in order by the time limit; stopping at once");
+            std::process::exit(0);
+        }
     }
 }
 

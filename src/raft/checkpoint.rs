@@ -339,6 +339,12 @@ impl Checkpoint {
         compacted.wait_for(|&reached| reached >= revision).await.is_ok_and(|reached| *reached != i64::MAX)
     }
 
+    /// Resolves when the thread has written the last that it will.
+    pub fn written_for_good(&self) -> impl Future<Output = ()> + use<> {
+        let mut compacted = self.0.compacted.subscribe();
+        async move { drop(compacted.wait_for(|&reached| reached == i64::MAX).await) }
+    }
+
     /// Has the engine opened anew, by which all of it is read from the disk and counted; returns how many bytes that were.
     /// One that is damaged is set aside, and the next round rebuilds it.
     ///
@@ -536,6 +542,11 @@ impl Inner {
     fn give_back(&self, writer: &mut Writer) {
         writer.holding_intervals -= 1;
         if writer.holding_intervals > 0 {
+            if let Some(shelf) = writer.shelf.as_ref().filter(|shelf| shelf.is_to_be_trimmed())
+                && let Some(resident_bytes) = paging::resident_bytes()
+            {
+                shelf.trim(resident_bytes);
+            }
             return;
         }
         writer.holding_intervals = GIVE_BACK_INTERVALS;
@@ -886,7 +897,8 @@ impl Writer {
         let is_much = bytes >= HIBERNATION_BYTES_MIN.min(paging::hot_bytes() as u64);
         // What lies in files is left where it is.
         let Footprint { index_bytes, record_bytes, lease_bytes, .. } = store.footprint();
-        let written = index_bytes + record_bytes + lease_bytes;
+        let copied_bytes = self.shelf.as_ref().map_or(0, |shelf| shelf.nameless_bytes());
+        let written = index_bytes + record_bytes + lease_bytes + copied_bytes;
         let is_possible = |shelf: &&Arc<Shelf>| is_tidy && is_much && shelf.has_room(written);
         let Some(shelf) = self.shelf.as_ref().filter(is_possible) else { return Ok(false) };
         self.waiting.drain(..).for_each(|volume| store.settle(volume, self.replacements));

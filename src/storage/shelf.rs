@@ -17,6 +17,10 @@ use crate::paging::{self, Mapped};
 
 /// Fewer bytes than this may stay in memory.
 const FORGET_BYTES_MIN: u64 = 32 << 20;
+/// What scattered looks have brought, with the pages around each, goes when it is this much together with the program.
+const SCATTERED_BYTES_MAX: u64 = 40 << 20;
+/// Bytes written at a time. Linux caches what one call writes as one piece of up to 2 MiB, all of which a look at one record then keeps in memory.
+const WRITTEN_BYTES: usize = 64 << 10;
 /// Bytes read at a time from a file that is not mapped yet.
 const READ_BYTES: usize = 256 << 10;
 
@@ -30,6 +34,8 @@ pub struct Shelf {
     found: Mutex<BTreeSet<String>>,
     /// As all files know it.
     was_crowded: AtomicBool,
+    /// Whether little was resident at some time since pages were last given back.
+    was_little: AtomicBool,
 }
 
 struct Place {
@@ -113,8 +119,8 @@ impl Shelf {
         // Whoever still holds a file of theirs, in this process, may remove its name later.
         let made = found.iter().filter_map(|name| name.parse::<u64>().ok()).max().map_or(0, |last| last + 1);
         let place = Arc::new(Place { disk, dir });
-        let (files, was_crowded) = (Mutex::default(), AtomicBool::new(false));
-        Ok(Self { place, made: AtomicU64::new(made), files, found: Mutex::new(found), was_crowded })
+        let (files, was_crowded, was_little) = Default::default();
+        Ok(Self { place, made: AtomicU64::new(made), files, found: Mutex::new(found), was_crowded, was_little })
     }
 
     /// Removes what an earlier process left and nobody took. What lies beside the files says what to make of them, and not even a
@@ -217,6 +223,12 @@ impl Shelf {
         Ok(self.hold(map, is_named.then(|| (self.place.clone(), number)), crc))
     }
 
+    /// Bytes of files that have no name here, and are copied when they are [left](Shelf::leave).
+    pub fn nameless_bytes(&self) -> u64 {
+        let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
+        files.iter().filter(|file| file.name.is_none()).map(|file| file.map.bytes().len() as u64).sum()
+    }
+
     /// Whether so much can be left, and as much room stays for others; as far as anybody can tell.
     pub fn has_room(&self, bytes: u64) -> bool {
         self.place
@@ -242,7 +254,7 @@ impl Shelf {
         }
         let number = self.number();
         // Not synced: after a power cut whoever takes it has to see whether it is whole.
-        self.place.disk.open(&self.place.path(number), Open::Create)?.write_at(0, bytes)?;
+        write(&*self.place.disk.open(&self.place.path(number), Open::Create)?, bytes)?;
         Ok(Left { number, crc: file.map_or_else(|| crc32fast::hash(bytes), |file| file.crc) })
     }
 
@@ -276,7 +288,7 @@ impl Shelf {
     }
 
     fn fill(&self, file: &dyn File, bytes: &[u8], name: Option<(Arc<Place>, u64)>) -> io::Result<Bytes> {
-        file.write_at(0, bytes)?;
+        write(file, bytes)?;
         file.sync_data()?;
         let map = file.map()?;
         if map.bytes().len() != bytes.len() {
@@ -313,12 +325,33 @@ impl Shelf {
     /// Lets go of the memory that reading has taken, if that may be much; what is read again comes from the system's cache or
     /// from the disk.
     pub fn forget(&self) {
+        self.forget_pages();
+        self.judge();
+    }
+
+    /// The same in between, if the memory has come little by little: then it is of records that are not looked at again. What comes back
+    /// at once is in use. To be called about once a second; `resident_bytes` is what all mapped files take. Whether it was done.
+    pub fn trim(&self, resident_bytes: u64) -> bool {
+        let is_little = resident_bytes < SCATTERED_BYTES_MAX;
+        let is_due = self.was_little.swap(is_little, Ordering::Relaxed) && !is_little;
+        if is_due {
+            self.forget_pages();
+        }
+        is_due
+    }
+
+    /// Whether there is enough for [`Shelf::trim`] to be worth a look; not where the system has to choose among the pages anyway.
+    pub fn is_to_be_trimmed(&self) -> bool {
+        !self.was_crowded.load(Ordering::Relaxed) && paging::mapped_bytes() >= FORGET_BYTES_MIN
+    }
+
+    fn forget_pages(&self) {
+        self.was_little.store(false, Ordering::Relaxed);
         let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
         let is_crowded = self.was_crowded.load(Ordering::Relaxed);
         if is_crowded || files.iter().map(|file| file.map.bytes().len() as u64).sum::<u64>() >= FORGET_BYTES_MIN {
             files.iter().for_each(|file| forget(&*file.map, is_crowded));
         }
-        self.judge();
     }
 }
 
@@ -332,6 +365,11 @@ fn forget(map: &dyn Map, is_crowded: bool) {
     if is_crowded {
         map.read_around(false);
     }
+}
+
+/// Fills an empty file.
+fn write(file: &dyn File, bytes: &[u8]) -> io::Result<()> {
+    bytes.chunks(WRITTEN_BYTES).zip((0..).step_by(WRITTEN_BYTES)).try_for_each(|(piece, at)| file.write_at(at, piece))
 }
 
 /// The checksum of a file.
@@ -463,6 +501,15 @@ mod tests {
             assert!(map.is_noted.into_inner());
             assert_eq!(map.reads_around.into_inner(), !is_crowded);
         }
+    }
+
+    /// 150 writes a second, each of which looks at the record before, had 130 MB of files resident.
+    #[test]
+    fn pages_that_come_little_by_little_go_soon_and_those_in_use_stay() {
+        let shelf = Shelf::open(Arc::new(SimDisk::new()), "/shelf".into()).unwrap();
+        let trimmed = |megabytes: [u64; 6]| megabytes.map(|megabytes| shelf.trim(megabytes << 20));
+        assert_eq!(trimmed([20, 33, 46, 20, 33, 46]), [false, false, true, false, false, true]);
+        assert_eq!(trimmed([300; 6]), [false; 6]);
     }
 
     #[test]
