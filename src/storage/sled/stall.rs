@@ -43,14 +43,15 @@ impl Stall {
     }
 }
 
-/// How often a thread has slept, if it waits for another one now, and all sleep that it has started: those have its name.
+/// How often a thread has slept, if it waits for another one now, and so do all that it has started: those have its name.
 fn sleeps_in_vain(thread: &Path) -> Option<String> {
     let status = |thread: &Path| fs::read_to_string(thread.join("status")).ok();
     let line = |status: &str, name: &str| Some(status.lines().find(|line| line.starts_with(name))?.to_owned());
     let own = status(thread).filter(|_| waits_for_a_thread(thread))?;
-    let all = fs::read_dir(THREADS).ok()?.filter_map(|entry| status(&entry.ok()?.path()));
-    let mut namesakes = all.filter(|other| line(other, "Name:") == line(&own, "Name:"));
-    namesakes.all(|other| other.contains("State:\tS")).then(|| line(&own, "voluntary_ctxt_switches:"))?
+    let all = fs::read_dir(THREADS).ok()?.filter_map(|entry| Some(entry.ok()?.path()));
+    let name = line(&own, "Name:");
+    let mut namesakes = all.filter(|other| status(other).is_some_and(|other| line(&other, "Name:") == name));
+    namesakes.all(|other| waits_for_a_thread(&other)).then(|| line(&own, "voluntary_ctxt_switches:"))?
 }
 
 fn waits_for_a_thread(thread: &Path) -> bool {
