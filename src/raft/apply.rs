@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -10,6 +11,7 @@ use openraft::{EntryPayload, OptionalSend};
 
 use super::checkpoint::Checkpoint;
 use super::replica::Replica;
+use super::shelving;
 use super::snapshot::{Snapshot, SnapshotBuilder, SnapshotFile, Snapshots};
 use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::mutants::{Mutant, planted};
@@ -22,17 +24,39 @@ const WORK_IN_PLACE_MAX: u64 = 5000;
 /// The same where each key may have to come from a disk.
 const FAR_WORK_IN_PLACE_MAX: u64 = 100;
 
+/// An entry waits so long where the history on the heap is twice what writes wait for, and at least so much. It is applied then whatever
+/// the checkpoint has done: it may be the compaction that makes room.
+const PAUSE: Duration = Duration::from_millis(100);
+const PAUSED_BYTES_MIN: usize = 64 << 20;
+
 /// The state machine that openraft drives.
 pub struct StateMachine {
     replica: Arc<Replica>,
     snapshots: Snapshots,
     checkpoint: Checkpoint,
+    /// As in the member's options.
+    history_bytes: Option<usize>,
 }
 
 impl StateMachine {
     /// Over the shared state, the member's snapshot files and its checkpoint.
     pub fn new(replica: Arc<Replica>, snapshots: Snapshots, checkpoint: Checkpoint) -> Self {
-        Self { replica, snapshots, checkpoint }
+        Self { replica, snapshots, checkpoint, history_bytes: None }
+    }
+
+    /// The same, no faster than the checkpoint takes records from the heap, where writes wait from so much history on. Nobody else holds
+    /// back what a member applies that catches up.
+    #[must_use]
+    pub fn paced(self, history_bytes: Option<usize>) -> Self {
+        Self { history_bytes, ..self }
+    }
+
+    fn is_far_ahead_of_checkpoint(&self) -> bool {
+        let (Some(most), store) = (self.history_bytes, &self.replica.store) else { return false };
+        let heap_bytes = store.history_heap_bytes();
+        heap_bytes >= PAUSED_BYTES_MIN
+            && heap_bytes / 2 >= shelving::history_bytes(most, heap_bytes, || store.sizes().keys)
+            && self.checkpoint.trouble().is_none()
     }
 
     async fn install(&self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
@@ -70,6 +94,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
+            if self.is_far_ahead_of_checkpoint() {
+                self.replica.progress.notify_waiters();
+                self.checkpoint.hurry();
+                tokio::time::sleep(PAUSE).await;
+            }
             let commands = match &entry.payload {
                 EntryPayload::Normal(proposal) => {
                     Command::decode_batch(proposal.parts().2).map_err(io::Error::other)?

@@ -144,7 +144,8 @@ pub struct Options {
     pub warning_apply_duration: Duration,
     /// `--quota-backend-bytes`; `None` is no limit.
     pub quota_bytes: Option<u64>,
-    /// Writes wait a moment where the newest history takes more on the heap than this; `None` where nothing takes it from there.
+    /// Writes wait a moment where the newest history takes more on the heap than this, or than what many keys leave of it; `None` where nothing
+    /// takes it from there.
     pub history_bytes: Option<usize>,
 }
 
@@ -330,7 +331,8 @@ impl Node {
         replica.observed_by(parts.observer);
         parts.checkpoint.attach(replica.clone());
         let config = raft_config(&options, parts.identity.cluster_id).validate().map_err(|error| fatal(&error))?;
-        let state_machine = StateMachine::new(replica.clone(), parts.snapshots.clone(), parts.checkpoint.clone());
+        let state_machine = StateMachine::new(replica.clone(), parts.snapshots.clone(), parts.checkpoint.clone())
+            .paced(options.history_bytes);
         let network = Network(peers.clone(), log_store.clone());
         let raft = Raft::new(parts.identity.member_id, Arc::new(config), network, log_store.clone(), state_machine)
             .await
@@ -488,8 +490,9 @@ impl Node {
     /// How long a write is to wait where changes come faster than the checkpoint takes them from the heap: the longer, the more are
     /// there, until both are equally fast.
     fn pace(&self) -> Option<Duration> {
-        let allowed = self.options.history_bytes?;
-        let excess = self.store().history_heap_bytes().checked_sub(allowed)?;
+        let (most, heap_bytes) = (self.options.history_bytes?, self.store().history_heap_bytes());
+        let allowed = shelving::history_bytes(most, heap_bytes, || self.store().sizes().keys);
+        let excess = heap_bytes.checked_sub(allowed)?;
         Some(PACE_MAX.mul_f64((excess as f64 / allowed as f64).min(1.0)))
     }
 

@@ -19,6 +19,24 @@ const VOLUME_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 <
 /// Less than this stays in memory: a file is worth its while only for much.
 const SHELF_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 << 9 } else { 1 << 20 };
 
+/// What a key takes, with its checksum and its part of the engine's index (measured), …
+const KEY_BYTES: u64 = 50;
+/// … the part of the memory that keys leave which history may take before writes wait, …
+const HISTORY_ONE_IN: u64 = 8;
+/// … and what it may take however little that is: twice what stays on the heap and is put away at a time.
+const HISTORY_BYTES_MIN: usize = 24 << 20;
+
+/// How much history the heap may have before writes wait: `most`, unless `keys` leave less room. They are counted only where `heap_bytes`,
+/// which it has, are many.
+pub fn history_bytes(most: usize, heap_bytes: usize, keys: impl FnOnce() -> u64) -> usize {
+    if heap_bytes < HISTORY_BYTES_MIN { most } else { most.min(history_room(paging::memory_bytes(), keys())) }
+}
+
+fn history_room(memory_bytes: u64, keys: u64) -> usize {
+    let room = memory_bytes.saturating_sub(keys * KEY_BYTES) / HISTORY_ONE_IN;
+    usize::try_from(room).unwrap_or(usize::MAX).max(HISTORY_BYTES_MIN)
+}
+
 /// How much of the newest history stays on the heap.
 pub fn heap_bytes() -> usize {
     (paging::hot_bytes() / HEAP_ONE_IN).min(HEAP_BYTES_MAX)
@@ -50,5 +68,17 @@ pub fn put(shelf: &Shelf, packing: Packing) -> Result<Volume, Packing> {
             tracing::warn!(%error, "records stay in memory, for their file cannot be written");
             Err(packing)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fast writers had 600 MB waiting whatever the index took, and were refused for want of memory long before that was full.
+    #[test]
+    fn history_has_less_room_as_keys_take_more() {
+        let megabytes = [0, 10, 30, 50].map(|millions| history_room(2_000_000_000, millions * 1_000_000) / 1_000_000);
+        assert_eq!(megabytes, [250, 187, 62, 25]);
     }
 }
