@@ -86,13 +86,13 @@ fn make_room(known: &mut HashMap<String, Known>) {
     let Some((user, count)) = users.into_iter().max_by_key(|(_, count)| *count) else { return };
     let used = |token: &Known| token.used_ms.load(Ordering::Relaxed);
     let mut times: Vec<u64> = known.values().filter(|token| token.user == user).map(used).collect();
-    let (_, &mut middle, _) = times.select_nth_unstable(count / 2);
-    // Many may have been used in the same millisecond.
-    let mut surplus = count / 2;
+    let (older, &mut middle, _) = times.select_nth_unstable(count / 2);
+    // Many may have been used in the same millisecond as the middle one: of these go as many as the half still lacks.
+    let mut lacking = older.iter().filter(|&&time| time == middle).count();
     known.retain(|_, token| {
-        let goes = surplus > 0 && token.user == user && used(token) <= middle;
-        surplus -= usize::from(goes);
-        !goes
+        let fills_up = lacking > 0 && token.user == user && used(token) == middle;
+        lacking -= usize::from(fills_up);
+        !(fills_up || token.user == user && used(token) < middle)
     });
 }
 
@@ -177,14 +177,17 @@ mod tests {
     #[test]
     fn who_logs_in_without_end_forgets_his_own_logins_only() {
         let token = |user: &str, used| Known { user: user.into(), login: 7, used_ms: AtomicU64::new(used) };
-        for is_at_once in [false, true] {
-            let used = |number| if is_at_once { 5 } else { number };
+        // So many tokens were used in each millisecond.
+        for together in [100, 40, 1] {
+            let used = |number: u64| number / together;
             let mut known: HashMap<String, Known> =
                 (0..100).map(|number| (number.to_string(), token("often", used(number)))).collect();
             known.insert("first".to_owned(), token("once", 0));
             make_room(&mut known);
             assert!(known.contains_key("first") && known.len() == 51, "{}", known.len());
-            assert!(is_at_once || known.contains_key("99") && !known.contains_key("0"));
+            for number in (0..100).filter(|&number| used(number) != used(50)) {
+                assert_eq!(known.contains_key(&number.to_string()), number > 50, "{number} of {together} together");
+            }
         }
     }
 }
