@@ -15,6 +15,14 @@ pub fn write(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
     Ok(file)
 }
 
+/// The text's own length.
+///
+/// # Errors
+/// None.
+pub fn bytes_of(text: &[u8]) -> io::Result<usize> {
+    Ok(text.len())
+}
+
 /// The file itself, if it is not compressed.
 ///
 /// # Errors
