@@ -86,6 +86,7 @@ struct Attempts {
 
 /// Keeps backups for ever; dropping the future ends it.
 pub async fn run(node: Arc<Node>, depot: Arc<dyn Depot>, options: Backup, status: Arc<Status>) -> Infallible {
+    node.keep_log_for_backups();
     let work = Arc::new(Work { node, depot, options });
     let interval = work.look_interval();
     let mut keeper = Keeper::new(work.clone(), status.clone());

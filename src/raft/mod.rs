@@ -24,6 +24,7 @@ pub mod hibernation;
 mod leadership;
 pub mod line;
 pub mod log_store;
+mod lull;
 pub mod membership;
 pub mod meter;
 pub mod network;
@@ -274,6 +275,8 @@ pub struct Node {
     installing: Arc<tokio::sync::Semaphore>,
     /// Last entry of the log that the disk has damaged; 0 = none.
     damaged_index: AtomicU64,
+    /// Whether backups are made of the log.
+    is_backed_up: std::sync::atomic::AtomicBool,
     peers: Arc<Peers>,
     past: Past,
     read_index: ReadIndex,
@@ -354,6 +357,7 @@ impl Node {
             fetches: fetch::Fetches::default(),
             installing: Arc::new(tokio::sync::Semaphore::new(1)),
             damaged_index: AtomicU64::new(0),
+            is_backed_up: false.into(),
             identity: parts.identity,
             peers,
             past,

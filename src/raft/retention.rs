@@ -2,6 +2,8 @@
 //!
 //! The log is purged behind what both the snapshot and the checkpoint hold. Where room is short, or the checkpoint fails,
 //! a snapshot that has just been checked is enough: the log must not fill the disk for the other's sake.
+//!
+//! In a [lull](super::lull) a snapshot is written before it is due, if it is much shorter than the log that goes for it.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -10,10 +12,13 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::lull::{Lull, Work};
 use super::renewal::Renewal;
 use super::snapshot::StateView;
 use super::{Error, Node};
 use crate::mutants::{Mutant, planted};
+use crate::storage::compressed;
+use crate::storage::log::Log;
 
 /// How often the size of the log is looked at.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,17 +35,61 @@ const SMALL_STATE_ONE_IN: u64 = 8;
 const LOG_ONE_IN: u64 = 16;
 /// A member that is behind by more than so many snapshots is sent one, and no more entries.
 const LAG_SNAPSHOTS_MAX: u64 = 2;
+/// All members become quiet together; their lulls begin one after the other within so many looks.
+const LULL_SPREAD_LOOKS: u64 = 30;
+/// In a lull a snapshot is written if so much log goes for it, …
+const FREED_BYTES_MIN: u64 = 16 << 20;
+/// … and this part of the state, for the work is by the state's size however well it compresses, …
+const FREED_ONE_IN: u64 = 4;
+/// … and so many times what the file is expected to take.
+const FREED_FILES_MIN: u64 = 2;
+/// What a lull leaves of a log that nobody else reads.
+const LONE_LOG_BYTES: u64 = 2 << 20;
+/// How well the log's entries compress is tried at so many places, with so much at each.
+const SAMPLES: u64 = 4;
+const SAMPLE_BYTES: usize = 1 << 20;
 
 /// Looks after the log for as long as there is a node. Whoever rings `asked` wants a snapshot now, due or not.
 pub(super) async fn run(node: Weak<Node>, asked: Arc<Notify>) {
     let mut attempts = Attempts::default();
     let mut renewal = Renewal::default();
+    let mut lull = Lull::default();
+    let Some(mut seen) = node.upgrade().map(|node| node.seen()) else { return };
     loop {
         let is_asked = tokio::time::timeout(LOG_CHECK_INTERVAL, asked.notified()).await.is_ok();
         let Some(node) = node.upgrade() else { return };
         attempts.is_outdated = node.renew(&mut renewal).await;
+        let before = std::mem::replace(&mut seen, node.seen());
+        let work = Work { log_bytes: node.log.bytes_behind(before.index), ranges: seen.ranges - before.ranges };
+        // Whoever has said how long the log is to be gets that.
+        if lull.begins(work, node.offset_of(LULL_SPREAD_LOOKS)) && node.options.snapshot_log_bytes == 0 {
+            node.use_lull(&mut attempts).await;
+        }
         node.keep_short(&mut attempts, is_asked).await;
     }
+}
+
+/// How far a member had come at a look.
+struct Seen {
+    /// The log's last entry.
+    index: u64,
+    /// Answered so far.
+    ranges: u64,
+}
+
+/// What the entries behind `index` would take if they were compressed, judged by some of them. Blocks.
+fn compressed_bytes_behind(log: &Log, index: u64) -> io::Result<u64> {
+    let behind = log.bytes_behind(index);
+    let mut expected = 0;
+    for part in 1..=SAMPLES {
+        let start = log.least_with_behind(behind / SAMPLES * part).max(index) + 1;
+        let entries = log.read(start, u64::MAX, SAMPLE_BYTES).map_err(io::Error::other)?;
+        let text = entries.iter().map(|entry| &entry.payload[..]).collect::<Vec<_>>().concat();
+        // Where there is nothing to judge by, nothing is gained.
+        let share = if text.is_empty() { 1.0 } else { compressed::bytes_of(&text)? as f64 / text.len() as f64 };
+        expected += (share * (behind / SAMPLES) as f64) as u64;
+    }
+    Ok(expected)
 }
 
 /// What became of the last snapshots.
@@ -58,6 +107,10 @@ pub(super) struct Attempts {
     is_outdated: bool,
     /// Up to which entry the log was to be purged at the last look; 0 = it was not.
     purge_asked: u64,
+    /// Whether the next look is to write a snapshot, for a lull has begun in which one pays.
+    is_early: bool,
+    /// Up to which entry the last lull has found the log to be of no use to anybody else; 0 = not at all.
+    unread: u64,
 }
 
 impl Node {
@@ -73,6 +126,55 @@ impl Node {
         Ok(())
     }
 
+    /// Has the log kept as for a slow follower, though there may be none: backups are made of it.
+    pub fn keep_log_for_backups(&self) {
+        self.is_backed_up.store(true, Ordering::Relaxed);
+    }
+
+    fn seen(&self) -> Seen {
+        let log = self.log.state();
+        let index = log.last.map_or(log.first_index.saturating_sub(1), |(index, _)| index);
+        Seen { index, ranges: self.meter().metrics.mvcc.range.get() }
+    }
+
+    /// Whether neither another member nor a backup will ask for entries.
+    fn is_log_unread(&self) -> bool {
+        self.replica.roster().membership.nodes().count() == 1 && !self.is_backed_up.load(Ordering::Relaxed)
+    }
+
+    /// Gives back the room that many writes have taken, as far as that is cheap; the next looks do what is left to do.
+    pub(super) async fn use_lull(&self, attempts: &mut Attempts) {
+        // A log that has failed says so to whoever writes.
+        self.log.remove_spares(Box::new(drop));
+        attempts.unread = if self.is_log_unread() { self.log.least_with_behind(LONE_LOG_BYTES) } else { 0 };
+        let by_entries = self.replica.applied_index().saturating_sub(self.options.snapshot_catchup_entries);
+        attempts.is_early = self.pays_early(attempts.unread.max(by_entries)).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "what a snapshot would take is not known; it waits until it is due");
+            false
+        });
+    }
+
+    /// Whether a snapshot, for which the log would go up to entry `purged`, makes much more room than it takes.
+    async fn pays_early(&self, purged: u64) -> io::Result<bool> {
+        let (last, state_bytes) = (self.snapshot_index(), self.state_bytes());
+        let behind = self.log.bytes_behind(last);
+        let freed = behind.saturating_sub(self.log.bytes_behind(purged));
+        if freed < FREED_BYTES_MIN.max(state_bytes / FREED_ONE_IN)
+            || self.peers.is_sending_snapshot()
+            || !self.snapshots.has_room(state_bytes)
+        {
+            return Ok(false);
+        }
+        let (log, snapshots) = (self.log.clone(), self.snapshots.clone());
+        // The new file holds no more than the old one and the log behind it do.
+        let expect = move || {
+            let added = if snapshots.compresses()? { compressed_bytes_behind(&log, last)? } else { behind };
+            Ok::<_, io::Error>(snapshots.stored_bytes()? + added)
+        };
+        let expected = crate::blocking::spawn(expect).await.map_err(io::Error::other)??;
+        Ok(freed >= FREED_FILES_MIN * expected.min(state_bytes))
+    }
+
     /// One look at the log: writes a snapshot if one is asked for or due, and purges what is worth nothing behind it.
     pub(super) async fn keep_short(&self, attempts: &mut Attempts, is_asked: bool) {
         let clock = &self.meter().clock;
@@ -81,7 +183,8 @@ impl Node {
         } else {
             clock.now() >= attempts.not_before
         };
-        if is_asked || (may_try && self.is_snapshot_due(attempts)) {
+        let is_early = std::mem::take(&mut attempts.is_early);
+        if is_asked || (may_try && (self.is_snapshot_due(attempts) || is_early)) {
             tracing::info!(
                 "local-member-id" = format!("{:x}", self.identity.member_id),
                 "local-member-applied-index" = self.replica.applied_index(),
@@ -92,8 +195,8 @@ impl Node {
             );
             match self.write_snapshot().await {
                 Ok(index) => {
-                    let purge_asked = attempts.purge_asked;
-                    *attempts = Attempts { written: Some(index), purge_asked, ..Attempts::default() };
+                    let Attempts { purge_asked, unread, .. } = *attempts;
+                    *attempts = Attempts { written: Some(index), purge_asked, unread, ..Attempts::default() };
                 }
                 // The member ends, which is no failure.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {
@@ -176,15 +279,15 @@ impl Node {
             && !self.peers.is_sending_snapshot()
     }
 
-    /// This member's part of `bytes`, from nothing for the first one to nearly all for the last.
-    fn offset_of(&self, bytes: u64) -> u64 {
+    /// This member's part of `whole`, from nothing for the first one to nearly all for the last.
+    fn offset_of(&self, whole: u64) -> u64 {
         let roster = self.replica.roster();
         let (mut members, mut before) = (0, 0);
         for (&id, _) in roster.membership.nodes() {
             members += 1;
             before += u64::from(id < self.identity.member_id);
         }
-        bytes / members.max(1) * before
+        whole / members.max(1) * before
     }
 
     /// Writes a snapshot of the state as it is now and shows it to Raft; returns the index of its last entry.
@@ -243,7 +346,8 @@ impl Node {
         if attempts.purge_asked > 0 && attempts.purge_asked >= first {
             self.leave_laggards_behind(attempts.purge_asked);
         }
-        let surplus = self.surplus(first, snapshot);
+        let unread = if self.is_log_unread() { attempts.unread.min(snapshot) } else { 0 };
+        let surplus = self.surplus(first, snapshot).max(unread);
         let is_short = self.room.is_short();
         let mut safe = surplus.min(self.checkpoint.index());
         if safe < surplus && surplus >= first && (is_short || self.checkpoint.trouble().is_some()) {

@@ -4,6 +4,7 @@ mod files;
 mod forward;
 mod install;
 mod laggard;
+mod lull;
 mod read_index;
 
 use std::io;

@@ -348,6 +348,8 @@ enum Request {
     Purge(u64, Bytes),
     /// The key has changed.
     Rekey,
+    /// No more segments will be needed soon.
+    RemoveSpares,
 }
 
 impl Request {
@@ -497,6 +499,12 @@ impl Log {
     /// Begins a segment with the current key, if the last one has another: without this, the next write does.
     pub fn rekey(&self, done: Done) {
         self.submit(done, |_| Request::Rekey);
+    }
+
+    /// Has the files removed that are kept for reuse, and those that are purged before another segment is begun: little is being
+    /// written. They may still be there when the request is done.
+    pub fn remove_spares(&self, done: Done) {
+        self.submit(done, |_| Request::RemoveSpares);
     }
 
     /// Index of the oldest entry, or that the next one must have if there is none.

@@ -505,6 +505,23 @@ impl Snapshots {
         dir.is_none_or(|dir| look_for_file(&*dir.disk, &dir.path, bytes).is_ok())
     }
 
+    /// Whether long files are compressed.
+    ///
+    /// # Errors
+    /// The directory's.
+    pub fn compresses(&self) -> io::Result<bool> {
+        Ok(self.dir()?.compresses)
+    }
+
+    /// What the newest file takes on the disk; 0 if there is none. Blocks.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn stored_bytes(&self) -> io::Result<u64> {
+        let Some(Snapshot { snapshot, .. }) = self.finished() else { return Ok(0) };
+        snapshot.0.dir.bare.open(snapshot.path(), Open::Read)?.len()
+    }
+
     /// Why the last attempt to write a snapshot failed, if it did.
     pub fn trouble(&self) -> Option<String> {
         self.0.trouble.lock().clone()

@@ -64,6 +64,8 @@ struct Shelf {
     wanted: bool,
     ready: Option<Segment>,
     spares: Vec<Spare>,
+    /// Whether purged files are kept; not from when the spares were removed until the next segment is taken.
+    keeps_spares: bool,
     last_epoch: u64,
     /// The segment that could not be prepared; it is made when it is needed, and not tried for before.
     failed: Option<u32>,
@@ -81,6 +83,7 @@ enum Job {
     /// The segment, and whether it is written with zeroes.
     Prepare(u32, bool),
     Retire(Vec<PathBuf>),
+    RemoveSpares,
 }
 
 impl Preparer {
@@ -93,6 +96,7 @@ impl Preparer {
             wanted: false,
             ready: stock.ready,
             spares: stock.spares.into_iter().map(|path| Spare { path, key }).collect(),
+            keeps_spares: true,
             last_epoch: stock.last_epoch,
             failed: None,
             closing: false,
@@ -126,6 +130,7 @@ impl Preparer {
                 self.shop.changed.wait(&mut shelf);
             }
             shelf.wanted = false;
+            shelf.keeps_spares = true;
             shelf.ready.take()
         };
         match ready {
@@ -152,6 +157,16 @@ impl Preparer {
             return self.shop.retire(paths);
         }
         self.shop.shelf.lock().jobs.push_back(Job::Retire(paths));
+        self.shop.changed.notify_all();
+    }
+
+    /// Removes the files that are kept for reuse, and keeps no more until the next segment is taken.
+    pub fn remove_spares(&self) {
+        self.shop.shelf.lock().keeps_spares = false;
+        if self.thread.is_none() {
+            return self.shop.remove_spares();
+        }
+        self.shop.shelf.lock().jobs.push_back(Job::RemoveSpares);
         self.shop.changed.notify_all();
     }
 }
@@ -185,6 +200,7 @@ impl Shop {
             };
             match job {
                 Job::Retire(paths) => self.retire(paths),
+                Job::RemoveSpares => self.remove_spares(),
                 Job::Prepare(number, is_filled) => self.prepare(number, is_filled),
             }
         }
@@ -263,6 +279,16 @@ impl Shop {
         }
     }
 
+    /// One that a power cut brings back is a spare as before.
+    fn remove_spares(&self) {
+        let spares = std::mem::take(&mut self.shelf.lock().spares);
+        for Spare { path, .. } in spares {
+            if let Err(error) = self.disk.remove(&path) {
+                tracing::warn!(%error, file = %path.display(), "purged log segment not removed");
+            }
+        }
+    }
+
     fn retire_one(&self, path: &Path) -> io::Result<()> {
         let (file, header) = open_header(&*self.disk, path).map_err(io::Error::other)?;
         let size = file.len()?;
@@ -272,7 +298,11 @@ impl Shop {
         let is_current = header.is_ok_and(|header| header.key == key);
         // On a small or full disk the room is worth more than the time that a spare saves.
         let has_room = look_for(&*self.disk, &self.dir, SPARE_ONE_IN * self.segment_bytes).is_ok();
-        if size != self.segment_bytes || !is_current || !has_room || self.shelf.lock().spares.len() >= self.spares_max {
+        let is_wanted = {
+            let shelf = self.shelf.lock();
+            shelf.keeps_spares && shelf.spares.len() < self.spares_max
+        };
+        if size != self.segment_bytes || !is_current || !has_room || !is_wanted {
             self.disk.remove(path)?;
             return self.disk.sync_dir(&self.dir);
         }

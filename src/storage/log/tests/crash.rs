@@ -175,6 +175,7 @@ fn submit(log: &Log, request: Request, done: Done) {
         Request::Truncate(from) => log.truncate_after(from.checked_sub(1), done),
         Request::Purge(index, id) => log.purge(index, id, done),
         Request::Rekey => log.rekey(done),
+        Request::RemoveSpares => log.remove_spares(done),
     }
 }
 

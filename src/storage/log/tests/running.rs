@@ -187,6 +187,31 @@ fn a_purge_frees_whole_segments_and_reuses_their_files() {
     }
 }
 
+#[test]
+fn spares_are_removed_and_kept_again_when_the_log_goes_on() {
+    for prepare_ahead in [false, true] {
+        let spares_after = |is_told: bool, goes_on: bool| {
+            let disk = new_disk();
+            let (log, _) = open_with(&disk, LogOptions { prepare_ahead, ..options() }).unwrap();
+            let write = |indexes: std::ops::Range<u64>| {
+                indexes.for_each(|index| append(&log, vec![entry(index, 1, 900)]).unwrap());
+            };
+            write(0..200);
+            wait(|done| log.purge(90, "purged".into(), done)).unwrap();
+            if is_told {
+                wait(|done| log.remove_spares(done)).unwrap();
+            }
+            if goes_on {
+                write(200..250);
+            }
+            wait(|done| log.purge(190, "purged".into(), done)).unwrap();
+            drop(log);
+            disk.read_dir(dir()).unwrap().iter().filter(|name| name.ends_with(segment::SPARE)).count()
+        };
+        assert_eq!([spares_after(false, false), spares_after(true, false), spares_after(true, true)], [2, 0, 2]);
+    }
+}
+
 /// Two files stayed, with what the old key had encrypted, though the member said that everything had the new one.
 #[test]
 fn purged_files_are_not_kept_for_reuse_when_the_key_changes() {
