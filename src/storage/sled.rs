@@ -7,7 +7,7 @@
 //! | its flusher thread aborts the process on any error | no flusher; [`Engine::flush`] is the only flush |
 //! | after a failed flush the next one, also that of a drop, waits for ever | after any error the store is left alone, never dropped |
 //! | every iterator flushes when dropped, and hides the error | a scan flushes what is pending itself, before |
-//! | it does not sync its `durability_cookie` nor directories it made | `SyncPass` after each flush |
+//! | it does not sync its `durability_cookie` nor directories it made | `sync_tree` when a store is made or found |
 //! | a damaged metadata log makes it older, silently | `Seal` in each batch and in the `MANIFEST`, counted again at open |
 //! | damaged pages make it panic, or spin for ever | opened and counted on a thread, with a deadline |
 //! | or wait for ever, within its own opening, for a flush that has failed | seen within seconds, see `stall` |
@@ -50,7 +50,7 @@ use std::time::Duration;
 use self::aside::{discard_outdated, discard_set_aside, is_held, remove_generations_but, set_aside, succeed};
 use self::manifest::{Manifest, Seal};
 use self::stall::{LOOK_INTERVAL, Stall};
-use self::sync::{SyncPass, bytes_below, io, sync_dir};
+use self::sync::{bytes_below, io, sync_dir, sync_tree};
 use self::values::{STORED_BYTES, Values, stored_in};
 use super::engine::{
     Engine, Error, Found, MAIN_ZERO, RESERVED, REVISIONS_END, REVISIONS_START, UnreadVisitor, Visitor, WriteBatch,
@@ -147,7 +147,6 @@ pub struct SledEngine {
     seal: Seal,
     /// The greatest key ever put; keys above it need not be looked up before a write.
     greatest: Vec<u8>,
-    synced: SyncPass,
     /// Long values that lie beside sled's own files.
     values: Values,
     /// Whether sled holds batches that were not flushed.
@@ -236,7 +235,7 @@ impl SledEngine {
             return Ok(Err(reason));
         }
         engine.count(&promised.seal)?;
-        engine.synced.run(&engine.sled_dir())?;
+        sync_tree(&engine.sled_dir())?;
         Ok(Ok(engine))
     }
 
@@ -380,6 +379,7 @@ impl SledEngine {
         fs::create_dir_all(&sled_dir).map_err(io("create", &sled_dir))?;
         let key = config.cipher.as_ref().and_then(Cipher::current);
         let mut engine = Self::new(config, generation, key)?;
+        sync_tree(&sled_dir)?;
         let filler = |number: usize| [&RESERVED[..], b"f", &[number as u8]].concat();
         let put = |number| (filler(number), Change { old: None, new: Some(Vec::new()) });
         let remove = |number| (filler(number), Change { old: Some(sled::InlineArray::default()), new: None });
@@ -407,7 +407,6 @@ impl SledEngine {
             db: Some(db),
             seal: Seal::default(),
             greatest: Vec::new(),
-            synced: SyncPass::default(),
             values: Values::default(),
             pending: Cell::new(false),
             promised: None,
@@ -459,7 +458,6 @@ impl SledEngine {
         }
         self.db = Some(db);
         self.held_bytes.set(0);
-        self.synced.run(&self.sled_dir())?;
         Ok(true)
     }
 
@@ -741,7 +739,7 @@ impl Engine for SledEngine {
             return Ok(());
         }
         let manifest = Manifest { generation: self.generation, seal: self.seal, key: self.key_id() };
-        let written = self.synced.run(&self.sled_dir()).and_then(|()| manifest::write(&self.config.dir, &manifest));
+        let written = manifest::write(&self.config.dir, &manifest);
         // After a failed fsync nothing written before it can be trusted.
         written.inspect_err(|_| self.failed.set(true))?;
         self.promised = Some(self.seal);

@@ -1,13 +1,15 @@
 //! Our own fsync of sled's files, and the small pieces of file handling that the engine needs.
 //!
-//! sled syncs what it wrote during a flush, but not its `durability_cookie`, the files' places in their directories at
-//! creation, nor the directory's place in its parent: a power cut then leaves a store that never opens again.
+//! A flush of sled syncs every slab that it wrote, then its metadata log, then that log's directory (`Heap::write_batch`), and it writes at no
+//! other time; a new snapshot of the metadata is synced and renamed durably. So nothing of ours follows a flush. What it leaves unsynced there
+//! nobody misses: that a slab's free end was cut off, that old logs were removed, and a log that is still empty.
+//!
+//! When it makes a store it does not sync its `durability_cookie`, the place of `metadata` in its directory, nor the directory's place in its
+//! parent: a power cut then leaves a store that never opens again. And what it finds at an opening, a killed process may not have synced.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self as std_io, ErrorKind};
-use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::path::Path;
 
 use crate::storage::engine::Error;
 
@@ -24,47 +26,22 @@ pub fn sync_dir(dir: &Path) -> Result<(), Error> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(io("sync", dir))
 }
 
-/// Syncs the files of a directory tree that changed since the last pass, and all its directories. Empty files are left
-/// alone: sled makes one for each of its 78 page sizes and does not miss them, but syncing them takes a tenth of a second.
-#[derive(Debug, Default)]
-pub struct SyncPass {
-    synced: BTreeMap<PathBuf, (u64, Option<SystemTime>)>,
-}
-
-impl SyncPass {
-    /// One pass. Files that vanish meanwhile were removed by sled's own housekeeping and are skipped.
-    ///
-    /// A write within the clock tick of the last pass may leave length and time as they were; such writes are
-    /// those of a flush, which sled has synced itself.
-    ///
-    /// # Errors
-    /// [`Error::Io`]; nothing may be trusted to be durable then.
-    pub fn run(&mut self, dir: &Path) -> Result<(), Error> {
-        let mut present = BTreeMap::new();
-        self.walk(dir, &mut present)?;
-        self.synced = present;
-        Ok(())
-    }
-
-    fn walk(&self, dir: &Path, present: &mut BTreeMap<PathBuf, (u64, Option<SystemTime>)>) -> Result<(), Error> {
-        for entry in fs::read_dir(dir).map_err(io("list", dir))? {
-            let path = entry.map_err(io("list", dir))?.path();
-            let Some(meta) = unless_gone(fs::symlink_metadata(&path)).map_err(io("stat", &path))? else { continue };
-            if meta.is_dir() {
-                self.walk(&path, present)?;
-                continue;
-            }
-            let stamp = (meta.len(), meta.modified().ok());
-            if meta.len() > 0 && self.synced.get(&path) != Some(&stamp) {
-                let synced = File::open(&path).and_then(|file| file.sync_all());
-                if unless_gone(synced).map_err(io("sync", &path))?.is_none() {
-                    continue;
-                }
-            }
-            present.insert(path, stamp);
+/// Syncs the files and directories of a tree. Empty files are left alone: sled makes one for each of its 78 page sizes and does not miss
+/// them, but syncing them takes a tenth of a second. Files that vanish meanwhile were removed by sled's own housekeeping.
+///
+/// # Errors
+/// [`Error::Io`]; nothing may be trusted to be durable then.
+pub fn sync_tree(dir: &Path) -> Result<(), Error> {
+    for entry in fs::read_dir(dir).map_err(io("list", dir))? {
+        let path = entry.map_err(io("list", dir))?.path();
+        let Some(meta) = unless_gone(fs::symlink_metadata(&path)).map_err(io("stat", &path))? else { continue };
+        if meta.is_dir() {
+            sync_tree(&path)?;
+        } else if meta.len() > 0 {
+            unless_gone(File::open(&path).and_then(|file| file.sync_all())).map_err(io("sync", &path))?;
         }
-        sync_dir(dir)
     }
+    sync_dir(dir)
 }
 
 /// Bytes of all files below a directory.
