@@ -273,7 +273,7 @@ pub struct Node {
     fetches: fetch::Fetches,
     /// Held while a snapshot that has come is read and installed: each is a whole state in memory.
     installing: Arc<tokio::sync::Semaphore>,
-    /// Last entry of the log that the disk has damaged; 0 = none.
+    /// Last entry of the last file of the log that the disk has damaged; 0 = none.
     damaged_index: AtomicU64,
     /// Whether backups are made of the log.
     is_backed_up: std::sync::atomic::AtomicBool,

@@ -2,8 +2,8 @@
 //! is still another copy of everything: the state in memory. Slowly, and without end.
 //!
 //! What is found mends itself. A damaged snapshot is written anew, a damaged checkpoint is rebuilt, and of a log with a
-//! damaged entry the part up to there is purged behind a new snapshot. Only where the state itself is damaged, which reads much from
-//! files, does the member end: everything else would be made of it.
+//! damaged entry the part up to the end of its file is purged behind a new snapshot. Only where the state itself is
+//! damaged, which reads much from files, does the member end: everything else would be made of it.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -75,7 +75,8 @@ impl Node {
                 Ok(Err(log::Error::Damaged { .. })) if slice_bytes > 1 => slice_bytes = 1,
                 Ok(Err(error @ log::Error::Damaged { .. })) => {
                     self.note_damage(&format!("entry {next} of the log: {error}"));
-                    self.damaged_index.fetch_max(next, Ordering::AcqRel);
+                    // A start reads what is purged, too, as long as its file is there.
+                    self.damaged_index.fetch_max(self.log.last_beside(next), Ordering::AcqRel);
                     (next, slice_bytes) = (next + 1, SLICE_BYTES);
                     // A bad sector may hold many entries, and a snapshot rids the log of them meanwhile.
                     self.note_read(SLICE_BYTES as u64).await;

@@ -540,6 +540,10 @@ async fn purge_damaged_entries(damage: impl FnOnce(&SimDisk)) -> u64 {
     until("it is purged", || member.log().state().first_index > damaged).await;
     assert!(snapshots.finished().is_some() && member.log().failure().is_none());
     member.shutdown().await;
+    member.log().end();
+    // The damaged file stayed for the entries behind the damaged one, and the next start refused it.
+    disk.set_faults(Faults::default());
+    open(Arc::new(disk));
     found
 }
 

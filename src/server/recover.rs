@@ -33,7 +33,7 @@ use crate::storage::data_dir::{DataDir, ETCD_DB};
 use crate::storage::durable;
 use crate::storage::engine::{self, Engine};
 use crate::storage::fs::{Disk, RealDisk, SimDisk, is_passing, of_log};
-use crate::storage::log::{Log, LogOptions, Recovered};
+use crate::storage::log::{self, Log, LogOptions, Recovered};
 use crate::storage::room::Room;
 use crate::storage::shelf::Shelf;
 
@@ -98,6 +98,7 @@ fn log_options(config: &Config, metrics: &Arc<Metrics>, clock: &Clock) -> LogOpt
         if config.data_dir.is_some() { LogOptions::new(clock.clone()) } else { LogOptions::in_memory(clock.clone()) };
     LogOptions {
         unsafe_no_fsync: config.unsafe_no_fsync,
+        long_bytes: config.data_dir.is_some().then_some(log::LONG_BYTES),
         observe_fsync: Some(Arc::new(move |took: Duration| {
             metrics.disk.wal_fsync_seconds.observe(took.as_secs_f64());
             if took > SLOW_FSYNC {
@@ -216,6 +217,8 @@ fn open_on(
             (engine, loaded, durable)
         }
     };
+    // Of a long log only that is taken on trust which the checkpoint has as well.
+    log.check_from(durable.map_or(0, |durable| durable.index))?;
     let loaded = match loaded {
         Some(loaded) => {
             // Entries may have been applied that only the others held durably. openraft counts them as purged then, which it does

@@ -18,6 +18,7 @@
 
 mod image;
 mod index;
+mod outline;
 mod places;
 mod prepare;
 mod recover;
@@ -50,6 +51,8 @@ use crate::clock::Clock;
 
 /// Default length of a segment file.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
+/// From this length on a member's log is not read whole at its start; less takes no time worth the doubt.
+pub const LONG_BYTES: u64 = 128 << 20;
 /// Default budget for the newest entries kept in memory.
 pub const TAIL_BYTES_MAX: usize = 8 << 20;
 /// Largest payload of an entry; far above any request limit, far below what offsets can address.
@@ -106,6 +109,9 @@ pub struct LogOptions {
     pub unsafe_no_fsync: bool,
     /// Refuse a directory without a log instead of starting a new one.
     pub must_exist: bool,
+    /// Of a log whose files have so many bytes, opening reads only the newest; the owner [checks](Log::check_from) what he needs of the
+    /// others. With `None` every log is read whole, and nothing is written by which it need not be.
+    pub long_bytes: Option<u64>,
     /// After this long without a request the log writes what it knows to be durable, so that damage to the last
     /// acknowledged batch can be told from a torn tail.
     pub idle_pause: Duration,
@@ -130,6 +136,7 @@ impl LogOptions {
             prepare_ahead: true,
             unsafe_no_fsync: false,
             must_exist: false,
+            long_bytes: None,
             idle_pause: IDLE_PAUSE,
             cipher: None,
             clock,
@@ -285,6 +292,9 @@ struct Handle {
     shared: Arc<Shared>,
     /// Taken at the end.
     writing: Mutex<Option<Loop>>,
+    disk: Arc<dyn Disk>,
+    /// From this entry on, opening has read all.
+    unread_end: u64,
 }
 
 /// What the callers and the log thread share.
@@ -397,9 +407,23 @@ impl Log {
             fsyncs: AtomicU64::new(0),
             cipher: options.cipher.clone(),
         });
-        let writer = Writer::new(disk, found.tail, shared.clone(), options).map_err(at("start threads for", dir))?;
+        let writer =
+            Writer::new(disk.clone(), found.tail, shared.clone(), options).map_err(at("start threads for", dir))?;
         let writing = Loop::start("log", writer.run()).map_err(at("start a thread for", dir))?;
-        Ok((Self(Arc::new(Handle { shared, writing: Mutex::new(Some(writing)) })), recovered))
+        let handle = Handle { shared, writing: Mutex::new(Some(writing)), disk, unread_end: found.unread_end };
+        Ok((Self(Arc::new(handle)), recovered))
+    }
+
+    /// Reads the entries from `index` on that opening has [passed over](LogOptions::long_bytes). Blocks.
+    ///
+    /// # Errors
+    /// As [`Log::open`] would have given for them.
+    pub fn check_from(&self, index: u64) -> Result<(), Error> {
+        let mut next = index.max(self.first_index());
+        while let Some(last) = self.read(next, self.0.unread_end, READ_BYTES_MAX)?.last() {
+            next = last.index + 1;
+        }
+        Ok(())
     }
 
     /// Appends entries, which must follow the last one without a gap, and can be read when this returns. Waits while
@@ -476,6 +500,12 @@ impl Log {
         let read = read_places(&places, &segments, &mut entries);
         // A purge may have given the file away meanwhile; that is no damage.
         self.0.shared.state.lock().check_readable(start)?;
+        // What is known is not passed over: the next start reads this file, and says what is to be done.
+        if let Err(Error::Damaged { file, .. }) = &read
+            && let Err(error) = outline::remove(&*self.0.disk, file)
+        {
+            tracing::warn!(%error, file = %file.display(), "the outline of a damaged log segment stays");
+        }
         read?;
         entries.extend(in_memory);
         Ok(entries)
@@ -510,6 +540,14 @@ impl Log {
     /// Index of the oldest entry, or that the next one must have if there is none.
     pub fn first_index(&self) -> u64 {
         self.0.shared.state.lock().index.first()
+    }
+
+    /// The last entry that stands in one file with this one: purged up to there, the log is rid of that file, unless it is still written.
+    pub fn last_beside(&self, index: u64) -> u64 {
+        let state = self.0.shared.state.lock();
+        let is_there = (state.index.first()..state.index.next()).contains(&index);
+        let place = is_there.then(|| state.index.select(index, index + 1, 0).0.pop()).flatten();
+        place.map_or(index, |place| state.index.last_in(place.position.segment()))
     }
 
     /// Whether a read from this entry on waits for no disk.

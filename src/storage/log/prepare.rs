@@ -11,6 +11,7 @@ use std::thread::JoinHandle;
 
 use parking_lot::{Condvar, Mutex};
 
+use super::outline;
 use super::segment::{self, Hurry, Maker, Segment, open_header};
 use crate::cipher::{Cipher, DataKey};
 use crate::storage::fs::{Disk, PAGE_BYTES};
@@ -290,6 +291,7 @@ impl Shop {
     }
 
     fn retire_one(&self, path: &Path) -> io::Result<()> {
+        outline::remove(&*self.disk, path)?;
         let (file, header) = open_header(&*self.disk, path).map_err(io::Error::other)?;
         let size = file.len()?;
         drop(file);

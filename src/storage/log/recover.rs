@@ -9,6 +9,9 @@
 //! to be mended is written anew, to a file that then takes the name of the old one.
 //!
 //! Entries must follow each other without gaps, segments too, and what is missing at the start must be purged.
+//!
+//! Of a long log the older segments are not read where they have an [outline](super::outline). If outlines do not fit each other and the
+//! segments that are read, none is believed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -19,8 +22,9 @@ use bytes::Bytes;
 
 use super::image::Image;
 use super::index::Index;
+use super::outline::{self, Draft, Outline, Step};
 use super::prepare::Stock;
-use super::segment::{self, FIRST_OFFSET, LOG, Maker, NEW, SPARE, Segment, open_header};
+use super::segment::{self, FIRST_OFFSET, LOG, Maker, NEW, OUTLINE, SPARE, Segment, open_header};
 use super::{Error, INDEX_MAX, LogEntry, LogOptions, at, unread};
 use crate::cipher::{self, Cipher};
 use crate::mutants::{Mutant, planted};
@@ -35,6 +39,8 @@ pub(super) struct Found {
     /// By number, without gaps; the last one is written next.
     pub segments: BTreeMap<u32, Arc<Segment>>,
     pub index: Index,
+    /// All entries from this one on were read.
+    pub unread_end: u64,
     pub tail: Tail,
 }
 
@@ -52,6 +58,8 @@ pub(super) struct Tail {
     pub stated: Position,
     /// End of the last record that was promised to anybody.
     pub content_end: Position,
+    /// Of the segment written next, so far.
+    pub outline: Draft,
     pub stock: Stock,
 }
 
@@ -89,37 +97,67 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path, options: &LogOptions) -> Resu
         ready: None,
         cipher: options.cipher.clone(),
     };
-    let mut replay = Replay::new(options.tail_bytes_max);
-    let used = replay.run(&segments)?;
+    let (mut replay, used) = replay(disk, &segments, options)?;
     let rest = segments.split_off(used);
     let (ends, are_used) = replay.check_tail(&segments, &rest)?;
+    let drafts = std::mem::take(&mut replay.drafts);
     let mut found = replay.into_found(segments, stock)?;
+    // The tail goes on, so that what may have been said of its end is not so any more.
+    let full = first..found.tail.segment.number();
+    for number in files.outlines.into_iter().filter(|number| !full.contains(number)) {
+        let path = segment::path(dir, number, LOG);
+        outline::remove(disk, &path).map_err(at("remove the outline of", &path))?;
+    }
     let mut rest: Rest = rest.into_iter().zip(are_used).collect();
     settle_tail(disk, &mut found, ends, &mut rest)?;
     let older = files.numbers.iter().filter(|number| **number < first);
     unusable.extend(older.map(|number| segment::path(dir, *number, LOG)));
     settle_rest(disk, &mut found.tail, rest, unusable)?;
+    for (draft, end) in drafts {
+        draft.leave(disk, &found.segments[&end.segment()], end);
+    }
     Ok(Some(found))
+}
+
+/// Goes through the stream, by outlines if it is long; also gives how many of the segments belong to it.
+fn replay(disk: &dyn Disk, segments: &[Arc<Segment>], options: &LogOptions) -> Result<(Replay, usize), Error> {
+    let bytes: u64 = segments.iter().map(|segment| segment.header.bytes).sum();
+    let is_long = options.long_bytes.is_some_and(|long_bytes| bytes >= long_bytes);
+    if is_long {
+        let mut replay = Replay::new(options.tail_bytes_max, is_long);
+        match replay.run(segments, &|segment| Outline::read(disk, segment)) {
+            Ok(used) if replay.last_unread != Some(segments[used - 1].number()) => return Ok((replay, used)),
+            Err(error) if replay.last_unread.is_none() => return Err(error),
+            Ok(_) | Err(_) => tracing::warn!("the log is not as its outlines say, and is read whole"),
+        }
+    }
+    let mut replay = Replay::new(options.tail_bytes_max, is_long);
+    let used = replay.run(segments, &|_| None)?;
+    Ok((replay, used))
 }
 
 pub(super) fn damaged(file: &Path, offset: u64, reason: String) -> Error {
     Error::Damaged { file: file.to_owned(), offset, reason }
 }
 
+#[derive(Default)]
 struct Files {
     /// Of segments, ascending.
     numbers: Vec<u32>,
+    /// The numbers that have an outline.
+    outlines: Vec<u32>,
     spares: Vec<PathBuf>,
     spare_epochs: Vec<u64>,
 }
 
 /// Sorts the directory's files, and removes what was never finished.
 fn list(disk: &dyn Disk, dir: &Path, segment_bytes: u64, key: u64) -> Result<Files, Error> {
-    let mut files = Files { numbers: Vec::new(), spares: Vec::new(), spare_epochs: Vec::new() };
+    let mut files = Files::default();
     for name in disk.read_dir(dir).map_err(at("list", dir))? {
         let path = dir.join(&name);
         match segment::parse_name(&name) {
             Some((number, LOG)) => files.numbers.push(number),
+            Some((number, OUTLINE)) => files.outlines.push(number),
             Some((_, NEW)) => disk.remove(&path).map_err(at("remove", &path))?,
             Some((_, SPARE)) => match spare_epoch(disk, &path, segment_bytes, key) {
                 Ok(Some(epoch)) => {
@@ -287,10 +325,17 @@ struct Replay {
     tail_bytes_max: usize,
     /// Whether so much follows that nothing of the segment at hand will stay in memory.
     is_old: bool,
+    /// Of the segment at hand.
+    outline: Draft,
+    /// Of a long log, those of the full segments that had to be read, and where these end.
+    drafts: Vec<(Draft, Position)>,
+    is_long: bool,
+    /// The last segment that was taken from its outline.
+    last_unread: Option<u32>,
 }
 
 impl Replay {
-    fn new(tail_bytes_max: usize) -> Self {
+    fn new(tail_bytes_max: usize, is_long: bool) -> Self {
         Self {
             index: Index::new(0, tail_bytes_max),
             stream: StreamState::default(),
@@ -302,17 +347,32 @@ impl Replay {
             stubs: Vec::new(),
             tail_bytes_max,
             is_old: false,
+            outline: Draft::default(),
+            drafts: Vec::new(),
+            is_long,
+            last_unread: None,
         }
     }
 
-    /// Reads segments up to the one in which the stream ends; returns how many those are.
-    fn run(&mut self, segments: &[Arc<Segment>]) -> Result<usize, Error> {
+    /// Reads segments, or the outlines of old ones, up to the one in which the stream ends; returns how many those are.
+    fn run(
+        &mut self,
+        segments: &[Arc<Segment>],
+        outline_of: &dyn Fn(&Segment) -> Option<Outline>,
+    ) -> Result<usize, Error> {
         let mut buffer = Image::default();
         for (used, segment) in segments.iter().enumerate() {
             // The last two may be nearly empty.
             let full = segments[used + 1..].split_last_chunk::<2>().map(|(full, _)| full);
             let full_bytes = full.unwrap_or_default().iter().map(|segment| segment.header.bytes).sum::<u64>();
             self.is_old = full_bytes > self.tail_bytes_max as u64;
+            let previous = used.checked_sub(1).map(|previous| &*segments[previous]);
+            if self.is_old
+                && let Some(outline) = outline_of(segment)
+            {
+                self.pass_over(segment, previous, outline)?;
+                continue;
+            }
             if used > 0 && !may_begin(segment).map_err(unread(&segment.path, 0))? {
                 return Ok(used);
             }
@@ -328,26 +388,46 @@ impl Replay {
             let first = Record::decode(records, segment.header.epoch);
             let start = first.and_then(|(record, durable)| Some((StreamState::decode(&record)?, record, durable)));
             match start {
-                Some((start, record, durable)) => {
-                    let previous = used.checked_sub(1).map(|previous| &*segments[previous]);
-                    self.begin(segment, previous, start, (record.bytes(), durable))?;
-                }
+                Some((start, record, durable)) => self.begin(segment, previous, start, (record.bytes(), durable))?,
                 None if used == 0 => {
                     let reason = "the first record is bad, and no older segment is there".to_owned();
                     return Err(damaged(&segment.path, u64::from(FIRST_OFFSET), reason));
                 }
                 None => return Ok(used),
             }
-            if let Some(before) = used.checked_sub(1) {
-                // Damage since then, which the stubs make good.
-                let (before, bytes) = (&segments[before], &self.bytes);
-                write_missing(before, bytes, &self.stubs, None).map_err(at("write", &before.path))?;
-            }
+            self.mend(previous)?;
             self.records(segment, &bytes)?;
             buffer = std::mem::replace(&mut self.bytes, bytes);
             self.stubs = stubs;
         }
         Ok(segments.len())
+    }
+
+    /// Writes to the segment that was read last, which is full, what its stubs make good of damage since then.
+    fn mend(&mut self, previous: Option<&Segment>) -> Result<(), Error> {
+        let (Some(previous), stubs) = (previous, std::mem::take(&mut self.stubs)) else { return Ok(()) };
+        write_missing(previous, &self.bytes, &stubs, None).map_err(at("write", &previous.path))
+    }
+
+    /// Takes a segment's entries from its outline; all else that it says, the next one begins with.
+    fn pass_over(&mut self, segment: &Segment, previous: Option<&Segment>, outline: Outline) -> Result<(), Error> {
+        let begun = self.begin(segment, previous, outline.start, (0, Position::default()));
+        self.last_unread = Some(segment.number());
+        begun?;
+        self.mend(previous)?;
+        for step in outline.steps {
+            match step {
+                Step::Entry { term, offset, payload_bytes } => {
+                    let position = Position::new(segment.number(), offset);
+                    let payload_bytes = segment.plain_bytes(payload_bytes as usize) as u32;
+                    self.index.append_on_disk(self.index.next(), term, position, payload_bytes);
+                }
+                Step::Truncate(index) => self.index.truncate_from(index),
+                Step::Purge(index) => self.index.purge_before(index + 1),
+            }
+        }
+        self.end = outline.end;
+        Ok(())
     }
 
     fn begin(
@@ -371,6 +451,10 @@ impl Replay {
         } else {
             self.index = Index::new(start.next_index, self.tail_bytes_max);
         }
+        let before = std::mem::replace(&mut self.outline, Draft::new(&segment.header, &start));
+        if self.is_long && previous.is_some_and(|previous| self.last_unread != Some(previous.number())) {
+            self.drafts.push((before, self.end));
+        }
         self.starts.push_back((segment.number(), start.next_index));
         let purged = start.purged.as_ref().map_or(0, |(index, _)| *index);
         let first = Position::new(segment.number(), FIRST_OFFSET);
@@ -388,6 +472,7 @@ impl Replay {
             self.check_stated(segment, self.end, durable)?;
             self.check_index(segment, self.end, record.index.max(record.term))?;
             self.record(segment, &record)?;
+            self.outline.note(&record, self.end);
             self.end = behind(segment, self.end, record.bytes());
             if !matches!(record.kind, Kind::Durable | Kind::Committed) {
                 self.content_end = self.end;
@@ -519,10 +604,12 @@ impl Replay {
             end: self.end,
             stated: self.stated,
             content_end: self.content_end,
+            outline: self.outline,
             stock,
         };
+        let unread_end = self.last_unread.map_or(0, |number| self.index.last_in(number) + 1);
         let segments = segments.into_iter().map(|segment| (segment.number(), segment)).collect();
-        Ok(Found { segments, index: self.index, tail })
+        Ok(Found { segments, index: self.index, unread_end, tail })
     }
 }
 

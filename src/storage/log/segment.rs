@@ -1,9 +1,10 @@
 //! One file of the log: its names, its making, its recycling.
 //!
 //! ```text
-//! 0000000007.log    in use, or prepared to be used next; its header was durable before it got this name
-//! 0000000008.new    being made
-//! 0000000003.spare  purged; its old records stay until they are overwritten, under a newer epoch
+//! 0000000007.log      in use, or prepared to be used next; its header was durable before it got this name
+//! 0000000008.new      being made
+//! 0000000003.spare    purged; its old records stay until they are overwritten, under a newer epoch
+//! 0000000006.outline  beside a segment that is full, see `outline`
 //! ```
 
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -16,10 +17,11 @@ use crate::cipher::{DataKey, OVERHEAD_BYTES};
 use crate::storage::fs::{Disk, File, Open, PageBuffer, write_paced};
 use crate::storage::record::{HeaderError, Position, Record, SEGMENT_HEADER_BYTES, SegmentHeader};
 
-/// Name extensions of the three kinds of files above.
+/// Name extensions of the kinds of files above.
 pub(super) const LOG: &str = "log";
 pub(super) const NEW: &str = "new";
 pub(super) const SPARE: &str = "spare";
+pub(super) const OUTLINE: &str = "outline";
 
 /// Offset of a segment's first record.
 pub(super) const FIRST_OFFSET: u32 = SEGMENT_HEADER_BYTES as u32;
@@ -132,7 +134,7 @@ pub(super) fn path(dir: &Path, number: u32, extension: &str) -> PathBuf {
 /// Number and extension in a file name, `None` if it is not one of the log's.
 pub(super) fn parse_name(name: &str) -> Option<(u32, &str)> {
     let (number, extension) = name.split_once('.')?;
-    let ours = number.len() == 10 && [LOG, NEW, SPARE].contains(&extension);
+    let ours = number.len() == 10 && [LOG, NEW, SPARE, OUTLINE].contains(&extension);
     Some((number.parse().ok().filter(|_| ours)?, extension))
 }
 

@@ -2,6 +2,7 @@
 
 mod crash;
 mod damage;
+mod long;
 mod running;
 
 use std::cell::RefCell;

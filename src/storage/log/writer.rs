@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::outline::Draft;
 use super::prepare::Preparer;
 use super::recover::Tail;
 use super::segment::{self, FIRST_OFFSET, Maker, Segment};
@@ -101,6 +102,8 @@ pub(super) struct Writer {
     stream: StreamState,
     /// Of each segment in use, the index that its first entry has or would have.
     starts: VecDeque<(u32, u64)>,
+    /// Of the current segment.
+    outline: Draft,
     placed: Vec<Placed>,
     /// The requests being written; its memory is reused.
     batch: Vec<Queued>,
@@ -134,6 +137,7 @@ impl Writer {
             content_end: tail.content_end,
             stream: tail.stream,
             starts: tail.starts,
+            outline: tail.outline,
             placed: Vec::new(),
             batch: Vec::new(),
             committed: None,
@@ -336,6 +340,7 @@ impl Writer {
         }
         let position = self.end();
         self.encode(record);
+        self.outline.note(record, position);
         // A hint is one: whoever loses it has lost nothing.
         if record.kind != Kind::Committed {
             self.content_end = self.end();
@@ -365,6 +370,10 @@ impl Writer {
         let number = self.segment.number().checked_add(1).expect("2^32 segments last longer than any disk");
         let next = Arc::new(self.next_segment(number, bytes_min as u64)?);
         self.is_rekeyed |= next.header.key != self.segment.header.key;
+        let outline = std::mem::replace(&mut self.outline, Draft::new(&next.header, &self.stream));
+        if self.options.long_bytes.is_some() {
+            outline.leave(&*self.disk, &self.segment, end);
+        }
         self.segment = next;
         self.past_cache = past_cache(&*self.disk, &self.segment, &self.options);
         self.shared.state.lock().segments.insert(number, self.segment.clone());

@@ -288,6 +288,16 @@ fn nor_of_an_encrypted_log_whose_key_changes() {
 }
 
 #[test]
+fn nor_of_a_log_that_is_opened_by_its_outlines() {
+    cut_everywhere(&outlined(), 1, &KEEPS);
+}
+
+/// Every segment but the last three is passed over.
+fn outlined() -> LogOptions {
+    LogOptions { long_bytes: Some(0), ..options() }
+}
+
+#[test]
 fn nor_when_the_start_after_it_fails_because_of_a_sync() {
     for boundary in 10..90 {
         for failing_sync in 0..3 {
@@ -351,6 +361,14 @@ proptest! {
         run(&disk, &options(), &steps, &mut history);
         prop_assert_eq!(history.acked, history.states.len() - 1);
         prop_assert!(history.check(&disk, &options()).is_ok());
+    }
+
+    #[test]
+    fn also_where_outlines_are_read(steps in steps()) {
+        let (disk, mut history) = (new_disk(), History::new());
+        run(&disk, &outlined(), &steps, &mut history);
+        prop_assert_eq!(history.acked, history.states.len() - 1);
+        prop_assert!(history.check(&disk, &outlined()).is_ok());
     }
 
     #[test]
