@@ -158,6 +158,7 @@ struct Seat {
     engine: Option<Box<dyn Engine>>,
     reopen: Option<Reopen>,
     shelf: Option<Arc<Shelf>>,
+    dropped: Vec<(Revision, bool)>,
 }
 
 #[derive(Default)]
@@ -182,13 +183,18 @@ impl Checkpoint {
         clock: crate::clock::Clock,
         observe_flush: Box<dyn Fn(Duration) + Send + Sync>,
     ) -> Self {
-        Self::with(Seat { engine, reopen: Some(reopen), shelf }, durable, clock, observe_flush)
+        Self::with(Seat { engine, reopen: Some(reopen), shelf, dropped: Vec::new() }, durable, clock, observe_flush)
     }
 
     /// No engine: the thread does compaction alone.
     pub fn memory_only(store: &Store, clock: crate::clock::Clock) -> Self {
         let durable = Durable { revision: store.revision(), ..Durable::default() };
-        Self::with(Seat { engine: None, reopen: None, shelf: None }, durable, clock, Box::new(|_| ()))
+        Self::with(
+            Seat { engine: None, reopen: None, shelf: None, dropped: Vec::new() },
+            durable,
+            clock,
+            Box::new(|_| ()),
+        )
     }
 
     fn with(
@@ -230,6 +236,15 @@ impl Checkpoint {
     #[must_use]
     pub fn with_pauses(mut self, pauses: Option<CompactionPauses>) -> Self {
         Arc::get_mut(&mut self.0).expect("nobody has it yet").pauses = pauses;
+        self
+    }
+
+    /// The same, with what a compaction in the process before has taken out of the state and not yet out of the engine.
+    #[must_use]
+    pub fn with_dropped(self, dropped: Vec<(Revision, bool)>) -> Self {
+        if let Some(seat) = self.0.seat.lock().as_mut() {
+            seat.dropped = dropped;
+        }
         self
     }
 
@@ -393,7 +408,7 @@ impl Checkpoint {
 impl Inner {
     /// What the thread works with; `None` when it was taken before.
     fn writer(&self, replica: Arc<Replica>) -> Option<Writer> {
-        let Seat { engine, reopen, shelf } = self.seat.lock().take()?;
+        let Seat { engine, reopen, shelf, dropped } = self.seat.lock().take()?;
         let written = self.revision.load(Ordering::Acquire);
         let compacted = replica.store.compact_revision();
         Some(Writer {
@@ -404,7 +419,7 @@ impl Inner {
             shelf,
             written,
             rebuild: written == 0,
-            dropped: Vec::new(),
+            dropped,
             waiting: VecDeque::new(),
             batch: WriteBatch::default(),
             pages: DirtyPages::default(),
@@ -770,6 +785,9 @@ impl Writer {
             engine.flush()?;
             self.dropped.truncate(left);
         }
+        if !self.dropped.is_empty() {
+            return Ok(());
+        }
         engine.tidy()?;
         inner.size_on_disk.store(engine.size_on_disk()?, Ordering::Relaxed);
         Ok(())
@@ -891,15 +909,14 @@ impl Writer {
         let applied_state = replica.applied_state.lock();
         let store = &replica.store;
         let sizes = store.sizes();
-        // What is still to be taken out of the engine nobody would remember.
-        let is_tidy = self.dropped.is_empty() && !inner.is_distrusted.load(Ordering::Acquire);
+        let is_trusted = !inner.is_distrusted.load(Ordering::Acquire);
         let bytes = sizes.live_bytes + sizes.history_bytes;
         let is_much = bytes >= HIBERNATION_BYTES_MIN.min(paging::hot_bytes() as u64);
         // What lies in files is left where it is.
         let Footprint { index_bytes, record_bytes, lease_bytes, .. } = store.footprint();
         let copied_bytes = self.shelf.as_ref().map_or(0, |shelf| shelf.nameless_bytes());
         let written = index_bytes + record_bytes + lease_bytes + copied_bytes;
-        let is_possible = |shelf: &&Arc<Shelf>| is_tidy && is_much && shelf.has_room(written);
+        let is_possible = |shelf: &&Arc<Shelf>| is_trusted && is_much && shelf.has_room(written);
         let Some(shelf) = self.shelf.as_ref().filter(is_possible) else { return Ok(false) };
         self.waiting.drain(..).for_each(|volume| store.settle(volume, self.replacements));
         let durable = match self.rebuild || store.replacements() != self.replacements {
@@ -909,7 +926,7 @@ impl Writer {
                 Durable { index, revision, compacted: *inner.compacted.borrow() }
             }
         };
-        hibernation::hibernate(shelf, store, &applied_state, durable, is_time_left)
+        hibernation::hibernate(shelf, store, &applied_state, durable, &self.dropped, is_time_left)
     }
 
     /// What the state is now, and whether the engine has to be rebuilt for it.

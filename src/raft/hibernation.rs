@@ -13,13 +13,15 @@ use prost::Message;
 use super::applied_state::{AppliedState, Durable, LoadedState};
 use crate::config::help;
 use crate::paging;
-use crate::state::{Meta, Packing, Store};
+use crate::state::{Meta, Packing, Revision, Store};
 use crate::storage::fs::Open;
 use crate::storage::shelf::{Left, Shelf};
 
 const FILE: &str = "hibernated";
+/// Its name from when it is read until the shelf is swept: what ends the process that reads it, ends no other.
+const TAKEN: &str = "awaking";
 /// To be raised with every change of what is written here or by the state. Another release does not read it, either.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 const CRC_BYTES: usize = 4;
 const VOLUME_BYTES: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 4 << 20 };
 
@@ -47,6 +49,21 @@ struct Header {
     /// As long as the disk has not lost its power, it has everything.
     #[prost(string, optional, tag = "9")]
     life: Option<String>,
+    /// What the checkpoint has yet to take out: main revisions, and of each twice its sub revision, plus one for a tombstone.
+    #[prost(int64, repeated, tag = "10")]
+    dropped_mains: Vec<i64>,
+    #[prost(int64, repeated, tag = "11")]
+    dropped_subs: Vec<i64>,
+}
+
+/// What the process before has left.
+pub struct Awake {
+    /// The state.
+    pub loaded: LoadedState,
+    /// How far the checkpoint had followed it.
+    pub durable: Durable,
+    /// What compaction has taken out of the state and not yet out of the checkpoint, and whether each was a tombstone.
+    pub dropped: Vec<(Revision, bool)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -57,8 +74,8 @@ struct VolumeFile {
     crc: u32,
 }
 
-/// Leaves a state to which nothing more is written, and how far the checkpoint follows it; `false` if that takes longer than
-/// there is time. Nothing waits for the disk: after a power cut the next process sees what is missing.
+/// Leaves a state to which nothing more is written, and how far the checkpoint follows it, as in [`Awake`]; `false` if that takes
+/// longer than there is time. Nothing waits for the disk: after a power cut the next process sees what is missing.
 ///
 /// # Errors
 /// The file system's.
@@ -67,6 +84,7 @@ pub fn hibernate(
     store: &Store,
     applied_state: &AppliedState,
     durable: Durable,
+    dropped: &[(Revision, bool)],
     is_time_left: &dyn Fn() -> bool,
 ) -> io::Result<bool> {
     // In memory: they are written with all others that have no file to stay in, without waiting for the disk.
@@ -86,8 +104,23 @@ pub fn hibernate(
     let meta = store.meta().encode().into();
     let Durable { index, revision, compacted } = durable;
     let (applied_state, build) = (applied_state.encode(), help::build());
-    let header =
-        Header { format: FORMAT, applied_state, meta, files, index, revision, compacted, build, life: shelf.life() };
+    let numbers =
+        |&(revision, is_tombstone): &(Revision, bool)| (revision.main, 2 * revision.sub + i64::from(is_tombstone));
+    let (dropped_mains, dropped_subs) = dropped.iter().map(numbers).unzip();
+    let (format, life) = (FORMAT, shelf.life());
+    let header = Header {
+        format,
+        applied_state,
+        meta,
+        files,
+        index,
+        revision,
+        compacted,
+        build,
+        life,
+        dropped_mains,
+        dropped_subs,
+    };
     let file = shelf.open_beside(FILE, Open::Create)?;
     let (mut at, mut hasher, mut failed) = (0, crc32fast::Hasher::new(), None);
     let mut write = |bytes: &[u8]| {
@@ -114,8 +147,9 @@ pub fn is_left(shelf: &Shelf) -> bool {
     shelf.has_found(FILE)
 }
 
-/// The state that the process before has left, if it did, and how far the checkpoint had followed it. It is not there another time.
-pub fn awake(shelf: &Shelf) -> Option<(LoadedState, Durable)> {
+/// The state that the process before has left, if it did. It is not there another time, unless it is [put back](put_back); that holds
+/// through a power cut once the shelf is [swept](Shelf::sweep), before which nobody may go on with it.
+pub fn awake(shelf: &Shelf) -> Option<Awake> {
     let map = match shelf.open_beside(FILE, Open::Read).and_then(|file| file.map()) {
         Ok(map) => map,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
@@ -124,7 +158,8 @@ pub fn awake(shelf: &Shelf) -> Option<(LoadedState, Durable)> {
             return None;
         }
     };
-    let awake = shelf.remove_beside(FILE).map_err(|error| error.to_string()).and_then(|()| read(shelf, map.bytes()));
+    let awake =
+        shelf.rename_found(FILE, TAKEN).map_err(|error| error.to_string()).and_then(|()| read(shelf, map.bytes()));
     match awake {
         Ok(loaded) => Some(loaded),
         Err(reason) => {
@@ -134,7 +169,16 @@ pub fn awake(shelf: &Shelf) -> Option<(LoadedState, Durable)> {
     }
 }
 
-fn read(shelf: &Shelf, bytes: &[u8]) -> Result<(LoadedState, Durable), String> {
+/// Leaves a state that has just awoken to the next process, for this one cannot start. The shelf is not to be swept.
+pub fn put_back(shelf: &Shelf, awake: &Awake) {
+    let left =
+        awake.loaded.store.volumes().iter().try_for_each(|volume| shelf.leave(volume.block().unread()).map(drop));
+    if let Err(error) = left.and_then(|()| shelf.rename_found(TAKEN, FILE)) {
+        tracing::info!(%error, "the state is not left for the next start, which reads the checkpoint");
+    }
+}
+
+fn read(shelf: &Shelf, bytes: &[u8]) -> Result<Awake, String> {
     let (written, crc) = bytes.split_last_chunk::<CRC_BYTES>().ok_or("it is empty")?;
     if crc32fast::hash(written) != u32::from_le_bytes(*crc) {
         return Err("its checksum is another one".to_owned());
@@ -163,5 +207,7 @@ fn read(shelf: &Shelf, bytes: &[u8]) -> Result<(LoadedState, Durable), String> {
     let store = Store::awake(meta, found, rest).ok_or("it is no state")?;
     let Header { index, revision, compacted, .. } = header;
     let durable = Durable { index, revision, compacted };
-    Ok((LoadedState { store, applied_state }, durable))
+    let dropped = header.dropped_mains.into_iter().zip(header.dropped_subs);
+    let dropped = dropped.map(|(main, sub)| (Revision { main, sub: sub / 2 }, sub % 2 == 1)).collect();
+    Ok(Awake { loaded: LoadedState { store, applied_state }, durable, dropped })
 }

@@ -25,7 +25,7 @@ use crate::config::{Config, DiskReserve};
 use crate::metrics::Metrics;
 use crate::raft::applied_state::{AppliedState, Durable, LoadedState};
 use crate::raft::checkpoint::{self, Checkpoint, Reopen};
-use crate::raft::hibernation;
+use crate::raft::hibernation::{self, Awake};
 use crate::raft::log_store::LogStore;
 use crate::raft::snapshot::Snapshots;
 use crate::state::Store;
@@ -188,6 +188,9 @@ fn open_on(
     let shelf = Some(records.clone()).filter(|_| cipher.as_ref().is_none_or(|cipher| cipher.current().is_none()));
     let left = shelf.as_deref().filter(|shelf| hibernation::is_left(shelf));
     let (log, awake) = while_awaking(left, || Log::open(of_log(disk.clone()), data_dir.log_dir(), options));
+    if let (Err(_), Some(awake)) = (&log, &awake) {
+        hibernation::put_back(&records, awake);
+    }
     let (log, recovered) = log?;
     let room = Arc::new(Room::new(disk.clone(), vec![data_dir.state_dir()], DiskReserve::Usual));
     let log = Arc::new(log);
@@ -199,7 +202,7 @@ fn open_on(
     }
     let snapshot_index =
         snapshots.newest_applied_state()?.and_then(|applied_state| applied_state.log_id).map_or(0, |id| id.index);
-    let awake = awake.filter(|(loaded, durable)| {
+    let mut awake = awake.filter(|Awake { loaded, durable, .. }| {
         let applied_state = &loaded.applied_state;
         let applied = applied_state.log_id.map_or(0, |id| id.index);
         // openraft purges a log that ends before the state; the checkpoint may need it.
@@ -207,9 +210,10 @@ fn open_on(
         is_kept && span.fits(applied_state).is_ok() && !span.is_superseded(applied_state, snapshot_index)
     });
     records.sweep()?;
+    let dropped = awake.as_mut().map(|awake| std::mem::take(&mut awake.dropped)).unwrap_or_default();
     let (engine, loaded, durable) = match awake {
         // The checkpoint's thread opens the engine.
-        Some((loaded, durable)) => (None, Some(loaded), Some(durable)),
+        Some(Awake { loaded, durable, .. }) => (None, Some(loaded), Some(durable)),
         None => {
             let (engine, loaded) = open_checkpoint(span, snapshot_index, shelf.clone())?;
             let (engine, is_fresh) = engine.unzip();
@@ -263,12 +267,13 @@ fn open_on(
         durable.unwrap_or_default(),
         clock,
         Box::new(move |took| flush_metrics.disk.backend_commit_seconds.observe(took.as_secs_f64())),
-    );
+    )
+    .with_dropped(dropped);
     Ok(Opened { data_dir: None, log, recovered, store, applied_state, checkpoint, snapshots, room })
 }
 
 /// Does something while the state that was left on a shelf is read: that and the log take about equally long.
-fn while_awaking<T>(left: Option<&Shelf>, work: impl FnOnce() -> T) -> (T, Option<(LoadedState, Durable)>) {
+fn while_awaking<T>(left: Option<&Shelf>, work: impl FnOnce() -> T) -> (T, Option<Awake>) {
     let Some(shelf) = left else { return (work(), None) };
     let awake = || hibernation::awake(shelf);
     // A simulation, and tests that count what is asked of the disk, want the same order each time.

@@ -164,6 +164,18 @@ impl Shelf {
         Ok(())
     }
 
+    /// Gives such a file, which an earlier process left, another name, under which it is still to be swept. Not durably.
+    ///
+    /// # Errors
+    /// The file system's.
+    pub fn rename_found(&self, from: &str, to: &str) -> io::Result<()> {
+        self.place.disk.rename(&self.place.dir.join(from), &self.place.dir.join(to))?;
+        let mut found = self.found.lock();
+        found.remove(from);
+        found.insert(to.to_owned());
+        Ok(())
+    }
+
     /// Puts bytes into a file and gives them back as they lie there. They are on the disk by then: where that fails the
     /// caller still has his own.
     ///

@@ -348,6 +348,43 @@ fn what_a_later_compaction_passes_stays_in_the_engine_until_that_knows_of_it() {
     assert!(holds(&disk, &copy(store), 10), "the next round drops the rest");
 }
 
+/// No state was left then, so that a restart right behind a compaction read the whole checkpoint.
+#[test]
+fn a_state_is_left_in_the_middle_of_a_compaction_and_the_next_process_ends_that() {
+    let disk = Arc::default();
+    let replica = replica(Store::new(), applied_state(10));
+    let (inner, mut writer) = checkpoint(&replica, &disk, None);
+    for number in 0..60 {
+        put(&replica.store, &format!("key-{}", number % 10), if number % 2 == 0 { 100 } else { 5_000 });
+    }
+    // Tombstones, with sub revisions.
+    let all = pb::DeleteRangeRequest { key: "key-3".into(), range_end: "key-8".into(), ..Default::default() };
+    replica.store.apply(&Command::DeleteRange(all));
+    put(&replica.store, "last", 1);
+    writer.round(&inner).unwrap();
+    compact(&replica.store, replica.store.revision());
+    inner.requests.lock().close = true;
+    writer.round(&inner).unwrap();
+    assert!(!holds(&disk, &copy(&replica.store), 10), "the engine has more");
+    assert!(writer.hibernate(&inner, &|| true).unwrap());
+
+    let hibernation::Awake { loaded, durable, dropped } = hibernation::awake(writer.shelf.as_ref().unwrap()).unwrap();
+    assert_eq!(dropped, writer.dropped);
+    let (seat, clock) = ((writer.engine.take(), writer.reopen.take().unwrap()), Clock::system());
+    let Checkpoint(inner) =
+        Checkpoint::new(seat.0, seat.1, None, durable, clock, Box::new(|_| ())).with_dropped(dropped);
+    let mut writer = inner.writer(self::replica(loaded.store, loaded.applied_state)).unwrap();
+    assert!(inner.is_due(&writer, 0) && !writer.rebuild);
+    writer.round(&inner).unwrap();
+    assert!(holds(&disk, &copy(&replica.store), 10));
+}
+
+#[test]
+fn an_end_has_half_a_second_more_for_each_million_keys_beyond_two_and_twenty_at_most() {
+    let millis = [0, 2, 3, 10, 42, 1_000].map(|millions| more_time_to_end(millions * 1_000_000).as_millis());
+    assert_eq!(millis, [0, 0, 500, 4_000, 20_000, 20_000]);
+}
+
 /// Raft's state machine goes on for a moment when Raft has ended.
 #[test]
 fn a_state_that_is_left_and_its_applied_index_are_of_one_instant() {
@@ -373,7 +410,7 @@ fn a_state_that_is_left_and_its_applied_index_are_of_one_instant() {
     };
     assert!(writer.hibernate(&inner, &is_time_left).unwrap());
     applying.into_inner().unwrap().join().unwrap();
-    let (left, _) = hibernation::awake(writer.shelf.as_ref().unwrap()).unwrap();
+    let left = hibernation::awake(writer.shelf.as_ref().unwrap()).unwrap().loaded;
     assert_eq!((left.applied_state.log_id, left.store.revision()), (applied_state(10).log_id, before));
 }
 

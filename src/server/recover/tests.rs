@@ -408,6 +408,55 @@ async fn a_member_that_ended_in_good_order_goes_on_with_the_state_that_it_had() 
     }
 }
 
+/// It was gone, so that whoever had forgotten to mount the log's disk waited for the checkpoint to be read.
+#[tokio::test]
+async fn a_start_that_fails_at_the_log_leaves_the_state_to_the_next_one() {
+    let dir = member().await;
+    let (segment, away) = (dir.0.path().join("member/log/0000000001.log"), dir.0.path().join("away"));
+    let left = dir.names("records");
+    RealDisk.rename(&segment, &away).unwrap();
+    assert!(matches!(dir.open().map(drop), Err(Error::Log(_))));
+    assert_eq!(dir.names("records"), left);
+    RealDisk.rename(&away, &segment).unwrap();
+    // The state comes from nowhere else.
+    RealDisk.rename(&dir.state().join("checkpoint"), &away).unwrap();
+    assert_eq!(hash(&dir.open().unwrap().store), hash(&store_at(OLD)));
+}
+
+#[tokio::test]
+async fn damage_in_a_long_log_refuses_a_start_unless_the_checkpoint_has_the_entry() {
+    for (checkpoint_index, is_refused) in [(OLD, true), (NEW, false)] {
+        let dir = Dir(tempfile::tempdir().unwrap());
+        let open = || {
+            let mut data_dir = DataDir::open(Arc::new(RealDisk), dir.0.path(), None)?;
+            let small = LogOptions { segment_bytes: 0, tail_bytes_max: 0, ..LogOptions::in_memory(Clock::system()) };
+            let options = LogOptions { long_bytes: Some(0), ..small };
+            let (engine, metrics) = (engine_options(&data_dir), Arc::new(Metrics::new(&Config::for_test())));
+            let again = engine.clone();
+            let reopen: Reopen = Box::new(move |may_renew| durable::reopen(&again, may_renew));
+            open_on(Arc::new(RealDisk), &mut data_dir, options, &metrics, reopen, |span, snapshot_index, shelf| {
+                open_checkpoint(engine, span, snapshot_index, shelf)
+            })
+        };
+        let mut opened = open().unwrap();
+        let log = opened.log.clone();
+        append(&log, 0..=OLD + 1);
+        let marked = LogEntry { index: OLD + 2, term: 1, kind: BLANK, payload: "marked".into() };
+        log.append(vec![marked], Box::new(|_| ()));
+        append(&log, OLD + 3..=2_000);
+        opened.store = Arc::new(store_at(checkpoint_index));
+        write_checkpoint(opened, applied_state(checkpoint_index)).await;
+        log.end();
+        let segment = dir.0.path().join("member/log/0000000001.log");
+        let at = fs::read(&RealDisk, &segment).unwrap().windows(6).position(|part| part == b"marked").unwrap();
+        RealDisk.open(&segment, Open::Write).unwrap().write_at(at as u64, b"rotten").unwrap();
+        match open() {
+            Ok(opened) => assert!(!is_refused && opened.recovered.last == Some((2_000, 1))),
+            Err(error) => assert!(is_refused && matches!(error, Error::Log(log::Error::Damaged { .. })), "{error}"),
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_state_that_is_ahead_of_log_and_checkpoint_is_not_gone_on_with() {
     let dir = member().await;
