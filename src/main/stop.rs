@@ -53,12 +53,8 @@ pub fn at_the_latest() {
 async fn last_moment() -> io::Result<i32> {
     let (mut terminate, mut interrupt) = signals()?;
     next(&mut terminate, &mut interrupt).await;
-    let time_is_up = async {
-        tokio::time::sleep(STOP_MAX).await;
-        tokio::time::sleep(more_time()).await;
-    };
     tokio::select! {
-        () = time_is_up => return Ok(0),
+        () = time_is_up(STOP_MAX, std::future::pending()) => return Ok(0),
         _ = next(&mut terminate, &mut interrupt) => {}
     }
     tokio::time::sleep(SECOND_STOP_MAX).await;
@@ -108,13 +104,9 @@ pub async fn unless<T>(asked: impl Future<Output = &'static str>, start: impl Fu
 /// Waits for an orderly end, and ends the process without it when it takes too long: nobody who could take the leadership,
 /// or calls that wait for a quorum. What was [allowed](allow) beyond the usual is of no use once the state is `left`.
 pub async fn in_time(end: impl Future<Output = ()>, left: impl Future<Output = ()>) {
-    let time_is_up = async {
-        tokio::time::sleep(ORDERLY_STOP_MAX).await;
-        tokio::time::timeout(more_time(), left).await
-    };
     tokio::select! {
         () = end => {}
-        _ = time_is_up => {
+        () = time_is_up(ORDERLY_STOP_MAX, left) => {
             let limit = ORDERLY_STOP_MAX + more_time();
             tracing::warn!(?limit, "not everything was in order by the time limit; stopping at once");
             std::process::exit(0);
@@ -122,9 +114,34 @@ pub async fn in_time(end: impl Future<Output = ()>, left: impl Future<Output = (
     }
 }
 
+/// Returns after the `usual` time and what was [allowed](allow) beyond it, or without that once the state is `left`.
+async fn time_is_up(usual: Duration, left: impl Future<Output = ()>) {
+    tokio::time::sleep(usual).await;
+    tokio::time::timeout(more_time(), left).await.ok();
+}
+
 async fn next(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
     tokio::select! {
         _ = terminate.recv() => "terminated",
         _ = interrupt.recv() => "interrupt",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stop_that_was_allowed_more_time_has_it_until_the_state_is_left() {
+        let (moment, long) = (Duration::from_millis(50), Duration::from_secs(600));
+        assert!(timeout(long, time_is_up(Duration::ZERO, pending())).await.is_ok());
+        allow(100 * long);
+        assert!(timeout(moment, time_is_up(Duration::ZERO, pending())).await.is_err());
+        assert!(timeout(long, time_is_up(Duration::ZERO, ready(()))).await.is_ok());
+        assert!(timeout(moment, time_is_up(100 * long, ready(()))).await.is_err(), "the usual time is anybody's");
     }
 }

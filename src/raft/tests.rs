@@ -348,6 +348,39 @@ async fn writes_wait_the_longer_the_more_the_checkpoint_has_to_put_away_and_are_
     member.shutdown().await;
 }
 
+/// Nothing held back a member that catches up, and it was killed for want of memory.
+#[tokio::test]
+async fn an_entry_waits_before_it_is_applied_where_the_checkpoint_is_far_behind_and_is_applied_then() {
+    use futures_util::{FutureExt, stream};
+    use openraft::storage::RaftStateMachine;
+
+    const MIB: usize = 1 << 20;
+    let store = Arc::new(Store::new());
+    let batchers = [Arc::new(Batcher::new(1)), Arc::new(Batcher::new(2))];
+    let applied_state = AppliedState::default();
+    let replica = Replica::new(0, store.clone(), hub(&store), applied_state, batchers, Box::new(|_| ()), meter());
+    let (replica, value) = (Arc::new(replica), "v".repeat(MIB));
+    // MiB of history on the heap, from how many on writes wait, and whether an entry does.
+    let cases = [(60, Some(1), false), (70, None, false), (70, Some(40), false), (70, Some(30), true)];
+    for ((history, allowed, waits), index) in cases.into_iter().zip(1..) {
+        while store.history_heap_bytes() < history * MIB {
+            store.apply(&put("k", &value));
+        }
+        // Its thread does not run.
+        let checkpoint = Checkpoint::memory_only(&store, Clock::system());
+        let mut machine = StateMachine::new(replica.clone(), Snapshots::memory_only(), checkpoint)
+            .paced(allowed.map(|allowed| allowed * MIB));
+        let entry = types::Entry { log_id: types::log_id(1, index), payload: openraft::EntryPayload::Blank };
+        let mut applying = Box::pin(machine.apply(stream::iter([Ok((entry, None))])));
+        assert_eq!((&mut applying).now_or_never().is_none(), waits, "entry {index}");
+        if waits {
+            assert_eq!(replica.applied_index(), index - 1);
+            applying.await.unwrap();
+        }
+        assert_eq!(replica.applied_index(), index);
+    }
+}
+
 /// Whoever sets the flags to see a snapshot, as etcd's own tests do, has little data.
 #[tokio::test]
 async fn a_small_state_is_written_by_the_number_of_entries() {
