@@ -3,8 +3,11 @@
 //!
 //! Called by `proto`, for records that lie in a mapped file, and by all who read them. As long as everything fits, nobody asks.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use rustix::param::page_size;
 
 /// No system has smaller pages.
@@ -26,21 +29,43 @@ static IS_CROWDED: AtomicBool = AtomicBool::new(false);
 /// Never 0, which is the age of what was never compared.
 static AGE: AtomicU32 = AtomicU32::new(1);
 
-/// Counts a mapped file for as long as it is there.
+// Guards the files that are `Mapped`, by the address where each begins; held to add, find or remove one.
+static FILES: Mutex<BTreeMap<usize, Forget>> = Mutex::new(BTreeMap::new());
+
+/// Gives back the memory of a file's pages, which the next look brings again. It keeps the file mapped where it is.
+pub type Forget = Arc<dyn Fn() + Send + Sync>;
+
+/// Counts a mapped file for as long as it is there, and lets [`give_back`] find it.
 #[derive(Debug)]
-pub struct Mapped(u64);
+pub struct Mapped {
+    address: usize,
+    bytes: u64,
+}
 
 impl Mapped {
-    /// A file of so many bytes.
-    pub fn new(bytes: u64) -> Self {
+    /// The file that lies in these bytes.
+    pub fn new(bytes: &[u8], forget: Forget) -> Self {
+        let (address, bytes) = (bytes.as_ptr().addr(), bytes.len() as u64);
         MAPPED_BYTES.fetch_add(bytes, Ordering::Relaxed);
-        Self(bytes)
+        FILES.lock().insert(address, forget);
+        Self { address, bytes }
     }
 }
 
 impl Drop for Mapped {
     fn drop(&mut self) {
-        MAPPED_BYTES.fetch_sub(self.0, Ordering::Relaxed);
+        MAPPED_BYTES.fetch_sub(self.bytes, Ordering::Relaxed);
+        let forget = FILES.lock().remove(&self.address);
+        // The file may go with it, for which nobody is to wait.
+        drop(forget);
+    }
+}
+
+/// Gives back the memory that looks at a file have taken, if one begins at these bytes; its pages stay in the system's cache.
+pub fn give_back(bytes: &[u8]) {
+    let forget = FILES.lock().get(&bytes.as_ptr().addr()).cloned();
+    if let Some(forget) = forget {
+        forget();
     }
 }
 

@@ -75,6 +75,11 @@ impl Block {
         paging::call_for(&self.bytes[place]);
     }
 
+    /// Gives back the memory that looks have taken, if this is a file; the next look brings it again.
+    pub fn give_back(&self) {
+        paging::give_back(&self.bytes);
+    }
+
     #[cold]
     #[inline(never)]
     fn compare(&self, sums: &Sums, place: Range<usize>) {

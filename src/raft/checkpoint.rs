@@ -76,6 +76,8 @@ const REBUILT_BYTES: usize = 32 << 20;
 const STALE_KEYS: usize = 1 << 16;
 /// Records that are taken out of the engine between two flushes. Few in tests, so that these take several.
 const DROPPED_AT_ONCE: usize = if cfg!(test) { 8 } else { 1 << 14 };
+/// Bytes of their pages that are changed at a time; each is in memory several times meanwhile.
+const DROPPED_PAGES_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 /// Slices of one round: what they drop is held in memory until it is deleted from the engine.
 const COMPACT_SLICES_MAX: usize = 2048;
 
@@ -83,7 +85,7 @@ const COMPACT_SLICES_MAX: usize = 2048;
 const FILE_ONE_IN: usize = 4;
 /// The engine may hold so much in memory of what was written and read, …
 const HELD_BYTES_MAX: u64 = 32 << 20;
-/// … and after a while no more than this; what reading from the shelf took goes, too.
+/// … and after a while no more than this.
 const HELD_LONG_BYTES_MAX: u64 = 4 << 20;
 /// How many intervals that is, and how soon it is looked at after the start, which reads everything.
 const GIVE_BACK_INTERVALS: u32 = 10;
@@ -293,6 +295,11 @@ impl Checkpoint {
     /// Whether what is durable leaves the heap, as it does where there is a disk and nothing on it is encrypted.
     pub fn puts_away(&self) -> bool {
         self.0.shelf.is_some()
+    }
+
+    /// Where records lie that have left the heap; `None` in memory.
+    pub fn shelf(&self) -> Option<Arc<Shelf>> {
+        self.0.shelf.clone()
     }
 
     /// The files from which the state reads what has left the heap.
@@ -557,17 +564,15 @@ impl Inner {
     fn give_back(&self, writer: &mut Writer) {
         writer.holding_intervals -= 1;
         if writer.holding_intervals > 0 {
-            if let Some(shelf) = writer.shelf.as_ref().filter(|shelf| shelf.is_to_be_trimmed())
-                && let Some(resident_bytes) = paging::resident_bytes()
-            {
-                shelf.trim(resident_bytes);
-            }
             return;
         }
         writer.holding_intervals = GIVE_BACK_INTERVALS;
         if let Some(shelf) = &writer.shelf {
-            shelf.forget();
+            shelf.judge();
         }
+        // They are as large as the most that a round has had.
+        writer.batch = WriteBatch::default();
+        writer.dropped.shrink_to_fit();
         if let Some(Err(error)) = writer.engine.as_mut().map(|engine| engine.relieve(HELD_LONG_BYTES_MAX)) {
             self.fail(writer, &error);
         }
@@ -779,6 +784,11 @@ impl Writer {
         while !self.dropped.is_empty() && !inner.requests.lock().close {
             let left = self.dropped.len().saturating_sub(DROPPED_AT_ONCE);
             for &dropped in self.dropped[left..].iter().rev() {
+                if self.pages.bytes() >= DROPPED_PAGES_BYTES {
+                    self.pages.put_into(&mut self.batch);
+                    engine.write(&self.batch)?;
+                    self.batch.clear();
+                }
                 self.pages.remove(engine, &mut self.batch, dropped)?;
             }
             write_out(engine, &mut self.pages, &mut self.batch)?;

@@ -40,6 +40,7 @@ mod read_index;
 mod receipts;
 mod renewal;
 pub mod replica;
+mod residence;
 mod retention;
 mod scrub;
 pub mod serve;
@@ -394,6 +395,7 @@ impl Node {
             tokio::spawn(retention::run(node, self.snapshot_asked.clone()))
         };
         let scrub = tokio::spawn(scrub::run(Arc::downgrade(self)));
+        let residence = tokio::spawn(residence::run(self.checkpoint.shelf(), self.meter().clock.clone()));
         let begin = tokio::spawn(self.clone().begin());
         let status = tokio::spawn(self.clone().run_leadership());
         let reads = tokio::spawn(self.clone().run_read_rounds(reads));
@@ -410,6 +412,7 @@ impl Node {
             status,
             log,
             scrub,
+            residence,
             reads,
             proofs,
             promotions,

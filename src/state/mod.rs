@@ -32,6 +32,7 @@ mod pass;
 mod range;
 mod restore;
 mod settle;
+mod trail;
 mod txn;
 mod volume;
 

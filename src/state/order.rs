@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::event::Revision;
 use super::key_index::{Entry, FETCH, KeyIndex, VersionRef, fetch};
+use super::trail::Trail;
 use crate::paging;
 use crate::proto::{Block, Record};
 
@@ -28,9 +29,9 @@ pub type Placed<'a> = (Revision, bool, &'a Record);
 /// What is done with the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// They are read, and so are fetched ahead.
+    /// They are read, and so are fetched ahead, and given back behind.
     Bytes,
-    /// Only their lengths count.
+    /// Only their lengths count, and the keys of tombstones.
     Sizes,
 }
 
@@ -41,7 +42,8 @@ pub fn in_order<'a, F: Fn(VersionRef<'a>) -> bool>(
     select: impl Fn(Entry<'a>) -> F,
 ) -> impl Iterator<Item = Placed<'a>> {
     let (runs, versions_each) = runs(index);
-    runs.into_iter().flat_map(move |revisions| {
+    let mut trail = Trail::default();
+    let placed = runs.into_iter().flat_map(move |revisions| {
         let mut versions = Vec::with_capacity(versions_each + versions_each / 8);
         index.for_each(|entry| {
             if entry.newest().revision() < revisions.start {
@@ -54,9 +56,20 @@ pub fn in_order<'a, F: Fn(VersionRef<'a>) -> bool>(
                 }
             });
         });
-        versions.sort_unstable_by_key(|version| version.revision());
+        versions.sort_unstable_by_key(|version| as_number(version.revision()));
         Run { versions, wanted, next: 0, called: 0, calls_at: 0 }
+    });
+    placed.inspect(move |&(_, is_tombstone, record)| {
+        if wanted == Use::Bytes || is_tombstone {
+            trail.note(record);
+        }
     })
+}
+
+/// In the same order, and compared without a branch; `0 <= sub`.
+#[inline]
+fn as_number(revision: Revision) -> i128 {
+    i128::from(revision.main) << i64::BITS | i128::from(revision.sub as u64)
 }
 
 /// The revisions of each run, without gaps, and about how many versions one has.

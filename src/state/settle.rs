@@ -6,6 +6,7 @@ use super::event::Revision;
 use super::history::Limits;
 use super::key_index::VersionRef;
 use super::store::Store;
+use super::trail::Trail;
 use super::volume::{Item, Packing, Volume};
 
 /// Revisions that are read, and versions whose place is changed, under one lock.
@@ -90,13 +91,15 @@ impl Store {
         let mut items: Vec<Item> = Vec::new();
         for volume in &sparse {
             items.extend(volume.items(0).filter(|item| {
-                let version = view.index.get(item.record.key()).and_then(|entry| entry.written_at(item.revision));
+                let version = view.index.written(item.record.key(), item.revision);
                 version.is_some_and(|version| volume.holds(version.record()))
             }));
+            volume.block().give_back();
         }
         items.sort_unstable_by_key(|item| item.revision);
-        let mut packing = Packing::default();
-        for item in items {
+        let (mut packing, mut trail) = (Packing::default(), Trail::default());
+        for item in &items {
+            trail.note(&item.record);
             packing.push(item.revision, item.is_tombstone, &item.record);
         }
         (!packing.is_empty()).then_some(packing)
@@ -137,6 +140,7 @@ impl Store {
             }
         }
         drop(items);
+        volume.block().give_back();
         let _writer = self.writer.lock();
         let mut data = self.data.write();
         if data.replacements != replacements {

@@ -36,6 +36,8 @@ pub struct Shelf {
     was_crowded: AtomicBool,
     /// Whether little was resident at some time since pages were last given back.
     was_little: AtomicBool,
+    // Held while all files are told how they are read, so that the last word is that of `was_crowded`.
+    advising: Mutex<()>,
 }
 
 struct Place {
@@ -76,14 +78,16 @@ impl Drop for Shelved {
 pub struct Held(Weak<Shelved>);
 
 impl Held {
-    /// Reads all of it; how many bytes that were, which is none if it has gone meanwhile. Blocks.
+    /// Reads all of it, and keeps none in memory; how many bytes that were, which is none if it has gone meanwhile. Blocks.
     ///
     /// # Errors
     /// [`io::ErrorKind::InvalidData`] when they are others.
     pub fn check(&self) -> io::Result<u64> {
         let Some(file) = self.0.upgrade() else { return Ok(0) };
         let bytes = file.map.bytes();
-        match crc32fast::hash(bytes) == file.crc {
+        let crc = crc32fast::hash(bytes);
+        file.map.forget();
+        match crc == file.crc {
             true => Ok(bytes.len() as u64),
             false => Err(io::Error::new(io::ErrorKind::InvalidData, "a file of records is not as it was written")),
         }
@@ -119,8 +123,9 @@ impl Shelf {
         // Whoever still holds a file of theirs, in this process, may remove its name later.
         let made = found.iter().filter_map(|name| name.parse::<u64>().ok()).max().map_or(0, |last| last + 1);
         let place = Arc::new(Place { disk, dir });
-        let (files, was_crowded, was_little) = Default::default();
-        Ok(Self { place, made: AtomicU64::new(made), files, found: Mutex::new(found), was_crowded, was_little })
+        let (files, was_crowded, was_little, advising) = Default::default();
+        let (made, found) = (AtomicU64::new(made), Mutex::new(found));
+        Ok(Self { place, made, files, found, was_crowded, was_little, advising })
     }
 
     /// Removes what an earlier process left and nobody took. What lies beside the files says what to make of them, and not even a
@@ -310,7 +315,8 @@ impl Shelf {
     }
 
     fn hold(&self, map: Arc<dyn Map>, name: Option<(Arc<Place>, u64)>, crc: u32) -> Bytes {
-        let mapped = Mapped::new(map.bytes().len() as u64);
+        let forgotten = map.clone();
+        let mapped = Mapped::new(map.bytes(), Arc::new(move || forgotten.forget()));
         map.read_around(!self.was_crowded.load(Ordering::Relaxed));
         let file = Arc::new(Shelved { map, name, crc, stays: AtomicBool::new(false), _mapped: mapped });
         let mut files = self.files.lock();
@@ -330,7 +336,8 @@ impl Shelf {
                 tracing::info!("the memory holds all records again");
             }
             let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
-            files.iter().for_each(|file| file.map.read_around(!is_crowded));
+            let _advising = self.advising.lock();
+            files.iter().for_each(|file| file.map.read_around(!self.was_crowded.load(Ordering::Relaxed)));
         }
     }
 
@@ -357,9 +364,15 @@ impl Shelf {
         !self.was_crowded.load(Ordering::Relaxed) && paging::mapped_bytes() >= FORGET_BYTES_MIN
     }
 
+    /// Whether [`Shelf::forget`] has anything to give back.
+    pub fn is_to_be_forgotten(&self) -> bool {
+        self.was_crowded.load(Ordering::Relaxed) || paging::mapped_bytes() >= FORGET_BYTES_MIN
+    }
+
     fn forget_pages(&self) {
         self.was_little.store(false, Ordering::Relaxed);
         let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
+        let _advising = self.advising.lock();
         let is_crowded = self.was_crowded.load(Ordering::Relaxed);
         if is_crowded || files.iter().map(|file| file.map.bytes().len() as u64).sum::<u64>() >= FORGET_BYTES_MIN {
             files.iter().for_each(|file| forget(&*file.map, is_crowded));
@@ -485,6 +498,29 @@ mod tests {
         assert_eq!(checked().iter().filter(|checked| checked.is_err()).count(), 1);
         drop((whole, damaged));
         assert!(checked().into_iter().all(|checked| checked.is_ok_and(|bytes| bytes == 0)));
+    }
+
+    /// Kilobytes of the file that lies in these bytes which count as this process's memory.
+    fn resident_kilobytes(bytes: &[u8]) -> u64 {
+        let (maps, start) = (std::fs::read_to_string("/proc/self/smaps").unwrap(), bytes.as_ptr().addr());
+        let mut lines = maps.lines().skip_while(|line| !line.starts_with(&format!("{start:08x}-")));
+        let resident = lines.find_map(|line| line.strip_prefix("Rss:")).unwrap();
+        resident.trim_end_matches("kB").trim().parse().unwrap()
+    }
+
+    /// The scrub, and each snapshot, left all files in memory.
+    #[test]
+    fn a_file_that_was_compared_or_given_back_takes_no_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let shelf = Shelf::open(Arc::new(RealDisk), dir.path().to_owned()).unwrap();
+        let (on_heap, put) = (vec![7; 1 << 20], shelf.put(&vec![7; 1 << 20]).unwrap());
+        shelf.check(&put).unwrap();
+        assert_eq!(resident_kilobytes(&put), 0);
+        paging::bring(&put);
+        paging::give_back(&put);
+        assert_eq!(resident_kilobytes(&put), 0);
+        paging::give_back(&on_heap);
+        assert!(put == on_heap, "nothing is lost of either");
     }
 
     /// In a crowd the system never heard which pages were in use, and one pass over everything took them all from the memory.

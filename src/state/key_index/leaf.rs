@@ -8,6 +8,7 @@ use super::separators::separator;
 use super::stats::{Bounds, Delta, Share, Stats};
 use super::versions::{Entry, Garbage, Version, Versions};
 use crate::state::dormant::{Input, Output};
+use crate::state::event::Revision;
 
 /// Entries of a leaf at most. Tests take small nodes, so that a few keys make a high tree.
 pub const LEAF_MAX: usize = if cfg!(test) { 8 } else { 64 };
@@ -19,6 +20,9 @@ pub const MERGED_LEAF_MAX: usize = LEAF_MAX / 4 * 3;
 
 /// Entries by which a leaf's memory grows.
 const GROWTH: usize = 8;
+
+/// Among no more entries than these a version is sought by its revision.
+const SOUGHT_BY_REVISION_MAX: usize = LEAF_MAX / 4;
 
 /// The right half of a node that was split, after the separator before it.
 pub type Half<N> = (Box<[u8]>, N);
@@ -73,6 +77,19 @@ impl Leaf {
     #[inline]
     pub fn find(&self, key: &[u8]) -> Result<usize, usize> {
         find(&self.heads, self.skip, |at| self.entries.key(at), key)
+    }
+
+    /// The only place that may have what was written to a key at a revision. Mostly no record is looked at: the newest ones of all the
+    /// keys in an old volume lie in all the others.
+    pub fn place_of_written(&self, key: &[u8], revision: Revision) -> Option<usize> {
+        let mut places = self.compared(key);
+        match places.len() {
+            0 | 1 => places.next(),
+            len if len <= SOUGHT_BY_REVISION_MAX => {
+                places.find(|at| self.entries.get(*at).written_at(revision).is_some())
+            }
+            _ => self.find(key).ok(),
+        }
     }
 
     /// Places of the entries whose keys are looked at to write this one: all, where a new key splits a full leaf.

@@ -183,6 +183,12 @@ impl KeyIndex {
         self.root.get(key)
     }
 
+    /// The version that was written at a revision, if it is kept; it was one of this key.
+    pub fn written(&self, key: &[u8], revision: Revision) -> Option<VersionRef<'_>> {
+        let leaf = self.root.leaf_of(key);
+        leaf.entries.get(leaf.place_of_written(key, revision)?).written_at(revision)
+    }
+
     /// Records that are looked at to find the one of a key at main revision `at`, that one included.
     pub fn records_looked_at(&self, key: &[u8], at: i64) -> impl Iterator<Item = &Record> {
         let leaf = self.root.leaf_of(key);
@@ -327,7 +333,7 @@ impl KeyIndex {
     /// Lets the version of a key that was written at `revision` be read from another place, where the same record lies.
     /// Nothing is done when there is no such version any more.
     pub fn settle(&mut self, revision: Revision, record: Record) {
-        if self.get(record.key()).is_none_or(|entry| entry.written_at(revision).is_none()) {
+        if self.written(record.key(), revision).is_none() {
             return;
         }
         record.count_in();

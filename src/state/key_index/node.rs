@@ -295,7 +295,7 @@ impl Subtree {
     pub fn settle(&mut self, revision: Revision, record: Record) -> Option<Record> {
         match Arc::make_mut(&mut self.node) {
             Node::Leaf(leaf) => {
-                let at = leaf.find(record.key()).ok()?;
+                let at = leaf.place_of_written(record.key(), revision)?;
                 leaf.entries.settle(at, revision, record)
             }
             Node::Branch(branch) => {

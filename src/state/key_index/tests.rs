@@ -145,3 +145,25 @@ proptest! {
         pinned.iter().for_each(Run::check);
     }
 }
+
+/// To put together what was left in one volume brought all the others into memory, for the newest versions of its keys lie there.
+#[test]
+fn a_version_is_found_without_a_look_at_the_newest_record_of_its_key() {
+    let mut index = KeyIndex::default();
+    let at = |main| Revision { main, sub: 0 };
+    // The first two have the same head.
+    let keys: [&[u8]; 3] = [b"a long key 1", b"a long key 2", b"b"];
+    for (key, main) in keys.into_iter().zip(2..) {
+        index.write(key, |_| Version::new(Record::put(Put { key, ..Put::default() }), at(main), false));
+    }
+    for (key, main) in keys.into_iter().zip(5..) {
+        // Whoever looks at it takes it for another key's.
+        let misleading = Record::put(Put { key: b"\0", ..Put::default() });
+        index.write(key, |_| Version::new(misleading, at(main), false));
+    }
+    for (key, main) in keys.into_iter().zip(2..) {
+        assert_eq!(index.written(key, at(main)).map(|version| version.record().key()), Some(key));
+        assert!(index.written(key, at(1)).is_none());
+    }
+    assert!(index.written(b"c", at(2)).is_none());
+}
