@@ -143,7 +143,7 @@ async fn a_snapshot_is_a_file_with_its_checksum() {
     let mut remaining = Vec::new();
     while let Some(message) = stream.message().await.unwrap() {
         assert_eq!((message.version.as_str(), message.header), ("3.7.0", None));
-        assert!(message.blob.len() <= 32 * 1024);
+        assert!(message.blob.len() <= 128 * 1024);
         file.extend_from_slice(&message.blob);
         remaining.push(message.remaining_bytes);
     }

@@ -3,7 +3,9 @@
 //!
 //! A copy costs, and may be a file on this member's disk (`parts`): so those who ask before one is begun share it, there are at most
 //! `COPIES_MAX`, and the next waits until somebody has read the last one to its end, or for `UNREAD_PAUSE`. Who reads holds no
-//! thread: helpers read a few blobs when HTTP/2 asks for them. Who does not read loses his copy ([`Lent`]).
+//! thread: a helper reads a blob when HTTP/2 asks for it. Who does not read loses his copy ([`Lent`]).
+//!
+//! A blob is a part, four times as long as etcd's: with these `etcdctl` takes little more than half the processor's time.
 
 mod parts;
 
@@ -29,8 +31,6 @@ use crate::proto::etcdserverpb as pb;
 use crate::rpc::lent::{Lent, PATIENCE};
 use crate::storage::fs::File;
 
-/// A blob's bytes, as etcd's.
-const BLOB_BYTES: usize = 32 * 1024;
 /// Copies on the disk, one of which may be being made.
 const COPIES_MAX: usize = 3;
 /// Clients that are sent a copy at the same time; more are refused.
@@ -120,8 +120,6 @@ struct Reader {
     reads: Pool,
     copy: Lent<Share>,
     at: u64,
-    /// Read and not sent, last first.
-    ahead: Vec<pb::SnapshotResponse>,
     _place: OwnedSemaphorePermit,
 }
 
@@ -262,14 +260,11 @@ enum Step {
 impl Reader {
     fn new(copy: Share, reads: Pool, place: OwnedSemaphorePermit, stalled_after: Duration, waiting: Weak<()>) -> Self {
         let copy = Lent::new(copy, stalled_after, move || waiting.strong_count() > 1);
-        Self { reads, copy, at: 0, ahead: Vec::new(), _place: place }
+        Self { reads, copy, at: 0, _place: place }
     }
 
     /// The next blob; behind the last the checksum, and then nothing.
     async fn next(&mut self) -> Result<Option<pb::SnapshotResponse>, Error> {
-        if let Some(blob) = self.ahead.pop() {
-            return Ok(Some(blob));
-        }
         let taken_back = || Error::Snapshot("it was not read for too long".into());
         let copy = self.copy.take(|(copy, _)| (copy.clone(), PART_BYTES as u64)).ok_or_else(taken_back)?;
         let (at, bytes) = (self.at, copy.bytes);
@@ -285,20 +280,15 @@ impl Reader {
         }
         let end = bytes.min(at + PART_BYTES as u64);
         copy.wait(|written| written.bytes >= end).await?;
-        let blobs = match self.copy.take(|(_, position)| (position.advance(end), 0)).ok_or_else(taken_back)? {
-            Part::Held(blobs) => blobs,
+        let blob = match self.copy.take(|(_, position)| (position.advance(end), 0)).ok_or_else(taken_back)? {
+            Part::Held(blob) => blob,
             Part::Filed(part) => {
                 let read = move || part.read(copy.file.as_deref().expect("it is there until the copy is dropped"));
                 self.reads.run_for_reader(read).await?.map_err(|error| Error::Snapshot(error.to_string()))?
             }
         };
-        for start in (0..blobs.len()).step_by(BLOB_BYTES) {
-            let blob = blobs.slice(start..blobs.len().min(start + BLOB_BYTES));
-            self.at += blob.len() as u64;
-            self.ahead.push(response(bytes - self.at, blob));
-        }
-        self.ahead.reverse();
-        Ok(self.ahead.pop())
+        self.at = end;
+        Ok(Some(response(bytes - end, blob)))
     }
 }
 
@@ -340,8 +330,7 @@ mod tests {
         let (copies, _) = copies(200_000, content.clone(), Patience::default());
         let messages: Vec<_> = copies.send().unwrap().map(Result::unwrap).collect().await;
         let shape: Vec<_> = messages.iter().map(|message| (message.blob.len(), message.remaining_bytes)).collect();
-        assert_eq!(shape[..2], [(32_768, 167_232), (32_768, 134_464)]);
-        assert_eq!(shape[6..], [(3_392, 0), (32, 0)]);
+        assert_eq!(shape, [(131_072, 68_928), (68_928, 0), (32, 0)]);
         let (checksum, blobs) = messages.split_last().unwrap();
         assert_eq!(blobs.iter().flat_map(|message| message.blob.to_vec()).collect::<Vec<_>>(), content);
         assert_eq!(checksum.blob, ring::digest::digest(&SHA256, &content).as_ref());
@@ -352,8 +341,8 @@ mod tests {
     async fn a_copy_that_breaks_off_is_an_error_and_not_a_shorter_file() {
         let (copies, _) = copies(1_000_000, vec![0; 200_000], Patience::default());
         let messages: Vec<_> = copies.send().unwrap().collect().await;
-        assert_eq!(messages.len(), 5);
-        assert_eq!(messages[4].as_ref().unwrap_err().code(), tonic::Code::Internal);
+        assert_eq!(messages.len(), 2);
+        assert_eq!(messages[1].as_ref().unwrap_err().code(), tonic::Code::Internal);
     }
 
     #[tokio::test]

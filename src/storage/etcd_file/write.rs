@@ -285,7 +285,8 @@ impl BoltWriter {
     }
 
     fn begin(out: Out, path: &Path, first_pages: &[u8]) -> Result<Self, Error> {
-        let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
+        let buffer_bytes = if matches!(out, Out::Stream(_)) { 0 } else { BUFFER_BYTES };
+        let mut out = BufWriter::with_capacity(buffer_bytes, out);
         out.write_all(first_pages).map_err(io("write", path))?;
         Ok(Self { out: Some(out), ..Self::measuring(path) })
     }
@@ -296,7 +297,8 @@ impl BoltWriter {
         Self { out: None, path, next_page: FIRST_PAGE, buckets: Vec::new(), open: None, measured: None }
     }
 
-    /// Writes to a stream the image of a layout, and so the entries that were measured for it.
+    /// Writes to a stream the image of a layout, and so the entries that were measured for it. It is given parts of pages, which it
+    /// has to gather itself.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -332,7 +334,7 @@ impl BoltWriter {
     /// # Panics
     /// When no bucket is open, the key is not greater than the one before, or an entry is longer than bbolt allows.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        let mut open = self.open.take().expect("a bucket was started");
+        let open = self.open.as_mut().expect("a bucket was started");
         assert!(!key.is_empty() && key.len() <= KEY_BYTES_MAX && value.len() <= VALUE_BYTES_MAX, "bbolt's limits");
         match &mut open.last_key {
             Some(last) => {
@@ -343,10 +345,12 @@ impl BoltWriter {
             last => *last = Some(key.to_owned()),
         }
         if !open.leaf.elements.is_empty() && !open.leaf.has_room(key.len() + value.len()) {
+            let mut open = self.open.take().expect("it was looked at just now");
             self.write_leaf(&mut open)?;
+            self.open.insert(open).leaf.push(key, value, 0, self.out.is_none());
+        } else {
+            open.leaf.push(key, value, 0, self.out.is_none());
         }
-        open.leaf.push(key, value, 0, self.out.is_none());
-        self.open = Some(open);
         Ok(())
     }
 
