@@ -73,6 +73,7 @@ pub async fn run(node: Arc<Node>, marker: Marker, mut memory: Memory) -> Infalli
         let disk = node.room().look().filter(|_| !planted(Mutant::FullDiskFatal));
         let shortage =
             disk.map(|shortage| shortage.to_string()).or_else(|| memory.look().map(|shortage| shortage.to_string()));
+        node.note_spare_memory(memory.spare_bytes());
         let member_id = node.status().member_id;
         let alarm = pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() };
         let is_raised = node.store().alarms().contains(&alarm);

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt};
@@ -52,10 +53,11 @@ impl StateMachine {
     }
 
     fn is_far_ahead_of_checkpoint(&self) -> bool {
-        let (Some(most), store) = (self.history_bytes, &self.replica.store) else { return false };
-        let heap_bytes = store.history_heap_bytes();
+        let Some(most) = self.history_bytes else { return false };
+        let heap_bytes = self.replica.store.history_heap_bytes();
+        let spare_bytes = self.replica.spare_bytes.load(Ordering::Relaxed);
         heap_bytes >= PAUSED_BYTES_MIN
-            && heap_bytes / 2 >= shelving::history_bytes(most, heap_bytes, || store.sizes().keys)
+            && heap_bytes / 2 >= shelving::history_bytes(most, heap_bytes, spare_bytes)
             && self.checkpoint.trouble().is_none()
     }
 

@@ -494,12 +494,21 @@ impl Node {
         fate
     }
 
+    /// Says how much more memory the process may take before writes are refused; history gets a part of it.
+    pub fn note_spare_memory(&self, bytes: u64) {
+        self.replica.spare_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// How long a write is to wait where changes come faster than the checkpoint takes them from the heap: the longer, the more are
     /// there, until both are equally fast.
     fn pace(&self) -> Option<Duration> {
         let (most, heap_bytes) = (self.options.history_bytes?, self.store().history_heap_bytes());
-        let allowed = shelving::history_bytes(most, heap_bytes, || self.store().sizes().keys);
+        let allowed = shelving::history_bytes(most, heap_bytes, self.replica.spare_bytes.load(Ordering::Relaxed));
         let excess = heap_bytes.checked_sub(allowed)?;
+        if heap_bytes >= shelving::HISTORY_BYTES_MIN {
+            // Worth a round of its own: nobody is to wait while the checkpoint does.
+            self.checkpoint.hurry();
+        }
         Some(PACE_MAX.mul_f64((excess as f64 / allowed as f64).min(1.0)))
     }
 

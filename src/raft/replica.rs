@@ -48,6 +48,8 @@ pub struct Replica {
     pub applied_index: AtomicU64,
     /// And its term; 0 before the first.
     applied_term: AtomicU64,
+    /// How much more memory the process may take, as of the last look; without end before the first.
+    pub spare_bytes: AtomicU64,
     /// Whether this member is the only voter, so that its own log is the quorum.
     pub sole_voter: AtomicBool,
     /// Whether there is no other member at all.
@@ -91,6 +93,7 @@ impl Replica {
             roster: ArcSwap::from_pointee(applied_state.roster()),
             applied_index: AtomicU64::new(applied_state.log_id.map_or(0, |id| id.index)),
             applied_term: AtomicU64::new(applied_state.log_id.map_or(0, |id| id.leader_id.term)),
+            spare_bytes: AtomicU64::new(u64::MAX),
             applied_state: Mutex::new(applied_state),
             progress: Notify::new(),
             meter,

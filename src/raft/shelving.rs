@@ -19,22 +19,17 @@ const VOLUME_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 <
 /// Less than this stays in memory: a file is worth its while only for much.
 const SHELF_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 << 9 } else { 1 << 20 };
 
-/// What a member at rest takes for a key, as measured with five million small ones, …
-const KEY_BYTES: u64 = 50;
-/// … the part of the memory that keys leave which history may take before writes wait, …
-const HISTORY_ONE_IN: u64 = 8;
-/// … and what it may take however little that is: twice what stays on the heap and is put away at a time.
-const HISTORY_BYTES_MIN: usize = 24 << 20;
+/// The part of the memory that everything else leaves which history may take before writes wait. It may become twice that, the allocator
+/// keeps some of it afterwards, and a snapshot all that was there when it began.
+const HISTORY_ONE_IN: u64 = 16;
+/// What it may take however little that is: twice what stays on the heap and is put away at a time.
+pub const HISTORY_BYTES_MIN: usize = 24 << 20;
 
-/// How much history the heap may have before writes wait: `most`, unless `keys` leave less room. They are counted only where `heap_bytes`,
-/// which it has, are many.
-pub fn history_bytes(most: usize, heap_bytes: usize, keys: impl FnOnce() -> u64) -> usize {
-    if heap_bytes < HISTORY_BYTES_MIN { most } else { most.min(history_room(paging::memory_bytes(), keys())) }
-}
-
-fn history_room(memory_bytes: u64, keys: u64) -> usize {
-    let room = memory_bytes.saturating_sub(keys * KEY_BYTES) / HISTORY_ONE_IN;
-    usize::try_from(room).unwrap_or(usize::MAX).max(HISTORY_BYTES_MIN)
+/// How much history the heap may have before writes wait: `most`, unless index, connections, answers and all else that the process holds leave
+/// less room. `heap_bytes` is what it has, and `spare_bytes` what the process may still take.
+pub fn history_bytes(most: usize, heap_bytes: usize, spare_bytes: u64) -> usize {
+    let room = spare_bytes.saturating_add(heap_bytes as u64) / HISTORY_ONE_IN;
+    usize::try_from(room).unwrap_or(usize::MAX).max(HISTORY_BYTES_MIN).min(most)
 }
 
 /// How much of the newest history stays on the heap.
@@ -77,8 +72,9 @@ mod tests {
 
     /// Fast writers had 600 MB waiting whatever the index took, and were refused for want of memory long before that was full.
     #[test]
-    fn history_has_less_room_as_keys_take_more() {
-        let megabytes = [0, 10, 30, 50].map(|millions| history_room(2_000_000_000, millions * 1_000_000) / 1_000_000);
-        assert_eq!(megabytes, [250, 187, 62, 25]);
+    fn history_has_less_room_as_all_else_takes_more() {
+        let megabytes = |spare: u64, heap: usize| history_bytes(200 << 20, heap << 20, spare << 20) >> 20;
+        assert_eq!([9000, 1600, 800, 100, 0].map(|spare| megabytes(spare, 0)), [200, 100, 50, 24, 24]);
+        assert_eq!(megabytes(1500, 100), 100, "its own bytes do not count against it");
     }
 }

@@ -52,6 +52,7 @@ pub struct Memory {
     limit_bytes: u64,
     /// As of the last look.
     is_short: bool,
+    spare_bytes: u64,
 }
 
 /// Too little is left.
@@ -74,7 +75,7 @@ impl fmt::Display for Shortage {
 impl Memory {
     /// Of a process that may have so much.
     pub fn new(limit_bytes: u64) -> Self {
-        Self { limit_bytes, is_short: false }
+        Self { limit_bytes, is_short: false, spare_bytes: limit_bytes }
     }
 
     /// Looks whether the reserve is touched.
@@ -82,10 +83,16 @@ impl Memory {
         self.judge(used_bytes()?)
     }
 
+    /// How much more the process could take before that, at the last look.
+    pub fn spare_bytes(&self) -> u64 {
+        self.spare_bytes
+    }
+
     fn judge(&mut self, used_bytes: u64) -> Option<Shortage> {
         let reserve = self.limit_bytes / RESERVE_ONE_IN;
         let allowed_bytes = self.limit_bytes - if self.is_short { 2 * reserve } else { reserve };
         self.is_short = used_bytes > allowed_bytes;
+        self.spare_bytes = allowed_bytes.saturating_sub(used_bytes);
         self.is_short.then_some(Shortage { used_bytes, limit_bytes: self.limit_bytes })
     }
 }
@@ -143,6 +150,9 @@ mod tests {
         let mut memory = Memory::new(800);
         let used = [700, 701, 690, 601, 600, 690, 701];
         assert_eq!(used.map(|bytes| memory.judge(bytes).is_some()), [false, true, true, true, false, false, true]);
+        assert_eq!(memory.spare_bytes(), 0);
+        memory.judge(100);
+        assert_eq!(memory.spare_bytes(), 500);
         assert_eq!(own_pages("5000 1200 200 3 0 900 0\n"), Some(1000));
         assert_eq!(own_pages("5000"), None);
         assert!(used_bytes().unwrap() > 100 << 10);

@@ -81,6 +81,8 @@ const ZSTD_LEVEL: i32 = 1;
 const STALLED: &str = "it is damaged: opening it waits for what never comes";
 const SLED_DIR: &str = "sled";
 const UNFINISHED: &str = "UNFINISHED";
+/// What an entry takes in sled's memory beside key and value: its place in a leaf, and two counts of references with their rounding.
+const ENTRY_BYTES: u64 = 48;
 /// Bytes counted between two pauses.
 const PACE_BYTES: u64 = 1 << 20;
 /// What sled may need besides what it is given: it writes leaves as a whole, and its own lists anew.
@@ -633,7 +635,7 @@ impl SledEngine {
         self.pending.set(true);
         self.call("write", |db| db.apply_batch(batch).map_err(io("write", &self.config.dir)))?;
         self.seal = seal;
-        self.hold(bytes);
+        self.hold(bytes + ENTRY_BYTES * plan.len() as u64);
         self.bytes_unflushed.set(self.bytes_unflushed.get() + bytes);
         let last_put = plan.into_iter().rev().find(|(_, change)| change.new.is_some());
         if let Some((key, _)) = last_put.filter(|(key, _)| *key > self.greatest) {
