@@ -11,13 +11,13 @@
 //! bytes cost much (a change of settings costs a walk over all open streams) is read in small pieces. Of one that does not
 //! take what is written little more is read until it does, so that its requests do not pile up as answers.
 
+use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -30,8 +30,12 @@ use crate::mutants::{Mutant, planted};
 
 /// Bytes that may be gathered; a turn that writes more writes them out in between.
 const GATHERED_BYTES_MAX: usize = 64 << 10;
-/// A larger buffer is given back after a turn that did not need it, so that an idle connection costs little.
-const KEPT_BYTES_MAX: usize = 16 << 10;
+
+thread_local! {
+    /// Where the connections of this thread gather, one after the other: making a buffer anew each turn costs as much as filling
+    /// it, and one of its own is most of what a connection takes that once had a long answer. Only one whose socket is full keeps it.
+    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// How long a connection may read in one turn; what it has read by then it still handles.
 const TURN_MAX: Duration = Duration::from_micros(500);
@@ -58,9 +62,8 @@ impl<S> Clone for Gathered<S> {
 // The lock is never waited for: a connection and all that it does are one task.
 struct Inner<S> {
     socket: TokioIo<Counted<S>>,
-    waiting: BytesMut,
-    /// Bytes gathered since everything was written out.
-    turn_bytes: usize,
+    /// Has room only while something waits.
+    waiting: Vec<u8>,
     clock: Clock,
     turn: Turn,
     /// Bytes that are read at once, while that is less than HTTP has room for.
@@ -87,8 +90,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Gathered<S> {
         let socket = TokioIo::new(Counted { socket, traffic, read_bytes: 0 });
         Self(Arc::new(Mutex::new(Inner {
             socket,
-            waiting: BytesMut::new(),
-            turn_bytes: 0,
+            waiting: Vec::new(),
             clock,
             turn: Turn::default(),
             piece_bytes: None,
@@ -177,14 +179,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Inner<S> {
         while !self.waiting.is_empty() {
             match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.waiting))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.waiting.advance(written),
+                written => drop(self.waiting.drain(..written)),
             }
         }
-        // A busy connection keeps its large buffer, for making it anew each turn costs as much as filling it.
-        if self.waiting.capacity() > KEPT_BYTES_MAX && self.turn_bytes <= KEPT_BYTES_MAX {
-            self.waiting = BytesMut::new();
+        if self.waiting.capacity() > 0 {
+            SPARE.set(std::mem::take(&mut self.waiting));
         }
-        self.turn_bytes = 0;
         // TLS keeps what the kernel did not take; for a plain socket there is nothing to do.
         Pin::new(&mut self.socket).poll_flush(cx)
     }
@@ -259,6 +259,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Write for Gathered<S> {
         if inner.waiting.len() >= GATHERED_BYTES_MAX {
             ready!(inner.poll_drain(cx))?;
         }
+        if inner.waiting.capacity() == 0 {
+            inner.waiting = SPARE.take();
+        }
         let mut taken = 0;
         for slice in slices {
             let room = GATHERED_BYTES_MAX.saturating_sub(inner.waiting.len());
@@ -269,7 +272,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Write for Gathered<S> {
                 break;
             }
         }
-        inner.turn_bytes += taken;
         inner.turn.written_bytes += taken;
         Poll::Ready(Ok(taken))
     }
@@ -320,6 +322,26 @@ mod tests {
         let mut got = [0; 16];
         assert_eq!(client.read(&mut got).await.unwrap(), 6);
         assert_eq!(&got[..6], b"abcdef");
+    }
+
+    #[tokio::test]
+    async fn connections_share_a_buffer_and_nothing_of_what_was_in_it() {
+        let ((mut stuck, mut slow), (mut server, mut client)) = (pair(), pair());
+        write(&mut stuck, &[1; SOCKET_BYTES + 3]).await;
+        assert!(poll_fn(|cx| Poll::Ready(stuck.drain(cx).is_pending())).await);
+        let mut got = [0; SOCKET_BYTES];
+        for is_stuck in [true, false] {
+            write(&mut server, b"other").await;
+            assert_eq!(server.0.lock().waiting.capacity() > SOCKET_BYTES, !is_stuck, "whether it has the other's");
+            poll_fn(|cx| server.drain(cx)).await.unwrap();
+            assert_eq!(server.0.lock().waiting.capacity(), 0);
+            let count = client.read(&mut got).await.unwrap();
+            assert_eq!(&got[..count], b"other");
+
+            let count = slow.read(&mut got).await.unwrap();
+            assert!(got[..count] == vec![1; if is_stuck { SOCKET_BYTES } else { 3 }]);
+            poll_fn(|cx| stuck.drain(cx)).await.unwrap();
+        }
     }
 
     #[tokio::test]

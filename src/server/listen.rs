@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
@@ -109,6 +110,19 @@ pub struct Options {
     pub intake: Intake,
 }
 
+/// What a connection is served with.
+struct Arrival<H> {
+    /// Of the other end; `None` is at a Unix socket.
+    address: Option<SocketAddr>,
+    home: Home,
+    handler: H,
+    options: Arc<Options>,
+    draining: channel::Receiver<bool>,
+}
+
+/// A connection, until it ends. Each part is a future of its own on the heap, so that a connection takes no more than what it is at.
+type Served = Pin<Box<dyn Future<Output = ()> + Send>>;
+
 /// Accepts connections until `draining` turns true, and serves each on the worker whose turn it is.
 ///
 /// # Errors
@@ -120,7 +134,7 @@ pub async fn accept<H: Handler>(
     options: Options,
     mut draining: channel::Receiver<bool>,
 ) -> io::Result<()> {
-    let listener = bound.listen()?;
+    let (listener, options) = (bound.listen()?, Arc::new(options));
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -128,30 +142,24 @@ pub async fn accept<H: Handler>(
         };
         match accepted {
             Ok(accepted) => {
-                let Some(mut place) = options.places.take(accepted.ip()) else {
+                let Some(mut place) = options.places.take(accepted.address().map(|address| address.ip())) else {
                     tracing::warn!(max = options.places.count, "too many connections; more are turned away");
                     continue;
                 };
                 let (handler, options, draining) = (handler.clone(), options.clone(), draining.clone());
                 let (open, home) = (workers.opened(), workers.home(&place.known));
-                let streams = home.clone();
+                let arrival = Arrival { address: accepted.address(), home: home.clone(), handler, options, draining };
                 home.execute(async move {
-                    let revoked = place.revoked.take();
+                    let (revoked, max) = (place.revoked.take(), arrival.options.places.count);
                     let _open = (open, place);
-                    let served = take_over(accepted, streams, handler, &options, draining);
-                    let served = match revoked {
-                        None => served.await,
-                        Some(revoked) => tokio::select! {
-                            served = served => served,
-                            _ = revoked => {
-                                let max = options.places.count;
-                                tracing::warn!(max, "too many connections; whoever has most makes room");
-                                Ok(())
-                            }
-                        },
+                    let served = match take_over(accepted, arrival) {
+                        Ok(served) => served,
+                        Err(error) => return tracing::warn!(%error, "connection could not be taken over"),
                     };
-                    if let Err(error) = served {
-                        tracing::warn!(%error, "connection could not be taken over");
+                    let Some(revoked) = revoked else { return served.await };
+                    tokio::select! {
+                        () = served => {}
+                        _ = revoked => tracing::warn!(max, "too many connections; whoever has most makes room"),
                     }
                 });
             }
@@ -164,45 +172,43 @@ pub async fn accept<H: Handler>(
 }
 
 /// Serves a connection on the runtime that this is called in.
-async fn take_over<H: Handler>(
-    accepted: Accepted,
-    streams: Home,
-    handler: H,
-    options: &Options,
-    draining: channel::Receiver<bool>,
-) -> io::Result<()> {
-    match accepted {
-        Accepted::Tcp(stream, address) => {
+fn take_over<H: Handler>(accepted: Accepted, arrival: Arrival<H>) -> io::Result<Served> {
+    Ok(match accepted {
+        Accepted::Tcp(stream, _) => {
             let stream = TcpStream::from_std(stream)?;
             if let Err(error) = stream.set_nodelay(true) {
                 tracing::debug!(%error, "no TCP_NODELAY");
             }
-            connected(stream, Some(address), streams, handler, options, draining).await;
+            connected(stream, arrival)
         }
-        Accepted::Unix(stream) => {
-            connected(UnixStream::from_std(stream)?, None, streams, handler, options, draining).await;
-        }
-    }
-    Ok(())
+        Accepted::Unix(stream) => connected(UnixStream::from_std(stream)?, arrival),
+    })
 }
 
-/// Each part is a future of its own on the heap, so that a connection takes no more than what it is at.
-async fn connected<S, H>(
-    stream: S,
-    address: Option<SocketAddr>,
-    streams: Home,
-    handler: H,
-    options: &Options,
-    mut draining: channel::Receiver<bool>,
-) where
+fn connected<S, H>(stream: S, arrival: Arrival<H>) -> Served
+where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     H: Handler,
 {
-    let Some(acceptor) = &options.tls else {
-        return Box::pin(serve(stream, address, None, streams, handler, options, draining)).await;
-    };
+    match arrival.options.tls.clone() {
+        None => serve(stream, None, arrival),
+        Some(acceptor) => Box::pin(Box::pin(meet(stream, acceptor, arrival)).then(async |served| {
+            if let Some(served) = served {
+                served.await;
+            }
+        })),
+    }
+}
+
+/// Shakes hands at a port where TLS is spoken; `None` is somebody who is not let in.
+async fn meet<S, H>(stream: S, acceptor: Arc<tls::Acceptor>, mut arrival: Arrival<H>) -> Option<Served>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    H: Handler,
+{
+    let (address, options) = (arrival.address, arrival.options.clone());
     let mut visitor = Visitor { address, ..Visitor::default() };
-    let accepting = Box::pin(async {
+    let accepting = async {
         if !options.is_plain_too {
             return acceptor.accept(stream, &mut visitor).await.map(|stream| Met::Encrypted(Box::new(stream)));
         }
@@ -212,18 +218,21 @@ async fn connected<S, H>(
             return Ok(Met::Plain(begun));
         }
         acceptor.accept_begun(begun, &mut visitor).await.map(|stream| Met::Encrypted(Box::new(stream)))
-    });
+    };
     let met = tokio::select! {
         met = accepting => met,
-        _ = draining.wait_for(|&draining| draining) => return,
+        _ = arrival.draining.wait_for(|&draining| draining) => return None,
     };
     match met {
         Ok(Met::Encrypted(stream)) => {
             let identity = ClientIdentity::of(&stream);
-            Box::pin(serve(stream, address, Some(identity), streams, handler, options, draining)).await;
+            Some(serve(stream, Some(identity), arrival))
         }
-        Ok(Met::Plain(stream)) => Box::pin(serve(stream, address, None, streams, handler, options, draining)).await,
-        Err(error) => tell_of_refusal(&error, &visitor, options.side),
+        Ok(Met::Plain(stream)) => Some(serve(stream, None, arrival)),
+        Err(error) => {
+            tell_of_refusal(&error, &visitor, options.side);
+            None
+        }
     }
 }
 
@@ -278,20 +287,16 @@ fn host_is_missing() -> Response<Body> {
 }
 
 /// Serves a connection; `encrypted` is given over TLS, with who is at the other end if that was asked.
-async fn serve<S, H>(
-    stream: S,
-    address: Option<SocketAddr>,
-    encrypted: Option<Option<ClientIdentity>>,
-    streams: Home,
-    handler: H,
-    options: &Options,
-    mut draining: channel::Receiver<bool>,
-) where
+///
+/// No `async fn`, whose future would have room for all that is made on the way, and twice for much of it.
+fn serve<S, H>(stream: S, encrypted: Option<Option<ClientIdentity>>, arrival: Arrival<H>) -> Served
+where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     H: Handler,
 {
-    let (timer, home) = (TurnTimer::new(), streams.clone());
-    let mut builder = auto::Builder::new(streams);
+    let Arrival { address, home, handler, options, mut draining } = arrival;
+    let timer = TurnTimer::new();
+    let mut builder = auto::Builder::new(home.clone());
     builder
         .http2()
         .timer(timer.clone())
@@ -317,7 +322,7 @@ async fn serve<S, H>(
         .header_read_timeout(IDLE_MAX)
         .max_headers(HEADERS_MAX)
         .max_buf_size(HEADER_BYTES_MAX as usize);
-    let untaken = options.intake.untaken();
+    let untaken = options.intake.untaken().clone();
     let pace = Pace::new(untaken.clone());
     let (lookout, mut in_the_way) = (pace.lookout(), None);
     let pings = options.pings_least.map(|least| Pings::new(least, options.clock.clone(), pace.clone()));
@@ -363,22 +368,22 @@ async fn serve<S, H>(
     let has_greeted = Arc::<AtomicBool>::default();
     let socket = Lenient::new(stream, has_greeted.clone()).counted_by(pings, backlog.as_ref().map(Backlog::streams));
     let socket = Gathered::new(socket.heard_by(heard), traffic, options.clock.clone());
-    let connection = builder.serve_connection_with_upgrades(socket.clone(), service);
-    tokio::pin!(connection);
-    let drain = async move { draining.wait_for(|&draining| draining).await.is_ok() };
-    tokio::pin!(drain);
-    let are_too_many = || are_too_many.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed));
-    let mut is_draining = false;
-    let silence = tokio::time::sleep(options.greeting_timeout);
-    tokio::pin!(silence);
-    let turn = std::future::poll_fn(|cx| {
-        if !is_draining && drain.as_mut().poll(cx).is_ready() {
-            is_draining = true;
+    let mut connection = Box::pin(builder.serve_connection_with_upgrades(socket.clone(), service).into_owned());
+    // Each is there until it has come, or cannot come any more.
+    let mut drain = Some(Box::pin(async move { draining.wait_for(|&draining| draining).await.is_ok() }));
+    let mut silence = Some(Box::pin(tokio::time::sleep(options.greeting_timeout)));
+    let are_too_many = move || are_too_many.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed));
+    let (left, were_too_many) = (socket.clone(), are_too_many.clone());
+    let mut turn = std::future::poll_fn(move |cx| {
+        if drain.take_if(|drain| drain.as_mut().poll(cx).is_ready()).is_some() {
             connection.as_mut().graceful_shutdown();
         }
         timer.look();
         let turn = connection.as_mut().poll(cx);
-        if !has_greeted.load(Ordering::Relaxed) && silence.as_mut().poll(cx).is_ready() && !planted(Mutant::SilentKept)
+        if has_greeted.load(Ordering::Relaxed) {
+            silence = None;
+        }
+        if silence.as_mut().is_some_and(|silence| silence.as_mut().poll(cx).is_ready()) && !planted(Mutant::SilentKept)
         {
             return Poll::Ready(Err("the client has not begun to speak HTTP".into()));
         }
@@ -411,13 +416,21 @@ async fn serve<S, H>(
             Poll::Ready(_) | Poll::Pending => turn,
         }
     });
-    if let Err(error) = turn.await {
-        tracing::debug!(%error, "connection ended");
-    }
-    if are_too_many() {
-        return pings::send_away(socket).await;
-    }
-    let Some(mut speaking) = then.take() else { return };
+    Box::pin(async move {
+        let _counted = registration;
+        if let Err(error) = (&mut turn).await {
+            tracing::debug!(%error, "connection ended");
+        }
+        if were_too_many() {
+            Box::pin(pings::send_away(left)).await;
+        } else if let Some(speaking) = then.take() {
+            go_on(speaking, left).await;
+        }
+    })
+}
+
+/// Serves a connection that has left HTTP for another protocol.
+async fn go_on<S: AsyncRead + AsyncWrite + Unpin>(mut speaking: Served, socket: Gathered<S>) {
     std::future::poll_fn(|cx| {
         let turn = speaking.as_mut().poll(cx);
         match socket.drain(cx) {

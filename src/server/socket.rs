@@ -153,9 +153,9 @@ pub enum Accepted {
 
 impl Accepted {
     /// The other end's address, if it has one.
-    pub fn ip(&self) -> Option<IpAddr> {
+    pub fn address(&self) -> Option<SocketAddr> {
         match self {
-            Self::Tcp(_, address) => Some(address.ip()),
+            Self::Tcp(_, address) => Some(*address),
             Self::Unix(_) => None,
         }
     }

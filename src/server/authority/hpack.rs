@@ -2,8 +2,7 @@
 //! same headers without references. Values stay as they are encoded; only sizes, and the authority itself, are decoded.
 
 use std::collections::VecDeque;
-
-use bytes::Bytes;
+use std::sync::Arc;
 
 use crate::mutants::{Mutant, planted};
 
@@ -108,13 +107,14 @@ pub struct Headers {
     are_written_anew: bool,
 }
 
+/// A client that says a deadline with each call has a table of nearly a hundred.
 struct Entry {
     name: EntryName,
     /// As it is encoded.
     value: Box<[u8]>,
     /// Of the name, decoded.
-    name_len: usize,
-    value_len: usize,
+    name_len: u32,
+    value_len: u32,
     is_authority: bool,
 }
 
@@ -124,12 +124,12 @@ enum EntryName {
     /// At this place of the static table.
     Static(usize),
     /// As it is encoded.
-    Text(Bytes),
+    Text(Arc<[u8]>),
 }
 
 impl Entry {
     fn bytes(&self) -> usize {
-        self.name_len + self.value_len + ENTRY_BYTES
+        self.name_len as usize + self.value_len as usize + ENTRY_BYTES
     }
 }
 
@@ -226,14 +226,16 @@ impl Headers {
             }
             Name::Known(place) => {
                 let entry = self.entry(place)?;
-                (entry.name.clone(), entry.name_len, entry.is_authority)
+                (entry.name.clone(), entry.name_len as usize, entry.is_authority)
             }
             Name::Text(text) => {
                 let name = plain(text)?;
-                (EntryName::Text(Bytes::copy_from_slice(text)), name.len(), *name == *b":authority")
+                (EntryName::Text(text.into()), name.len(), *name == *b":authority")
             }
         };
-        Ok(Entry { name, value: value.into(), name_len, value_len: plain(value)?.len(), is_authority })
+        let [name_len, value_len] =
+            [name_len, plain(value)?.len()].map(|len| u32::try_from(len).map_err(|_| Malformed));
+        Ok(Entry { name, value: value.into(), name_len: name_len?, value_len: value_len?, is_authority })
     }
 
     /// Enters a header into the dynamic table, or empties the table if it is too large for it.

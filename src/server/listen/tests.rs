@@ -196,3 +196,13 @@ async fn who_begins_a_request_and_does_not_go_on_is_sent_away_and_who_waits_with
     accepting.await.unwrap().unwrap();
     workers.idle().await;
 }
+
+/// It had room for all that it was made of, and for a farewell: four kilobytes.
+#[tokio::test]
+async fn what_looks_after_a_connection_is_small() {
+    let workers = Workers::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap();
+    let (home, options) = (workers.home(&crate::rpc::peer::Known::default()), Arc::new(options(Places::new(1))));
+    let arrival = Arrival { address: None, home, handler: Mirror, options, draining: channel::channel(false).1 };
+    let served = connected(tokio::io::duplex(1).0, arrival);
+    assert!(size_of_val(&*served) <= 512, "{} bytes", size_of_val(&*served));
+}
