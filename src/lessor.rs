@@ -66,10 +66,16 @@ struct Rest {
 /// One lease's clock. Invariant: its place in the wheel is at or before the first tick at or after `deadline`, or, for
 /// one that was found expired, at its retry.
 struct LeaseClock {
-    ttl: Duration,
-    /// On the lessor's clock; never goes back.
-    deadline: Duration,
+    ttl_seconds: u64,
+    /// On the lessor's clock; never goes back. Half as long as a `Duration`, and enough for twice [`TTL_SECONDS_MAX`].
+    deadline_nanos: u64,
     place: Place,
+}
+
+impl LeaseClock {
+    fn deadline(&self) -> Duration {
+        Duration::from_nanos(self.deadline_nanos)
+    }
 }
 
 /// The shortest TTL that is granted, in seconds: one and a half elections, rounded up, as in etcd. Shorter ones are
@@ -165,12 +171,12 @@ impl Lessor {
         if !clocks.leading {
             return Err(NotLeading);
         }
-        let Some(lease) = clocks.find(id, now).filter(|lease| lease.deadline > now) else { return Ok(None) };
+        let Some(lease) = clocks.find(id, now).filter(|lease| lease.deadline() > now) else { return Ok(None) };
         // The wheel is not touched: the lease is filed anew when its old place comes up.
         if !planted(Mutant::RenewForgotten) {
-            lease.deadline = lease.deadline.max(now.saturating_add(lease.ttl));
+            lease.deadline_nanos = lease.deadline_nanos.max(nanos_after(now, lease.ttl_seconds));
         }
-        Ok(Some(lease.ttl.as_secs() as i64))
+        Ok(Some(lease.ttl_seconds as i64))
     }
 
     /// How long a lease has left: zero for one that has expired, `None` when there is no such lease.
@@ -183,7 +189,7 @@ impl Lessor {
         if !clocks.leading {
             return Err(NotLeading);
         }
-        Ok(clocks.find(id, now).map(|lease| lease.deadline.saturating_sub(now)))
+        Ok(clocks.find(id, now).map(|lease| lease.deadline().saturating_sub(now)))
     }
 
     /// Sorts lease ids by expiry, the first to end first; those without a clock go last. All of them, by id, when this
@@ -193,7 +199,7 @@ impl Lessor {
         // The clocks are Raft's, too: nobody keeps them for as long as a million leases take.
         for ids in ids.chunks(VISITS_MAX) {
             let mut clocks = self.clocks.lock();
-            let mut deadline = |id| clocks.find(id, now).map_or(Duration::MAX, |lease| lease.deadline);
+            let mut deadline = |id| clocks.find(id, now).map_or(Duration::MAX, |lease| lease.deadline());
             deadlines.extend(ids.iter().map(|id| (deadline(*id), *id)));
         }
         deadlines.sort_unstable();
@@ -212,11 +218,11 @@ impl Lessor {
             };
             let Clocks { leases, wheel, .. } = &mut *clocks;
             let lease = leases.get_mut(&id).expect("the wheel files only leases that have a clock");
-            let next = if lease.deadline <= now {
+            let next = if lease.deadline() <= now {
                 expired.push(id);
                 now + RETRY
             } else {
-                lease.deadline
+                lease.deadline()
             };
             lease.place = wheel.file(id, tick_after(next));
         }
@@ -247,11 +253,11 @@ impl Clocks {
         }
     }
 
-    fn start(&mut self, id: i64, ttl: Duration, from: Duration) {
+    fn start(&mut self, id: i64, ttl_seconds: u64, from: Duration) {
         self.stop(id);
-        let deadline = from.saturating_add(ttl);
-        let place = self.wheel.file(id, tick_after(deadline));
-        self.leases.insert(id, LeaseClock { ttl, deadline, place });
+        let deadline_nanos = nanos_after(from, ttl_seconds);
+        let place = self.wheel.file(id, tick_after(Duration::from_nanos(deadline_nanos)));
+        self.leases.insert(id, LeaseClock { ttl_seconds, deadline_nanos, place });
     }
 
     fn stop(&mut self, id: i64) {
@@ -263,9 +269,14 @@ impl Clocks {
 }
 
 /// A TTL; the state may hold one that was granted elsewhere, so that it is not trusted to be positive.
-fn seconds(ttl: i64) -> Duration {
+fn seconds(ttl: i64) -> u64 {
     let most = if planted(Mutant::TtlUnbounded) { i64::MAX } else { TTL_SECONDS_MAX };
-    Duration::from_secs(ttl.clamp(0, most) as u64)
+    ttl.clamp(0, most) as u64
+}
+
+/// So many seconds after a time.
+fn nanos_after(time: Duration, seconds: u64) -> u64 {
+    u64::try_from(time.saturating_add(Duration::from_secs(seconds)).as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// The first tick at or after a time: what is filed there is never looked at too early.

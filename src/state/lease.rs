@@ -26,8 +26,8 @@ pub struct LeaseInfo {
     pub keys: Vec<Bytes>,
 }
 
-/// What a lease, and a key attached to one, take in memory, with keys as long as Kubernetes' are.
-const LEASE_BYTES: usize = 96;
+/// What a lease, and a key attached to one, take in memory, with its clock and with keys as long as Kubernetes' are.
+const LEASE_BYTES: usize = 128;
 const KEY_BYTES: usize = 96;
 
 /// All leases. Invariant: a key is attached to a lease if and only if its newest record is live and names a lease that
@@ -35,13 +35,65 @@ const KEY_BYTES: usize = 96;
 #[derive(Debug, Default)]
 pub struct Leases {
     leases: BTreeMap<i64, Lease>,
+    /// [`LeaseInfo::remaining_ttl`] where that is not 0, as it is only in what etcd has left.
+    remaining_ttls: BTreeMap<i64, i64>,
 }
 
 #[derive(Debug)]
 struct Lease {
     ttl: i64,
-    remaining_ttl: i64,
-    keys: BTreeSet<Box<[u8]>>,
+    keys: Keys,
+}
+
+/// The keys of a lease. Most have one or none, and a set has room for eleven.
+#[derive(Debug)]
+enum Keys {
+    One(Box<[u8]>),
+    /// Any number; `None` is none.
+    #[expect(clippy::box_collection, reason = "so this takes no more room than one key")]
+    Set(Option<Box<BTreeSet<Box<[u8]>>>>),
+}
+
+impl Keys {
+    const NONE: Self = Self::Set(None);
+
+    fn len(&self) -> usize {
+        match self {
+            Self::One(_) => 1,
+            Self::Set(keys) => keys.as_ref().map_or(0, |keys| keys.len()),
+        }
+    }
+
+    /// Those from a key on, sorted.
+    fn iter_from<'a>(&'a self, from: &[u8]) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let (one, set) = match self {
+            Self::One(key) => (Some(key).filter(|key| ***key >= *from), None),
+            Self::Set(keys) => (None, keys.as_deref()),
+        };
+        let set = set.map(|keys| keys.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)));
+        one.into_iter().chain(set.into_iter().flatten()).map(|key| &**key)
+    }
+
+    fn insert(&mut self, key: &[u8]) {
+        match self {
+            Self::One(one) if **one == *key => {}
+            Self::One(one) => *self = Self::Set(Some(Box::new([std::mem::take(one), key.into()].into()))),
+            Self::Set(None) => *self = Self::One(key.into()),
+            Self::Set(Some(keys)) => {
+                keys.insert(key.into());
+            }
+        }
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        let is_last = match self {
+            Self::One(one) => **one == *key,
+            Self::Set(keys) => keys.as_mut().is_some_and(|keys| keys.remove(key) && keys.is_empty()),
+        };
+        if is_last {
+            *self = Self::NONE;
+        }
+    }
 }
 
 /// A key that changed its lease.
@@ -58,19 +110,18 @@ pub struct LeaseMove {
 impl Leases {
     /// Leases without keys, as [`super::Meta`] has them.
     pub fn new(leases: &[LeaseMeta]) -> Self {
-        let leases = leases.iter().map(|lease| {
-            let LeaseMeta { id, ttl, remaining_ttl } = *lease;
-            let remaining_ttl = remaining_ttl.min(TTL_SECONDS_MAX);
-            (id, Lease { ttl: ttl.min(TTL_SECONDS_MAX), remaining_ttl, keys: BTreeSet::new() })
-        });
-        Self { leases: leases.collect() }
+        let remaining_ttls = leases.iter().filter(|lease| lease.remaining_ttl != 0);
+        let remaining_ttls = remaining_ttls.map(|lease| (lease.id, lease.remaining_ttl.min(TTL_SECONDS_MAX))).collect();
+        let leases =
+            leases.iter().map(|lease| (lease.id, Lease { ttl: lease.ttl.min(TTL_SECONDS_MAX), keys: Keys::NONE }));
+        Self { leases: leases.collect(), remaining_ttls }
     }
 
     /// Writes the keys that are attached.
     pub fn write_to(&self, output: &mut Output<'_>) {
         for lease in self.leases.values() {
             output.number(lease.keys.len() as u64);
-            lease.keys.iter().for_each(|key| output.bytes(key));
+            lease.keys.iter_from(&[]).for_each(|key| output.bytes(key));
         }
     }
 
@@ -79,7 +130,7 @@ impl Leases {
         let mut leases = Self::new(metas);
         for lease in leases.leases.values_mut() {
             for _ in 0..input.count()? {
-                lease.keys.insert(input.bytes()?.into());
+                lease.keys.insert(input.bytes()?);
             }
         }
         Some(leases)
@@ -113,12 +164,14 @@ impl Leases {
 
     /// Adds a lease without keys.
     pub fn grant(&mut self, id: i64, ttl: i64) {
-        self.leases.insert(id, Lease { ttl, remaining_ttl: 0, keys: BTreeSet::new() });
+        self.leases.insert(id, Lease { ttl, keys: Keys::NONE });
+        self.remaining_ttls.remove(&id);
     }
 
     /// Forgets a lease; its keys are the caller's to remove.
     pub fn revoke(&mut self, id: i64) {
         self.leases.remove(&id);
+        self.remaining_ttls.remove(&id);
     }
 
     /// Follows what a command did to keys, in order.
@@ -134,19 +187,18 @@ impl Leases {
     /// Attaches a key, if the lease exists.
     pub fn attach(&mut self, id: i64, key: &[u8]) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            lease.keys.insert(key.into());
+            lease.keys.insert(key);
         }
     }
 
     /// The keys attached, sorted; empty when there is no such lease.
     pub fn keys(&self, id: i64) -> impl Iterator<Item = &[u8]> {
-        self.leases.get(&id).into_iter().flat_map(|lease| lease.keys.iter().map(|key| &**key))
+        self.leases.get(&id).into_iter().flat_map(|lease| lease.keys.iter_from(&[]))
     }
 
     /// The first key attached from `from` on, if there is any.
     pub fn key_from(&self, id: i64, from: &[u8]) -> Option<&[u8]> {
-        let keys = &self.leases.get(&id)?.keys;
-        keys.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)).next().map(|key| &**key)
+        self.leases.get(&id)?.keys.iter_from(from).next()
     }
 
     /// How many keys are attached.
@@ -157,8 +209,12 @@ impl Leases {
     /// A lease with its keys.
     pub fn info(&self, id: i64) -> Option<LeaseInfo> {
         let lease = self.leases.get(&id)?;
-        let keys = lease.keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
-        Some(LeaseInfo { id, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl, keys })
+        let keys = lease.keys.iter_from(&[]).map(Bytes::copy_from_slice).collect();
+        Some(LeaseInfo { id, ttl: lease.ttl, remaining_ttl: self.remaining_ttl(id), keys })
+    }
+
+    fn remaining_ttl(&self, id: i64) -> i64 {
+        self.remaining_ttls.get(&id).copied().unwrap_or(0)
     }
 
     /// Those from an id on as (id, TTL), by id, so many at most.
@@ -168,8 +224,51 @@ impl Leases {
 
     /// All of them without their keys, by id.
     pub fn meta(&self) -> Vec<LeaseMeta> {
-        let metas =
-            self.leases.iter().map(|(&id, lease)| LeaseMeta { id, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl });
+        let metas = self.leases.iter().map(|(&id, lease)| LeaseMeta {
+            id,
+            ttl: lease.ttl,
+            remaining_ttl: self.remaining_ttl(id),
+        });
         metas.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_a_set_however_many_they_are() {
+        const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
+        const STEPS: u32 = 5;
+        // Each way to insert and remove so often.
+        for way in 0..6_usize.pow(STEPS) {
+            let (mut keys, mut set) = (Keys::NONE, BTreeSet::new());
+            for step in (0..STEPS).map(|step| way / 6_usize.pow(step) % 6) {
+                let key = KEYS[step % 3];
+                if step < 3 {
+                    keys.insert(key);
+                    set.insert(key);
+                } else {
+                    keys.remove(key);
+                    set.remove(key);
+                }
+                assert_eq!(keys.len(), set.len());
+                for from in KEYS {
+                    assert!(keys.iter_from(from).eq(set.iter().copied().filter(|key| *key >= from)), "{keys:?}");
+                }
+            }
+        }
+        assert_eq!(size_of::<Keys>(), size_of::<Box<[u8]>>());
+    }
+
+    #[test]
+    fn what_remained_of_a_lease_goes_with_it() {
+        let metas = [LeaseMeta { id: 1, ttl: 60, remaining_ttl: 7 }, LeaseMeta { id: 2, ttl: 60, remaining_ttl: 0 }];
+        let mut leases = Leases::new(&metas);
+        assert_eq!(leases.meta(), metas);
+        assert_eq!(leases.info(1).unwrap().remaining_ttl, 7);
+        leases.revoke(1);
+        assert!(leases.remaining_ttls.is_empty());
     }
 }
