@@ -8,11 +8,12 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use prost::DecodeError;
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, SerializeOptions};
+use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 
 use super::deep::{self, skip};
 use super::duplicates;
 use super::paths::PATHS;
+use crate::proto::loggable::POOL;
 
 /// One gRPC method as the gateway knows it.
 #[derive(Clone, Debug)]
@@ -31,10 +32,9 @@ pub struct Method {
 
 /// The methods by their paths below `/v3/`.
 pub fn methods() -> HashMap<&'static str, Method> {
-    let pool = DescriptorPool::decode(crate::proto::DESCRIPTORS).expect("they were encoded by prost");
     let known = |path: &'static str| {
         let (service, method) = path[1..].split_once('/').expect("a service and its method");
-        let service = pool.get_service_by_name(service).expect("a service of the protocol");
+        let service = POOL.get_service_by_name(service).expect("a service of the protocol");
         let method = service.methods().find(|known| known.name() == method).expect("a method of the service");
         Method {
             path,

@@ -22,8 +22,8 @@ const FIELDS_MAX: usize = 2000;
 /// Messages within messages that are looked at, where not all can be: the end is missing, or they are nested too deeply.
 const DEPTH_MAX: usize = 16;
 
-/// What the messages' fields are called; made for the first request that is logged.
-static POOL: LazyLock<DescriptorPool> =
+/// What the messages' fields are called; made for the first request that is logged, or comes as JSON.
+pub(crate) static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("they were encoded by prost"));
 
 /// An encoded message of the type `name`, such as `etcdserverpb.PutRequest`: `key:"a" value_size:3`. Empty when it is none.
