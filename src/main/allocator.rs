@@ -9,6 +9,8 @@ use mimalloc::MiMalloc;
 const BLOCKS_PER_COUNTED: usize = 64;
 /// Longer blocks are few, and each is counted.
 const SHORT_BYTES_MAX: usize = 4095;
+/// So many zeroes that are no buffer of bytes are a table of which little may ever be used: sled has ten and more of half a megabyte.
+const TABLE_BYTES_MIN: usize = 256 << 10;
 
 static ALLOCATED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
@@ -54,6 +56,22 @@ fn count_out(block: usize, bytes: usize) {
     }
 }
 
+/// Gives the whole pages of these bytes back to the system, which has zeroes there for whoever looks. The allocator writes all of a
+/// block that was used before, so that it would be resident.
+///
+/// # Safety
+/// They are the caller's, and all zero.
+#[cold]
+#[expect(unsafe_code, reason = "memory is taken away")]
+unsafe fn let_go(zeroes: *mut u8, bytes: usize) {
+    let page_bytes = rustix::param::page_size();
+    let before = zeroes.addr().next_multiple_of(page_bytes) - zeroes.addr();
+    let whole = bytes.saturating_sub(before) / page_bytes * page_bytes;
+    // SAFETY: they are zero afterwards, too, also where the system refuses, as it does for memory that is locked.
+    let _refused =
+        unsafe { rustix::mm::madvise(zeroes.wrapping_add(before).cast(), whole, rustix::mm::Advice::LinuxDontNeed) };
+}
+
 // SAFETY: all is done by another allocator, as it is asked for.
 #[expect(unsafe_code, reason = "allocators are unsafe to be")]
 unsafe impl GlobalAlloc for Counted {
@@ -69,6 +87,10 @@ unsafe impl GlobalAlloc for Counted {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: see above.
         let block = unsafe { MiMalloc.alloc_zeroed(layout) };
+        if layout.size() >= TABLE_BYTES_MIN && layout.align() > 1 && !block.is_null() {
+            // SAFETY: nobody else has the block yet.
+            unsafe { let_go(block, layout.size()) }
+        }
         count_in(block, layout.size());
         block
     }
@@ -104,6 +126,25 @@ mod tests {
             let blocks = (0..BLOCKS).map(|block| 0x7f3a_1234_0100 + block * bytes);
             let counted = blocks.filter(|block| is_counted(*block)).count();
             assert!((400..600).contains(&counted), "{counted} of {BLOCKS} with {bytes} bytes");
+        }
+    }
+
+    #[test]
+    #[expect(unsafe_code, reason = "only the system knows what is resident")]
+    fn a_table_of_zeroes_takes_no_memory_though_its_block_was_used_before() {
+        let (page_bytes, len) = (rustix::param::page_size(), TABLE_BYTES_MIN / size_of::<u64>());
+        for _ in 0..16 {
+            let mut table = std::hint::black_box(vec![0_u64; len]);
+            let first = table.as_ptr().addr().next_multiple_of(page_bytes);
+            let mut pages = vec![0_u8; TABLE_BYTES_MIN / page_bytes - 1];
+            // SAFETY: there is a byte for each page.
+            let failed = unsafe {
+                libc::mincore(std::ptr::without_provenance_mut(first), pages.len() * page_bytes, pages.as_mut_ptr())
+            };
+            assert!(failed == 0 && pages.iter().all(|page| page & 1 == 0), "{pages:?}");
+            assert!(table.iter().all(|number| *number == 0));
+            table.fill(u64::MAX);
+            std::hint::black_box(table);
         }
     }
 
