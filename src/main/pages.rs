@@ -16,6 +16,11 @@ const USED_ONE_IN: u64 = 4;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// By then a member has started and opened its checkpoint's engine for the first time, or it waits for others.
 const START: Duration = Duration::from_secs(10);
+/// A process is quiet that takes less of the processor than this in an [`INTERVAL`].
+const QUIET_TIME_MAX: Duration = Duration::from_millis(50);
+/// After so many such in a row it lets go of the program's pages, and again whenever they have become [`QUIET_TIMES`] as many.
+const QUIET_INTERVALS: u64 = 8;
+const QUIET_TIMES: u64 = 4;
 /// The allocator's option for the milliseconds after which it gives back what is free, and their number. Its own default, a
 /// second, is rarely reached before the next call comes, and after a burst there may be none: it would keep fifty megabytes.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
@@ -48,27 +53,61 @@ pub fn start_large() {
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, -1) }
 }
 
-/// Allows huge pages while the process is large, and far from its limit.
+/// While the process is far from its limit: allows huge pages once it is large, and lets go of the program's when it has come to rest.
 pub async fn grow() {
     tokio::time::sleep(START).await;
-    if let Err(error) = forget_start() {
-        tracing::debug!(%error, "the program's pages stay in memory");
-    }
-    let mut is_allowed = false;
+    forget_program();
+    let (mut is_allowed, mut rest) = (false, Rest::default());
     // A member that takes over etcd's data, or looks for others, knows its limit only afterwards.
     while let Some(bytes) = memory::used_bytes().filter(|bytes| *bytes < memory::allowed_bytes() / USED_ONE_IN) {
         if bytes >= SMALL_BYTES && !std::mem::replace(&mut is_allowed, true) {
             allow(true);
+        }
+        if rest.is_due(processor_time()) {
+            forget_program();
         }
         tokio::time::sleep(INTERVAL).await;
     }
     allow(false);
 }
 
-/// Lets go of the program's own pages, most of which only the start needed: ten megabytes. What is called again is still in the
-/// system's cache.
+/// For how long the process has been quiet. A busy one keeps its pages, and one that stays quiet fetches those it needs ever more seldom.
+#[derive(Default)]
+struct Rest {
+    /// Of the processor, at the last look.
+    taken: Duration,
+    intervals: u64,
+}
+
+impl Rest {
+    /// To be told after each [`INTERVAL`] what the process has taken of the processor in all.
+    fn is_due(&mut self, taken: Duration) -> bool {
+        let is_quiet = taken.saturating_sub(std::mem::replace(&mut self.taken, taken)) < QUIET_TIME_MAX;
+        self.intervals = if is_quiet { self.intervals + 1 } else { 0 };
+        let mut due = std::iter::successors(Some(QUIET_INTERVALS), |due| due.checked_mul(QUIET_TIMES));
+        due.any(|due| due == self.intervals)
+    }
+}
+
+/// What all threads have taken of the processor.
+#[expect(unsafe_code, reason = "the standard library does not know")]
+fn processor_time() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: it writes there and nowhere else, and does not fail for this clock.
+    unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// Lets go of the program's own pages, most of which were needed once, by the start, a first write or a snapshot: ten megabytes. What is
+/// called again is still in the system's cache.
+fn forget_program() {
+    if let Err(error) = unmap_program() {
+        tracing::debug!(%error, "the program's pages stay in memory");
+    }
+}
+
 #[expect(unsafe_code, reason = "memory is taken away")]
-fn forget_start() -> std::io::Result<()> {
+fn unmap_program() -> std::io::Result<()> {
     let program = std::fs::read_link("/proc/self/exe")?;
     let maps = std::fs::read_to_string("/proc/self/maps")?;
     for (start, end) in maps.lines().filter_map(|line| unchanged_part(line, &program)) {
@@ -114,6 +153,23 @@ mod tests {
         ] {
             assert_eq!(part(other), None, "{other}");
         }
-        forget_start().unwrap();
+        unmap_program().unwrap();
+    }
+
+    #[test]
+    fn pages_are_let_go_of_soon_after_work_and_then_ever_more_seldom() {
+        let (mut rest, mut taken) = (Rest::default(), Duration::ZERO);
+        let mut due = |each: Duration| {
+            let due = (1..=600).filter(|_| {
+                taken += each;
+                rest.is_due(taken)
+            });
+            due.collect::<Vec<u32>>()
+        };
+        for _ in 0..2 {
+            assert!(due(QUIET_TIME_MAX).is_empty());
+            assert_eq!(due(QUIET_TIME_MAX / 2), [8, 32, 128, 512]);
+        }
+        assert!(processor_time() > Duration::ZERO);
     }
 }
