@@ -11,7 +11,7 @@ mod tasks;
 mod threads;
 mod together;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 #[cfg(not(feature = "simulation"))]
 use tokio::sync::oneshot;
@@ -29,6 +29,21 @@ pub use together::{Begin, Together};
 const HELPERS_NICE: i32 = 15;
 /// The same for threads that there is one of, and that always have something to do when much is done: as much as nine of them.
 pub const SECOND_NICE: i32 = 10;
+
+/// See [`tidy`]. The process has one allocator, however many members.
+static TIDY: OnceLock<fn()> = OnceLock::new();
+
+/// Gives the function by which a thread has the allocator give back what is kept for it. The first one stays.
+pub fn set_tidy(tidy: fn()) {
+    TIDY.get_or_init(|| tidy);
+}
+
+/// For a thread that had large buffers and rests now: an allocator looks at what a thread has freed only when that asks for more.
+pub fn tidy() {
+    if let Some(tidy) = TIDY.get() {
+        tidy();
+    }
+}
 
 /// Starts work that blocks.
 #[cfg(not(feature = "simulation"))]

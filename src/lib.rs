@@ -73,6 +73,8 @@ pub mod tls;
 #[doc(hidden)]
 pub mod watch;
 
+#[doc(hidden)]
+pub use blocking::set_tidy;
 pub use config::Config;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]

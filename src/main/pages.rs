@@ -42,6 +42,24 @@ static BEFORE_ALL: extern "C" fn() = {
 pub fn start_small() {
     // SAFETY: no other thread runs yet.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, PURGE_DELAY_MS) }
+    // zstd allocates with the C library, which gives back the end of no heap but its first.
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the same.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
+    kelson::set_tidy(tidy);
+}
+
+/// Gives back what this thread has freed, and what is left of zstd's contexts: megabytes after a round of the checkpoint.
+#[expect(unsafe_code, reason = "the allocators are written in C")]
+fn tidy() {
+    // SAFETY: any thread may call them at any time, and they touch only what is free.
+    unsafe {
+        libmimalloc_sys::mi_collect(true);
+        #[cfg(target_env = "gnu")]
+        libc::malloc_trim(0);
+    }
 }
 
 /// For a command that holds a whole store and soon ends: its memory comes in huge pages, and nothing is given back. To be called

@@ -40,7 +40,7 @@ use super::applied_state::{AppliedState, Durable};
 use super::hibernation;
 use super::replica::Replica;
 use super::shelving::{self, heap_bytes, volume_bytes};
-use crate::blocking::{Bell, Loop, SECOND_NICE, give_way};
+use crate::blocking::{Bell, Loop, SECOND_NICE, give_way, tidy};
 use crate::config::CompactionPauses;
 use crate::mutants::{Mutant, planted};
 use crate::paging;
@@ -54,6 +54,8 @@ use self::page::DirtyPages;
 
 /// A round is made at least this often while there is much to write …
 const INTERVAL: Duration = Duration::from_secs(1);
+/// After so many of these without a round its buffers go back to the system; a busy member needs them sooner.
+const TIDY_INTERVALS: u32 = 2;
 const MUCH_REVISIONS: i64 = 256;
 /// … and otherwise after so many of these, because a round writes at least a leaf of the engine.
 const INTERVALS_MAX: u32 = 5;
@@ -609,6 +611,9 @@ impl Inner {
                     if !rung.await {
                         intervals += 1;
                         self.give_back(writer);
+                        if intervals == TIDY_INTERVALS {
+                            tidy();
+                        }
                         self.requests.lock().hurry |= self.is_due(writer, intervals);
                     }
                 }

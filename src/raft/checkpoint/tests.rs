@@ -638,3 +638,16 @@ fn many_long_records_are_written_once_and_go_when_they_are_compacted() {
     assert!(files().iter().sum::<u64>() < 2 * 20 * 3300, "{:?}", files());
     is_as_it_was(&writer);
 }
+
+#[tokio::test]
+async fn the_thread_gives_back_its_memory_once_between_two_rounds() {
+    thread_local!(static TIDIED: std::cell::Cell<u32> = const { std::cell::Cell::new(0) });
+    crate::blocking::set_tidy(|| TIDIED.set(TIDIED.get() + 1));
+    let replica = replica(Store::new(), applied_state(1));
+    let (inner, mut writer) = checkpoint(&replica, &Arc::default(), None);
+    assert!(inner.turn(&mut writer, Vec::new()));
+    put(&replica.store, "k", 1);
+    replica.applied_index.store(2, Ordering::Release);
+    inner.wait(&mut writer).await;
+    assert_eq!(TIDIED.get(), 1);
+}
