@@ -43,7 +43,7 @@ const FREED_BYTES_MIN: u64 = 16 << 20;
 const FREED_ONE_IN: u64 = 4;
 /// … and so many times what the file is expected to take.
 const FREED_FILES_MIN: u64 = 2;
-/// What a lull leaves of a log that nobody else reads.
+/// What a snapshot, or a lull, leaves of a log that nobody else reads.
 const LONE_LOG_BYTES: u64 = 2 << 20;
 /// How well the log's entries compress is tried at so many places, with so much at each.
 const SAMPLES: u64 = 4;
@@ -109,7 +109,7 @@ pub(super) struct Attempts {
     purge_asked: u64,
     /// Whether the next look is to write a snapshot, for a lull has begun in which one pays.
     is_early: bool,
-    /// Up to which entry the last lull has found the log to be of no use to anybody else; 0 = not at all.
+    /// Up to which entry the log was of no use to anybody else at the last snapshot or lull; 0 = not at all.
     unread: u64,
 }
 
@@ -142,11 +142,18 @@ impl Node {
         self.replica.roster().membership.nodes().count() == 1 && !self.is_backed_up.load(Ordering::Relaxed)
     }
 
+    /// Up to which entry a log that nobody else reads may go, once a snapshot is as far; 0 for any other, and where the operator has said
+    /// how much is kept.
+    fn unread(&self) -> u64 {
+        let is_lone = self.is_log_unread() && self.options.snapshot_log_bytes == 0;
+        if is_lone { self.log.least_with_behind(LONE_LOG_BYTES) } else { 0 }
+    }
+
     /// Gives back the room that many writes have taken, as far as that is cheap; the next looks do what is left to do.
     pub(super) async fn use_lull(&self, attempts: &mut Attempts) {
         // A log that has failed says so to whoever writes.
         self.log.remove_spares(Box::new(drop));
-        attempts.unread = if self.is_log_unread() { self.log.least_with_behind(LONE_LOG_BYTES) } else { 0 };
+        attempts.unread = self.unread();
         let by_entries = self.replica.applied_index().saturating_sub(self.options.snapshot_catchup_entries);
         attempts.is_early = self.pays_early(attempts.unread.max(by_entries)).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "what a snapshot would take is not known; it waits until it is due");
@@ -195,7 +202,7 @@ impl Node {
             );
             match self.write_snapshot().await {
                 Ok(index) => {
-                    let Attempts { purge_asked, unread, .. } = *attempts;
+                    let (purge_asked, unread) = (attempts.purge_asked, self.unread());
                     *attempts = Attempts { written: Some(index), purge_asked, unread, ..Attempts::default() };
                 }
                 // The member ends, which is no failure.

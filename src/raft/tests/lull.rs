@@ -71,3 +71,12 @@ async fn the_log_stays_for_backups_and_for_other_members() {
         member.shutdown().await;
     }
 }
+
+#[tokio::test]
+async fn behind_any_snapshot_little_is_kept_of_a_log_that_nobody_reads() {
+    let member = node(Arc::new(SimDisk::new()), 1).await;
+    fill(&member, 5, || b'v').await;
+    member.snapshot_now().await.unwrap();
+    until("the log is purged", || member.log().sizes().entry_bytes < 3 * VALUE_BYTES as u64).await;
+    member.shutdown().await;
+}
