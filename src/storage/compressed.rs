@@ -4,8 +4,8 @@
 //! Only for what is written once, from its start to its end. The readers of images (`etcd_file`) take either kind.
 //!
 //! ```text
-//! file  := "kelsonzs"  format:u32le (=2)  piece*  index
-//! piece := PIECE_BYTES of the text, the last one fewer, as one frame of zstd         in format 1: 1 MiB
+//! file  := "kelsonzs"  format:u32le (=1)  piece*  index
+//! piece := PIECE_BYTES of the text, the last one fewer, as one frame of zstd
 //! index := end:u64le*  text_bytes:u64le  crc32:u32le (of all before in it)            where each piece ends in the file
 //! ```
 
@@ -19,13 +19,11 @@ use zstd::stream::raw::CParameter;
 use super::fs::{File, Map};
 
 const MAGIC: &[u8; 8] = b"kelsonzs";
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 1;
 const HEAD_BYTES: usize = MAGIC.len() + 4;
-/// The versions of one object are much alike, and whatever was written in between lies between them: the longer a piece, the more of them meet.
-const PIECE_BYTES: usize = 4 << 20;
-const FORMAT_1_PIECE_BYTES: usize = 1 << 20;
-/// Of a piece that does not compress no more is written between two syncs, for the log's own wait behind it.
-const WRITE_BYTES_MAX: usize = 1 << 20;
+const PIECE_BYTES: usize = 1 << 20;
+/// No piece takes so much in the file.
+const FRAME_BYTES_MAX: u64 = 2 * PIECE_BYTES as u64;
 const NUMBER_BYTES: usize = 8;
 const CRC_BYTES: usize = 4;
 /// The quickest of zstd's usual levels.
@@ -52,7 +50,7 @@ pub fn bytes_of(text: &[u8]) -> io::Result<usize> {
 
 fn compress(piece: &[u8]) -> io::Result<Vec<u8>> {
     let mut compressor = zstd::bulk::Compressor::new(LEVEL)?;
-    // By itself this level looks back for half a megabyte.
+    // The versions of one object are much alike, and by itself this level looks back for half a piece.
     compressor.set_parameter(CParameter::WindowLog(PIECE_BYTES.ilog2()))?;
     compressor.compress(piece)
 }
@@ -65,17 +63,15 @@ pub fn read(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
     let mut head = [0; HEAD_BYTES];
     let read = file.read_at(0, &mut head)?;
     let Some(format) = head[..read].strip_prefix(MAGIC) else { return Ok(file) };
-    let piece_bytes = match format.try_into().map(u32::from_le_bytes) {
-        Ok(1) => FORMAT_1_PIECE_BYTES,
-        Ok(FORMAT) => PIECE_BYTES,
-        _ => return Err(damaged()),
-    };
+    if format != FORMAT.to_le_bytes() {
+        return Err(damaged());
+    }
     let end = file.len()?;
     let text_bytes_at = end.checked_sub((NUMBER_BYTES + CRC_BYTES) as u64).ok_or_else(damaged)?;
     let mut text_bytes = [0; NUMBER_BYTES];
     file.read_at(text_bytes_at, &mut text_bytes)?;
     let text_bytes = u64::from_le_bytes(text_bytes);
-    let pieces = text_bytes.div_ceil(piece_bytes as u64);
+    let pieces = text_bytes.div_ceil(PIECE_BYTES as u64);
     let ends_at = pieces.checked_mul(NUMBER_BYTES as u64).and_then(|bytes| text_bytes_at.checked_sub(bytes));
     let ends_at = ends_at.filter(|at| *at >= HEAD_BYTES as u64).ok_or_else(damaged)?;
     let mut index = vec![0; (end - ends_at) as usize];
@@ -86,7 +82,7 @@ pub fn read(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
     }
     let (numbers, _) = numbers.as_chunks::<NUMBER_BYTES>();
     let ends = numbers.iter().take(pieces as usize).map(|end| u64::from_le_bytes(*end)).collect();
-    Ok(Arc::new(Reading { file, piece_bytes, text_bytes, ends, recent: Mutex::default() }))
+    Ok(Arc::new(Reading { file, text_bytes, ends, recent: Mutex::default() }))
 }
 
 fn damaged() -> io::Error {
@@ -119,12 +115,7 @@ impl Written {
     fn put_piece(&mut self, file: &dyn File) -> io::Result<()> {
         let frame = compress(&self.piece)?;
         let at = self.end();
-        for (number, part) in frame.chunks(WRITE_BYTES_MAX).enumerate() {
-            if number > 0 {
-                file.sync_data()?;
-            }
-            file.write_at(at + (number * WRITE_BYTES_MAX) as u64, part)?;
-        }
+        file.write_at(at, &frame)?;
         self.ends.push(at + frame.len() as u64);
         self.piece.clear();
         Ok(())
@@ -199,7 +190,6 @@ impl File for Writing {
 /// A file that is whole.
 struct Reading {
     file: Arc<dyn File>,
-    piece_bytes: usize,
     text_bytes: u64,
     /// As many as there are pieces.
     ends: Vec<u64>,
@@ -211,12 +201,11 @@ impl Reading {
     /// Makes a piece the latest of the recent ones.
     fn load<'a>(&self, recent: &'a mut VecDeque<(usize, Vec<u8>)>, number: usize) -> io::Result<&'a [u8]> {
         let place = recent.iter().position(|(found, _)| *found == number);
-        let found = place.and_then(|place| recent.remove(place));
-        recent.truncate(RECENT_MAX - 1);
-        let piece = match found {
+        let piece = match place.and_then(|place| recent.remove(place)) {
             Some(piece) => piece,
             None => (number, self.decompress(number)?),
         };
+        recent.truncate(RECENT_MAX - 1);
         recent.push_front(piece);
         Ok(&recent[0].1)
     }
@@ -224,12 +213,11 @@ impl Reading {
     /// A piece, which is as long as it must be.
     fn decompress(&self, number: usize) -> io::Result<Vec<u8>> {
         let from = number.checked_sub(1).map_or(HEAD_BYTES as u64, |before| self.ends[before]);
-        // No piece takes so much in the file.
-        let frame_bytes = self.ends[number].checked_sub(from).filter(|bytes| *bytes <= 2 * self.piece_bytes as u64);
+        let frame_bytes = self.ends[number].checked_sub(from).filter(|bytes| *bytes <= FRAME_BYTES_MAX);
         let mut frame = vec![0; frame_bytes.ok_or_else(damaged)? as usize];
         let read = self.file.read_at(from, &mut frame)?;
-        let piece = zstd::bulk::decompress(&frame[..read], self.piece_bytes).map_err(|_| damaged())?;
-        let expected = (self.text_bytes - (number * self.piece_bytes) as u64).min(self.piece_bytes as u64);
+        let piece = zstd::bulk::decompress(&frame[..read], PIECE_BYTES).map_err(|_| damaged())?;
+        let expected = (self.text_bytes - (number * PIECE_BYTES) as u64).min(PIECE_BYTES as u64);
         if piece.len() as u64 == expected { Ok(piece) } else { Err(damaged()) }
     }
 }
@@ -241,8 +229,8 @@ impl File for Reading {
         let mut read = 0;
         while read < bytes {
             let at = offset + read as u64;
-            let piece = self.load(&mut recent, (at / self.piece_bytes as u64) as usize)?;
-            let rest = &piece[(at % self.piece_bytes as u64) as usize..];
+            let piece = self.load(&mut recent, (at / PIECE_BYTES as u64) as usize)?;
+            let rest = &piece[(at % PIECE_BYTES as u64) as usize..];
             let part = rest.len().min(bytes - read);
             buffer[read..read + part].copy_from_slice(&rest[..part]);
             read += part;
@@ -327,45 +315,13 @@ mod tests {
         }
     }
 
-    /// Nothing in it is there twice.
-    fn noise(bytes: usize) -> Vec<u8> {
+    #[test]
+    fn what_comes_again_at_the_other_end_of_a_piece_is_there_once() {
         let next = |x: &u64| Some(x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
-        std::iter::successors(Some(1), next).map(|x| (x >> 56) as u8).take(bytes).collect()
-    }
-
-    #[test]
-    fn what_does_not_compress_reads_as_it_was_written() {
-        let (disk, text) = (SimDisk::new(), noise(PIECE_BYTES + 9));
-        put(&disk, &text);
-        let mut found = vec![0; text.len()];
-        assert_eq!(open(&disk).unwrap().read_at(0, &mut found).unwrap(), text.len());
-        assert!(found == text);
-    }
-
-    #[test]
-    fn what_comes_again_a_megabyte_later_is_there_once() {
-        let once = noise(1 << 20);
-        let (disk, text) = (SimDisk::new(), once.repeat(4));
-        put(&disk, &text);
-        let stored = disk.open(Path::new(PATH), Open::Read).unwrap().len().unwrap();
-        assert!(stored < 3 * once.len() as u64 / 2, "{stored} bytes");
-    }
-
-    /// Must open for ever.
-    #[test]
-    fn a_file_of_format_1_is_read() {
-        let (disk, text) = (SimDisk::new(), text((2 << 20) + 9));
-        let (mut bytes, mut index) = (b"kelsonzs\x01\0\0\0".to_vec(), Vec::new());
-        for piece in text.chunks(1 << 20) {
-            bytes.extend(zstd::bulk::compress(piece, 1).unwrap());
-            index.extend((bytes.len() as u64).to_le_bytes());
-        }
-        index.extend((text.len() as u64).to_le_bytes());
-        index.extend(crc32fast::hash(&index).to_le_bytes());
-        disk.open(Path::new(PATH), Open::Create).unwrap().write_at(0, &[bytes, index].concat()).unwrap();
-        let mut found = vec![0; text.len()];
-        assert_eq!(open(&disk).unwrap().read_at(0, &mut found).unwrap(), text.len());
-        assert!(found == text);
+        let once: Vec<u8> = std::iter::successors(Some(1), next).map(|x| (x >> 56) as u8).take(4 << 10).collect();
+        let text = [&once[..], &vec![0; PIECE_BYTES - 2 * once.len()], &once].concat();
+        let bytes = bytes_of(&text).unwrap();
+        assert!((once.len()..once.len() * 3 / 2).contains(&bytes), "{bytes} bytes");
     }
 
     #[test]
@@ -384,7 +340,7 @@ mod tests {
         let stored = disk.open(Path::new(PATH), Open::Read).unwrap().len().unwrap();
         let index_at = stored - (3 * NUMBER_BYTES + CRC_BYTES) as u64;
         let mut found = vec![0; text.len()];
-        for at in (MAGIC.len() as u64..index_at).step_by(37).chain(index_at..stored) {
+        for at in (MAGIC.len() as u64..index_at).step_by(5).chain(index_at..stored) {
             disk.flip_bit(Path::new(PATH), at, 2).unwrap();
             match open(&disk) {
                 Ok(file) => {
