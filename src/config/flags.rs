@@ -601,7 +601,7 @@ const FEATURES: &[Flag] = &[
         "snapshot-catchup-entries",
         "5000",
         Kind::U64(|d| &mut d.config.snapshot_catchup_entries),
-        "Log entries kept behind a snapshot for slow followers.",
+        "Log entries kept behind a snapshot for slow followers. A member that is alone and makes no backups keeps 2 MiB at most.",
     ),
 ];
 

@@ -209,6 +209,10 @@ fn open_on(
         let is_kept = applied <= span.last || applied <= durable.index;
         is_kept && span.fits(applied_state).is_ok() && !span.is_superseded(applied_state, snapshot_index)
     });
+    // Of a long log only that is taken on trust which the checkpoint has as well.
+    if let Some(awake) = &awake {
+        log.check_from(awake.durable.index).inspect_err(|_| hibernation::put_back(&records, awake))?;
+    }
     records.sweep()?;
     let dropped = awake.as_mut().map(|awake| std::mem::take(&mut awake.dropped)).unwrap_or_default();
     let (engine, loaded, durable) = match awake {
@@ -218,11 +222,10 @@ fn open_on(
             let (engine, loaded) = open_checkpoint(span, snapshot_index, shelf.clone())?;
             let (engine, is_fresh) = engine.unzip();
             let durable = loaded.as_ref().filter(|_| is_fresh == Some(false)).map(Durable::of);
+            log.check_from(durable.map_or(0, |durable| durable.index))?;
             (engine, loaded, durable)
         }
     };
-    // Of a long log only that is taken on trust which the checkpoint has as well.
-    log.check_from(durable.map_or(0, |durable| durable.index))?;
     let loaded = match loaded {
         Some(loaded) => {
             // Entries may have been applied that only the others held durably. openraft counts them as purged then, which it does

@@ -86,7 +86,7 @@ impl Held {
         let Some(file) = self.0.upgrade() else { return Ok(0) };
         let bytes = file.map.bytes();
         let crc = crc32fast::hash(bytes);
-        file.map.forget();
+        forget(&*file.map, paging::is_crowded());
         match crc == file.crc {
             true => Ok(bytes.len() as u64),
             false => Err(io::Error::new(io::ErrorKind::InvalidData, "a file of records is not as it was written")),
@@ -316,7 +316,7 @@ impl Shelf {
 
     fn hold(&self, map: Arc<dyn Map>, name: Option<(Arc<Place>, u64)>, crc: u32) -> Bytes {
         let forgotten = map.clone();
-        let mapped = Mapped::new(map.bytes(), Arc::new(move || forgotten.forget()));
+        let mapped = Mapped::new(map.bytes(), Arc::new(move || forget(&*forgotten, paging::is_crowded())));
         map.read_around(!self.was_crowded.load(Ordering::Relaxed));
         let file = Arc::new(Shelved { map, name, crc, stays: AtomicBool::new(false), _mapped: mapped });
         let mut files = self.files.lock();

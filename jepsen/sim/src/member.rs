@@ -236,6 +236,8 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
         segment_bytes: SEGMENT_BYTES,
         tail_bytes_max: SEGMENT_BYTES as usize,
         spares_max: 1,
+        // Every other member starts by the outlines of its segments.
+        long_bytes: node_number.is_multiple_of(2).then_some(0),
         unsafe_no_fsync: plan.mutant == Some(Mutant::NoSync),
         sync_latency: Some(Arc::new(move || latency.sync_latency())),
         ..LogOptions::in_memory(slot.clock.clone())

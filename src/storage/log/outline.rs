@@ -140,5 +140,9 @@ impl Outline {
 /// Removes the outline of the segment at this path, if it has one.
 pub(super) fn remove(disk: &dyn Disk, segment: &Path) -> io::Result<()> {
     let path = segment.with_extension(OUTLINE);
-    if disk.exists(&path)? { disk.remove(&path) } else { Ok(()) }
+    if !disk.exists(&path)? {
+        return Ok(());
+    }
+    // A reader who has met damage may be doing the same.
+    disk.remove(&path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

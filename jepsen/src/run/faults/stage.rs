@@ -196,7 +196,7 @@ impl Stage {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(&dir)? {
             let path = entry?.path();
-            if path.is_file() {
+            if path.is_file() && path.extension().is_none_or(|extension| extension != "outline") {
                 let bytes = std::fs::read(&path)?;
                 let used = bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1);
                 files.push(LogFile { path, bytes, used });
