@@ -430,9 +430,12 @@ def attended(bench: Bench, label: str) -> dict[str, float]:
             figures[name] = (max(sizes) - before) * 1024 / count
     name, each = f"{LEASES:,} leases", bench.scaled(LEASES) // LEASE_CLIENTS
     with fresh(name) as (server, before):
+        anonymous_before = anonymous(server.process.pid)
         at_once(*[lambda: grant(server, each)] * LEASE_CLIENTS)
         bench.wait(SETTLE_SECONDS)
         figures[name] = (resident(server.process.pid) - before) * 1024 / (each * LEASE_CLIENTS)
+        # A quiet member lets go of its program's pages, which is not to the credit of leases.
+        figures["… not from files"] = (anonymous(server.process.pid) - anonymous_before) * 1024 / (each * LEASE_CLIENTS)
     return figures
 
 
