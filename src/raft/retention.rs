@@ -43,6 +43,10 @@ const FREED_BYTES_MIN: u64 = 16 << 20;
 const FREED_ONE_IN: u64 = 4;
 /// … and so many times what the file is expected to take.
 const FREED_FILES_MIN: u64 = 2;
+/// Where room becomes short, one is written if it makes room for this part of the log behind the last one; …
+const ROOM_MADE_ONE_IN: u64 = 4;
+/// … if not, that is judged again when the log has grown, or the state shrunk, by this part.
+const JUDGED_AGAIN_ONE_IN: u64 = 32;
 /// What a snapshot, or a lull, leaves of a log that nobody else reads.
 const LONE_LOG_BYTES: u64 = 2 << 20;
 /// How well the log's entries compress is tried at so many places, with so much at each.
@@ -111,6 +115,8 @@ pub(super) struct Attempts {
     is_early: bool,
     /// Up to which entry the log was of no use to anybody else at the last snapshot or lull; 0 = not at all.
     unread: u64,
+    /// Bytes of the log and of the state when a snapshot would have made no room.
+    in_vain: Option<(u64, u64)>,
 }
 
 impl Node {
@@ -172,14 +178,40 @@ impl Node {
         {
             return Ok(false);
         }
+        let (_, expected) = self.file_bytes().await?;
+        Ok(freed >= FREED_FILES_MIN * expected)
+    }
+
+    /// What the newest snapshot takes on the disk, and what another one is expected to.
+    async fn file_bytes(&self) -> io::Result<(u64, u64)> {
         let (log, snapshots) = (self.log.clone(), self.snapshots.clone());
+        let (last, state_bytes) = (self.snapshot_index(), self.state_bytes());
         // The new file holds no more than the old one and the log behind it do.
         let expect = move || {
-            let added = if snapshots.compresses()? { compressed_bytes_behind(&log, last)? } else { behind };
-            Ok::<_, io::Error>(snapshots.stored_bytes()? + added)
+            let added = match snapshots.compresses()? {
+                true => compressed_bytes_behind(&log, last)?,
+                false => log.bytes_behind(last),
+            };
+            let stored = snapshots.stored_bytes()?;
+            Ok((stored, state_bytes.min(stored + added)))
         };
-        let expected = crate::blocking::spawn(expect).await.map_err(io::Error::other)??;
-        Ok(freed >= FREED_FILES_MIN * expected.min(state_bytes))
+        crate::blocking::spawn(expect).await.map_err(io::Error::other)?
+    }
+
+    /// Whether a snapshot is clearly shorter than the one before and the `behind` bytes of log that go for it.
+    async fn makes_room(&self, attempts: &mut Attempts, behind: u64) -> bool {
+        let state_bytes = self.state_bytes();
+        let is_as_it_was = |(log, state): (u64, u64)| {
+            behind < log + log / JUDGED_AGAIN_ONE_IN && state_bytes > state - state / JUDGED_AGAIN_ONE_IN
+        };
+        if attempts.in_vain.is_some_and(is_as_it_was) {
+            return false;
+        }
+        // Where that is not known, it is tried.
+        let is_shorter = |(stored, expected)| expected + behind / ROOM_MADE_ONE_IN <= stored + behind;
+        let makes_room = self.file_bytes().await.map_or(true, is_shorter);
+        attempts.in_vain = (!makes_room).then_some((behind, state_bytes));
+        makes_room
     }
 
     /// One look at the log: writes a snapshot if one is asked for or due, and purges what is worth nothing behind it.
@@ -191,7 +223,7 @@ impl Node {
             clock.now() >= attempts.not_before
         };
         let is_early = std::mem::take(&mut attempts.is_early);
-        if is_asked || (may_try && (self.is_snapshot_due(attempts) || is_early)) {
+        if is_asked || (may_try && (is_early || self.is_snapshot_due(attempts).await)) {
             tracing::info!(
                 "local-member-id" = format!("{:x}", self.identity.member_id),
                 "local-member-applied-index" = self.replica.applied_index(),
@@ -247,7 +279,7 @@ impl Node {
         self.snapshots.finished().and_then(|snapshot| snapshot.meta.last_log_id).map_or(0, |id| id.index)
     }
 
-    fn is_snapshot_due(&self, attempts: &Attempts) -> bool {
+    async fn is_snapshot_due(&self, attempts: &mut Attempts) -> bool {
         let is_owed = self.snapshots.is_owed();
         self.checkpoint.note_all(is_owed);
         if is_owed {
@@ -264,9 +296,12 @@ impl Node {
             return true;
         }
         let (enough, behind) = (self.log_bytes_enough(), self.log.bytes_behind(last));
-        // While there still is room for one: it makes more than it takes.
-        if behind >= enough / 4 && (self.room.is_short() || !self.snapshots.has_room(2 * self.state_bytes() + enough)) {
+        if behind >= enough / 4 && self.room.is_short() {
             return true;
+        }
+        // While there still is room for one. That of a store which only grows would take the last room, and make none.
+        if behind >= enough / 4 && !self.snapshots.has_room(2 * self.state_bytes() + enough) {
+            return self.makes_room(attempts, behind).await;
         }
         // All members hold the same log. Those that begin at the same place, for want of a snapshot of their own, take
         // theirs apart from each other and go on so.

@@ -13,6 +13,15 @@ async fn fill(member: &Node, megabytes: u64, mut byte: impl FnMut() -> u8) {
     }
 }
 
+/// Bytes that do not compress.
+fn noise() -> impl FnMut() -> u8 {
+    let mut x = 1_u64;
+    move || {
+        x = x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (x >> 56) as u8
+    }
+}
+
 /// Whether a snapshot is written when a lull begins. Too little is written in these tests for the member to see one by itself.
 async fn is_written_in_lull(member: &Node) -> bool {
     let mut attempts = retention::Attempts::default();
@@ -34,13 +43,25 @@ async fn a_member_that_has_become_quiet_gives_the_room_of_its_log_back() {
 #[tokio::test]
 async fn what_does_not_compress_is_not_written_again() {
     let member = node(Arc::new(SimDisk::new()), 1).await;
-    let mut x = 1_u64;
-    let noise = || {
-        x = x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (x >> 56) as u8
-    };
-    fill(&member, 20, noise).await;
+    fill(&member, 20, noise()).await;
     assert!(!is_written_in_lull(&member).await);
+    member.shutdown().await;
+}
+
+/// One that was begun while there was room for it filled the disk beside the writers, and would have freed nothing.
+#[tokio::test]
+async fn the_last_room_goes_to_a_snapshot_only_if_that_makes_more() {
+    let disk = SimDisk::new();
+    disk.set_faults(Faults { capacity_bytes: Some(100 * VALUE_BYTES as u64), ..Faults::default() });
+    let snapshots = Snapshots::open(Arc::new(disk), "/snapshots".into()).unwrap();
+    let member = node_with(Arc::new(SimDisk::new()), 1, snapshots, |_| ()).await;
+    fill(&member, 20, noise()).await;
+    member.keep_short(&mut retention::Attempts::default(), false).await;
+    assert_eq!(member.snapshot_index(), 0, "the store has only grown");
+    fill(&member, 10, noise()).await;
+    let request = pb::CompactionRequest { revision: member.store().revision(), physical: true };
+    assert!(member.propose(Command::Compact(request)).await.unwrap().response.is_ok());
+    until("a third of the log is garbage", || member.snapshot_index() > 0).await;
     member.shutdown().await;
 }
 
