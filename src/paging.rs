@@ -31,9 +31,14 @@ static AGE: AtomicU32 = AtomicU32::new(1);
 
 // Guards the files that are `Mapped`, by the address where each begins; held to add, find or remove one.
 static FILES: Mutex<BTreeMap<usize, Forget>> = Mutex::new(BTreeMap::new());
+// The same for those whose owners want to hear of damage.
+static OWNERS: Mutex<BTreeMap<usize, Condemn>> = Mutex::new(BTreeMap::new());
 
 /// Gives back the memory of a file's pages, which the next look brings again. It keeps the file mapped where it is.
 pub type Forget = Arc<dyn Fn() + Send + Sync>;
+
+/// Sees to it that no other process reads a file.
+pub type Condemn = Arc<dyn Fn() + Send + Sync>;
 
 /// Counts a mapped file for as long as it is there, and lets [`give_back`] find it.
 #[derive(Debug)]
@@ -50,11 +55,19 @@ impl Mapped {
         FILES.lock().insert(address, forget);
         Self { address, bytes }
     }
+
+    /// The same, and [`condemn`] finds it.
+    #[must_use]
+    pub fn condemned_by(self, condemn: Condemn) -> Self {
+        OWNERS.lock().insert(self.address, condemn);
+        self
+    }
 }
 
 impl Drop for Mapped {
     fn drop(&mut self) {
         MAPPED_BYTES.fetch_sub(self.bytes, Ordering::Relaxed);
+        OWNERS.lock().remove(&self.address);
         let forget = FILES.lock().remove(&self.address);
         // The file may go with it, for which nobody is to wait.
         drop(forget);
@@ -66,6 +79,14 @@ pub fn give_back(bytes: &[u8]) {
     let forget = FILES.lock().get(&bytes.as_ptr().addr()).cloned();
     if let Some(forget) = forget {
         forget();
+    }
+}
+
+/// Tells the owner of the file that begins at these bytes, if one does, that they are not as they were written.
+pub fn condemn(bytes: &[u8]) {
+    let condemn = OWNERS.lock().get(&bytes.as_ptr().addr()).cloned();
+    if let Some(condemn) = condemn {
+        condemn();
     }
 }
 

@@ -91,6 +91,7 @@ impl Block {
                 file_bytes = self.bytes.len(),
                 "the disk has damaged records of this member's state; it ends, and starts without them"
             );
+            paging::condemn(&self.bytes);
             std::process::abort();
         }
     }

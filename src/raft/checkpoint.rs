@@ -51,6 +51,7 @@ use crate::storage::shelf::{Held, Shelf};
 
 pub use self::load::load;
 use self::page::DirtyPages;
+pub use self::stills::{Stills, is_worth_replaying};
 
 /// A round is made at least this often while there is much to write …
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -163,6 +164,7 @@ struct Seat {
     reopen: Option<Reopen>,
     shelf: Option<Arc<Shelf>>,
     dropped: Vec<(Revision, bool)>,
+    stills: Stills,
 }
 
 #[derive(Default)]
@@ -187,14 +189,15 @@ impl Checkpoint {
         clock: crate::clock::Clock,
         observe_flush: Box<dyn Fn(Duration) + Send + Sync>,
     ) -> Self {
-        Self::with(Seat { engine, reopen: Some(reopen), shelf, dropped: Vec::new() }, durable, clock, observe_flush)
+        let seat = Seat { engine, reopen: Some(reopen), shelf, dropped: Vec::new(), stills: Stills::default() };
+        Self::with(seat, durable, clock, observe_flush)
     }
 
     /// No engine: the thread does compaction alone.
     pub fn memory_only(store: &Store, clock: crate::clock::Clock) -> Self {
         let durable = Durable { revision: store.revision(), ..Durable::default() };
         Self::with(
-            Seat { engine: None, reopen: None, shelf: None, dropped: Vec::new() },
+            Seat { engine: None, reopen: None, shelf: None, dropped: Vec::new(), stills: Stills::default() },
             durable,
             clock,
             Box::new(|_| ()),
@@ -248,6 +251,15 @@ impl Checkpoint {
     pub fn with_dropped(self, dropped: Vec<(Revision, bool)>) -> Self {
         if let Some(seat) = self.0.seat.lock().as_mut() {
             seat.dropped = dropped;
+        }
+        self
+    }
+
+    /// The same, and it leaves stills for a start after a kill.
+    #[must_use]
+    pub fn with_stills(self, stills: Stills) -> Self {
+        if let Some(seat) = self.0.seat.lock().as_mut() {
+            seat.stills = stills;
         }
         self
     }
@@ -417,7 +429,7 @@ impl Checkpoint {
 impl Inner {
     /// What the thread works with; `None` when it was taken before.
     fn writer(&self, replica: Arc<Replica>) -> Option<Writer> {
-        let Seat { engine, reopen, shelf, dropped } = self.seat.lock().take()?;
+        let Seat { engine, reopen, shelf, dropped, stills } = self.seat.lock().take()?;
         let written = self.revision.load(Ordering::Acquire);
         let compacted = replica.store.compact_revision();
         Some(Writer {
@@ -429,6 +441,7 @@ impl Inner {
             written,
             rebuild: written == 0,
             dropped,
+            stills,
             waiting: VecDeque::new(),
             batch: WriteBatch::default(),
             pages: DirtyPages::default(),
@@ -611,6 +624,7 @@ impl Inner {
                     if !rung.await {
                         intervals += 1;
                         self.give_back(writer);
+                        writer.keep_still(self);
                         if intervals == TIDY_INTERVALS {
                             tidy();
                         }
@@ -692,6 +706,7 @@ struct Writer {
     replacements: u64,
     /// Dropped from memory by compaction, still in the engine.
     dropped: Vec<(Revision, bool)>,
+    stills: Stills,
     /// Volumes with what is still read from the heap, where the newest history stays; in order, and without gaps.
     waiting: VecDeque<Volume>,
     batch: WriteBatch,
@@ -882,6 +897,7 @@ impl Writer {
             inner.revision.store(0, Ordering::Release);
             (self.written, self.rebuild) = (0, true);
         }
+        self.catch_up(inner, &*engine, index.unwrap_or(0))?;
         self.engine = Some(engine);
         Ok(())
     }
@@ -934,14 +950,7 @@ impl Writer {
         let is_possible = |shelf: &&Arc<Shelf>| is_trusted && is_much && shelf.has_room(written);
         let Some(shelf) = self.shelf.as_ref().filter(is_possible) else { return Ok(false) };
         self.waiting.drain(..).for_each(|volume| store.settle(volume, self.replacements));
-        let durable = match self.rebuild || store.replacements() != self.replacements {
-            true => Durable::default(),
-            false => {
-                let (index, revision) = (inner.index.load(Ordering::Acquire), inner.revision.load(Ordering::Acquire));
-                Durable { index, revision, compacted: *inner.compacted.borrow() }
-            }
-        };
-        hibernation::hibernate(shelf, store, &applied_state, durable, &self.dropped, is_time_left)
+        hibernation::hibernate(shelf, store, &applied_state, &self.followed(inner), is_time_left)
     }
 
     /// What the state is now, and whether the engine has to be rebuilt for it.
@@ -1247,5 +1256,6 @@ fn write_out(engine: &mut dyn Engine, pages: &mut DirtyPages, batch: &mut WriteB
 
 mod load;
 mod page;
+mod stills;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! What a member finds on its disk at its start: log, checkpoint, snapshot file, and how they fit together.
 //!
-//! The checkpoint is preferred, being the newest; if it will not open or does not fit the log it is set aside and the
+//! What the process before has left is taken first, if the log leads on from it. Else the checkpoint is preferred, being the newest; if it will not open or does not fit the log it is set aside and the
 //! snapshot file takes its place; what neither holds is replayed from the log. The log is never thrown away. A damaged
 //! snapshot is set aside when the others have everything. Where the machine lacks something, such as room for one more open file, the
 //! start fails, and nothing is set aside. A full disk is no reason not to start: then the checkpoint stays closed, for it takes room to
@@ -24,8 +24,8 @@ use crate::clock::Clock;
 use crate::config::{Config, DiskReserve};
 use crate::metrics::Metrics;
 use crate::raft::applied_state::{AppliedState, Durable, LoadedState};
-use crate::raft::checkpoint::{self, Checkpoint, Reopen};
-use crate::raft::hibernation::{self, Awake};
+use crate::raft::checkpoint::{self, Checkpoint, Reopen, Stills};
+use crate::raft::hibernation::{self, Awake, Followed};
 use crate::raft::log_store::LogStore;
 use crate::raft::snapshot::Snapshots;
 use crate::state::Store;
@@ -41,6 +41,8 @@ use crate::storage::shelf::Shelf;
 const CHECKPOINT_CACHE_BYTES: usize = 32 << 20;
 /// The checkpoint must open, load and pass its checks within this, else it is rebuilt.
 const CHECKPOINT_DEADLINE: Duration = Duration::from_secs(300);
+/// What a killed process has left stays while the log is opened, if there is room for twice this.
+const LOG_ROOM_BYTES: u64 = 32 << 20;
 /// A sync of the log that takes longer is told, as by etcd.
 const SLOW_FSYNC: Duration = Duration::from_secs(1);
 /// A checkpoint that is opened while the member serves is read no faster than this; the deadline allows for 19 GB.
@@ -180,13 +182,15 @@ fn open_on(
     let cipher = data_dir.cipher().cloned();
     let options = LogOptions { must_exist: !data_dir.is_new(), cipher: cipher.clone(), ..options };
     let records = Arc::new(Shelf::open(disk.clone(), data_dir.state_dir().join("records"))?);
-    if !hibernation::is_left(&records) {
+    let is_left =
+        hibernation::is_left(&records) || hibernation::is_still_left(&records) && records.has_room(LOG_ROOM_BYTES);
+    if !is_left {
         // Of a process that was killed; the log may need the room.
         records.sweep()?;
     }
     // Its files are in clear, as memory is: what is encrypted elsewhere stays on the heap.
     let shelf = Some(records.clone()).filter(|_| cipher.as_ref().is_none_or(|cipher| cipher.current().is_none()));
-    let left = shelf.as_deref().filter(|shelf| hibernation::is_left(shelf));
+    let left = shelf.as_deref().filter(|_| is_left);
     let (log, awake) = while_awaking(left, || Log::open(of_log(disk.clone()), data_dir.log_dir(), options));
     if let (Err(_), Some(awake)) = (&log, &awake) {
         hibernation::put_back(&records, awake);
@@ -202,22 +206,18 @@ fn open_on(
     }
     let snapshot_index =
         snapshots.newest_applied_state()?.and_then(|applied_state| applied_state.log_id).map_or(0, |id| id.index);
-    let mut awake = awake.filter(|Awake { loaded, durable, .. }| {
-        let applied_state = &loaded.applied_state;
-        let applied = applied_state.log_id.map_or(0, |id| id.index);
-        // openraft purges a log that ends before the state; the checkpoint may need it.
-        let is_kept = applied <= span.last || applied <= durable.index;
-        is_kept && span.fits(applied_state).is_ok() && !span.is_superseded(applied_state, snapshot_index)
-    });
-    // Of a long log only that is taken on trust which the checkpoint has as well.
-    if let Some(awake) = &awake {
-        log.check_from(awake.durable.index).inspect_err(|_| hibernation::put_back(&records, awake))?;
-    }
+    let mut awake = match awake {
+        Some(awake) => go_on_with(awake, &records, &log, span, snapshot_index)?,
+        None => None,
+    };
     records.sweep()?;
-    let dropped = awake.as_mut().map(|awake| std::mem::take(&mut awake.dropped)).unwrap_or_default();
+    let dropped = awake.as_mut().map(|awake| std::mem::take(&mut awake.followed.dropped)).unwrap_or_default();
+    let ahead_max = awake.as_ref().map(|awake| span.last.min(awake.followed.ahead_max.unwrap_or(u64::MAX)));
+    let is_still = awake.as_ref().is_some_and(|awake| awake.is_still);
+    let stills = Stills::new(Arc::downgrade(&log), ahead_max, if is_still { records.held() } else { Vec::new() });
     let (engine, loaded, durable) = match awake {
         // The checkpoint's thread opens the engine.
-        Some(Awake { loaded, durable, .. }) => (None, Some(loaded), Some(durable)),
+        Some(Awake { loaded, followed, .. }) => (None, Some(loaded), Some(followed.durable)),
         None => {
             let (engine, loaded) = open_checkpoint(span, snapshot_index, shelf.clone())?;
             let (engine, is_fresh) = engine.unzip();
@@ -259,6 +259,7 @@ fn open_on(
         revision = store.revision(),
         applied_index,
         entries_left = span.last.saturating_sub(applied_index),
+        is_still,
         "state read; what the log has behind it is applied next"
     );
     let store = Arc::new(store);
@@ -271,8 +272,40 @@ fn open_on(
         clock,
         Box::new(move |took| flush_metrics.disk.backend_commit_seconds.observe(took.as_secs_f64())),
     )
-    .with_dropped(dropped);
+    .with_dropped(dropped)
+    .with_stills(stills);
     Ok(Opened { data_dir: None, log, recovered, store, applied_state, checkpoint, snapshots, room })
+}
+
+/// What the process before has left, if the member can go on with that.
+fn go_on_with(
+    awake: Awake,
+    records: &Shelf,
+    log: &Log,
+    span: Span,
+    snapshot_index: u64,
+) -> Result<Option<Awake>, Error> {
+    let Awake { loaded: LoadedState { store, applied_state }, followed: Followed { durable, .. }, is_still } = &awake;
+    let applied = applied_state.log_id.map_or(0, |id| id.index);
+    // openraft purges a log that ends before the state; the checkpoint may need it.
+    let is_kept = applied <= span.last || applied <= durable.index;
+    let is_recent = !is_still || checkpoint::is_worth_replaying(log.bytes_behind(applied), store.sizes());
+    if !is_kept || !is_recent || span.fits(applied_state).is_err() || span.is_superseded(applied_state, snapshot_index)
+    {
+        return Ok(None);
+    }
+    // Of a long log only that is taken on trust which the checkpoint has as well.
+    match log.check_from(durable.index) {
+        Ok(()) => Ok(Some(awake)),
+        Err(error) if *is_still => {
+            tracing::warn!(%error, "the log behind the still cannot be read; the checkpoint may be further");
+            Ok(None)
+        }
+        Err(error) => {
+            hibernation::put_back(records, &awake);
+            Err(error.into())
+        }
+    }
 }
 
 /// Does something while the state that was left on a shelf is read: that and the log take about equally long.

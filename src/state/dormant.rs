@@ -1,18 +1,30 @@
 //! Numbers, bytes and the places of records, as they are written when a store [hibernates](super::hibernation) and read when it
-//! awakes.
+//! awakes. Heads, places and revisions are written as steps from those before, for neighbours are often alike.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::encoding::{decode_varint, encode_varint};
 
+use super::event::Revision;
 use crate::proto::{Block, Record};
 
 /// So much is handed on at a time.
-const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = if cfg!(test) { 64 } else { 1 << 20 };
 
 /// Takes what is written, some at a time; `false` when there is to be no more.
 pub type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> bool;
+
+/// Gives what a sink has taken, in the same parts; `None` when there is no more.
+pub type Source<'a> = &'a mut dyn FnMut() -> Option<Vec<u8>>;
+
+/// What was written last of each kind.
+#[derive(Default)]
+struct Before {
+    word: u64,
+    start: i64,
+    main: i64,
+}
 
 /// Where a store is written to.
 pub struct Output<'a> {
@@ -23,19 +35,29 @@ pub struct Output<'a> {
     blocks: BTreeMap<*const Block, u64>,
     /// The one that was written last; neighbours lie in one.
     recent: Option<(*const Block, u64)>,
+    copies: &'a [(Revision, Record)],
+    before: Before,
 }
 
 /// What a store is read from.
 pub struct Input<'a> {
-    rest: &'a [u8],
+    source: Source<'a>,
+    /// The part at hand, and how much of it was read. Neither a word nor bytes stand first in one.
+    part: Vec<u8>,
+    at: usize,
     blocks: &'a [Arc<Block>],
+    before: Before,
 }
 
 impl<'a> Output<'a> {
-    /// Records that are written have to lie in these blocks.
-    pub fn new<'b>(sink: Sink<'a>, blocks: impl Iterator<Item = &'b Arc<Block>>) -> Self {
+    /// Records that are written have to lie in these blocks, or their `copies` do, which are sorted by revision.
+    pub fn new<'b>(
+        sink: Sink<'a>,
+        blocks: impl Iterator<Item = &'b Arc<Block>>,
+        copies: &'a [(Revision, Record)],
+    ) -> Self {
         let blocks = blocks.map(Arc::as_ptr).zip(0..).collect();
-        Self { sink, bytes: Vec::with_capacity(CHUNK_BYTES), is_refused: false, blocks, recent: None }
+        Self { sink, bytes: Vec::new(), is_refused: false, blocks, recent: None, copies, before: Before::default() }
     }
 
     /// A number, the shorter the smaller it is.
@@ -44,9 +66,16 @@ impl<'a> Output<'a> {
         encode_varint(number, &mut self.bytes);
     }
 
+    /// A number that may be negative, the shorter the nearer it is to 0.
+    #[inline]
+    fn step(&mut self, step: i64) {
+        self.number(((step << 1) ^ (step >> 63)) as u64);
+    }
+
     /// Eight bytes.
     pub fn word(&mut self, word: u64) {
-        self.bytes.extend_from_slice(&word.to_le_bytes());
+        let before = std::mem::replace(&mut self.before.word, word);
+        self.bytes.extend_from_slice(&word.wrapping_sub(before).to_le_bytes());
     }
 
     /// Any bytes.
@@ -67,16 +96,20 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Where a record lies. One that lies in no such block ends the writing.
+    /// Where the record of a revision lies, and the main revision. One that lies in no such block ends the writing.
     #[inline]
-    pub fn place(&mut self, record: &Record) {
-        let Some((block, place)) = record.in_block() else {
+    pub fn place(&mut self, record: &Record, revision: Revision) {
+        let copies = self.copies;
+        let copy = || Some(&copies[copies.binary_search_by_key(&revision, |(copied, _)| *copied).ok()?].1);
+        let Some((block, place)) = record.in_block().or_else(|| copy()?.in_block()) else {
             self.is_refused = true;
             return;
         };
         self.block(block);
-        self.number(place.start as u64);
         self.number(place.len() as u64);
+        self.step(place.start as i64 - self.before.start);
+        self.step(revision.main - self.before.main);
+        (self.before.start, self.before.main) = (place.start as i64, revision.main);
     }
 
     /// Whether to go on; to be asked now and then, for only then something is handed on.
@@ -101,35 +134,56 @@ impl<'a> Output<'a> {
 
 impl<'a> Input<'a> {
     /// From all that was written, with the blocks that there were.
-    pub fn new(bytes: &'a [u8], blocks: &'a [Arc<Block>]) -> Self {
-        Self { rest: bytes, blocks }
+    pub fn new(source: Source<'a>, blocks: &'a [Arc<Block>]) -> Self {
+        Self { source, part: Vec::new(), at: 0, blocks, before: Before::default() }
     }
 
     /// What [`Output::number`] wrote; as of everything here, `None` when there is no such thing.
     #[inline]
     pub fn number(&mut self) -> Option<u64> {
-        decode_varint(&mut self.rest).ok()
+        match self.part.get(self.at) {
+            Some(&byte) if byte < 0x80 => {
+                self.at += 1;
+                Some(byte.into())
+            }
+            _ => self.long_number(),
+        }
     }
 
-    /// A number of things of which each takes at least a byte.
+    fn long_number(&mut self) -> Option<u64> {
+        while self.at == self.part.len() {
+            (self.part, self.at) = ((self.source)()?, 0);
+        }
+        let mut rest = &self.part[self.at..];
+        let number = decode_varint(&mut rest).ok()?;
+        self.at = self.part.len() - rest.len();
+        Some(number)
+    }
+
+    #[inline]
+    fn step(&mut self) -> Option<i64> {
+        self.number().map(|number| (number >> 1) as i64 ^ -((number & 1) as i64))
+    }
+
+    /// A number of things for each of which at least a byte follows in the same part.
     pub fn count(&mut self) -> Option<usize> {
         let count = usize::try_from(self.number()?).ok()?;
-        (count <= self.rest.len()).then_some(count)
+        (count <= self.part.len() - self.at).then_some(count)
     }
 
     /// What [`Output::word`] wrote.
     pub fn word(&mut self) -> Option<u64> {
-        let (word, rest) = self.rest.split_first_chunk()?;
-        self.rest = rest;
-        Some(u64::from_le_bytes(*word))
+        let step = *self.part[self.at..].first_chunk()?;
+        self.before.word = self.before.word.wrapping_add(u64::from_le_bytes(step));
+        self.at += step.len();
+        Some(self.before.word)
     }
 
     /// What [`Output::bytes`] wrote.
-    pub fn bytes(&mut self) -> Option<&'a [u8]> {
+    pub fn bytes(&mut self) -> Option<&[u8]> {
         let len = self.count()?;
-        let (bytes, rest) = self.rest.split_at(len);
-        self.rest = rest;
-        Some(bytes)
+        self.at += len;
+        Some(&self.part[self.at - len..self.at])
     }
 
     /// The number of the block that [`Output::block`] wrote.
@@ -138,13 +192,14 @@ impl<'a> Input<'a> {
         usize::try_from(self.number()?).ok().filter(|number| *number < self.blocks.len())
     }
 
-    /// The record whose place [`Output::place`] wrote.
+    /// The record and the main revision that [`Output::place`] wrote.
     #[inline]
-    pub fn place(&mut self) -> Option<Record> {
-        let number = self.block()?;
-        let block = &self.blocks[number];
-        let (start, len) = (usize::try_from(self.number()?).ok()?, usize::try_from(self.number()?).ok()?);
+    pub fn place(&mut self) -> Option<(Record, i64)> {
+        let (number, len) = (self.block()?, usize::try_from(self.number()?).ok()?);
+        self.before.start = self.before.start.checked_add(self.step()?)?;
+        self.before.main = self.before.main.checked_add(self.step()?)?;
+        let (block, start) = (&self.blocks[number], usize::try_from(self.before.start).ok()?);
         let end = start.checked_add(len)?;
-        (len > 0 && end <= block.unread().len()).then(|| Record::within(block, start..end))
+        (len > 0 && end <= block.unread().len()).then(|| (Record::within(block, start..end), self.before.main))
     }
 }

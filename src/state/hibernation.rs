@@ -1,8 +1,8 @@
 //! A store that outlives its process: everything but the records is written in the form in which it is used, so that the next
-//! process reads neither them nor compares a key. Nobody writes to the store meanwhile, nor afterwards.
+//! process reads neither them nor compares a key. What is written is a [`Still`], while the store itself may go on.
 //!
 //! ```text
-//! store := volume* history sizes leases index
+//! store := leases volume* history sizes index
 //! ```
 
 use std::sync::Arc;
@@ -11,14 +11,31 @@ use bytes::Bytes;
 
 use super::alarm::Alarms;
 use super::auth::Auth;
-use super::dormant::{Input, Output, Sink};
+use super::dormant::{Input, Output, Sink, Source};
+use super::event::Revision;
 use super::history::History;
 use super::key_index::KeyIndex;
 use super::lease::Leases;
 use super::meta::Meta;
+use super::settle::pack_heap;
 use super::store::{Data, Sizes, Store};
 use super::volume::{Packing, Volume};
-use crate::proto::Block;
+use crate::proto::{Block, Record};
+
+/// A store as it was at one instant. While it lives the writer copies what it changes, as for a view.
+pub struct Still {
+    meta: Meta,
+    /// The keys that are attached to leases, as they are written.
+    attached: Vec<u8>,
+    volumes: Vec<Volume>,
+    /// Without the batches on the heap.
+    history: History,
+    sizes: Sizes,
+    index: KeyIndex,
+    replacements: u64,
+    /// Where copies lie of records that the index has on the heap, by revision.
+    copies: Vec<(Revision, Record)>,
+}
 
 impl Store {
     /// Puts all records away that still lie on the heap, in volumes of about `volume_bytes`; `false` when `keep` gave none.
@@ -46,31 +63,45 @@ impl Store {
         self.data.read().volumes.clone()
     }
 
-    /// Writes what belongs to [`Store::meta`] and to these volumes, which are all that there are; `false` when it was not
-    /// written to its end. Somebody may still ask for the history behind main revision `after`, though it was compacted.
-    pub fn hibernate(&self, volumes: &[Volume], after: i64, sink: Sink<'_>) -> bool {
+    /// How many keys are attached to leases: [`Store::still`] copies them, and nothing else that takes long.
+    pub fn attached_keys(&self) -> usize {
+        self.leases.read().attached_keys()
+    }
+
+    /// The store as it is now. The caller sees to it that no command is applied during this call.
+    pub fn still(&self) -> Still {
+        let meta = self.meta();
         let _no_writer = self.writer.lock();
-        let leases = self.leases.read();
+        let mut attached = Vec::new();
+        let mut sink = |bytes: &[u8]| {
+            attached.extend_from_slice(bytes);
+            true
+        };
+        let mut output = Output::new(&mut sink, std::iter::empty(), &[]);
+        self.leases.read().write_to(&mut output);
+        output.finish();
         let data = self.data.read();
-        let mut output = Output::new(sink, volumes.iter().map(Volume::block));
-        volumes.iter().for_each(|volume| volume.write_to(&mut output));
-        data.history.write_to(data.compact_revision.min(after + 1), &mut output);
-        output.number(data.sizes.live_bytes);
-        output.number(data.sizes.history_bytes);
-        leases.write_to(&mut output);
-        data.index.write_to(&mut output);
-        output.finish()
+        Still {
+            meta,
+            attached,
+            volumes: data.volumes.clone(),
+            history: data.history.without_batches(),
+            sizes: data.sizes,
+            index: data.index.clone(),
+            replacements: data.replacements,
+            copies: Vec::new(),
+        }
     }
 
     /// The store that was written; `None` when these are not the bytes of one. `found` are its volumes' bytes.
-    pub fn awake(meta: Meta, found: Vec<Bytes>, bytes: &[u8]) -> Option<Self> {
+    pub fn awake(meta: Meta, found: Vec<Bytes>, source: Source<'_>) -> Option<Self> {
         let blocks: Vec<Arc<Block>> = found.into_iter().map(Block::new).collect();
-        let mut input = Input::new(bytes, &blocks);
+        let mut input = Input::new(source, &blocks);
+        let leases = Leases::read_from(&meta.leases, &mut input)?;
         let volumes: Vec<Volume> =
             blocks.iter().map(|block| Volume::read_from(block, &mut input)).collect::<Option<_>>()?;
         let history = History::read_from(&volumes, &mut input)?;
         let (live_bytes, history_bytes) = (input.number()?, input.number()?);
-        let leases = Leases::read_from(&meta.leases, &mut input)?;
         let index = KeyIndex::read_from(&mut input)?;
         let data = Data {
             index,
@@ -85,5 +116,64 @@ impl Store {
             volumes,
         };
         Some(Self::from_parts(leases, data, Auth::new(meta.auth)))
+    }
+}
+
+impl Still {
+    /// Copies the records that lie on the heap into volumes of its own, of about `volume_bytes`. Those of the oldest history lie in the
+    /// volumes that are `waiting` to be [settled](Store::settle) already. The store may have been written to since the still was taken, but
+    /// neither compacted physically nor put away; `false` when it was replaced.
+    pub fn gather<'a>(
+        &mut self,
+        store: &Store,
+        waiting: impl Iterator<Item = &'a Volume>,
+        volume_bytes: usize,
+    ) -> bool {
+        let mut waiting = waiting.cloned();
+        let (mut after, up_to) = (0, self.meta.revision);
+        loop {
+            let packed = || Some(store.pack_after(after, up_to, volume_bytes)).filter(|packing| !packing.is_empty());
+            let Some(volume) = waiting.next().or_else(|| packed().map(Packing::in_memory)) else { break };
+            after = volume.last();
+            self.history.settle(&volume);
+            self.add(volume);
+        }
+        let is_left = |revision| self.copies.binary_search_by_key(&revision, |(copied, _)| *copied).is_err();
+        for packing in pack_heap(&self.index, &is_left, volume_bytes) {
+            self.add(packing.in_memory());
+        }
+        self.copies.sort_by_key(|(revision, _)| *revision);
+        store.replacements() == self.replacements
+    }
+
+    fn add(&mut self, volume: Volume) {
+        self.copies.extend(volume.items(0).map(|item| (item.revision, item.record)));
+        volume.block().give_back();
+        self.volumes.push(volume);
+    }
+
+    /// See [`Store::meta`].
+    pub fn meta(&self) -> &Meta {
+        &self.meta
+    }
+
+    /// The volumes in which its records lie.
+    pub fn volumes(&self) -> &[Volume] {
+        &self.volumes
+    }
+
+    /// Writes what belongs to its meta and its volumes; `false` when that was not written to its end, or a record lies in none of them.
+    /// Somebody may still ask for the history behind main revision `after`, though it was compacted.
+    pub fn write(&self, after: i64, sink: Sink<'_>) -> bool {
+        if !sink(&self.attached) {
+            return false;
+        }
+        let mut output = Output::new(sink, self.volumes.iter().map(Volume::block), &self.copies);
+        self.volumes.iter().for_each(|volume| volume.write_to(&mut output));
+        self.history.write_to(self.meta.compact_revision.min(after + 1), &mut output);
+        output.number(self.sizes.live_bytes);
+        output.number(self.sizes.history_bytes);
+        self.index.write_to(&mut output);
+        output.finish()
     }
 }

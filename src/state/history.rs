@@ -57,6 +57,11 @@ impl History {
         Self { volumes, settled, ..Self::default() }
     }
 
+    /// That part of it which lies in volumes.
+    pub fn without_batches(&self) -> Self {
+        Self { volumes: self.volumes.clone(), settled: self.settled, ..Self::default() }
+    }
+
     /// Writes which of a store's volumes are history from main revision `first` on, where no batch is in memory any more.
     pub fn write_to(&self, first: i64, output: &mut Output<'_>) {
         let volumes = self.volumes.iter().skip_while(|volume| volume.last() < first);

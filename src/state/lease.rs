@@ -148,8 +148,12 @@ impl Leases {
 
     /// About what they take in memory.
     pub fn about_bytes(&self) -> u64 {
-        let keys: usize = self.leases.values().map(|lease| lease.keys.len()).sum();
-        (self.leases.len() * LEASE_BYTES + keys * KEY_BYTES) as u64
+        (self.leases.len() * LEASE_BYTES + self.attached_keys() * KEY_BYTES) as u64
+    }
+
+    /// How many keys all of them have.
+    pub fn attached_keys(&self) -> usize {
+        self.leases.values().map(|lease| lease.keys.len()).sum()
     }
 
     /// Whether the lease exists.

@@ -50,6 +50,7 @@ pub use event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
 pub use footprint::Footprint;
 pub use guard::Guard;
 pub use hash::HashKv;
+pub use hibernation::Still;
 pub use lease::{LeaseInfo, TTL_SECONDS_MAX};
 pub use meta::{LeaseMeta, Meta, MetaError, RestoreError};
 pub use order::{Placed, Use};

@@ -4,7 +4,7 @@
 use super::event::ChangeKind;
 use super::event::Revision;
 use super::history::Limits;
-use super::key_index::VersionRef;
+use super::key_index::{KeyIndex, VersionRef};
 use super::store::Store;
 use super::trail::Trail;
 use super::volume::{Item, Packing, Volume};
@@ -50,26 +50,7 @@ impl Store {
     /// Versions from before main revision `before` whose records lie on the heap: what compaction took out of the history before it
     /// was put away.
     pub fn pack_left(&self, before: i64, volume_bytes: usize) -> impl Iterator<Item = Packing> {
-        let mut left: Vec<Item> = Vec::new();
-        self.view().index.for_each(|entry| {
-            let is_left =
-                |version: &VersionRef<'_>| version.revision().main < before && version.record().block().is_none();
-            left.extend(entry.versions().filter(is_left).map(|version| Item {
-                revision: version.revision(),
-                is_tombstone: version.is_tombstone(),
-                record: version.record().clone(),
-            }));
-        });
-        left.sort_unstable_by_key(|item| item.revision);
-        let mut left = left.into_iter().peekable();
-        std::iter::from_fn(move || {
-            left.peek()?;
-            let mut packing = Packing::default();
-            while let Some(item) = left.next_if(|_| packing.as_bytes().len() < volume_bytes) {
-                packing.push(item.revision, item.is_tombstone, &item.record);
-            }
-            Some(packing)
-        })
+        pack_heap(&self.view().index, &|revision| revision.main < before, volume_bytes)
     }
 
     /// What is left in volumes that are mostly garbage and hold no history, to be put together elsewhere.
@@ -165,6 +146,32 @@ impl Store {
         let empty = self.data.write().take_empty_volumes();
         drop(empty);
     }
+}
+
+/// The versions of an index that are wanted and whose records lie on the heap, in order, in volumes of about `volume_bytes`.
+pub(super) fn pack_heap(
+    index: &KeyIndex,
+    is_wanted: &dyn Fn(Revision) -> bool,
+    volume_bytes: usize,
+) -> impl Iterator<Item = Packing> + use<> {
+    let mut left: Vec<Item> = Vec::new();
+    let mut visit = |version: VersionRef<'_>| {
+        let (revision, record) = (version.revision(), version.record());
+        if record.block().is_none() && is_wanted(revision) {
+            left.push(Item { revision, is_tombstone: version.is_tombstone(), record: record.clone() });
+        }
+    };
+    index.for_each(|entry| entry.for_each_version(&mut visit));
+    left.sort_unstable_by_key(|item| item.revision);
+    let mut left = left.into_iter().peekable();
+    std::iter::from_fn(move || {
+        left.peek()?;
+        let mut packing = Packing::default();
+        while let Some(item) = left.next_if(|_| packing.as_bytes().len() < volume_bytes) {
+            packing.push(item.revision, item.is_tombstone, &item.record);
+        }
+        Some(packing)
+    })
 }
 
 impl super::store::Data {

@@ -1,7 +1,8 @@
 //! Files that are memory for bytes which are seldom read: written once, mapped, and gone when nobody holds the bytes any more.
 //! Never the only copy of anything. Called by the checkpoint and while a member starts.
 //!
-//! A process that ends in good order may [leave](Shelf::leave) them to the next one. What a killed one had is [swept](Shelf::sweep).
+//! A process that ends in good order may [leave](Shelf::leave) them to the next one. Of what a killed one had, that is
+//! taken which its [`STILL`] names, and the rest is [swept](Shelf::sweep).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,6 +16,9 @@ use parking_lot::Mutex;
 use super::fs::{self, Disk, File, Map, Open};
 use crate::paging::{self, Mapped};
 
+/// What lies beside the files and says what a process may make of them if this one is killed. There is none once a file was found damaged.
+pub const STILL: &str = "still";
+
 /// Fewer bytes than this may stay in memory.
 const FORGET_BYTES_MIN: u64 = 32 << 20;
 /// What scattered looks have brought, with the pages around each, goes when it is this much together with the program.
@@ -23,6 +27,9 @@ const SCATTERED_BYTES_MAX: u64 = 40 << 20;
 const WRITTEN_BYTES: usize = 64 << 10;
 /// Bytes read at a time from a file that is not mapped yet.
 const READ_BYTES: usize = 256 << 10;
+
+/// What is done with a file when it was written.
+type Syncing = fn(&dyn File) -> io::Result<()>;
 
 /// Where such files are made.
 pub struct Shelf {
@@ -43,6 +50,8 @@ pub struct Shelf {
 struct Place {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    /// Whether a file was found that is not as it was written.
+    is_damaged: AtomicBool,
 }
 
 /// A file that was left, for [`Shelf::take`].
@@ -78,6 +87,11 @@ impl Drop for Shelved {
 pub struct Held(Weak<Shelved>);
 
 impl Held {
+    /// Whether nobody reads from it any more, so that it was removed.
+    pub fn is_gone(&self) -> bool {
+        self.0.strong_count() == 0
+    }
+
     /// Reads all of it, and keeps none in memory; how many bytes that were, which is none if it has gone meanwhile. Blocks.
     ///
     /// # Errors
@@ -87,10 +101,11 @@ impl Held {
         let bytes = file.map.bytes();
         let crc = crc32fast::hash(bytes);
         forget(&*file.map, paging::is_crowded());
-        match crc == file.crc {
-            true => Ok(bytes.len() as u64),
-            false => Err(io::Error::new(io::ErrorKind::InvalidData, "a file of records is not as it was written")),
+        if crc != file.crc {
+            paging::condemn(bytes);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a file of records is not as it was written"));
         }
+        Ok(bytes.len() as u64)
     }
 }
 
@@ -110,6 +125,21 @@ impl Place {
     fn remove(&self, number: u64) -> io::Result<()> {
         self.disk.remove(&self.path(number))
     }
+
+    /// One that stays, or that a power cut brings back, is found wanting by whoever takes it.
+    fn remove_still(&self) {
+        match self.disk.remove(&self.dir.join(STILL)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::debug!(%error, "a still stays until the next start");
+            }
+            _ => {}
+        }
+    }
+
+    fn condemn(&self) {
+        self.is_damaged.store(true, Ordering::SeqCst);
+        self.remove_still();
+    }
 }
 
 impl Shelf {
@@ -122,7 +152,7 @@ impl Shelf {
         let found: BTreeSet<String> = disk.read_dir(&dir)?.into_iter().collect();
         // Whoever still holds a file of theirs, in this process, may remove its name later.
         let made = found.iter().filter_map(|name| name.parse::<u64>().ok()).max().map_or(0, |last| last + 1);
-        let place = Arc::new(Place { disk, dir });
+        let place = Arc::new(Place { disk, dir, is_damaged: AtomicBool::new(false) });
         let (files, was_crowded, was_little, advising) = Default::default();
         let (made, found) = (AtomicU64::new(made), Mutex::new(found));
         Ok(Self { place, made, files, found, was_crowded, was_little, advising })
@@ -181,15 +211,44 @@ impl Shelf {
         Ok(())
     }
 
+    /// Makes such a file the [`STILL`], in the place of the one before. Not durably.
+    ///
+    /// # Errors
+    /// The file system's.
+    pub fn make_still(&self, name: &str) -> io::Result<()> {
+        self.place.disk.rename(&self.place.dir.join(name), &self.place.dir.join(STILL))?;
+        if self.place.is_damaged.load(Ordering::SeqCst) {
+            self.remove_still();
+        }
+        Ok(())
+    }
+
+    /// Removes the [`STILL`], if there is one and that can be done. Not durably.
+    pub fn remove_still(&self) {
+        self.place.remove_still();
+    }
+
     /// Puts bytes into a file and gives them back as they lie there. They are on the disk by then: where that fails the
     /// caller still has his own.
     ///
     /// # Errors
     /// The file system's.
     pub fn put(&self, bytes: &[u8]) -> io::Result<Bytes> {
+        self.put_with(bytes, |file| file.sync_data())
+    }
+
+    /// The same without waiting for the disk, as for what is [left](Shelf::leave).
+    ///
+    /// # Errors
+    /// The file system's.
+    pub fn put_unsynced(&self, bytes: &[u8]) -> io::Result<Bytes> {
+        self.put_with(bytes, |_| Ok(()))
+    }
+
+    fn put_with(&self, bytes: &[u8], sync: Syncing) -> io::Result<Bytes> {
         let number = self.number();
         let file = self.place.disk.open(&self.place.path(number), Open::Create)?;
-        let put = self.fill(&*file, bytes, Some((self.place.clone(), number)));
+        let put = self.fill(&*file, bytes, sync, Some((self.place.clone(), number)));
         if put.is_err() {
             // It would take the room that was lacking.
             self.place.remove(number)?;
@@ -206,7 +265,7 @@ impl Shelf {
         let number = self.number();
         // Not every file system can.
         let is_named = self.place.disk.link(path, &self.place.path(number)).is_ok();
-        let put = self.fill(&*file, bytes, is_named.then(|| (self.place.clone(), number)));
+        let put = self.fill(&*file, bytes, |file| file.sync_data(), is_named.then(|| (self.place.clone(), number)));
         if put.is_err() {
             self.place.disk.remove(path)?;
             // It would take the room that was lacking.
@@ -275,6 +334,12 @@ impl Shelf {
         Ok(Left { number, crc: file.map_or_else(|| crc32fast::hash(bytes), |file| file.crc) })
     }
 
+    /// The file at whose beginning these bytes lie, if it has a name here. The next process finds it if this one is killed while it is held.
+    pub fn name_of(&self, bytes: &[u8]) -> Option<(Left, Held)> {
+        let file = self.files.lock().get(&bytes.as_ptr().addr()).and_then(Weak::upgrade)?;
+        Some((Left { number: file.name.as_ref()?.1, crc: file.crc }, Held(Arc::downgrade(&file))))
+    }
+
     /// Takes a file that an earlier process left.
     ///
     /// # Errors
@@ -304,9 +369,9 @@ impl Shelf {
         self.made.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn fill(&self, file: &dyn File, bytes: &[u8], name: Option<(Arc<Place>, u64)>) -> io::Result<Bytes> {
+    fn fill(&self, file: &dyn File, bytes: &[u8], sync: Syncing, name: Option<(Arc<Place>, u64)>) -> io::Result<Bytes> {
         write(file, bytes)?;
-        file.sync_data()?;
+        sync(file)?;
         let map = file.map()?;
         if map.bytes().len() != bytes.len() {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -317,6 +382,8 @@ impl Shelf {
     fn hold(&self, map: Arc<dyn Map>, name: Option<(Arc<Place>, u64)>, crc: u32) -> Bytes {
         let forgotten = map.clone();
         let mapped = Mapped::new(map.bytes(), Arc::new(move || forget(&*forgotten, paging::is_crowded())));
+        let place = self.place.clone();
+        let mapped = mapped.condemned_by(Arc::new(move || place.condemn()));
         map.read_around(!self.was_crowded.load(Ordering::Relaxed));
         let file = Arc::new(Shelved { map, name, crc, stays: AtomicBool::new(false), _mapped: mapped });
         let mut files = self.files.lock();

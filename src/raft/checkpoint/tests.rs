@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::MetadataExt;
 
+mod stills;
+
 use super::*;
 use crate::clock::Clock;
 use crate::metrics::Metrics;
@@ -368,7 +370,8 @@ fn a_state_is_left_in_the_middle_of_a_compaction_and_the_next_process_ends_that(
     assert!(!holds(&disk, &copy(&replica.store), 10), "the engine has more");
     assert!(writer.hibernate(&inner, &|| true).unwrap());
 
-    let hibernation::Awake { loaded, durable, dropped } = hibernation::awake(writer.shelf.as_ref().unwrap()).unwrap();
+    let hibernation::Awake { loaded, followed, .. } = hibernation::awake(writer.shelf.as_ref().unwrap()).unwrap();
+    let hibernation::Followed { durable, dropped, .. } = followed;
     assert_eq!(dropped, writer.dropped);
     let (seat, clock) = ((writer.engine.take(), writer.reopen.take().unwrap()), Clock::system());
     let Checkpoint(inner) =

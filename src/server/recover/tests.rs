@@ -494,6 +494,91 @@ async fn a_state_that_was_not_left_whole_is_taken_from_the_checkpoint() {
     }
 }
 
+const STILL: &str = "records/still";
+
+/// Leaves a still of a state, of which the first half lies in files; these stay while the answer does, as they would after a kill.
+fn leave_still(opened: &Opened, index: u64) -> Store {
+    let (shelf, store) = (opened.checkpoint.shelf().unwrap(), store_at(index));
+    let packing = store.pack_after(0, store.revision() / 2, 1 << 20);
+    let bytes = shelf.put(packing.as_bytes()).unwrap();
+    store.settle(packing.at(bytes), 0);
+    let mut still = store.still();
+    assert!(still.gather(&store, std::iter::empty(), 1 << 20));
+    let left = hibernation::leave_still(&shelf, &still, &applied_state(index), &Followed::default(), &|| true);
+    assert!(left.unwrap().is_some());
+    store
+}
+
+#[tokio::test]
+async fn a_member_that_was_killed_goes_on_with_its_still_once() {
+    let dir = member().await;
+    let _files = leave_still(&dir.open().unwrap(), OLD - 3);
+    for index in [OLD - 3, OLD] {
+        let opened = dir.open().unwrap();
+        assert_eq!(opened.applied_state.log_id, applied_state(index).log_id);
+        assert_eq!(hash(&opened.store), hash(&store_at(index)));
+    }
+}
+
+#[tokio::test]
+async fn a_still_that_is_stale_or_damaged_is_not_gone_on_with() {
+    for case in ["purged", "ahead", "long log", "installed", "cut", "flipped", "file gone", "file cut"] {
+        let dir = member().await;
+        let opened = dir.open().unwrap();
+        let _files = leave_still(&opened, if case == "ahead" { OLD + 1 } else { OLD - 3 });
+        let (still, mut expected) = (dir.state().join(STILL), OLD);
+        let newest = dir.names("records").iter().filter_map(|name| name.parse::<u64>().ok()).max().unwrap();
+        let volume = dir.state().join(format!("records/{newest}"));
+        let bytes = fs::read(&RealDisk, &still).unwrap();
+        let open = |path: &Path| RealDisk.open(path, Open::Write).unwrap();
+        match case {
+            "purged" => purge(&opened.log, OLD - 2),
+            "long log" => {
+                let long = LogEntry { index: OLD + 1, term: 1, kind: BLANK, payload: vec![0; 5 << 20].into() };
+                opened.log.append(vec![long], Box::new(drop));
+                append(&opened.log, OLD + 2..=OLD + 2);
+            }
+            "installed" => {
+                let (store, sent) = (store_at(NEW), Snapshots::memory_only());
+                let view = StateView { applied_state: applied_state(NEW), meta: store.meta(), view: store.view() };
+                let sent = sent.save(&view).unwrap();
+                opened.snapshots.install(&sent.meta, &sent.snapshot).unwrap();
+                expected = NEW;
+            }
+            "cut" => open(&still).set_len(bytes.len() as u64 - 1).unwrap(),
+            "flipped" => open(&still).write_at(bytes.len() as u64 / 2, &[!bytes[bytes.len() / 2]]).unwrap(),
+            "file gone" => RealDisk.remove(&volume).unwrap(),
+            "file cut" => open(&volume).set_len(1).unwrap(),
+            _ => {}
+        }
+        drop(opened);
+        let opened = dir.open().unwrap();
+        assert_eq!(opened.applied_state.log_id, applied_state(expected).log_id, "{case}");
+        assert_eq!(hash(&opened.store), hash(&store_at(expected)), "{case}");
+        assert_eq!(dir.names("records"), [""; 0], "{case}");
+    }
+}
+
+#[test]
+fn after_a_power_cut_a_still_is_gone_on_with_if_its_files_are_whole() {
+    for is_whole in [true, false] {
+        let (disk, records) = (SimDisk::new(), Path::new("/data/member/state/records"));
+        let opened = open_without_checkpoint(&disk).unwrap();
+        append(&opened.log, 0..=OLD);
+        let files = leave_still(&opened, OLD);
+        disk.sync_dir(records).unwrap();
+        drop(opened);
+        disk.crash(0.0, 1);
+        if !is_whole {
+            disk.flip_bit(&records.join("0"), 20, 0).unwrap();
+        }
+        let opened = open_without_checkpoint(&disk).unwrap();
+        assert_eq!(opened.applied_state.log_id, applied_state(OLD).log_id.filter(|_| is_whole));
+        assert_eq!(hash(&opened.store) == hash(&store_at(OLD)), is_whole);
+        drop(files);
+    }
+}
+
 /// A member whose files all lie on `disk`, where there is never room to open a checkpoint.
 fn open_without_checkpoint(disk: &SimDisk) -> Result<Opened, Error> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());

@@ -37,8 +37,8 @@ impl Separators {
 
     /// Those that were written.
     pub fn read_from(input: &mut Input<'_>) -> Option<Self> {
-        let keys = (0..input.count()?).map(|_| input.bytes()).collect::<Option<Vec<_>>>()?;
-        Some(Self::new(keys.into_iter()))
+        let keys = (0..input.count()?).map(|_| input.bytes().map(<[u8]>::to_vec)).collect::<Option<Vec<_>>>()?;
+        Some(Self::new(keys.iter().map(Vec::as_slice)))
     }
 
     /// What they take in memory.

@@ -70,7 +70,7 @@ impl Version {
 
     /// Counts its record as live.
     fn read_from(input: &mut Input<'_>) -> Option<Self> {
-        let (record, main, rest) = (input.place()?, input.number()? as i64, input.number()?);
+        let ((record, main), rest) = (input.place()?, input.number()?);
         record.count_in();
         Some(Self { record, main, sub: u32::try_from(rest >> 1).ok()?, tombstone: rest & 1 == 1 })
     }
@@ -109,8 +109,7 @@ impl<'a> VersionRef<'a> {
     }
 
     fn write_to(self, output: &mut Output<'_>) {
-        output.place(self.record);
-        output.number(self.main as u64);
+        output.place(self.record, self.revision());
         output.number(u64::from(self.sub) << 1 | u64::from(self.tombstone));
     }
 

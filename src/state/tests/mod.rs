@@ -74,16 +74,27 @@ fn restored(store: &Store) -> Store {
 /// The same store in the next process, after this one has ended in good order.
 fn awoken(store: &Store) -> Store {
     assert!(store.put_all_away(200, &mut |packing| Some(packing.in_memory())));
-    let volumes = store.volumes();
-    let bytes_of = |volume: &Volume| volume.block().unread().clone();
-    let found = volumes.iter().map(bytes_of).collect();
-    let mut written = Vec::new();
-    let is_whole = store.hibernate(&volumes, store.revision(), &mut |part| {
-        written.extend_from_slice(part);
+    of_still(&store.still())
+}
+
+/// The same after it was killed, when it had gone on behind a still.
+fn killed(store: &Store) -> Store {
+    let mut still = store.still();
+    let waiting = Some(store.pack_after(0, store.revision() / 2, 100)).filter(|packing| !packing.is_empty());
+    assert!(store.apply(&put("later", "")).0.response.is_ok());
+    assert!(still.gather(store, waiting.map(Packing::in_memory).iter(), 200));
+    of_still(&still)
+}
+
+fn of_still(still: &Still) -> Store {
+    let found = still.volumes().iter().map(|volume| volume.block().unread().clone()).collect();
+    let mut parts = std::collections::VecDeque::new();
+    let is_whole = still.write(still.meta().revision, &mut |part| {
+        parts.push_back(part.to_vec());
         true
     });
     assert!(is_whole);
-    Store::awake(Meta::decode(&store.meta().encode()).unwrap(), found, &written).unwrap()
+    Store::awake(Meta::decode(&still.meta().encode()).unwrap(), found, &mut || parts.pop_front()).unwrap()
 }
 
 /// `key=value@mod_revision` of each record, to compare with.

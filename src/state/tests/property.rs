@@ -46,6 +46,8 @@ enum Op {
     Replace,
     /// The process ends in good order, and the next one goes on.
     Hibernate,
+    /// It is killed, and the next one goes on with a still.
+    Kill,
 }
 
 fn any_key() -> impl Strategy<Value = Bytes> {
@@ -178,6 +180,7 @@ fn any_op() -> impl Strategy<Value = Op> {
         1 => Just(Op::Restore),
         1 => Just(Op::Replace),
         2 => Just(Op::Hibernate),
+        2 => Just(Op::Kill),
     ]
 }
 
@@ -243,6 +246,7 @@ impl Run {
                 self.drop_what_no_snapshot_holds();
             }
             Op::Hibernate => self.store = awoken(&self.store),
+            Op::Kill => self.store = killed(&self.store),
             Op::Replace => {
                 let put_bytes = self.behind.sizes().put_bytes;
                 let replacements = self.behind.replacements();
