@@ -48,7 +48,7 @@ pub(super) struct Found {
 pub(super) struct Tail {
     /// The segment written next.
     pub segment: Arc<Segment>,
-    /// Of each segment, the index that its first entry has or would have.
+    /// Of each segment, an index from which on no entry stands in an older one.
     pub starts: VecDeque<(u32, u64)>,
     /// As of the end of the stream.
     pub stream: StreamState,
@@ -422,7 +422,7 @@ impl Replay {
                     let payload_bytes = segment.plain_bytes(payload_bytes as usize) as u32;
                     self.index.append_on_disk(self.index.next(), term, position, payload_bytes);
                 }
-                Step::Truncate(index) => self.index.truncate_from(index),
+                Step::Truncate(index) => self.truncate_from(index),
                 Step::Purge(index) => self.index.purge_before(index + 1),
             }
         }
@@ -529,7 +529,7 @@ impl Replay {
             }
             Kind::Vote => self.stream.vote = Some(payload()),
             Kind::Committed => self.stream.committed = Some(payload()),
-            Kind::Truncate => self.index.truncate_from(record.index),
+            Kind::Truncate => self.truncate_from(record.index),
             Kind::Purge => {
                 self.stream.purged = Some((record.index, payload()));
                 self.index.purge_before(record.index + 1);
@@ -537,6 +537,11 @@ impl Replay {
             Kind::Durable => {}
         }
         Ok(())
+    }
+
+    fn truncate_from(&mut self, from: u64) {
+        self.index.truncate_from(from);
+        self.starts.iter_mut().for_each(|(_, start)| *start = (*start).min(from));
     }
 
     /// Decides whether what stands behind the end may be cut. `rest` are the segments behind the tail; also gives whether each has a

@@ -100,7 +100,7 @@ pub(super) struct Writer {
     content_end: Position,
     /// As of the last record encoded; ahead of it, the callers' state may hold more.
     stream: StreamState,
-    /// Of each segment in use, the index that its first entry has or would have.
+    /// Of each segment in use, an index from which on no entry stands in an older one.
     starts: VecDeque<(u32, u64)>,
     /// Of the current segment.
     outline: Draft,
@@ -277,6 +277,8 @@ impl Writer {
                         self.put(&Record { index: *from, ..Record::plain(Kind::Truncate, &[]) })?;
                     }
                     self.stream.next_index = *from;
+                    // What older segments have from there on is void, and no reason to keep them.
+                    self.starts.iter_mut().for_each(|(_, start)| *start = (*start).min(*from));
                 }
             }
             Request::Rekey => {

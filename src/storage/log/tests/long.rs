@@ -114,6 +114,32 @@ fn a_log_is_rid_of_damage_when_all_entries_of_that_file_are_purged() {
     }
 }
 
+/// The file stayed until as much was purged as it once had, and a start refused it meanwhile.
+#[test]
+fn also_when_its_last_entries_were_truncated() {
+    // How the log comes to know of the truncation, and whether there are entries in place of the void ones.
+    for (reopened_with, entries) in [(None, 0), (None, 1), (Some(options()), 1), (Some(long()), ENTRIES)] {
+        let disk = new_disk();
+        let (mut log, _) = open_with(&disk, long()).unwrap();
+        append(&log, (0..ENTRIES).map(|index| entry(index, 1, 1_000)).collect()).unwrap();
+        let kept = log.0.shared.state.lock().index.last_in(OLD) - 2;
+        wait(|done| log.truncate_after(Some(kept), done)).unwrap();
+        let others: Vec<_> = (1..=entries).map(|later| entry(kept + later, 2, 1_000)).collect();
+        others.iter().for_each(|other| append(&log, vec![other.clone()]).unwrap());
+        if let Some(options) = reopened_with {
+            drop(log);
+            (log, _) = open_with(&disk, options).unwrap();
+        }
+        disk.flip_bit(&segment_path(OLD), IN_AN_ENTRY, 0).unwrap();
+        let damaged = (0..kept).find(|index| log.read(*index, index + 1, 0).is_err()).unwrap();
+        assert_eq!(log.last_beside(damaged), kept);
+        wait(|done| log.purge(kept, "purged".into(), done)).unwrap();
+        drop(log);
+        let (log, found) = open_with(&disk, long()).unwrap();
+        assert_eq!((found.first_index, all_entries(&log)), (kept + 1, others));
+    }
+}
+
 #[test]
 fn an_outline_that_is_damaged_or_another_segments_is_not_believed() {
     let (disk, state, entries) = written(long());
