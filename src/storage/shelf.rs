@@ -21,8 +21,6 @@ pub const STILL: &str = "still";
 
 /// Fewer bytes than this may stay in memory.
 const FORGET_BYTES_MIN: u64 = 32 << 20;
-/// What scattered looks have brought, with the pages around each, goes when it is this much together with the program.
-const SCATTERED_BYTES_MAX: u64 = 40 << 20;
 /// Bytes written at a time. Linux caches what one call writes as one piece of up to 2 MiB, all of which a look at one record then keeps in memory.
 const WRITTEN_BYTES: usize = 64 << 10;
 /// Bytes read at a time from a file that is not mapped yet.
@@ -41,8 +39,6 @@ pub struct Shelf {
     found: Mutex<BTreeSet<String>>,
     /// As all files know it.
     was_crowded: AtomicBool,
-    /// Whether little was resident at some time since pages were last given back.
-    was_little: AtomicBool,
     // Held while all files are told how they are read, so that the last word is that of `was_crowded`.
     advising: Mutex<()>,
 }
@@ -153,9 +149,9 @@ impl Shelf {
         // Whoever still holds a file of theirs, in this process, may remove its name later.
         let made = found.iter().filter_map(|name| name.parse::<u64>().ok()).max().map_or(0, |last| last + 1);
         let place = Arc::new(Place { disk, dir, is_damaged: AtomicBool::new(false) });
-        let (files, was_crowded, was_little, advising) = Default::default();
+        let (files, was_crowded, advising) = Default::default();
         let (made, found) = (AtomicU64::new(made), Mutex::new(found));
-        Ok(Self { place, made, files, found, was_crowded, was_little, advising })
+        Ok(Self { place, made, files, found, was_crowded, advising })
     }
 
     /// Removes what an earlier process left and nobody took. What lies beside the files says what to make of them, and not even a
@@ -415,18 +411,7 @@ impl Shelf {
         self.judge();
     }
 
-    /// The same in between, if the memory has come little by little: then it is of records that are not looked at again. What comes back
-    /// at once is in use. To be called about once a second; `resident_bytes` is what all mapped files take. Whether it was done.
-    pub fn trim(&self, resident_bytes: u64) -> bool {
-        let is_little = resident_bytes < SCATTERED_BYTES_MAX;
-        let is_due = self.was_little.swap(is_little, Ordering::Relaxed) && !is_little;
-        if is_due {
-            self.forget_pages();
-        }
-        is_due
-    }
-
-    /// Whether there is enough for [`Shelf::trim`] to be worth a look; not where the system has to choose among the pages anyway.
+    /// Whether there is enough for that to be done between its usual times; not where the system has to choose among the pages anyway.
     pub fn is_to_be_trimmed(&self) -> bool {
         !self.was_crowded.load(Ordering::Relaxed) && paging::mapped_bytes() >= FORGET_BYTES_MIN
     }
@@ -437,7 +422,6 @@ impl Shelf {
     }
 
     fn forget_pages(&self) {
-        self.was_little.store(false, Ordering::Relaxed);
         let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
         let _advising = self.advising.lock();
         let is_crowded = self.was_crowded.load(Ordering::Relaxed);
@@ -616,15 +600,6 @@ mod tests {
             assert!(map.is_noted.into_inner());
             assert_eq!(map.reads_around.into_inner(), !is_crowded);
         }
-    }
-
-    /// 150 writes a second, each of which looks at the record before, had 130 MB of files resident.
-    #[test]
-    fn pages_that_come_little_by_little_go_soon_and_those_in_use_stay() {
-        let shelf = Shelf::open(Arc::new(SimDisk::new()), "/shelf".into()).unwrap();
-        let trimmed = |megabytes: [u64; 6]| megabytes.map(|megabytes| shelf.trim(megabytes << 20));
-        assert_eq!(trimmed([20, 33, 46, 20, 33, 46]), [false, false, true, false, false, true]);
-        assert_eq!(trimmed([300; 6]), [false; 6]);
     }
 
     #[test]
