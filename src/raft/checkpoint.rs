@@ -79,6 +79,8 @@ const REBUILT_BYTES: usize = 32 << 20;
 const STALE_KEYS: usize = 1 << 16;
 /// Records that are taken out of the engine between two flushes. Few in tests, so that these take several.
 const DROPPED_AT_ONCE: usize = if cfg!(test) { 8 } else { 1 << 14 };
+/// Fewer where they would be more than this: the engine reads them to remove them, and holds them until it is relieved.
+const DROPPED_BYTES_AT_ONCE: u64 = 8 << 20;
 /// Bytes of their pages that are changed at a time; each is in memory several times meanwhile.
 const DROPPED_PAGES_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 /// Slices of one round: what they drop is held in memory until it is deleted from the engine.
@@ -445,6 +447,7 @@ impl Inner {
             waiting: VecDeque::new(),
             batch: WriteBatch::default(),
             pages: DirtyPages::default(),
+            dropped_bytes: 0,
             left_bytes: 0,
             opening: None,
             compacting_since: None,
@@ -707,6 +710,8 @@ struct Writer {
     /// Dropped from memory by compaction, still in the engine.
     dropped: Vec<(Revision, bool)>,
     stills: Stills,
+    /// What they were long, as far as this process has seen them.
+    dropped_bytes: u64,
     /// Volumes with what is still read from the heap, where the newest history stays; in order, and without gaps.
     waiting: VecDeque<Volume>,
     batch: WriteBatch,
@@ -801,8 +806,10 @@ impl Writer {
         let Some(engine) = self.engine.as_deref_mut().filter(|_| !self.dropped.is_empty()) else { return Ok(()) };
         // The oldest last, which go first; in order, so that neighbours are written once.
         self.dropped.sort_unstable_by_key(|(revision, _)| std::cmp::Reverse(*revision));
+        let mean_bytes = std::mem::take(&mut self.dropped_bytes) / self.dropped.len() as u64;
+        let at_once = (DROPPED_BYTES_AT_ONCE / mean_bytes.max(1)).clamp(1, DROPPED_AT_ONCE as u64) as usize;
         while !self.dropped.is_empty() && !inner.requests.lock().close {
-            let left = self.dropped.len().saturating_sub(DROPPED_AT_ONCE);
+            let left = self.dropped.len().saturating_sub(at_once);
             for &dropped in self.dropped[left..].iter().rev() {
                 if self.pages.bytes() >= DROPPED_PAGES_BYTES {
                     self.pages.put_into(&mut self.batch);
@@ -814,6 +821,7 @@ impl Writer {
             write_out(engine, &mut self.pages, &mut self.batch)?;
             engine.flush()?;
             self.dropped.truncate(left);
+            engine.relieve(DROPPED_BYTES_AT_ONCE)?;
         }
         if !self.dropped.is_empty() {
             return Ok(());
@@ -983,6 +991,7 @@ impl Writer {
             self.written = goal.meta.revision;
             // These are not in the view.
             self.dropped.clear();
+            self.dropped_bytes = 0;
         }
         while self.written < goal.meta.revision {
             let batches = self.replica.store.backlog(self.written, CHUNK_REVISIONS, CHUNK_BYTES);
@@ -1110,6 +1119,7 @@ impl Writer {
             }
             if self.reopen.is_some() && !self.rebuild {
                 self.dropped.extend(slice.dropped);
+                self.dropped_bytes += slice.dropped_bytes;
             }
             if slice.done {
                 meter.compaction(began);

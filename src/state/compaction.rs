@@ -16,6 +16,8 @@ pub struct CompactSlice {
     pub reached: i64,
     /// What is no longer kept, and whether it was a tombstone; for the checkpoint to remove. In no particular order.
     pub dropped: Vec<(Revision, bool)>,
+    /// Bytes of these records.
+    pub dropped_bytes: u64,
     /// Bytes of the records whose history went with it; those that are current lie on the heap still.
     pub left_bytes: u64,
 }
@@ -73,6 +75,6 @@ impl Store {
                 data.sizes.history_bytes = data.sizes.history_bytes.saturating_sub(bytes);
             }
         }
-        CompactSlice { done, reached, dropped, left_bytes }
+        CompactSlice { done, reached, dropped, dropped_bytes: bytes, left_bytes }
     }
 }

@@ -85,6 +85,8 @@ const UNFINISHED: &str = "UNFINISHED";
 const ENTRY_BYTES: u64 = 48;
 /// Bytes counted between two pauses.
 const PACE_BYTES: u64 = 1 << 20;
+/// What sled may come to hold while its entries are counted, or files are taken in, beside a member that serves.
+const PASSED_BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 /// What sled may need besides what it is given: it writes leaves as a whole, and its own lists anew.
 const ROOM_BYTES_MIN: u64 = 4 << 20;
 const FIRST_GENERATION: u32 = 1;
@@ -446,6 +448,12 @@ impl SledEngine {
         }
         // What is flushed here need not be flushed by the drop, which could not say that it failed.
         self.flush()?;
+        self.reopen(Some(&self.seal.encode()))?;
+        Ok(true)
+    }
+
+    /// Closes and opens sled, which has nothing to flush, and must have this seal afterwards.
+    fn reopen(&mut self, seal: Option<&[u8]>) -> Result<(), Error> {
         let db = self.db.take();
         let reopened = guard("reopen", || {
             drop(db);
@@ -453,14 +461,14 @@ impl SledEngine {
         });
         let db = reopened.inspect_err(|_| self.failed.set(true))?;
         let found = guard("read", || self.stored(&db, &MAIN_ZERO)).inspect_err(|_| self.failed.set(true))?;
-        if found.as_deref() != Some(&self.seal.encode()[..]) {
+        if found.as_deref() != seal {
             self.failed.set(true);
             mem::forget(db);
             return Err(self.corrupt("the seal changed while the store was reopened".to_owned()));
         }
         self.db = Some(db);
         self.held_bytes.set(0);
-        Ok(true)
+        Ok(())
     }
 
     /// Runs a call into sled; whatever it fails with is the last thing this engine does.
@@ -474,37 +482,24 @@ impl SledEngine {
     /// Compares what is there with the seal, and the seal with the manifest.
     fn count(&mut self, promised: &Seal) -> Result<(), Error> {
         self.is_uncounted = false;
-        let mut unpaid_bytes = 0;
         let found = self.revisions.take();
-        let has_revisions = found.is_some();
+        let spans: &[(&[u8], Option<&[u8]>)] = match found {
+            Some(_) => &[(b"", Some(REVISIONS_START)), (REVISIONS_END, None)],
+            None => &[(b"", None)],
+        };
         let mut counted = found.unwrap_or_default();
-        let seal = self.call("count", |db| {
-            let mut seal = None;
-            let mut visit = |key: &[u8], value: &[u8]| {
-                if key == MAIN_ZERO {
-                    seal = Seal::decode(value);
-                } else {
-                    counted.add(key, value);
+        let sealed = self.call("count", |db| self.stored(db, &MAIN_ZERO))?;
+        for &(from, to) in spans {
+            let mut from = from.to_vec();
+            while let Some(next) = self.count_some(&from, to, &mut counted)? {
+                // Opening takes room; while there is none, memory has to do.
+                if self.check_room(0).is_ok() {
+                    self.reopen(sealed.as_deref())?;
                 }
-                if let Some(stored) = stored_in(key, value) {
-                    unpaid_bytes += u64::from(stored.bytes);
-                    self.values.read(|| self.sled_dir(), &stored)?;
-                }
-                unpaid_bytes += (key.len() + value.len()) as u64;
-                if let Some(rate) = self.config.bytes_per_second.filter(|_| unpaid_bytes >= PACE_BYTES) {
-                    thread::sleep(Duration::from_nanos(unpaid_bytes * 1_000_000_000 / rate));
-                    unpaid_bytes = 0;
-                }
-                Ok(ControlFlow::Continue(()))
-            };
-            if has_revisions {
-                self.each(db, b"", Some(REVISIONS_START), &mut visit)?;
-                self.each(db, REVISIONS_END, None, &mut visit)?;
-            } else {
-                self.each(db, b"", None, &mut visit)?;
+                from = next;
             }
-            Ok(seal)
-        })?;
+        }
+        let seal = sealed.as_deref().and_then(Seal::decode);
         let Count { seal: mut counted, greatest, values } = counted;
         let refuse = |reason: String| {
             self.failed.set(true);
@@ -524,6 +519,33 @@ impl SledEngine {
         self.values = values;
         self.values.remove_unused(&self.sled_dir(), true);
         Ok(())
+    }
+
+    /// Counts entries from a key on. Beside a member that serves it stops when sled has read much, and gives the first key that is left.
+    fn count_some(&self, from: &[u8], to: Option<&[u8]>, counted: &mut Count) -> Result<Option<Vec<u8>>, Error> {
+        let (mut read_bytes, mut unpaid_bytes, mut next) = (0, 0, None);
+        let mut visit = |key: &[u8], value: &[u8]| {
+            if self.config.bytes_per_second.is_some() && read_bytes >= PASSED_BYTES_MAX {
+                next = Some(key.to_vec());
+                return Ok(ControlFlow::Break(()));
+            }
+            if key != MAIN_ZERO {
+                counted.add(key, value);
+            }
+            if let Some(stored) = stored_in(key, value) {
+                unpaid_bytes += u64::from(stored.bytes);
+                self.values.read(|| self.sled_dir(), &stored)?;
+            }
+            read_bytes += (key.len() + value.len()) as u64;
+            unpaid_bytes += (key.len() + value.len()) as u64;
+            if let Some(rate) = self.config.bytes_per_second.filter(|_| unpaid_bytes >= PACE_BYTES) {
+                thread::sleep(Duration::from_nanos(unpaid_bytes * 1_000_000_000 / rate));
+                unpaid_bytes = 0;
+            }
+            Ok(ControlFlow::Continue(()))
+        };
+        self.call("count", |db| self.each(db, from, to, &mut visit))?;
+        Ok(next)
     }
 
     fn corrupt(&self, reason: String) -> Error {
@@ -775,6 +797,7 @@ impl Engine for SledEngine {
             })?;
             self.write(&batch)?;
             self.flush()?;
+            self.reopen_if_over(PASSED_BYTES_MAX)?;
         }
         self.values.forget();
         Ok(())

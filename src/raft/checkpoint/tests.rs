@@ -569,6 +569,23 @@ fn what_is_durable_leaves_the_heap_and_is_read_as_before() {
     assert!(store.view().records()[..39].iter().eq(newest), "the others are as they were");
 }
 
+/// The engine had all that a compaction dropped in memory, up to a number of records however long they were.
+#[test]
+fn long_records_that_were_dropped_leave_the_engine_a_few_at_a_time() {
+    let (replica, disk) = (replica(Store::new(), applied_state(10)), Arc::default());
+    let (inner, mut writer) = checkpoint(&replica, &disk, None);
+    let store = &replica.store;
+    (0..7).for_each(|_| put(store, "key", LONG));
+    writer.round(&inner).unwrap();
+    compact(store, store.revision());
+    writer.compact(&inner, store.revision());
+    assert_eq!(writer.dropped.len(), 6);
+    // One write and its flush.
+    writer.engine = Some(Box::new(Opened { disk, calls_left: 2, is_full: false }));
+    assert!(writer.remove_dropped(&inner).is_err());
+    assert_eq!(writer.dropped.len(), 4);
+}
+
 #[test]
 fn many_long_records_are_written_once_and_go_when_they_are_compacted() {
     let dir = tempfile::tempdir().unwrap();

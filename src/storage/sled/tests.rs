@@ -125,6 +125,24 @@ proptest! {
     }
 }
 
+/// Each pass of the scrub had all of the checkpoint in memory.
+#[test]
+fn a_store_that_is_counted_beside_a_member_holds_a_part_at_a_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut engine, mut all) = (open(dir.path()), WriteBatch::default());
+    for main in 1..=160 {
+        all.put(&RevisionKey { main, sub: 0, tombstone: false }.encode(), &[7; PASSED_BYTES_MAX as usize / 64]);
+    }
+    engine.write(&all).unwrap();
+    engine.flush().unwrap();
+    let seal = engine.seal;
+    drop(engine);
+    for (bytes_per_second, holds_all) in [(None, true), (Some(u64::MAX), false)] {
+        let engine = SledEngine::open(SledConfig { bytes_per_second, ..config(dir.path()) }).unwrap();
+        assert_eq!((engine.seal, engine.held_bytes() > PASSED_BYTES_MAX), (seal, holds_all));
+    }
+}
+
 #[test]
 fn meta_and_revisions_are_scanned_apart() {
     let dir = tempfile::tempdir().unwrap();
