@@ -68,8 +68,10 @@ impl Wake for Inbox {
 
 #[derive(Debug, Default)]
 struct News {
-    /// The stream's numbers of groups with news, each at most once between two takes.
-    groups: Vec<usize>,
+    /// The stream's numbers of groups with news, each at most once between two takes. Mostly there is one, for which no other memory
+    /// is touched; `others` is empty without it.
+    first: Option<usize>,
+    others: Vec<usize>,
     /// Set while the stream sleeps; taken by the first news, so that one publish wakes a stream once.
     waker: Option<Waker>,
     end: Option<Status>,
@@ -88,7 +90,10 @@ impl Inbox {
 
     fn add(&self, number: usize, wakers: &mut Vec<Waker>) {
         let mut news = self.news.lock();
-        news.groups.push(number);
+        match news.first {
+            None => news.first = Some(number),
+            Some(_) => news.others.push(number),
+        }
         wakers.extend(news.waker.take());
     }
 
@@ -104,20 +109,25 @@ impl Inbox {
         wakers.extend(news.waker.take());
     }
 
-    /// Moves the numbers of groups with news to `into`.
+    /// Gives the number of the first group with news, and moves those of the others to `into`.
     ///
     /// # Errors
     /// The status the stream has to end with.
-    pub fn take(&self, into: &mut VecDeque<usize>) -> Result<(), Status> {
+    pub fn take(&self, into: &mut VecDeque<usize>) -> Result<Option<usize>, Status> {
         let mut news = self.news.lock();
-        into.extend(news.groups.drain(..));
-        news.end.clone().map_or(Ok(()), Err)
+        if let Some(status) = &news.end {
+            return Err(status.clone());
+        }
+        if !news.others.is_empty() {
+            into.extend(news.others.drain(..));
+        }
+        Ok(news.first.take())
     }
 
     /// Asks for `waker` to be woken by the next news or request; false when there are some already.
     pub fn sleep(&self, waker: &Waker) -> bool {
         let mut news = self.news.lock();
-        if !news.groups.is_empty() || news.end.is_some() || self.has_rung.load(Ordering::Acquire) {
+        if news.first.is_some() || news.end.is_some() || self.has_rung.load(Ordering::Acquire) {
             return false;
         }
         match &mut news.waker {

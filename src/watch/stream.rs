@@ -40,9 +40,6 @@ const WORK_PER_POLL: usize = 20_000;
 /// Requests are read together while fewer responses wait, so that watches opened together read the history together.
 const READY_MAX: usize = 64;
 
-/// Responses for which there is room all the time; for more there is while they wait.
-const READY_KEPT: usize = 4;
-
 /// Work of a step that looks at no changes, and of taking a request.
 const WORK_PER_STEP: usize = 10;
 
@@ -80,7 +77,7 @@ struct ServerSide {
     /// Whose turn it is when both have work.
     catch_up_next: bool,
     /// Made and not asked for yet: what one request or one batch of fragments came to.
-    ready: VecDeque<pb::WatchResponse>,
+    ready: Ready,
     /// The greatest revision in a header so far; progress is not told below it.
     header_max: i64,
     asked: Option<ProgressAsked>,
@@ -95,6 +92,31 @@ struct ServerSide {
     events_sent: usize,
     /// `None`: everything.
     permissions: Option<Permissions>,
+}
+
+/// Responses in their order. Mostly there is one, for which no other memory is touched.
+#[derive(Default)]
+struct Ready {
+    first: Option<pb::WatchResponse>,
+    /// Has room only until the stream sleeps.
+    others: VecDeque<pb::WatchResponse>,
+}
+
+impl Ready {
+    fn len(&self) -> usize {
+        usize::from(self.first.is_some()) + self.others.len()
+    }
+
+    fn push_back(&mut self, response: pb::WatchResponse) {
+        match self.len() {
+            0 => self.first = Some(response),
+            _ => self.others.push_back(response),
+        }
+    }
+
+    fn pop_front(&mut self) -> Option<pb::WatchResponse> {
+        self.first.take().or_else(|| self.others.pop_front())
+    }
 }
 
 /// Progress requests without an answer.
@@ -121,7 +143,7 @@ impl<S> WatchStream<S> {
             tip: Tip::default(),
             catch_up: CatchUp::default(),
             catch_up_next: false,
-            ready: VecDeque::new(),
+            ready: Ready::default(),
             header_max: 0,
             asked: None,
             awaits: None,
@@ -158,7 +180,7 @@ impl<S> WatchStream<S> {
     /// Responses for which there is room.
     #[cfg(test)]
     pub(super) fn room(&self) -> usize {
-        self.side.ready.capacity()
+        1 + self.side.ready.others.capacity()
     }
 
     /// Watchers in line for the history, stale ones too.
@@ -494,7 +516,7 @@ impl ServerSide {
         if events_sent > 0 {
             self.hub.counters.events_sent.fetch_add(events_sent, Ordering::Relaxed);
         }
-        self.ready.shrink_to(READY_KEPT);
+        self.ready.others.shrink_to_fit();
         // Looked at behind the sleep, for a change wakes only who sleeps.
         if !self.inbox.sleep(cx.waker()) || self.permissions_changed() {
             return false;

@@ -67,13 +67,14 @@ impl Tip {
         set: &mut WatchSet,
         catch_up: &mut CatchUp,
     ) -> Result<Step, Status> {
-        if self.visit.is_none() && self.todo.is_empty() {
-            // In this order: what was published before the inbox was found empty has been sent.
-            self.round = hub.published();
-            inbox.take(&mut self.todo)?;
-        }
         if self.visit.is_none() {
-            let Some(number) = self.todo.pop_front() else {
+            let mut next = self.todo.pop_front();
+            if next.is_none() {
+                // In this order: what was published before the inbox was found empty has been sent.
+                self.round = hub.published();
+                next = inbox.take(&mut self.todo)?;
+            }
+            let Some(number) = next else {
                 self.covered = self.round;
                 return Ok(Step::Idle(self.covered));
             };
