@@ -49,6 +49,7 @@ mod unary;
 mod usage;
 pub mod verify;
 mod vouch;
+mod waiting;
 mod workers;
 
 use std::collections::BTreeMap;

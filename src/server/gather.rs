@@ -6,13 +6,16 @@
 //! take more; closing writes everything out first. Over TLS what was gathered is encrypted at once, too, and draining
 //! lasts until the kernel has taken what came out of that.
 //!
+//! What is short is copied together. Long frames are held, and go to the kernel, or to TLS, from where they lie (`waiting`): HTTP/2 only
+//! lends their bytes, but `pace` has seen each on its way there, and knows it by its address.
+//!
 //! The socket also ends a connection's turn, for HTTP/2 goes on as long as there is something to read or room to write:
 //! after [`TURN_MAX`] there is nothing to read, after [`WRITTEN_BYTES_MAX`] no room, until the next turn. A client whose
 //! bytes cost much (a change of settings costs a walk over all open streams) is read in small pieces. Of one that does not
 //! take what is written little more is read until it does, so that its requests do not pile up as answers.
 
-use std::cell::Cell;
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -25,21 +28,14 @@ use prometheus::IntCounter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::load::Counts;
+use super::pace::Lookout;
+use super::waiting::Waiting;
 use crate::clock::Clock;
 use crate::mutants::{Mutant, planted};
 
-/// Bytes that may be gathered; a turn that writes more writes them out in between.
-const GATHERED_BYTES_MAX: usize = 64 << 10;
-
-thread_local! {
-    /// Where the connections of this thread gather, one after the other: making a buffer anew each turn costs as much as filling
-    /// it, and one of its own is most of what a connection takes that once had a long answer. Only one whose socket is full keeps it.
-    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
-}
-
 /// How long a connection may read in one turn; what it has read by then it still handles.
 const TURN_MAX: Duration = Duration::from_micros(500);
-/// Bytes it may write in one.
+/// Bytes it may write in one, and that may wait for the socket.
 const WRITTEN_BYTES_MAX: usize = 512 << 10;
 /// Bytes that take longer than this to handle were too many: half of them are read next time, but no less than a few
 /// frames.
@@ -62,8 +58,9 @@ impl<S> Clone for Gathered<S> {
 // The lock is never waited for: a connection and all that it does are one task.
 struct Inner<S> {
     socket: TokioIo<Counted<S>>,
-    /// Has room only while something waits.
-    waiting: Vec<u8>,
+    waiting: Waiting,
+    /// Knows the long frames.
+    lookout: Lookout,
     clock: Clock,
     turn: Turn,
     /// Bytes that are read at once, while that is less than HTTP has room for.
@@ -86,11 +83,12 @@ struct Turn {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Gathered<S> {
     /// Over a connected socket; what passes is counted in `traffic`, before it is encrypted.
-    pub fn new(socket: S, traffic: Option<Traffic>, clock: Clock) -> Self {
+    pub fn new(socket: S, traffic: Option<Traffic>, lookout: Lookout, clock: Clock) -> Self {
         let socket = TokioIo::new(Counted { socket, traffic, read_bytes: 0 });
         Self(Arc::new(Mutex::new(Inner {
             socket,
-            waiting: Vec::new(),
+            waiting: Waiting::default(),
+            lookout,
             clock,
             turn: Turn::default(),
             piece_bytes: None,
@@ -153,16 +151,29 @@ impl<S: AsyncRead + Unpin> AsyncRead for Counted<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.socket).poll_write(cx, bytes))?;
+impl<S> Counted<S> {
+    fn sent(&self, written: usize) -> usize {
         if let Some(traffic) = &self.traffic {
             traffic.sent.inc_by(written as u64);
             if let Some(own) = &traffic.own {
                 own.sent(written);
             }
         }
-        Poll::Ready(Ok(written))
+        written
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, bytes).map_ok(|written| self.sent(written))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(cx, slices).map_ok(|written| self.sent(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -176,14 +187,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Inner<S> {
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.waiting.is_empty() {
-            match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.waiting))? {
+        while self.waiting.bytes() > 0 {
+            let socket = Pin::new(&mut self.socket);
+            let written = match self.waiting.whole() {
+                Some(bytes) => socket.poll_write(cx, bytes),
+                None => socket.poll_write_vectored(cx, &self.waiting.slices()),
+            };
+            match ready!(written)? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => drop(self.waiting.drain(..written)),
+                written => self.waiting.advance(written),
             }
-        }
-        if self.waiting.capacity() > 0 {
-            SPARE.set(std::mem::take(&mut self.waiting));
         }
         // TLS keeps what the kernel did not take; for a plain socket there is nothing to do.
         Pin::new(&mut self.socket).poll_flush(cx)
@@ -224,8 +237,8 @@ impl<S: AsyncRead + Unpin> Read for Gathered<S> {
         }
         let has_room = buf.remaining() > 0;
         if let Some(piece_bytes) = inner.piece_bytes {
-            let mut piece = [0; PIECE_BYTES_MAX];
-            let mut piece = ReadBuf::new(&mut piece[..piece_bytes.min(buf.remaining())]);
+            let mut piece = [MaybeUninit::uninit(); PIECE_BYTES_MAX];
+            let mut piece = ReadBuf::uninit(&mut piece[..piece_bytes.min(buf.remaining())]);
             ready!(Pin::new(inner.socket.inner_mut()).poll_read(cx, &mut piece))?;
             buf.put_slice(piece.filled());
         } else {
@@ -251,22 +264,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Write for Gathered<S> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut inner = self.0.lock();
+        let inner = &mut *self.0.lock();
         if inner.turn.written_bytes >= WRITTEN_BYTES_MAX {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        if inner.waiting.len() >= GATHERED_BYTES_MAX {
+        if inner.waiting.is_full() || inner.waiting.bytes() >= WRITTEN_BYTES_MAX {
             ready!(inner.poll_drain(cx))?;
-        }
-        if inner.waiting.capacity() == 0 {
-            inner.waiting = SPARE.take();
         }
         let mut taken = 0;
         for slice in slices {
-            let room = GATHERED_BYTES_MAX.saturating_sub(inner.waiting.len());
-            let take = room.min(slice.len());
-            inner.waiting.extend_from_slice(&slice[..take]);
+            let fitting = &slice[..slice.len().min(WRITTEN_BYTES_MAX - inner.waiting.bytes())];
+            let take = match inner.lookout.part(fitting) {
+                Some(part) => inner.waiting.hold(part),
+                None => inner.waiting.copy(fitting),
+            };
             taken += take;
             if take < slice.len() {
                 break;
@@ -296,16 +308,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Write for Gathered<S> {
 mod tests {
     use std::future::poll_fn;
 
+    use bytes::Bytes;
+    use http_body_util::{BodyExt, Full};
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
     use super::*;
+    use crate::rpc::untaken::Untaken;
+    use crate::server::pace::Pace;
+    use crate::server::waiting::COPIED_BYTES_MAX;
 
     /// Bytes that our socket takes before its client reads. A socket of the kernel's takes as many as the kernel likes.
     const SOCKET_BYTES: usize = 4 << 10;
 
     fn pair() -> (Gathered<DuplexStream>, DuplexStream) {
         let (server, client) = duplex(SOCKET_BYTES);
-        (Gathered::new(server, None, Clock::system()), client)
+        (Gathered::new(server, None, Lookout::default(), Clock::system()), client)
     }
 
     async fn write(socket: &mut Gathered<DuplexStream>, bytes: &[u8]) -> usize {
@@ -332,9 +349,9 @@ mod tests {
         let mut got = [0; SOCKET_BYTES];
         for is_stuck in [true, false] {
             write(&mut server, b"other").await;
-            assert_eq!(server.0.lock().waiting.capacity() > SOCKET_BYTES, !is_stuck, "whether it has the other's");
+            assert_eq!(server.0.lock().waiting.room() > SOCKET_BYTES, !is_stuck, "whether it has the other's");
             poll_fn(|cx| server.drain(cx)).await.unwrap();
-            assert_eq!(server.0.lock().waiting.capacity(), 0);
+            assert_eq!(server.0.lock().waiting.room(), 0);
             let count = client.read(&mut got).await.unwrap();
             assert_eq!(&got[..count], b"other");
 
@@ -353,7 +370,7 @@ mod tests {
             let mut rest = &bytes[..];
             while !rest.is_empty() {
                 let taken = write(&mut server, rest).await;
-                assert!(taken <= GATHERED_BYTES_MAX);
+                assert!(taken <= COPIED_BYTES_MAX);
                 rest = &rest[taken..];
                 poll_fn(|cx| server.drain(cx)).await.unwrap();
             }
@@ -366,6 +383,49 @@ mod tests {
         writer.await.unwrap();
         assert!(got == expected, "every byte, in order");
         client.shutdown().await.unwrap();
+    }
+
+    /// A frame as HTTP/2 gets it.
+    async fn frame(pace: &Pace, len: usize) -> Bytes {
+        let bytes: Bytes = (0..len).map(|n| (n % 251) as u8).collect();
+        let mut body = pace.body(tonic::body::Body::new(Full::new(bytes)));
+        body.frame().await.unwrap().unwrap().into_data().unwrap()
+    }
+
+    #[tokio::test]
+    async fn long_frames_are_not_copied_and_count_until_the_socket_has_them() {
+        // The socket is full within what was copied, within a part, and where they meet.
+        for socket_bytes in [1, 3, 4096, 5000, 5004, 1 << 20] {
+            let (untaken, (server, mut client)) = (Untaken::new(usize::MAX), duplex(socket_bytes));
+            let pace = Pace::new(untaken.clone());
+            let mut server = Gathered::new(server, None, pace.lookout(), Clock::system());
+            let (frame, mut expected) = (frame(&pace, 20_000).await, Vec::new());
+            let parts = [&frame[..5000], &frame[5000..10_000], &frame[10_000..19_990]];
+            for bytes in [b"head", parts[0], parts[1], b"next", parts[2], &frame[19_990..]] {
+                assert_eq!(write(&mut server, bytes).await, bytes.len());
+                expected.extend_from_slice(bytes);
+            }
+            let slices: Vec<_> = server.0.lock().waiting.slices().iter().map(|slice| slice.as_ptr_range()).collect();
+            assert!(parts.iter().all(|part| slices.contains(&part.as_ptr_range())));
+            drop(frame);
+            assert!(untaken.bytes() > 0);
+            let mut got = vec![0; expected.len()];
+            let (drained, read) = tokio::join!(poll_fn(|cx| server.drain(cx)), client.read_exact(&mut got));
+            drained.and(read).unwrap();
+            assert!(got == expected, "every byte, in order, {socket_bytes} at a time");
+            assert_eq!((untaken.bytes(), server.0.lock().waiting.room()), (0, 0));
+        }
+    }
+
+    #[tokio::test]
+    async fn no_more_of_a_long_frame_waits_than_a_turn_may_write() {
+        let (pace, (server, _client)) = (Pace::new(Untaken::new(usize::MAX)), duplex(SOCKET_BYTES));
+        let mut server = Gathered::new(server, None, pace.lookout(), Clock::system());
+        let frame = frame(&pace, 2 * WRITTEN_BYTES_MAX).await;
+        assert_eq!(write(&mut server, &frame).await, WRITTEN_BYTES_MAX);
+        assert!(poll_fn(|cx| Poll::Ready(server.drain(cx).is_pending())).await);
+        assert_eq!(write(&mut server, &frame[WRITTEN_BYTES_MAX..]).await, SOCKET_BYTES);
+        assert!(poll_fn(|cx| Poll::Ready(Pin::new(&mut server).poll_write(cx, b"more").is_pending())).await);
     }
 
     async fn read(socket: &mut Gathered<DuplexStream>, room: usize) -> Option<usize> {
@@ -398,7 +458,7 @@ mod tests {
     #[tokio::test]
     async fn a_large_read_that_cost_much_is_followed_by_a_small_one() {
         let (server, mut client) = duplex(PIECE_BYTES_MAX * 8);
-        let mut server = Gathered::new(server, None, Clock::system());
+        let mut server = Gathered::new(server, None, Lookout::default(), Clock::system());
         let clock = server.0.lock().clock.clone();
         client.write_all(&[7; PIECE_BYTES_MAX * 4]).await.unwrap();
         assert_eq!(read(&mut server, PIECE_BYTES_MAX * 4).await, Some(PIECE_BYTES_MAX * 4));
@@ -416,7 +476,7 @@ mod tests {
             let mut all = Vec::new();
             client.read_to_end(&mut all).await.map(|_| all.len())
         });
-        let bytes = vec![0; GATHERED_BYTES_MAX];
+        let bytes = vec![0; COPIED_BYTES_MAX];
         let mut written = 0;
         while written < WRITTEN_BYTES_MAX {
             written += write(&mut server, &bytes).await;

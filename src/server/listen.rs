@@ -367,7 +367,7 @@ where
     });
     let has_greeted = Arc::<AtomicBool>::default();
     let socket = Lenient::new(stream, has_greeted.clone()).counted_by(pings, backlog.as_ref().map(Backlog::streams));
-    let socket = Gathered::new(socket.heard_by(heard), traffic, options.clock.clone());
+    let socket = Gathered::new(socket.heard_by(heard), traffic, lookout.clone(), options.clock.clone());
     let mut connection = Box::pin(builder.serve_connection_with_upgrades(socket.clone(), service).into_owned());
     // Each is there until it has come, or cannot come any more.
     let mut drain = Some(Box::pin(async move { draining.wait_for(|&draining| draining).await.is_ok() }));

@@ -5,7 +5,11 @@
 //! streams of a connection have encoded is counted, from when it is made until it is written or dropped; and over all
 //! connections in [`Untaken`]. No stream waits for another one, for a client may read them in any order, unless their connection
 //! holds much and others need the room: there may be any number of streams with a frame each, and a watch's has hundreds of kilobytes.
+//!
+//! Since all frames pass here, this is also where `gather` finds the long ones again, so that it need not copy them ([`Lookout::part`]).
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -21,6 +25,9 @@ use tonic::body::Body;
 
 use crate::rpc::untaken::{Charge, Untaken};
 
+/// A stream that holds so much makes no more until all of it is gone. That is two frames of a long answer: they are in the processor's
+/// cache still when they are written, and the next two take their memory before the allocator has given it back to the system.
+const STREAM_BYTES_MAX: usize = 96 << 10;
 /// Bytes that a connection may hold before its streams have one frame each.
 const CONNECTION_BYTES_MAX: usize = 1 << 20;
 /// … and before they have none while all connections hold too much.
@@ -35,6 +42,11 @@ const FRAMES_MAX: u32 = 8;
 /// So they have behind a single one of this length: the events of a watch take milliseconds to be made.
 const LONG_FRAME_BYTES: usize = 128 << 10;
 
+/// A frame of this length can be found by its bytes, and so be written without a copy …
+const FOUND_BYTES_MIN: usize = 16 << 10;
+/// … in parts of this length: shorter ones are copied sooner than found.
+const PART_BYTES_MIN: usize = 4 << 10;
+
 /// What a connection holds. Clones are the same connection.
 #[derive(Clone)]
 pub struct Pace(Arc<Connection>);
@@ -48,6 +60,8 @@ struct Connection {
     has_answered: AtomicBool,
     /// Told when it holds less than at its end.
     left_end: Notify,
+    // Guards the long frames that it holds, by the address of their first byte. Locked for one look, by the connection's tasks.
+    long_frames: Mutex<BTreeMap<usize, Weak<Counted>>>,
 }
 
 /// What a stream holds of it.
@@ -61,11 +75,11 @@ struct Stream {
 impl Pace {
     /// Of a new connection.
     pub fn new(untaken: Untaken) -> Self {
-        let (bytes, gone_bytes, has_answered, left_end) = Default::default();
-        Self(Arc::new(Connection { untaken, bytes, gone_bytes, has_answered, left_end }))
+        let (bytes, gone_bytes, has_answered, left_end, long_frames) = Default::default();
+        Self(Arc::new(Connection { untaken, bytes, gone_bytes, has_answered, left_end, long_frames }))
     }
 
-    /// For whoever ends the connection.
+    /// For whoever writes to the connection, or ends it.
     pub fn lookout(&self) -> Lookout {
         Lookout(Arc::downgrade(&self.0))
     }
@@ -111,7 +125,7 @@ impl Connection {
 }
 
 /// Looks after what a connection holds. Weak, for references to that count its calls.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Lookout(Weak<Connection>);
 
 impl Lookout {
@@ -119,6 +133,19 @@ impl Lookout {
         let connection = self.0.upgrade()?;
         let [held, gone] = [&connection.bytes, &connection.gone_bytes].map(|bytes| bytes.load(Ordering::Relaxed));
         Some((held, gone, connection.untaken.is_full()))
+    }
+
+    /// The same bytes, to keep, if they are many and lie in a frame that the connection holds.
+    pub fn part(&self, bytes: &[u8]) -> Option<Part> {
+        if bytes.len() < PART_BYTES_MIN {
+            return None;
+        }
+        let (connection, address) = (self.0.upgrade()?, bytes.as_ptr().addr());
+        let frame = connection.long_frames.lock().range(..=address).next_back()?.1.upgrade()?;
+        // Both are alive and neither changes: what lies within the frame is the frame's.
+        let start = address - frame.bytes.as_ptr().addr();
+        let range = start..start + bytes.len();
+        (range.end <= frame.bytes.len()).then_some(Part { frame, range })
     }
 
     /// Returns when the client has not taken in `patience` what it held, though others wait for the room. A frame that HTTP/2
@@ -144,14 +171,36 @@ struct Counted {
     _charge: Charge,
 }
 
-impl AsRef<[u8]> for Counted {
+/// Some bytes of a frame, all of which counts as held until the last such is dropped.
+pub struct Part {
+    frame: Arc<Counted>,
+    range: Range<usize>,
+}
+
+impl Part {
+    /// Leaves out so many of its first bytes, or all; says how many.
+    pub fn advance(&mut self, count: usize) -> usize {
+        let count = count.min(self.range.len());
+        self.range.start += count;
+        count
+    }
+}
+
+impl AsRef<[u8]> for Part {
     fn as_ref(&self) -> &[u8] {
-        &self.bytes
+        &self.frame.bytes[self.range.clone()]
     }
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
+        if self.bytes.len() >= FOUND_BYTES_MIN {
+            let (mut frames, address) = (self.connection.long_frames.lock(), self.bytes.as_ptr().addr());
+            // Several streams may send one record, or one event.
+            if frames.get(&address).is_some_and(|frame| frame.strong_count() == 0) {
+                frames.remove(&address);
+            }
+        }
         let held_bytes = self.held_bytes;
         let before = self.connection.bytes.fetch_sub(held_bytes, Ordering::AcqRel);
         if before >= CONNECTION_BYTES_END && before - held_bytes < CONNECTION_BYTES_END {
@@ -228,7 +277,8 @@ impl Paced {
     fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
         let Some(stream) = &self.stream else { return Poll::Ready(()) };
         let has_room = self.connection.bytes.load(Ordering::Acquire) < CONNECTION_BYTES_MAX;
-        if (has_room && !self.connection.untaken.is_full()) || stream.bytes.load(Ordering::Acquire) == 0 {
+        let held_bytes = stream.bytes.load(Ordering::Acquire);
+        if held_bytes == 0 || (held_bytes < STREAM_BYTES_MAX && has_room && !self.connection.untaken.is_full()) {
             return Poll::Ready(());
         }
         *stream.waiting.lock() = Some(cx.waker().clone());
@@ -246,7 +296,11 @@ impl Paced {
         connection.bytes.fetch_add(held_bytes, Ordering::AcqRel);
         stream.bytes.fetch_add(held_bytes, Ordering::AcqRel);
         let charge = connection.untaken.charge(held_bytes);
-        Bytes::from_owner(Counted { bytes, held_bytes, connection, stream, _charge: charge })
+        let frame = Arc::new(Counted { bytes, held_bytes, connection, stream, _charge: charge });
+        if frame.bytes.len() >= FOUND_BYTES_MIN {
+            self.connection.long_frames.lock().insert(frame.bytes.as_ptr().addr(), Arc::downgrade(&frame));
+        }
+        Bytes::from_owner(Part { range: 0..frame.bytes.len(), frame })
     }
 }
 
@@ -300,6 +354,34 @@ mod tests {
 
         let mut small = body(&Pace::new(Untaken::new(usize::MAX)), COUNTED_BYTES_MIN);
         let _frames = [next(&mut small).unwrap(), next(&mut small).unwrap()];
+    }
+
+    #[tokio::test]
+    async fn a_stream_is_only_a_little_ahead_of_the_network() {
+        let frames = (0..3).map(|_| vec![0; STREAM_BYTES_MAX / 2].into()).collect();
+        let mut body = Pace::new(Untaken::new(usize::MAX)).body(Body::new(Frames(frames)));
+        let held = [next(&mut body).unwrap(), next(&mut body).unwrap()];
+        assert!(next(&mut body).is_none());
+        drop(held);
+        assert!(next(&mut body).is_some());
+    }
+
+    #[tokio::test]
+    async fn bytes_are_found_within_a_long_frame_and_while_it_is_held() {
+        let all: Bytes = (0..3 * FOUND_BYTES_MIN).map(|n| (n % 251) as u8).collect();
+        let (start, end) = (FOUND_BYTES_MIN, 2 * FOUND_BYTES_MIN);
+        let pace = Pace::new(Untaken::new(usize::MAX));
+        let send = || next(&mut pace.body(Body::new(Frames([all.slice(start..end)].into())))).unwrap();
+        let find = |range: Range<usize>| pace.lookout().part(&all[range]);
+        let (earlier, frame) = (send(), send());
+        drop(earlier);
+        assert!(find(start - 1..end).is_none() && find(start..end + 1).is_none() && find(end..all.len()).is_none());
+        let part = find(start + 7..end).expect("another stream has sent the same, and this one has not");
+        assert!(part.as_ref() == &all[start + 7..end]);
+        drop(frame);
+        assert!(pace.0.bytes.load(Ordering::Relaxed) > 0, "a part counts");
+        drop(part);
+        assert_eq!((pace.0.bytes.load(Ordering::Relaxed), pace.0.long_frames.lock().len()), (0, 0));
     }
 
     #[tokio::test]
