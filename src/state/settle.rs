@@ -32,6 +32,9 @@ impl Store {
     /// Revisions after `after` whose records lie on the heap, up to `up_to` and to about `volume_bytes`.
     pub fn pack_after(&self, mut after: i64, up_to: i64, volume_bytes: usize) -> Packing {
         let mut packing = Packing::default();
+        // Grown step by step it would be copied, each time to pages that the system has to clear first. The heads of the last items go beyond.
+        let expected_bytes = volume_bytes.min(self.history_heap_bytes());
+        packing.reserve(expected_bytes + expected_bytes / 16);
         while let Some(left) = volume_bytes.checked_sub(packing.as_bytes().len() + 1) {
             let limits = Limits { up_to, revisions_max: REVISIONS_AT_ONCE, bytes_max: left };
             let batches = self.data.read().history.slice(after, limits);
