@@ -33,19 +33,20 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch as channel};
 
 use super::applied_state::{AppliedState, Durable};
 use super::hibernation;
 use super::replica::Replica;
-use super::shelving::{self, heap_bytes, volume_bytes};
+use super::shelving::{self, Meanwhile, heap_bytes, volume_bytes};
 use crate::blocking::{Bell, Loop, SECOND_NICE, give_way, tidy};
 use crate::config::CompactionPauses;
 use crate::mutants::{Mutant, planted};
 use crate::paging;
 use crate::state::meta::Meta;
-use crate::state::{ChangeKind, Footprint, Packing, Placed, Revision, Store, Use, View, Volume};
+use crate::state::{Footprint, Packing, Placed, Revision, SharedBatch, Store, Use, View, Volume};
 use crate::storage::engine::{self, Engine, PageKey, WriteBatch};
 use crate::storage::shelf::{Held, Shelf};
 
@@ -70,6 +71,9 @@ const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(80);
 /// Revisions and bytes read from the state at a time; an engine batch holds about this much.
 const CHUNK_REVISIONS: usize = 4096;
 const CHUNK_BYTES: usize = 4 << 20;
+/// New revisions go to the engine when so much of them ends with a page. It is copied thrice on its way: so little stays in the processor's
+/// cache meanwhile, and takes no new memory.
+const HANDED_BYTES: usize = if cfg!(test) { 1 << 10 } else { 128 << 10 };
 /// Keys visited by one slice of compaction; bounds the time the state is locked.
 const COMPACT_KEYS: usize = 512;
 /// Records that a rebuild compares with the engine at a time, and about their bytes.
@@ -985,34 +989,19 @@ impl Writer {
             Some(_) => self.check_records(inner)?,
             None => self.write_files(goal)?,
         }
-        let Some(engine) = self.engine.as_deref_mut() else { return Err(engine::Error::Failed) };
         if let Some(view) = &goal.base {
-            rebuild(engine, &mut self.batch, view)?;
+            let Some(engine) = self.engine.as_deref_mut() else { return Err(engine::Error::Failed) };
+            let mut meanwhile = Meanwhile::new(&self.replica.store, self.shelf.as_deref(), self.replacements);
+            rebuild(engine, &mut self.batch, view, &mut |bytes| meanwhile.note(bytes, &mut self.waiting))?;
             self.written = goal.meta.revision;
             // These are not in the view.
             self.dropped.clear();
             self.dropped_bytes = 0;
         }
-        while self.written < goal.meta.revision {
-            let batches = self.replica.store.backlog(self.written, CHUNK_REVISIONS, CHUNK_BYTES);
-            if self.replica.store.replacements() != self.replacements {
-                return Ok(None);
-            }
-            if batches.is_empty() {
-                break;
-            }
-            for batch in batches.iter().take_while(|batch| batch.revision <= goal.meta.revision) {
-                for (change, sub) in batch.changes.iter().zip(0..) {
-                    let revision = Revision { main: batch.revision, sub };
-                    let record = (revision, change.kind == ChangeKind::Delete, &change.record);
-                    self.pages.add(engine, &mut self.batch, record)?;
-                }
-                self.written = batch.revision;
-            }
-            if self.pages.bytes() + self.batch.bytes() >= CHUNK_BYTES {
-                write_out(engine, &mut self.pages, &mut self.batch)?;
-            }
+        if !self.write_backlog(goal.meta.revision)? {
+            return Ok(None);
         }
+        let Some(engine) = self.engine.as_deref_mut() else { return Err(engine::Error::Failed) };
         self.pages.put_into(&mut self.batch);
         if !planted(Mutant::AppliedStateApart) {
             self.batch.put(&engine::meta_key(APPLIED_STATE_KEY), &goal.applied_state.encode());
@@ -1032,6 +1021,38 @@ impl Writer {
         engine.size_on_disk().map(Some)
     }
 
+    /// Writes the revisions that the engine lacks up to one; `false` when the state was replaced meanwhile.
+    fn write_backlog(&mut self, up_to: i64) -> Result<bool, engine::Error> {
+        let Some(engine) = self.engine.as_deref_mut() else { return Err(engine::Error::Failed) };
+        let (store, shelf) = (&self.replica.store, self.shelf.as_deref());
+        let mut meanwhile = Meanwhile::new(store, shelf, self.replacements);
+        while self.written < up_to {
+            // While the engine was opened, for instance: there may be gigabytes of these.
+            let is_put_away = store.has_put_away(self.written);
+            let mut batches = store.backlog(self.written, CHUNK_REVISIONS, CHUNK_BYTES);
+            if store.replacements() != self.replacements {
+                return Ok(false);
+            }
+            batches.retain(|batch| batch.revision <= up_to);
+            let Some(last) = batches.last() else { break };
+            let packing = if is_put_away { Packing::of(&batches) } else { Packing::default() };
+            let file = match shelf.filter(|_| is_worth_a_file(&packing)) {
+                Some(shelf) => write_file(engine, shelf, &packing)?,
+                None => None,
+            };
+            match file {
+                Some((file, _)) => self.pages.add_file(engine, &mut self.batch, &packing, file, self.written)?,
+                None => write_batches(engine, &mut self.pages, &mut self.batch, &batches)?,
+            }
+            self.written = last.revision;
+            if self.pages.bytes() + self.batch.bytes() >= CHUNK_BYTES {
+                write_out(engine, &mut self.pages, &mut self.batch)?;
+            }
+            meanwhile.note(packing.as_bytes().len(), &mut self.waiting);
+        }
+        Ok(true)
+    }
+
     /// Looks whether the state may be what an engine is made of: much of it is read from files, and where these were the engine's, too,
     /// the damage for which it is made anew is in both.
     fn check_records(&self, inner: &Inner) -> Result<(), engine::Error> {
@@ -1047,15 +1068,11 @@ impl Writer {
     fn write_files(&mut self, goal: &Goal) -> Result<(), engine::Error> {
         let (Some(engine), Some(shelf)) = (self.engine.as_deref_mut(), &self.shelf) else { return Ok(()) };
         let (store, up_to) = (&self.replica.store, goal.meta.revision);
-        let file_bytes_min = volume_bytes() / FILE_ONE_IN;
-        let is_much = |packing: &Packing| {
-            packing.as_bytes().len() >= file_bytes_min && packing.mean_record_bytes() > page::RECORD_BYTES_MAX
-        };
         if store.has_put_away(self.written) {
             // These revisions are not on the heap any more, and would be passed over.
             return Ok(());
         }
-        while is_much(&store.pack_after(self.written, up_to, file_bytes_min)) {
+        while is_worth_a_file(&store.pack_after(self.written, up_to, volume_bytes() / FILE_ONE_IN)) {
             // History is put away without gaps, so that what the engine has already may come first.
             let after = self.waiting.back().map_or(0, Volume::last);
             let packing = store.pack_after(after, up_to, volume_bytes());
@@ -1067,18 +1084,8 @@ impl Writer {
                 self.waiting.push_back(volume);
                 continue;
             }
-            let Some((file, path)) = engine.begin_file(packing.as_bytes().len())? else { return Ok(()) };
-            let bytes = match shelf.put_at(&path, packing.as_bytes()) {
-                Ok(bytes) => bytes,
-                Err(error) => {
-                    tracing::warn!(%error, path = %path.display(), "records are written to the checkpoint one by one");
-                    return Ok(());
-                }
-            };
-            for (revision, tombstone, place) in packing.places().filter(|(revision, ..)| revision.main > self.written) {
-                let (at, record) = (place.start, &packing.as_bytes()[place]);
-                self.pages.add_stored(engine, &mut self.batch, (revision, tombstone), record, (file, at))?;
-            }
+            let Some((file, bytes)) = write_file(engine, shelf, &packing)? else { return Ok(()) };
+            self.pages.add_file(engine, &mut self.batch, &packing, file, self.written)?;
             self.written = packing.last();
             self.waiting.push_back(packing.at(bytes));
             if self.pages.bytes() + self.batch.bytes() >= CHUNK_BYTES {
@@ -1179,9 +1186,50 @@ struct Goal {
     base: Option<View>,
 }
 
+/// Adds all records of some revisions to what the engine is to get.
+fn write_batches(
+    engine: &mut dyn Engine,
+    pages: &mut DirtyPages,
+    batch: &mut WriteBatch,
+    revisions: &[SharedBatch],
+) -> Result<(), engine::Error> {
+    for changes in revisions {
+        changes.records().try_for_each(|record| pages.add(engine, batch, record))?;
+        let ends_page = PageKey::of(changes.revision + 1).first() > changes.revision;
+        if ends_page && pages.bytes() + batch.bytes() >= HANDED_BYTES {
+            write_out(engine, pages, batch)?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether these are many long records.
+fn is_worth_a_file(packing: &Packing) -> bool {
+    packing.as_bytes().len() >= volume_bytes() / FILE_ONE_IN && packing.mean_record_bytes() > page::RECORD_BYTES_MAX
+}
+
+/// Writes records to a file that the engine keeps; returns its number and its bytes, unless there can be none.
+fn write_file(
+    engine: &mut dyn Engine,
+    shelf: &Shelf,
+    packing: &Packing,
+) -> Result<Option<(u32, Bytes)>, engine::Error> {
+    let Some((file, path)) = engine.begin_file(packing.as_bytes().len())? else { return Ok(None) };
+    let written = shelf.put_at(&path, packing.as_bytes()).inspect_err(|error| {
+        tracing::warn!(%error, path = %path.display(), "records are written to the checkpoint one by one");
+    });
+    Ok(written.ok().map(|bytes| (file, bytes)))
+}
+
 /// Brings an engine that may hold anything to the records of a view, and leaves it without an applied index. What is there
-/// already is not written again: after an install most of it is. The batch is left with what is still to be written.
-fn rebuild(engine: &mut dyn Engine, batch: &mut WriteBatch, view: &View) -> Result<(), engine::Error> {
+/// already is not written again: after an install most of it is. The batch is left with what is still to be written. `note` hears of
+/// the bytes of each part.
+fn rebuild(
+    engine: &mut dyn Engine,
+    batch: &mut WriteBatch,
+    view: &View,
+    note: &mut dyn FnMut(usize),
+) -> Result<(), engine::Error> {
     batch.delete(&engine::meta_key(APPLIED_STATE_KEY));
     batch.delete(&engine::meta_key(META_KEY));
     engine.write(batch)?;
@@ -1204,6 +1252,7 @@ fn rebuild(engine: &mut dyn Engine, batch: &mut WriteBatch, view: &View) -> Resu
         let to = PageKey::of(next.main).least_key();
         rebuild_part(engine, batch, &part, std::mem::replace(&mut from, to.to_vec()), &to)?;
         engine.relieve(HELD_BYTES_MAX)?;
+        note(bytes);
     }
 }
 

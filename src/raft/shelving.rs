@@ -1,9 +1,10 @@
 //! Where the records of the state lie that are not on the heap: on the member's [`Shelf`], if it has a disk.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::paging;
-use crate::state::{Keep, Packing, Volume};
+use crate::state::{Keep, Packing, Store, Volume};
 use crate::storage::shelf::Shelf;
 
 /// The newest history stays on the heap, where it is read most: so much of it, …
@@ -19,9 +20,9 @@ const VOLUME_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 <
 /// Less than this stays in memory: a file is worth its while only for much.
 const SHELF_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 << 9 } else { 1 << 20 };
 
-/// The part of the memory that everything else leaves which history may take before writes wait. It may become twice that, the allocator
-/// keeps some of it afterwards, and a snapshot all that was there when it began.
-const HISTORY_ONE_IN: u64 = 16;
+/// The part of the memory that everything else leaves which history may take before writes wait. It may become twice that, and a
+/// snapshot keeps all that was there when it began. So does the allocator, for leaves of the index come to lie between its records.
+const HISTORY_ONE_IN: u64 = 32;
 /// What it may take however little that is: twice what stays on the heap and is put away at a time.
 pub const HISTORY_BYTES_MIN: usize = 24 << 20;
 
@@ -66,6 +67,40 @@ pub fn put(shelf: &Shelf, packing: Packing) -> Result<Volume, Packing> {
     }
 }
 
+/// Takes history from the heap while the checkpoint writes much that is older: half as much as that, so that writers, who wait for the heap,
+/// go on, and the checkpoint gains on them.
+pub struct Meanwhile<'a> {
+    store: &'a Store,
+    shelf: Option<&'a Shelf>,
+    /// How often the state had been replaced when the checkpoint began.
+    replacements: u64,
+    /// Written by the checkpoint since the last volume.
+    bytes: usize,
+}
+
+impl<'a> Meanwhile<'a> {
+    /// For a state whose records go to this shelf; without one they stay where they are.
+    pub fn new(store: &'a Store, shelf: Option<&'a Shelf>, replacements: u64) -> Self {
+        Self { store, shelf, replacements, bytes: 0 }
+    }
+
+    /// Notes bytes that the checkpoint has written. `waiting` has the volumes that were made of the oldest history already.
+    pub fn note(&mut self, bytes: usize, waiting: &mut VecDeque<Volume>) {
+        self.bytes += bytes;
+        while let Some(left) = self.bytes.checked_sub(2 * volume_bytes()) {
+            self.bytes = left;
+            let Some(volume) = waiting.pop_front().or_else(|| self.next()) else { continue };
+            self.store.settle(volume, self.replacements);
+        }
+    }
+
+    /// The oldest history on the heap, if there is so much that writers may have to wait.
+    fn next(&self) -> Option<Volume> {
+        let shelf = self.shelf?;
+        put(shelf, self.store.pack(i64::MAX, 2 * heap_bytes(), volume_bytes())?).ok()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -74,7 +109,7 @@ mod tests {
     #[test]
     fn history_has_less_room_as_all_else_takes_more() {
         let megabytes = |spare: u64, heap: usize| history_bytes(200 << 20, heap << 20, spare << 20) >> 20;
-        assert_eq!([9000, 1600, 800, 100, 0].map(|spare| megabytes(spare, 0)), [200, 100, 50, 24, 24]);
-        assert_eq!(megabytes(1500, 100), 100, "its own bytes do not count against it");
+        assert_eq!([9000, 1600, 800, 100, 0].map(|spare| megabytes(spare, 0)), [200, 50, 25, 24, 24]);
+        assert_eq!(megabytes(1500, 100), 50, "its own bytes do not count against it");
     }
 }

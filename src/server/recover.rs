@@ -37,8 +37,8 @@ use crate::storage::log::{self, Log, LogOptions, Recovered};
 use crate::storage::room::Room;
 use crate::storage::shelf::Shelf;
 
-/// Pages of the checkpoint that are kept in memory when read.
-const CHECKPOINT_CACHE_BYTES: usize = 32 << 20;
+/// Keys and values of the checkpoint that are kept in memory when read; short ones take four times that. Hardly any is read twice.
+const CHECKPOINT_CACHE_BYTES: usize = 4 << 20;
 /// The checkpoint must open, load and pass its checks within this, else it is rebuilt.
 const CHECKPOINT_DEADLINE: Duration = Duration::from_secs(300);
 /// What a killed process has left stays while the log is opened, if there is room for twice this.

@@ -42,5 +42,16 @@ pub struct EventBatch {
     pub changes: Vec<Change>,
 }
 
+impl EventBatch {
+    /// Each record, when it was written, and whether it is a tombstone.
+    pub fn records(&self) -> impl Iterator<Item = (Revision, bool, &Record)> {
+        let at = |sub| Revision { main: self.revision, sub };
+        self.changes
+            .iter()
+            .zip(0..)
+            .map(move |(change, sub)| (at(sub), change.kind == ChangeKind::Delete, &change.record))
+    }
+}
+
 /// A batch as everybody holds it.
 pub type SharedBatch = Arc<EventBatch>;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::dormant::{Input, Output};
-use super::event::Revision;
+use super::event::{Revision, SharedBatch};
 use crate::paging;
 use crate::proto::{Block, Record, Sums};
 
@@ -102,6 +102,15 @@ impl Listing {
 }
 
 impl Packing {
+    /// Of all records of some revisions.
+    pub fn of(batches: &[SharedBatch]) -> Self {
+        let mut packing = Self::default();
+        for (revision, is_tombstone, record) in batches.iter().flat_map(|batch| batch.records()) {
+            packing.push(revision, is_tombstone, record);
+        }
+        packing
+    }
+
     /// Makes room for so many bytes.
     pub fn reserve(&mut self, bytes: usize) {
         self.bytes.reserve(bytes);

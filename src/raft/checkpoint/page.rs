@@ -11,7 +11,7 @@ use std::collections::btree_map::Entry as MapEntry;
 use std::io;
 
 use crate::proto::Record;
-use crate::state::{Placed, Revision};
+use crate::state::{Packing, Placed, Revision};
 use crate::storage::engine::{self, EncodedKey, Engine, PAGE_REVISIONS, PageKey, RevisionKey, Stored, WriteBatch};
 
 /// Longest record of a page …
@@ -159,8 +159,24 @@ impl DirtyPages {
         self.set(engine, (revision, tombstone), bytes)
     }
 
+    /// Adds the records behind main revision `after` of a packing that is file `file` of the engine.
+    pub(super) fn add_file(
+        &mut self,
+        engine: &dyn Engine,
+        batch: &mut WriteBatch,
+        packing: &Packing,
+        file: u32,
+        after: i64,
+    ) -> Result<(), engine::Error> {
+        for (revision, tombstone, place) in packing.places().filter(|(revision, ..)| revision.main > after) {
+            let (at, record) = (place.start, &packing.as_bytes()[place]);
+            self.add_stored(engine, batch, (revision, tombstone), record, (file, at))?;
+        }
+        Ok(())
+    }
+
     /// As [`DirtyPages::add`], of a record that lies in file `file` of the engine, at `at`. A small one is written once more.
-    pub(super) fn add_stored(
+    fn add_stored(
         &mut self,
         engine: &dyn Engine,
         batch: &mut WriteBatch,

@@ -479,6 +479,30 @@ fn while_the_engine_is_opened_records_leave_the_heap_and_an_end_does_not_wait() 
     drop(release);
 }
 
+/// Behind a restart of a large member nothing left the heap for minutes, and writes were refused for want of memory.
+#[test]
+fn while_much_that_is_older_is_written_the_newest_leaves_the_heap() {
+    for is_rebuilt in [false, true] {
+        let disk = Arc::default();
+        let replica = replica(Store::new(), applied_state(10));
+        let (inner, mut writer) = checkpoint(&replica, &disk, None);
+        let store = &replica.store;
+        if !is_rebuilt {
+            writer.round(&inner).unwrap();
+        }
+        (0..1000).for_each(|number| put(store, &format!("old-{number}"), 100));
+        writer.put_away(store.revision());
+        let goal = writer.goal();
+        (0..1000).for_each(|number| put(store, &format!("new-{number}"), 100));
+        let before = store.history_heap_bytes();
+        assert!(writer.write(&inner, &goal).unwrap().is_some());
+        let after = store.history_heap_bytes();
+        assert!(after < before * 3 / 4 && after > before / 4, "{before} bytes, then {after}: about half is gone");
+        writer.round(&inner).unwrap();
+        assert!(holds(&disk, store, 10));
+    }
+}
+
 /// It was missing ever after, though the applied index said that it was there: a restart then lost it.
 #[test]
 fn what_had_no_room_is_written_when_there_is_some() {
@@ -643,12 +667,10 @@ fn many_long_records_are_written_once_and_go_when_they_are_compacted() {
     writer.put_away(store.revision());
     assert!(store.has_put_away(writer.written));
     (0..20).for_each(|number| put(store, &format!("long-{number}"), 3200));
-    let is_in_files = files().len();
     writer.round(&checkpoint.0).unwrap();
     is_as_it_was(&writer);
-    assert_eq!(files().len(), is_in_files);
     let written = files().iter().sum::<u64>();
-    assert!(written > 4 * 20 * 3000 && written < 4 * 20 * 3300, "{written} bytes");
+    assert!(written > 4 * 20 * 3000 + 18 * 3100 && written < 6 * 20 * 3300, "they go into files, too: {written} bytes");
     assert!(store.put_away_bytes() > 3 * 20 * 3000, "the state reads them there");
     writer.recount(&checkpoint.0).unwrap();
 
