@@ -16,6 +16,7 @@
 //! | a store that failed keeps its lock for as long as the process lives | `succeed`: its files go on under another path |
 //! | on a full disk it fails for good | it is not called while there is no room, see `SledEngine::check_room` |
 //! | what was written or read stays in memory, whatever the cache's size | [`SledEngine::reopen_if_over`] |
+//! | a range with an end reads all leaves behind that, too | it is given none |
 //! | a leaf of 128 entries is written as a whole | long values are cut in pieces; meta keys have a leaf of their own |
 //!
 //! ```text
@@ -568,13 +569,11 @@ impl SledEngine {
 
     /// Visits sled's entries from a key on, up to another if there is one.
     fn each(&self, db: &Db, from: &[u8], to: Option<&[u8]>, visit: &mut Visitor<'_>) -> Result<(), Error> {
-        let entries = match to {
-            Some(to) if from >= to => return Ok(()),
-            Some(to) => db.range(from..to),
-            None => db.range(from..),
-        };
-        for entry in entries {
+        for entry in db.range(from..) {
             let (key, value) = entry.map_err(io("read", &self.config.dir))?;
+            if to.is_some_and(|to| *key >= *to) {
+                break;
+            }
             self.hold((key.len() + value.len()) as u64);
             if let ControlFlow::Break(()) = visit(&key, &value)? {
                 break;

@@ -143,6 +143,21 @@ fn a_store_that_is_counted_beside_a_member_holds_a_part_at_a_time() {
     }
 }
 
+/// To take in what was left of one file, behind a compaction, all that is newer was read into memory.
+#[test]
+fn a_scan_reads_no_leaves_behind_its_end() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = |main| RevisionKey { main, sub: 0, tombstone: false }.encode();
+    let (mut engine, mut all) = (open(dir.path()), WriteBatch::default());
+    (1..=20 * FANOUT as i64).for_each(|main| all.put(&key(main), b"record"));
+    engine.write(&all).unwrap();
+    assert!(engine.reopen_if_over(0).unwrap());
+    let leaves_read = || engine.db.as_ref().unwrap().stats().cache.cache_misses;
+    let before = leaves_read();
+    assert_eq!(entries(&engine, &key(300), &key(310)).len(), 10);
+    assert!((1..=2).contains(&(leaves_read() - before)), "{} leaves", leaves_read() - before);
+}
+
 #[test]
 fn meta_and_revisions_are_scanned_apart() {
     let dir = tempfile::tempdir().unwrap();
