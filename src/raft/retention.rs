@@ -202,7 +202,8 @@ impl Node {
     async fn makes_room(&self, attempts: &mut Attempts, behind: u64) -> bool {
         let state_bytes = self.state_bytes();
         let is_as_it_was = |(log, state): (u64, u64)| {
-            behind < log + log / JUDGED_AGAIN_ONE_IN && state_bytes > state - state / JUDGED_AGAIN_ONE_IN
+            (log..log + log / JUDGED_AGAIN_ONE_IN).contains(&behind)
+                && state_bytes > state - state / JUDGED_AGAIN_ONE_IN
         };
         if attempts.in_vain.is_some_and(is_as_it_was) {
             return false;

@@ -101,6 +101,8 @@ pub(super) fn open_member(dir: &Path, wal_dir: Option<&Path>, encryption: &Encry
         data_dir: Some(dir.to_owned()),
         wal_dir: wal_dir.map(Path::to_owned),
         encryption: encryption.for_reading(),
+        // As for the last member of a cluster, everything counts that it has; nothing is changed by that here.
+        force_new_cluster: true,
         ..Config::default()
     };
     let metrics = Arc::new(Metrics::new(&config));

@@ -15,8 +15,8 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::Error;
@@ -125,7 +125,7 @@ fn open_memory(
     let (snapshots, loaded) = match memory {
         Some(memory) => {
             let snapshots = Snapshots::open(Arc::new(RealDisk), memory.snapshots.clone())?;
-            let loaded = from_snapshot(&snapshots, Span::of(&log, &recovered)?)?;
+            let loaded = from_snapshot(&snapshots, &Span::of(&log, &recovered)?)?;
             (snapshots, loaded)
         }
         None => (Snapshots::memory_only(), None),
@@ -144,6 +144,10 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
     if data_dir.cipher().is_some_and(|cipher| cipher.current().is_some()) {
         warn_of_etcd(dir);
     }
+    if config.force_new_cluster {
+        // The checkpoint may have entries that only the others had in their logs, and a start with a still does not look there.
+        open_shelf(Arc::new(RealDisk), &data_dir)?.remove_still();
+    }
     let at_once = engine_options(&data_dir);
     let later = durable::Options { bytes_per_second: Some(RECOUNT_BYTES_PER_SECOND), ..at_once.clone() };
     let reopen = Box::new(move |may_renew| durable::reopen(&later, may_renew));
@@ -155,6 +159,10 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
     let dirs = vec![data_dir.state_dir(), data_dir.log_dir().to_owned()];
     let room = Arc::new(Room::new(Arc::new(RealDisk), dirs, config.disk_reserve));
     Ok(Opened { data_dir: Some(data_dir), room, ..opened })
+}
+
+fn open_shelf(disk: Arc<dyn Disk>, data_dir: &DataDir) -> io::Result<Shelf> {
+    Shelf::open(disk, data_dir.state_dir().join("records"))
 }
 
 /// An etcd member that was taken over left its files, which are not ours to change.
@@ -181,7 +189,7 @@ fn open_on(
     let clock = options.clock.clone();
     let cipher = data_dir.cipher().cloned();
     let options = LogOptions { must_exist: !data_dir.is_new(), cipher: cipher.clone(), ..options };
-    let records = Arc::new(Shelf::open(disk.clone(), data_dir.state_dir().join("records"))?);
+    let records = Arc::new(open_shelf(disk.clone(), data_dir)?);
     let is_left =
         hibernation::is_left(&records) || hibernation::is_still_left(&records) && records.has_room(LOG_ROOM_BYTES);
     if !is_left {
@@ -207,7 +215,7 @@ fn open_on(
     let snapshot_index =
         snapshots.newest_applied_state()?.and_then(|applied_state| applied_state.log_id).map_or(0, |id| id.index);
     let mut awake = match awake {
-        Some(awake) => go_on_with(awake, &records, &log, span, snapshot_index)?,
+        Some(awake) => go_on_with(awake, &records, &log, &span, snapshot_index)?,
         None => None,
     };
     records.sweep()?;
@@ -219,7 +227,7 @@ fn open_on(
         // The checkpoint's thread opens the engine.
         Some(Awake { loaded, followed, .. }) => (None, Some(loaded), Some(followed.durable)),
         None => {
-            let (engine, loaded) = open_checkpoint(span, snapshot_index, shelf.clone())?;
+            let (engine, loaded) = open_checkpoint(span.clone(), snapshot_index, shelf.clone())?;
             let (engine, is_fresh) = engine.unzip();
             let durable = loaded.as_ref().filter(|_| is_fresh == Some(false)).map(Durable::of);
             log.check_from(durable.map_or(0, |durable| durable.index))?;
@@ -237,7 +245,7 @@ fn open_on(
             }
             Some(loaded)
         }
-        None => from_snapshot(&snapshots, span)?,
+        None => from_snapshot(&snapshots, &span)?,
     };
     data_dir.seal()?;
     let LoadedState { store, applied_state } =
@@ -282,14 +290,17 @@ fn go_on_with(
     awake: Awake,
     records: &Shelf,
     log: &Log,
-    span: Span,
+    span: &Span,
     snapshot_index: u64,
 ) -> Result<Option<Awake>, Error> {
     let Awake { loaded: LoadedState { store, applied_state }, followed: Followed { durable, .. }, is_still } = &awake;
     let applied = applied_state.log_id.map_or(0, |id| id.index);
     // openraft purges a log that ends before the state; the checkpoint may need it.
     let is_kept = applied <= span.last || applied <= durable.index;
-    let is_recent = !is_still || checkpoint::is_worth_replaying(log.bytes_behind(applied), store.sizes());
+    // Behind a state that is older than the snapshot, and a log that was purged, another snapshot would be owed.
+    let is_overtaken = snapshot_index > applied && span.purged > 0;
+    let is_recent =
+        !is_still || !is_overtaken && checkpoint::is_worth_replaying(log.bytes_behind(applied), store.sizes());
     if !is_kept || !is_recent || span.fits(applied_state).is_err() || span.is_superseded(applied_state, snapshot_index)
     {
         return Ok(None);
@@ -339,7 +350,7 @@ pub fn open_simulated(
     let first = engine();
     let reopen = Box::new(move |_| Ok(engine()));
     let opened = open_on(disk.clone(), &mut data_dir, options, metrics, reopen, |span, snapshot_index, shelf| {
-        let loaded = load_checkpoint(&*first, span, snapshot_index, shelf);
+        let loaded = load_checkpoint(&*first, &span, snapshot_index, shelf);
         let loaded = loaded.map_err(|error| Error::Recovery(error.to_string()))?;
         let fresh = loaded.is_none();
         Ok((Some((first, fresh)), loaded))
@@ -348,24 +359,35 @@ pub fn open_simulated(
 }
 
 /// The entries that the log speaks of.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct Span {
     purged: u64,
     last: u64,
+    /// Weak, for a thread that opens a damaged checkpoint may never end.
+    log: Weak<Log>,
 }
 
 impl Span {
     fn of(log: &Arc<Log>, recovered: &Recovered) -> Result<Self, Error> {
         // Only for its reading of the log ids; the node makes its own.
         let log_store = LogStore::new(log.clone(), recovered).map_err(|error| Error::Recovery(error.to_string()))?;
-        Ok(Self { purged: log_store.purged().map_or(0, |id| id.index), last: log_store.last_index() })
+        let purged = log_store.purged().map_or(0, |id| id.index);
+        Ok(Self { purged, last: log_store.last_index(), log: Arc::downgrade(log) })
+    }
+
+    /// Whether the log has an entry of a later term where a state has ended. Then it had lost its end, which a start that did not open the
+    /// checkpoint could not see, and has gone another way since.
+    fn has_left(&self, applied_state: &AppliedState) -> bool {
+        let (Some(applied), Some(log)) = (applied_state.log_id, self.log.upgrade()) else { return false };
+        let entries = log.read(applied.index, applied.index + 1, 1).unwrap_or_default();
+        entries.first().is_some_and(|entry| entry.index == applied.index && entry.term > applied.leader_id.term)
     }
 
     /// Whether a state at `applied_state` can be continued with this log.
     ///
     /// A member alone applies what its log holds durably, so a log that ends before is not the one it had. One of
     /// several may have applied what only the others held yet, or what came in a snapshot; it goes on behind that.
-    fn fits(self, applied_state: &AppliedState) -> Result<(), String> {
+    fn fits(&self, applied_state: &AppliedState) -> Result<(), String> {
         let applied = applied_state.log_id.map_or(0, |id| id.index);
         if applied < self.purged {
             return Err(format!("it ends at entry {applied}, the log begins behind entry {}", self.purged));
@@ -381,7 +403,7 @@ impl Span {
 
     /// Whether a snapshot that ends at entry `snapshot` was installed over a state at `applied_state`: it is ahead, and the log
     /// does not lead from one to the other. If it does, the snapshot is this member's own, and replaying is enough.
-    fn is_superseded(self, applied_state: &AppliedState, snapshot: u64) -> bool {
+    fn is_superseded(&self, applied_state: &AppliedState, snapshot: u64) -> bool {
         let applied = applied_state.log_id.map_or(0, |id| id.index);
         snapshot > applied && (applied < self.purged || self.last < snapshot)
     }
@@ -402,7 +424,7 @@ fn open_checkpoint(
     let dir = config.dir.clone();
     let (sender, loaded) = sync_channel(1);
     let opened = durable::open(config, move |engine| {
-        let loaded = match load_checkpoint(engine, span, snapshot_index, shelf) {
+        let loaded = match load_checkpoint(engine, &span, snapshot_index, shelf) {
             // The store is as good as before, and the start fails below.
             Err(error) if is_passing(&error) => Err(error),
             loaded => Ok(loaded.map_err(|error| error.to_string())?),
@@ -425,7 +447,7 @@ fn open_checkpoint(
 /// The state in an engine, if it can be continued with the log and no snapshot was installed over it.
 fn load_checkpoint(
     engine: &dyn Engine,
-    span: Span,
+    span: &Span,
     snapshot_index: u64,
     shelf: Option<Arc<Shelf>>,
 ) -> io::Result<Option<LoadedState>> {
@@ -436,6 +458,9 @@ fn load_checkpoint(
     }
     if let Some(loaded) = &loaded {
         span.fits(&loaded.applied_state).map_err(io::Error::other)?;
+        if span.has_left(&loaded.applied_state) {
+            return Err(io::Error::other("it has applied entries in whose place the log has others"));
+        }
     }
     Ok(loaded)
 }
@@ -451,7 +476,7 @@ pub fn engine_options(dir: &DataDir) -> durable::Options {
     }
 }
 
-fn from_snapshot(snapshots: &Snapshots, span: Span) -> Result<Option<LoadedState>, Error> {
+fn from_snapshot(snapshots: &Snapshots, span: &Span) -> Result<Option<LoadedState>, Error> {
     let Some(loaded) = snapshots.load()? else { return Ok(None) };
     span.fits(&loaded.applied_state).map_err(|reason| {
         let reasons = [vec![reason], snapshots.damage()].concat().join("; ");

@@ -372,7 +372,7 @@ async fn a_checkpoint_is_not_set_aside_for_what_the_machine_lacks() {
     let disk = SimDisk::new();
     let shelf = Arc::new(Shelf::open(Arc::new(disk.clone()), "/records".into()).unwrap());
     disk.set_faults(Faults { fail_open_after: Some(0), ..Faults::default() });
-    let span = Span { purged: 0, last: OLD };
+    let span = Span { purged: 0, last: OLD, log: Weak::new() };
     let refused = open_checkpoint(engine_options(&data_dir), span, 0, Some(shelf)).map(drop).unwrap_err();
     assert!(matches!(refused, Error::Checkpoint(_)), "{refused}");
     drop(data_dir);
@@ -520,9 +520,33 @@ async fn a_member_that_was_killed_goes_on_with_its_still_once() {
     }
 }
 
+/// With a still nobody saw that the log had lost its end, and the checkpoint came back in the place of what was written since.
+#[tokio::test]
+async fn a_checkpoint_is_not_gone_on_with_where_the_log_has_gone_another_way() {
+    let dir = member().await;
+    let opened = dir.open().unwrap();
+    let (done, durable) = sync_channel(1);
+    opened.log.truncate_after(Some(OLD - 3), Box::new(drop));
+    let entries = (OLD - 2..=OLD + 1).map(|index| LogEntry { index, term: 2, kind: BLANK, payload: Bytes::new() });
+    opened.log.append(entries.collect(), Box::new(move |result| done.send(result).unwrap()));
+    durable.recv().unwrap().unwrap();
+    drop(opened);
+    assert_eq!(dir.open().unwrap().applied_state.log_id, None, "all of the log is applied anew");
+}
+
+/// The others were removed behind the log's end, and came back with a checkpoint that was further.
+#[tokio::test]
+async fn the_last_member_of_a_cluster_does_not_go_on_with_a_still() {
+    let dir = member().await;
+    let _files = leave_still(&dir.open().unwrap(), OLD - 3);
+    let config = Config { data_dir: Some(dir.0.path().to_owned()), force_new_cluster: true, ..Config::for_test() };
+    let opened = open(&config, None, &Arc::new(Metrics::new(&config)), &Clock::system()).unwrap();
+    assert_eq!(opened.applied_state.log_id, applied_state(OLD).log_id);
+}
+
 #[tokio::test]
 async fn a_still_that_is_stale_or_damaged_is_not_gone_on_with() {
-    for case in ["purged", "ahead", "long log", "installed", "cut", "flipped", "file gone", "file cut"] {
+    for case in ["purged", "overtaken", "ahead", "long log", "installed", "cut", "flipped", "file gone", "file cut"] {
         let dir = member().await;
         let opened = dir.open().unwrap();
         let _files = leave_still(&opened, if case == "ahead" { OLD + 1 } else { OLD - 3 });
@@ -533,6 +557,12 @@ async fn a_still_that_is_stale_or_damaged_is_not_gone_on_with() {
         let open = |path: &Path| RealDisk.open(path, Open::Write).unwrap();
         match case {
             "purged" => purge(&opened.log, OLD - 2),
+            "overtaken" => {
+                let store = store_at(OLD);
+                let view = StateView { applied_state: applied_state(OLD), meta: store.meta(), view: store.view() };
+                opened.snapshots.save(&view).unwrap();
+                purge(&opened.log, OLD - 5);
+            }
             "long log" => {
                 let long = LogEntry { index: OLD + 1, term: 1, kind: BLANK, payload: vec![0; 5 << 20].into() };
                 opened.log.append(vec![long], Box::new(drop));
@@ -667,7 +697,7 @@ async fn a_damaged_snapshot_is_set_aside_when_the_rest_is_enough() {
 
 #[test]
 fn a_log_that_ends_too_early_is_a_fault_only_where_nobody_else_has_the_rest() {
-    let span = Span { purged: 5, last: 10 };
+    let span = Span { purged: 5, last: 10, log: Weak::new() };
     let alone = AppliedState { log_id: Some(log_id(1, 11)), ..AppliedState::default() };
     assert!(span.fits(&alone).is_err() && span.fits(&applied_state(11)).is_ok());
     assert!(
