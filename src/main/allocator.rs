@@ -3,6 +3,7 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use libmimalloc_sys::{mi_malloc, mi_zalloc};
 use mimalloc::MiMalloc;
 
 /// One block in so many stands for the others. Its address says which, so that whoever frees it finds out the same.
@@ -20,6 +21,13 @@ pub struct Counted;
 /// About what is allocated.
 pub fn allocated_bytes() -> usize {
     ALLOCATED_BYTES.load(Ordering::Relaxed)
+}
+
+/// Whether any block is aligned well enough. Asked for an alignment, even this, the allocator adds it to the length: what fills a size of
+/// its own exactly, as the leaves of the index do, takes the next one, up to a quarter more.
+#[inline]
+fn is_plain(layout: Layout) -> bool {
+    layout.align() <= align_of::<usize>()
 }
 
 /// What a block adds to the count.
@@ -78,7 +86,7 @@ unsafe impl GlobalAlloc for Counted {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as the caller has promised, here and below.
-        let block = unsafe { MiMalloc.alloc(layout) };
+        let block = unsafe { if is_plain(layout) { mi_malloc(layout.size()).cast() } else { MiMalloc.alloc(layout) } };
         count_in(block, layout.size());
         block
     }
@@ -86,7 +94,8 @@ unsafe impl GlobalAlloc for Counted {
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: see above.
-        let block = unsafe { MiMalloc.alloc_zeroed(layout) };
+        let block =
+            unsafe { if is_plain(layout) { mi_zalloc(layout.size()).cast() } else { MiMalloc.alloc_zeroed(layout) } };
         if layout.size() >= TABLE_BYTES_MIN && layout.align() > 1 && !block.is_null() {
             // SAFETY: nobody else has the block yet.
             unsafe { let_go(block, layout.size()) }
@@ -145,6 +154,17 @@ mod tests {
             assert!(table.iter().all(|number| *number == 0));
             table.fill(u64::MAX);
             std::hint::black_box(table);
+        }
+    }
+
+    #[test]
+    #[expect(unsafe_code, reason = "only the allocator knows how long its blocks are")]
+    fn a_block_of_one_of_the_allocators_sizes_takes_no_more() {
+        for bytes in [768, 1536, 5120] {
+            let blocks = vec![vec![1_u64; bytes / size_of::<u64>()]; 200];
+            // SAFETY: it has made them.
+            let taken = blocks.iter().map(|block| unsafe { libmimalloc_sys::mi_usable_size(block.as_ptr().cast()) });
+            assert_eq!(taken.max(), Some(bytes));
         }
     }
 
