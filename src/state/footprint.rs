@@ -61,6 +61,19 @@ mod tests {
         }
     }
 
+    /// Each key came before the last one of its leaf, which was split in halves that stayed so.
+    #[test]
+    fn keys_that_come_in_order_take_no_more_where_others_lie_behind_them() {
+        let bytes = |other: &str| {
+            let store = Store::new();
+            put(&store, other.to_owned());
+            (0..2000).for_each(|key| put(&store, format!("k{key:05}")));
+            store.footprint().index_bytes
+        };
+        let (last, between) = (bytes("a"), bytes("z"));
+        assert!(between < last + last / 20, "{last} at the end, {between} between others");
+    }
+
     /// A member that encrypts has all of its records there after a restart, and they were nobody's.
     #[test]
     fn records_that_lie_together_in_memory_are_counted_as_those_that_lie_alone() {

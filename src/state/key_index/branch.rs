@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use super::leaf::Half;
+use super::entries::moved;
+use super::leaf::{GROWTH, Half};
 use super::node::{Split, Subtree};
 use super::separators::Separators;
 use super::stats::{Bounds, Stats};
@@ -51,12 +52,16 @@ impl Branch {
     /// Puts the right half of child `at` beside it; moves the own right half out when there is one child too many.
     pub fn insert(&mut self, at: usize, split: Split) -> Option<Half<Self>> {
         self.separators = Arc::new(self.separators.with(at, &split.separator));
+        if self.children.len() == self.children.capacity() {
+            self.children.reserve_exact(GROWTH);
+        }
         self.children.insert(at + 1, split.right);
         if self.children.len() <= BRANCH_MAX {
             return None;
         }
         let middle = self.children.len() / 2;
         let children = self.children.split_off(middle);
+        self.children = moved(&mut self.children);
         let separator = self.separators.get(middle - 1).into();
         let right = Self { separators: Arc::new(self.separators.slice(middle..self.separators.len())), children };
         self.separators = Arc::new(self.separators.slice(0..middle - 1));

@@ -279,7 +279,7 @@ fn with_gap(bits: u64, at: usize) -> u64 {
 }
 
 /// The same items, with room for no others.
-fn moved<T>(items: &mut Vec<T>) -> Vec<T> {
+pub fn moved<T>(items: &mut Vec<T>) -> Vec<T> {
     let mut moved = Vec::with_capacity(items.len());
     moved.append(items);
     moved

@@ -18,8 +18,8 @@ const _: () = assert!(LEAF_MAX <= u64::BITS as usize, "a leaf has one bit for ea
 /// split it again.
 pub const MERGED_LEAF_MAX: usize = LEAF_MAX / 4 * 3;
 
-/// Entries by which a leaf's memory grows.
-const GROWTH: usize = 8;
+/// Entries, or children, by which a node's memory grows.
+pub const GROWTH: usize = 8;
 
 /// Among no more entries than these a version is sought by its revision.
 const SOUGHT_BY_REVISION_MAX: usize = LEAF_MAX / 4;
@@ -188,16 +188,18 @@ impl Leaf {
         self.entries.insert(at, version);
     }
 
-    /// Inserts into a full leaf; moves the right half out. Keys that come in order leave full leaves behind them.
+    /// Inserts into a full leaf; moves the right half out. Keys that come in order leave full leaves behind them, also where others lie
+    /// behind theirs: then it is split where they come.
     fn insert_and_split(&mut self, at: usize, version: Version) -> Half<Self> {
         let middle = self.entries.len() / 2;
         let mut right = Self::default();
         if at == self.entries.len() {
             right.insert(0, version);
         } else {
-            right = Self::new(self.entries.split_off(middle));
+            let is_in_order = at > middle && self.is_newest(at - 1);
+            right = Self::new(self.entries.split_off(if is_in_order { at } else { middle }));
             *self = Self::new(std::mem::take(&mut self.entries));
-            if at < middle {
+            if at < middle || is_in_order {
                 self.insert(at, version);
             } else {
                 right.insert(at - middle, version);
@@ -205,6 +207,12 @@ impl Leaf {
         }
         let separator = separator(self.last_key().unwrap_or_default(), right.entries.key(0)).into();
         (separator, right)
+    }
+
+    /// Whether no entry was written after the one at `at`.
+    fn is_newest(&self, at: usize) -> bool {
+        let revision = self.entries.get(at).newest().revision();
+        self.entries.iter().all(|entry| entry.newest().revision() <= revision)
     }
 
     /// Compacts every entry; see [`Versions::compact`].
