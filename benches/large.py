@@ -4,6 +4,7 @@
     benches/large.py                                  1, 3 and 8 GB of values on a member that may have 2 GB of memory
     benches/large.py --gigabytes 1 3 --memory 0.5     the same, smaller
     benches/large.py --gigabytes 30 --skip snapshot --skip compaction --skip laggard      without what takes long
+    benches/large.py --gigabytes 10 20 --only reads --last restart        a part at the largest size alone
     benches/large.py --server etcd                    etcd 3.7.3 in its place
     benches/large.py --draw                           measures nothing: table and plot of all kept runs, the newest figure of each kind
 
@@ -37,8 +38,9 @@ EVENTS = 200_000
 # As `watch` prints them; lines cannot be counted, for values have line ends of their own.
 EVENT_START = b"PUT\n/"
 PROGRESS_SECONDS = 15
+QUIET_SECONDS_PER_GIGABYTE = 1
 FEW = ["--clients", "16", "--conns", "4"]
-PARTS = ["reads", "puts", "watch", "snapshot", "laggard", "compaction", "restart"]
+PARTS = ["reads", "puts", "watch", "snapshot", "laggard", "compaction", "restart", "kill"]
 PLOTTED = ["get p50, ms", "get p99, ms", "page of 500 p50, ms", "put p99, ms", "restart to first answer, s",
            "… CPU s a million keys", "resident, not from files, MB", "laggard: has it all, s"]
 
@@ -205,6 +207,14 @@ class Step:
         self.figures["… CPU s a million keys"] = memory.cpu_seconds(self.member.process.pid) / (self.gigabytes * KEYS_PER_GIGABYTE / 1e6)
         self.latency("get after a restart", self.run("get", *FEW), "p50", "p99")
 
+    def kill(self) -> None:
+        """Of a member that has been quiet for a while."""
+        time.sleep(QUIET_SECONDS_PER_GIGABYTE * self.gigabytes + self.options.seconds)
+        self.member.kill()
+        begun = time.monotonic()
+        self.member.start(self.options.load)
+        self.figures["the same after kill -9 of a quiet member, s"] = time.monotonic() - begun
+
     def measure(self, parts: list[str]) -> None:
         self.fill()
         for part in parts:
@@ -256,14 +266,14 @@ def kept(options: argparse.Namespace) -> Sizes:
 def measure(options: argparse.Namespace, sizes: Sizes) -> None:
     options.load, options.kelson = compare.load_binary(options), compare.kelson_binary(options)
     binary = options.kelson if options.server == "kelson" else compare.etcd_binary()
-    parts = [part for part in PARTS if part in (options.only or PARTS) and part not in options.skip]
+    parts = [part for part in PARTS if part in (options.only or PARTS) and part not in options.skip + options.last]
     about = compare.surroundings(binary) | {"command": sys.argv[1:]}
     with compare.scratch(options, "large") as directory, member_within(options, "bench", binary, directory) as member:
         member.start(options.load)
         for size in sorted(options.gigabytes):
             step = Step(options, member, size, max(sizes, default=0))
             try:
-                step.measure(parts)
+                step.measure(parts + options.last * (size == max(options.gigabytes)))
             finally:
                 sizes[size] = step.figures
                 compare.keep_run(options, "large", about, server=options.server, memory_gigabytes=options.memory, sizes=sizes)
@@ -277,6 +287,7 @@ def main() -> None:
     parser.add_argument("--flag", action="append", default=[], help="one more for the members, as --flag=--name=value")
     parser.add_argument("--only", action="append", choices=PARTS, help="a part besides filling; may be given several times")
     parser.add_argument("--skip", action="append", choices=PARTS, default=[], help="not this part")
+    parser.add_argument("--last", action="append", choices=PARTS, default=[], help="this part at the largest size alone, behind the others")
     parser.add_argument("--seconds", type=float, default=5, help="length of a run of reads or puts; three of them follow the filling (5)")
     parser.add_argument("--draw", type=Path, nargs="*", metavar="RUN", help="only table and plot, of these kept runs or of all")
     options = parser.parse_args()
