@@ -320,20 +320,24 @@ fn read(shelf: &Shelf, file: Arc<dyn File>, is_still: bool) -> io::Result<Awake>
     let meta = Meta::decode(&header.meta).map_err(io::Error::other)?;
     // What was written is there then, synced or not; other damage is seen when somebody first reads.
     let is_whole = header.life.is_some() && header.life == shelf.life();
-    let mut found = Vec::with_capacity(header.files.len());
-    for VolumeFile { number, crc } in header.files {
-        let Some(number) = number else {
-            found.push(shelf.put_unsynced(&parts.next()?)?);
-            continue;
-        };
+    let take = |number, crc| {
         let bytes = shelf.take(Left { number, crc })?;
         if !is_whole {
             paging::call_for(&bytes);
         }
-        if !is_whole && crc32fast::hash(&bytes) != crc {
-            return Err(io::Error::other(format!("file {number} has lost something")));
+        match is_whole || crc32fast::hash(&bytes) == crc {
+            true => Ok(bytes),
+            false => Err(io::Error::other(format!("file {number} has lost something"))),
         }
-        found.push(bytes);
+    };
+    // Before any file is made, which might get the number of one that has gone.
+    let taken = header.files.iter().map(|file| file.number.map(|number| take(number, file.crc)).transpose());
+    let mut found = Vec::with_capacity(header.files.len());
+    for taken in taken.collect::<io::Result<Vec<_>>>()? {
+        found.push(match taken {
+            Some(bytes) => bytes,
+            None => shelf.put_unsynced(&parts.next()?)?,
+        });
     }
     let mut failed = None;
     let store = Store::awake(meta, found, &mut || parts.next().map_err(|error| failed = Some(error)).ok());

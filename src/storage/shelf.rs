@@ -32,8 +32,6 @@ type Syncing = fn(&dyn File) -> io::Result<()>;
 /// Where such files are made.
 pub struct Shelf {
     place: Arc<Place>,
-    /// Number of the first file that this process makes.
-    first: u64,
     made: AtomicU64,
     // Guards what was given out, by the address where it lies; held to add one, and to go through all.
     files: Mutex<BTreeMap<usize, Weak<Shelved>>>,
@@ -149,11 +147,11 @@ impl Shelf {
         disk.create_dir_all(&dir)?;
         let found: BTreeSet<String> = disk.read_dir(&dir)?.into_iter().collect();
         // Whoever still holds a file of theirs, in this process, may remove its name later.
-        let first = found.iter().filter_map(|name| name.parse::<u64>().ok()).max().map_or(0, |last| last + 1);
+        let made = found.iter().filter_map(|name| name.parse::<u64>().ok()).max().map_or(0, |last| last + 1);
         let place = Arc::new(Place { disk, dir, is_damaged: AtomicBool::new(false) });
         let (files, was_crowded, advising) = Default::default();
-        let (made, found) = (AtomicU64::new(first), Mutex::new(found));
-        Ok(Self { place, first, made, files, found, was_crowded, advising })
+        let (made, found) = (AtomicU64::new(made), Mutex::new(found));
+        Ok(Self { place, made, files, found, was_crowded, advising })
     }
 
     /// Removes what an earlier process left and nobody took. What lies beside the files says what to make of them, and not even a
@@ -344,10 +342,6 @@ impl Shelf {
     /// The file system's.
     pub fn take(&self, left: Left) -> io::Result<Bytes> {
         let Left { number, crc } = left;
-        if number >= self.first {
-            // It had gone, and what has its name now is this process's.
-            return Err(io::ErrorKind::NotFound.into());
-        }
         let map = self.place.disk.open(&self.place.path(number), Open::Read)?.map()?;
         self.found.lock().remove(&number.to_string());
         Ok(self.hold(map, Some((self.place.clone(), number)), crc))
@@ -545,14 +539,12 @@ mod tests {
 
     #[test]
     fn what_is_held_is_compared_with_what_was_put_there() {
-        let disk = Arc::new(SimDisk::new());
-        let left = Shelf::open(disk.clone(), "/shelf".into()).unwrap().leave(&[9; 5000]).unwrap();
-        let shelf = Shelf::open(disk, "/shelf".into()).unwrap();
+        let shelf = Shelf::open(Arc::new(SimDisk::new()), "/shelf".into()).unwrap();
         let whole = shelf.put(&[7; 9000]).unwrap();
-        assert!(shelf.take(Left { number: left.number + 1, ..left }).is_err(), "that one is nobody's who came before");
         drop(shelf.put(&[8; 9000]).unwrap());
         let checked = || -> Vec<io::Result<u64>> { shelf.held().iter().map(Held::check).collect() };
         assert!(checked().into_iter().all(|checked| checked.is_ok_and(|bytes| [0, 9000].contains(&bytes))));
+        let left = shelf.leave(&[9; 5000]).unwrap();
         let damaged = shelf.take(Left { crc: left.crc ^ 1, ..left }).unwrap();
         assert_eq!(checked().iter().filter(|checked| checked.is_err()).count(), 1);
         drop((whole, damaged));
