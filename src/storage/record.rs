@@ -36,8 +36,7 @@
 //!
 //! A page of records is written to its place once, when it is full. Until then its beginning is written whole with each
 //! batch, to one stub and the other in turn. So a write that a power cut leaves as garbage damages nothing that was
-//! synced, however large the disk's own sectors are: neither its pages nor its stub held any of that. Where little is left of
-//! a page, a record of kind Durable fills it up, and no stub is written.
+//! synced, however large the disk's own sectors are: neither its pages nor its stub held any of that.
 //!
 //! A position is `segment << 32 | offset`: ordered along the stream, and it names the file by itself.
 

@@ -35,11 +35,6 @@ const PREPARE_AT_ONE_IN: u64 = 4;
 /// each sync a commit of the file system's journal, of 12 to 16 KiB; zeroes cost as many bytes as are written later.
 const FILL_SYNC_BYTES_MAX: u64 = 32 << 10;
 
-/// The rest of a page is left unused if it is no more than this part of what a sync writes, …
-const UNUSED_ONE_IN: usize = 8;
-/// … or if as much again would not fit there, and it is no more than this.
-const UNUSED_BYTES_MAX: usize = PAGE_BYTES / UNUSED_ONE_IN;
-
 /// Starts a log in an empty directory; durable on return.
 pub(super) fn create(disk: &dyn Disk, dir: &Path, options: &LogOptions) -> io::Result<()> {
     // Only reserved, so that a first start does not wait for zeroes to be written.
@@ -225,13 +220,12 @@ impl Writer {
         if let Some(cipher) = &self.options.cipher {
             self.key = cipher.current();
         }
-        let (batch, began) = (std::mem::take(&mut self.batch), self.end());
+        let batch = std::mem::take(&mut self.batch);
         let purged = self.stream.purged.as_ref().map(|(index, _)| *index);
         let encoded = batch.iter().try_for_each(|queued| self.put_request(&queued.request));
         self.batch = batch;
         encoded?;
         self.put_committed()?;
-        self.fill_page(began);
         self.write_out()?;
         if !self.buffer.is_empty() {
             self.write_stub()?;
@@ -307,17 +301,6 @@ impl Writer {
         self.put(&Record::plain(Kind::Committed, &committed))?;
         self.stream.committed = Some(committed);
         Ok(())
-    }
-
-    /// Fills the last page up where that wastes little, by what was put since `began`. Full pages and a stub are two writes, each of
-    /// which waits for the disk; full pages alone are one.
-    fn fill_page(&mut self, began: Position) {
-        let bytes = (self.end().0 - began.max(Position::new(self.segment.number(), FIRST_OFFSET)).0) as usize;
-        let rest = self.buffer.len().next_multiple_of(PAGE_BYTES) - self.buffer.len();
-        if rest > 0 && rest <= (bytes / UNUSED_ONE_IN).max(bytes.min(UNUSED_BYTES_MAX)) {
-            // No record ends so near to a page's end that a header would not fit.
-            self.encode(&Record::plain(Kind::Durable, &[0; PAGE_BYTES][RECORD_HEADER_BYTES..rest]));
-        }
     }
 
     /// Writes down what is durable, and the newest hint.

@@ -53,31 +53,6 @@ fn assert_damaged(error: &Error, number: u32, within: std::ops::RangeInclusive<u
 }
 
 #[test]
-fn a_page_of_which_little_is_left_is_filled_up_and_needs_no_stub() {
-    let cases: [(&[usize], bool); 6] = [
-        (&[100], false),
-        (&[3_000], false),
-        (&[3_600], true),
-        (&[10_400], false),
-        (&[11_000], true),
-        (&[3_000, 300, 300], true),
-    ];
-    for (lengths, is_filled) in cases {
-        let disk = new_disk();
-        let (log, _) = open_with(&disk, LogOptions { segment_bytes: 64 << 10, ..options() }).unwrap();
-        let entries: Vec<_> = lengths.iter().zip(0..).map(|(bytes, index)| entry(index, 1, *bytes)).collect();
-        entries.iter().for_each(|entry| append(&log, vec![entry.clone()]).unwrap());
-        let (kind, place) = all_records(&disk, 1).pop().unwrap();
-        assert_eq!(kind, if is_filled { Kind::Durable } else { Kind::Entry }, "{lengths:?}");
-        let is_in_stub = stubs(&disk, 1).1.iter().any(|stub| stub.end as u64 >= place.end);
-        assert_eq!(is_in_stub, !is_filled, "{lengths:?}");
-        disk.crash(0.0, 0);
-        drop(log);
-        assert_eq!(all_entries(&open(&disk).0), entries);
-    }
-}
-
-#[test]
 fn a_flipped_bit_in_any_acknowledged_record_is_refused_with_its_place() {
     let (disk, state, entries) = written();
     let mut refused = 0;
