@@ -196,7 +196,7 @@ impl Leaf {
         if at == self.entries.len() {
             right.insert(0, version);
         } else {
-            let is_in_order = at > middle && self.is_newest(at - 1);
+            let is_in_order = at > middle && self.came_last(at - 1);
             right = Self::new(self.entries.split_off(if is_in_order { at } else { middle }));
             *self = Self::new(std::mem::take(&mut self.entries));
             if at < middle || is_in_order {
@@ -209,10 +209,11 @@ impl Leaf {
         (separator, right)
     }
 
-    /// Whether no entry was written after the one at `at`.
-    fn is_newest(&self, at: usize) -> bool {
-        let revision = self.entries.get(at).newest().revision();
-        self.entries.iter().all(|entry| entry.newest().revision() <= revision)
+    /// Whether the key at `at` was created by the last write here. One that is written again and again says nothing of those behind it.
+    fn came_last(&self, at: usize) -> bool {
+        let newest = self.entries.get(at).newest();
+        self.entries.iter().all(|entry| entry.newest().revision() <= newest.revision())
+            && newest.record().version() == 1
     }
 
     /// Compacts every entry; see [`Versions::compact`].
