@@ -713,9 +713,9 @@ struct Writer {
     replacements: u64,
     /// Dropped from memory by compaction, still in the engine.
     dropped: Vec<(Revision, bool)>,
-    stills: Stills,
     /// What they were long, as far as this process has seen them.
     dropped_bytes: u64,
+    stills: Stills,
     /// Volumes with what is still read from the heap, where the newest history stays; in order, and without gaps.
     waiting: VecDeque<Volume>,
     batch: WriteBatch,
@@ -810,7 +810,7 @@ impl Writer {
         let Some(engine) = self.engine.as_deref_mut().filter(|_| !self.dropped.is_empty()) else { return Ok(()) };
         // The oldest last, which go first; in order, so that neighbours are written once.
         self.dropped.sort_unstable_by_key(|(revision, _)| std::cmp::Reverse(*revision));
-        let mean_bytes = std::mem::take(&mut self.dropped_bytes) / self.dropped.len() as u64;
+        let mean_bytes = self.dropped_bytes / self.dropped.len() as u64;
         let at_once = (DROPPED_BYTES_AT_ONCE / mean_bytes.max(1)).clamp(1, DROPPED_AT_ONCE as u64) as usize;
         while !self.dropped.is_empty() && !inner.requests.lock().close {
             let left = self.dropped.len().saturating_sub(at_once);
@@ -825,6 +825,7 @@ impl Writer {
             write_out(engine, &mut self.pages, &mut self.batch)?;
             engine.flush()?;
             self.dropped.truncate(left);
+            self.dropped_bytes = mean_bytes * left as u64;
             engine.relieve(DROPPED_BYTES_AT_ONCE)?;
         }
         if !self.dropped.is_empty() {
