@@ -334,7 +334,11 @@ fn replay(files: &Files) -> Vec<State> {
                 }
                 Kind::Vote => recovered.vote = Some(payload()),
                 Kind::Committed => recovered.committed = Some(payload()),
-                Kind::Truncate => entries.retain(|entry| entry.index < record.index),
+                Kind::Truncate => {
+                    entries.retain(|entry| entry.index < record.index);
+                    // The file before is gone if all that it had beyond the purge was void.
+                    recovered.first_index = recovered.first_index.min(record.index);
+                }
                 Kind::Purge => {
                     entries.retain(|entry| entry.index > record.index);
                     recovered.purged = Some(payload());
