@@ -62,6 +62,7 @@ pub mod reserve;
 #[doc(hidden)]
 pub mod rpc;
 mod server;
+mod shares;
 #[doc(hidden)]
 pub mod state;
 #[doc(hidden)]

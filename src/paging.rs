@@ -3,9 +3,10 @@
 //!
 //! Called by `proto`, for records that lie in a mapped file, and by all who read them. As long as everything fits, nobody asks.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use rustix::param::page_size;
@@ -18,12 +19,26 @@ const PAGES: usize = 64;
 const CALLED_BYTES: usize = 128 << 10;
 /// What other files, and what is no file, leave of the memory for those that are mapped: so many thirds.
 const THIRDS: u64 = 2;
+/// What one look brings, with the pages around it.
+const WINDOW_BYTES: usize = 64 << 10;
+/// After so many of these the system is asked what the process has, …
+const WINDOWS_MAX: usize = 32;
+/// … and again after so many files were given back, …
+const TRIMMED_AT_ONCE: usize = 4;
+/// … and no reader gives back more than these, in less than a millisecond.
+const TRIMMED_FILES_MAX: usize = 64;
 
 /// What the process may have; without a server nobody says so, and it is enough.
 static MEMORY_BYTES: AtomicU64 = AtomicU64::new(u64::MAX);
 /// What records may take of it, if that is less than their thirds.
 static HOT_BYTES_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
 static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
+/// See [`set_resident_bytes_max`].
+static RESIDENT_BYTES_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
+/// Looked at since the system was last asked.
+static WINDOWS: AtomicUsize = AtomicUsize::new(0);
+/// Where the file begins whose turn it was last.
+static TRIMMED: AtomicUsize = AtomicUsize::new(0);
 /// As of the last [`judge`].
 static IS_CROWDED: AtomicBool = AtomicBool::new(false);
 /// Never 0, which is the age of what was never compared.
@@ -33,6 +48,11 @@ static AGE: AtomicU32 = AtomicU32::new(1);
 static FILES: Mutex<BTreeMap<usize, Forget>> = Mutex::new(BTreeMap::new());
 // The same for those whose owners want to hear of damage.
 static OWNERS: Mutex<BTreeMap<usize, Condemn>> = Mutex::new(BTreeMap::new());
+
+thread_local! {
+    /// In which this thread's last look ended.
+    static LAST_WINDOW: Cell<usize> = const { Cell::new(0) };
+}
 
 /// Gives back the memory of a file's pages, which the next look brings again. It keeps the file mapped where it is.
 pub type Forget = Arc<dyn Fn() + Send + Sync>;
@@ -50,6 +70,8 @@ pub struct Mapped {
 impl Mapped {
     /// The file that lies in these bytes.
     pub fn new(bytes: &[u8], forget: Forget) -> Self {
+        // A start reads many files through, each when it has mapped it.
+        note_look(bytes);
         let (address, bytes) = (bytes.as_ptr().addr(), bytes.len() as u64);
         MAPPED_BYTES.fetch_add(bytes, Ordering::Relaxed);
         FILES.lock().insert(address, forget);
@@ -143,10 +165,70 @@ pub fn is_crowded() -> bool {
     IS_CROWDED.load(Ordering::Relaxed)
 }
 
-/// Bytes of mapped files, the program's among them, that count as this process's memory now; `None` where nobody tells.
-pub fn resident_bytes() -> Option<u64> {
-    let pages: u64 = std::fs::read_to_string("/proc/self/statm").ok()?.split(' ').nth(2)?.parse().ok()?;
-    Some(pages * page_size() as u64)
+/// What counts as this process's memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Resident {
+    /// What the system cannot take back.
+    pub own_bytes: u64,
+    /// Of mapped files, the program's among them.
+    pub file_bytes: u64,
+}
+
+impl Resident {
+    /// `None` where nobody tells.
+    pub fn now() -> Option<Self> {
+        Self::of(&std::fs::read_to_string("/proc/self/statm").ok()?)
+    }
+
+    fn of(statm: &str) -> Option<Self> {
+        let mut fields = statm.split(' ').skip(1).map(|pages| Some(pages.parse::<u64>().ok()? * page_size() as u64));
+        let (all_bytes, file_bytes) = (fields.next()??, fields.next()??);
+        Some(Self { own_bytes: all_bytes.saturating_sub(file_bytes), file_bytes })
+    }
+}
+
+/// Says beyond how much resident memory pages of files are given back; `u64::MAX` where the system sees to that.
+pub fn set_resident_bytes_max(bytes: u64) {
+    RESIDENT_BYTES_MAX.store(bytes, Ordering::Relaxed);
+}
+
+/// Notes a look at bytes of a file, which may bring their pages. Whoever brings pages makes room for them himself, a few files at a time:
+/// a list brings a gigabyte a second, and anybody else would come too late.
+#[inline]
+pub fn note_look(bytes: &[u8]) {
+    if RESIDENT_BYTES_MAX.load(Ordering::Relaxed) == u64::MAX {
+        return;
+    }
+    let start = bytes.as_ptr().addr();
+    let (first, last) = (start / WINDOW_BYTES, (start + bytes.len()) / WINDOW_BYTES);
+    let new = last - first + usize::from(LAST_WINDOW.replace(last) != first);
+    if new > 0 && WINDOWS.fetch_add(new, Ordering::Relaxed) + new >= WINDOWS_MAX {
+        WINDOWS.store(0, Ordering::Relaxed);
+        trim(TRIMMED_FILES_MAX);
+    }
+}
+
+/// Gives back the pages of at most so many files, each in its turn, while the process has more than it [may](set_resident_bytes_max).
+pub fn trim(files_max: usize) {
+    let bytes_max = RESIDENT_BYTES_MAX.load(Ordering::Relaxed);
+    let is_over = || Resident::now().is_some_and(|now| now.own_bytes + now.file_bytes > bytes_max);
+    if bytes_max == u64::MAX {
+        return;
+    }
+    let files = FILES.lock().len().min(files_max);
+    for file in 0..files {
+        if file % TRIMMED_AT_ONCE == 0 && !is_over() {
+            return;
+        }
+        let next = {
+            let files = FILES.lock();
+            let next = files.range(TRIMMED.load(Ordering::Relaxed) + 1..).next().or(files.first_key_value());
+            let Some((address, forget)) = next else { return };
+            TRIMMED.store(*address, Ordering::Relaxed);
+            forget.clone()
+        };
+        next();
+    }
 }
 
 /// Whether bytes can be read without waiting for a disk; not, where the system does not tell.
@@ -195,6 +277,14 @@ fn pages(bytes: &[u8]) -> (usize, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_is_resident_is_read_from_the_kernels_page() {
+        let page = page_size() as u64;
+        let expected = Resident { own_bytes: 1000 * page, file_bytes: 200 * page };
+        assert_eq!(Resident::of("5000 1200 200 3 0 900 0\n"), Some(expected));
+        assert_eq!(Resident::of("5000"), None);
+    }
 
     #[test]
     fn what_was_written_just_now_is_here() {

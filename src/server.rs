@@ -74,9 +74,10 @@ use crate::raft::peers::{self, Dial, Io, Links};
 use crate::raft::snapshot::Snapshots;
 use crate::raft::types::MemberInfo;
 use crate::raft::{self, Node};
-use crate::reserve::memory::limit_bytes;
+use crate::reserve::memory::set_limit;
 use crate::rpc::access::jwt;
 use crate::rpc::access::token::Tokens;
+use crate::shares;
 use crate::state::{Command, Store};
 use crate::storage::data_dir::DataDir;
 use crate::storage::etcd_file::SnapshotReader;
@@ -104,8 +105,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long whoever ends a member waits for those who still write its files.
 const WRITERS_TIMEOUT: Duration = Duration::from_secs(10);
-/// See [`history_bytes`]: more than this is never of use.
-const HISTORY_BYTES_MAX: usize = 512 << 20;
 
 /// Parts of a member that only tests and drills change.
 pub(crate) struct Plumbing {
@@ -370,7 +369,7 @@ impl Server {
         announce::starting(&config, is_initialized);
         let tokens = Tokens::open(&config, clock.clone())?;
         let metrics = Arc::new(Metrics::new(&config));
-        paging::set_memory(limit_bytes(config.memory_limit_bytes));
+        set_limit(config.memory_limit_bytes);
         paging::set_hot_bytes_max(if config.hot_bytes == 0 { u64::MAX } else { config.hot_bytes });
         let open = || {
             let (config, metrics, clock) = (config.clone(), metrics.clone(), clock.clone());
@@ -698,13 +697,8 @@ fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>, put
         cluster_token: config.initial_cluster_token.clone(),
         warning_apply_duration: config.warning_apply_duration,
         quota_bytes: config.quota_backend_bytes,
-        history_bytes: puts_away.then(|| history_bytes(limit_bytes(config.memory_limit_bytes))),
+        history_bytes: puts_away.then(|| shares::HISTORY.bytes()),
     }
-}
-
-/// How much of a process's memory is for changes that the checkpoint has not put away yet.
-fn history_bytes(limit_bytes: u64) -> usize {
-    usize::try_from(limit_bytes / 8).unwrap_or(usize::MAX).min(HISTORY_BYTES_MAX)
 }
 
 fn draw_origin() -> Result<u64, Error> {

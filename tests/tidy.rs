@@ -22,7 +22,7 @@ const ORDER: [&[&str]; 17] = [
     &["cipher"],
     &["client", "clock", "blocking", "dns"],
     &["config"],
-    &["proto"],
+    &["proto", "shares"],
     &["mutants", "paging"],
 ];
 

@@ -83,6 +83,7 @@ impl Block {
     #[cold]
     #[inline(never)]
     fn compare(&self, sums: &Sums, place: Range<usize>) {
+        paging::note_look(&self.bytes[place.clone()]);
         // In this order: the age that begins with a crowd is known after the crowd.
         let (age, lasts) = (paging::age(), !paging::is_crowded());
         if let Err(at) = sums.compare(&self.bytes, &place, age, lasts) {

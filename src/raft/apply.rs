@@ -16,19 +16,18 @@ use super::shelving;
 use super::snapshot::{Snapshot, SnapshotBuilder, SnapshotFile, Snapshots};
 use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::mutants::{Mutant, planted};
-use crate::paging;
 use crate::proto::Record;
 use crate::state::Command;
+use crate::{paging, shares};
 
 /// An entry with more work than this (see [`Store::work`]) does not run beside heartbeats: some milliseconds.
 const WORK_IN_PLACE_MAX: u64 = 5000;
 /// The same where each key may have to come from a disk.
 const FAR_WORK_IN_PLACE_MAX: u64 = 100;
 
-/// An entry waits so long where the history on the heap is twice what writes wait for, and at least so much. It is applied then whatever
+/// An entry waits so long where the history on the heap is twice what writes wait for, and at least its share. It is applied then whatever
 /// the checkpoint has done: it may be the compaction that makes room.
 const PAUSE: Duration = Duration::from_millis(100);
-const PAUSED_BYTES_MIN: usize = 64 << 20;
 
 /// The state machine that openraft drives.
 pub struct StateMachine {
@@ -56,7 +55,7 @@ impl StateMachine {
         let Some(most) = self.history_bytes else { return false };
         let heap_bytes = self.replica.store.history_heap_bytes();
         let spare_bytes = self.replica.spare_bytes.load(Ordering::Relaxed);
-        heap_bytes >= PAUSED_BYTES_MIN
+        heap_bytes >= shares::PAUSED_HISTORY.bytes()
             && heap_bytes / 2 >= shelving::history_bytes(most, heap_bytes, spare_bytes)
             && self.checkpoint.trouble().is_none()
     }

@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::error::Error;
 use super::types::{PROPOSAL_HEADER_BYTES, Proposal};
+use crate::shares;
 use crate::state::{Applied, Command};
 
 /// A batch is closed when it has grown past this; one larger command makes a batch of its own.
@@ -31,9 +32,7 @@ const BATCH_WORK_MAX: u64 = 5000;
 const SHORT_WORK_MAX: u64 = 300;
 /// The longest time that commands with much work leave to others between two turns.
 const REST_MAX: Duration = Duration::from_secs(1);
-/// Bytes that may wait, proposed or not, before [`Error::TooManyRequests`].
-const WAITING_BYTES_MAX: usize = 256 << 20;
-/// Commands that may wait.
+/// Commands that may wait, proposed or not, before [`Error::TooManyRequests`]; their bytes have a [share](shares::WAITING).
 const WAITING_COMMANDS_MAX: usize = 1 << 20;
 
 /// Work that may wait (see [`crate::state::Store::work`]): half a minute or so, during which every member applies nothing else.
@@ -133,7 +132,7 @@ impl Batcher {
     /// # Errors
     /// [`Error::TooManyRequests`] or [`Error::Stopped`]; then nothing was proposed.
     pub fn add(&self, command: &Command, work: u64) -> Result<oneshot::Receiver<Result<Applied, Error>>, Error> {
-        if self.waiting_bytes.load(Ordering::Relaxed) > WAITING_BYTES_MAX
+        if self.waiting_bytes.load(Ordering::Relaxed) > shares::WAITING.bytes()
             || self.waiting_commands.load(Ordering::Relaxed) > WAITING_COMMANDS_MAX
             || self.waiting_work.load(Ordering::Relaxed).saturating_add(work) > WAITING_WORK_MAX
         {

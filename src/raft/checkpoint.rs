@@ -44,11 +44,11 @@ use super::shelving::{self, Meanwhile, heap_bytes, volume_bytes};
 use crate::blocking::{Bell, Loop, SECOND_NICE, give_way, tidy};
 use crate::config::CompactionPauses;
 use crate::mutants::{Mutant, planted};
-use crate::paging;
 use crate::state::meta::Meta;
 use crate::state::{Footprint, Packing, Placed, Revision, SharedBatch, Store, Use, View, Volume};
 use crate::storage::engine::{self, Engine, PageKey, WriteBatch};
 use crate::storage::shelf::{Held, Shelf};
+use crate::{paging, shares};
 
 pub use self::load::load;
 use self::page::DirtyPages;
@@ -76,9 +76,8 @@ const CHUNK_BYTES: usize = 4 << 20;
 const HANDED_BYTES: usize = if cfg!(test) { 1 << 10 } else { 128 << 10 };
 /// Keys visited by one slice of compaction; bounds the time the state is locked.
 const COMPACT_KEYS: usize = 512;
-/// Records that a rebuild compares with the engine at a time, and about their bytes.
+/// Records that a rebuild compares with the engine at a time; their bytes are about its [share](shares::CHECKPOINT).
 const REBUILT_RECORDS: usize = if cfg!(test) { 8 } else { 1 << 16 };
-const REBUILT_BYTES: usize = 32 << 20;
 /// Keys that a rebuild takes out of the engine at a time.
 const STALE_KEYS: usize = 1 << 16;
 /// Records that are taken out of the engine between two flushes. Few in tests, so that these take several.
@@ -92,9 +91,7 @@ const COMPACT_SLICES_MAX: usize = 2048;
 
 /// What is new, in long records, is worth a file of its own in the engine if it is this part of a volume.
 const FILE_ONE_IN: usize = 4;
-/// The engine may hold so much in memory of what was written and read, …
-const HELD_BYTES_MAX: u64 = 32 << 20;
-/// … and after a while no more than this.
+/// The engine may hold its [share](shares::CHECKPOINT) of what was written and read, and after a while no more than this.
 const HELD_LONG_BYTES_MAX: u64 = 4 << 20;
 /// How many intervals that is, and how soon it is looked at after the start, which reads everything.
 const GIVE_BACK_INTERVALS: u32 = 10;
@@ -811,7 +808,8 @@ impl Writer {
         // The oldest last, which go first; in order, so that neighbours are written once.
         self.dropped.sort_unstable_by_key(|(revision, _)| std::cmp::Reverse(*revision));
         let mean_bytes = self.dropped_bytes / self.dropped.len() as u64;
-        let at_once = (DROPPED_BYTES_AT_ONCE / mean_bytes.max(1)).clamp(1, DROPPED_AT_ONCE as u64) as usize;
+        let bytes_at_once = DROPPED_BYTES_AT_ONCE.min(held_bytes_max());
+        let at_once = (bytes_at_once / mean_bytes.max(1)).clamp(1, DROPPED_AT_ONCE as u64) as usize;
         while !self.dropped.is_empty() && !inner.requests.lock().close {
             let left = self.dropped.len().saturating_sub(at_once);
             for &dropped in self.dropped[left..].iter().rev() {
@@ -826,7 +824,7 @@ impl Writer {
             engine.flush()?;
             self.dropped.truncate(left);
             self.dropped_bytes = mean_bytes * left as u64;
-            engine.relieve(DROPPED_BYTES_AT_ONCE)?;
+            engine.relieve(bytes_at_once)?;
         }
         if !self.dropped.is_empty() {
             return Ok(());
@@ -1017,7 +1015,7 @@ impl Writer {
             self.batch.put(&engine::meta_key(APPLIED_STATE_KEY), &goal.applied_state.encode());
             engine.write(&self.batch)?;
         }
-        engine.relieve(HELD_BYTES_MAX)?;
+        engine.relieve(held_bytes_max())?;
         self.rebuild = false;
         engine.size_on_disk().map(Some)
     }
@@ -1241,7 +1239,7 @@ fn rebuild(
         let (mut part, mut bytes) = (Vec::<Placed<'_>>::new(), 0);
         // Pages are not parted.
         while let Some(record) = records.next_if(|(revision, ..)| {
-            part.len() < REBUILT_RECORDS && bytes < REBUILT_BYTES
+            part.len() < REBUILT_RECORDS && bytes < shares::CHECKPOINT.bytes()
                 || part.last().is_some_and(|(last, ..)| PageKey::of(last.main) == PageKey::of(revision.main))
         }) {
             bytes += record.2.size();
@@ -1252,7 +1250,7 @@ fn rebuild(
         };
         let to = PageKey::of(next.main).least_key();
         rebuild_part(engine, batch, &part, std::mem::replace(&mut from, to.to_vec()), &to)?;
-        engine.relieve(HELD_BYTES_MAX)?;
+        engine.relieve(held_bytes_max())?;
         note(bytes);
     }
 }
@@ -1300,10 +1298,15 @@ fn rebuild_part(
         if batch.bytes() >= CHUNK_BYTES {
             engine.write(batch)?;
             batch.clear();
-            engine.relieve(HELD_BYTES_MAX)?;
+            engine.relieve(held_bytes_max())?;
         }
     }
     Ok(())
+}
+
+/// What the engine may hold in memory.
+fn held_bytes_max() -> u64 {
+    shares::CHECKPOINT.bytes() as u64
 }
 
 /// Hands the engine what has gathered for it.
@@ -1311,7 +1314,7 @@ fn write_out(engine: &mut dyn Engine, pages: &mut DirtyPages, batch: &mut WriteB
     pages.put_into(batch);
     engine.write(batch)?;
     batch.clear();
-    engine.relieve(HELD_BYTES_MAX)
+    engine.relieve(held_bytes_max())
 }
 
 mod load;

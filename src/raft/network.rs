@@ -39,10 +39,9 @@ use super::types::{LogId, MemberInfo, TypeConfig, Vote};
 use super::wire::{self, Malformed};
 use crate::blocking::Later;
 use crate::proto::peer;
+use crate::shares;
 use crate::storage::fs::File;
 
-/// Bytes of entries sent to one follower and not answered yet; a larger request goes alone.
-const UNANSWERED_BYTES_MAX: usize = 16 << 20;
 /// Requests sent to one follower and not answered yet.
 const UNANSWERED_REQUESTS_MAX: usize = 64;
 /// A follower that answers nothing for so long, with requests under way, is taken to be out of reach.
@@ -134,7 +133,8 @@ struct Sizes {
 impl UnderWay {
     fn has_room(&self) -> bool {
         let sizes = self.sizes.lock();
-        sizes.each.is_empty() || (sizes.sum < UNANSWERED_BYTES_MAX && sizes.each.len() < UNANSWERED_REQUESTS_MAX)
+        // A request that is larger than the share goes alone.
+        sizes.each.is_empty() || (sizes.sum < shares::UNANSWERED.bytes() && sizes.each.len() < UNANSWERED_REQUESTS_MAX)
     }
 
     async fn room(&self) {

@@ -35,7 +35,7 @@ trait Files {
 
 impl Files for Shelf {
     fn resident_bytes(&self) -> Option<u64> {
-        self.is_to_be_trimmed().then(paging::resident_bytes).flatten()
+        self.is_to_be_trimmed().then(paging::Resident::now).flatten().map(|resident| resident.file_bytes)
     }
 
     fn give_back(&self) {
@@ -100,6 +100,8 @@ pub(super) async fn run(shelf: Option<Arc<Shelf>>, clock: Clock) {
         }
         let (shelf, now) = (shelf.clone(), clock.now());
         let look = move || {
+            // For what has come without a look at a record, or with one that nobody has heard of.
+            paging::trim(usize::MAX);
             let interval = residence.look(&*shelf, now);
             (residence, interval)
         };

@@ -5,16 +5,24 @@ use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::{paging, shares};
+
 /// Where control groups are, and what the limit is called: version 2 and 1. In a container the root is its own group.
 const GROUPS: [(&str, &str, &str); 2] =
     [("", "/sys/fs/cgroup", "memory.max"), ("memory", "/sys/fs/cgroup/memory", "memory.limit_in_bytes")];
 /// What is assumed where nobody says anything.
 const UNKNOWN_BYTES: u64 = 1 << 30;
-/// The part that is kept for what frees memory, reads and snapshots, and how much more there must be before it counts as whole.
-const RESERVE_ONE_IN: u64 = 8;
+
+/// Finds the limit, from which all [`shares`] follow. `configured` is the operator's, or 0.
+pub fn set_limit(configured: u64) {
+    let (limit, systems) = (limit_bytes(configured), limit_bytes(0));
+    paging::set_memory(limit);
+    // Within a limit of its own the system takes pages of files back by itself, and chooses better.
+    paging::set_resident_bytes_max(if limit < systems { limit - shares::MARGIN.of(limit) } else { u64::MAX });
+}
 
 /// The smallest of all limits: the operator's, unless that is 0, those of the container or service, and the machine's.
-pub fn limit_bytes(configured: u64) -> u64 {
+fn limit_bytes(configured: u64) -> u64 {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let containers =
         limit_files(&groups).into_iter().filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok());
@@ -25,7 +33,7 @@ pub fn limit_bytes(configured: u64) -> u64 {
 
 /// That limit, as the member that was started last in this process has found it; no limit before.
 pub fn allowed_bytes() -> u64 {
-    crate::paging::memory_bytes()
+    paging::memory_bytes()
 }
 
 /// Where the limits are of the control groups that a process is in, and of those around them, by its page in `/proc`.
@@ -89,7 +97,8 @@ impl Memory {
     }
 
     fn judge(&mut self, used_bytes: u64) -> Option<Shortage> {
-        let reserve = self.limit_bytes / RESERVE_ONE_IN;
+        // There must be as much again before it counts as whole.
+        let reserve = shares::RESERVE.of(self.limit_bytes);
         let allowed_bytes = self.limit_bytes - if self.is_short { 2 * reserve } else { reserve };
         self.is_short = used_bytes > allowed_bytes;
         self.spare_bytes = allowed_bytes.saturating_sub(used_bytes);
@@ -100,14 +109,7 @@ impl Memory {
 /// What this process uses; without what the system can take back whenever it likes, such as files that are read. `None` where
 /// nobody can tell.
 pub fn used_bytes() -> Option<u64> {
-    let pages = own_pages(&fs::read_to_string("/proc/self/statm").ok()?)?;
-    Some(pages * rustix::param::page_size() as u64)
-}
-
-fn own_pages(statm: &str) -> Option<u64> {
-    let mut fields = statm.split(' ').skip(1).map(str::parse::<u64>);
-    let (resident, shared) = (fields.next()?.ok()?, fields.next()?.ok()?);
-    Some(resident.saturating_sub(shared))
+    paging::Resident::now().map(|resident| resident.own_bytes)
 }
 
 #[cfg(test)]
@@ -153,8 +155,6 @@ mod tests {
         assert_eq!(memory.spare_bytes(), 0);
         memory.judge(100);
         assert_eq!(memory.spare_bytes(), 500);
-        assert_eq!(own_pages("5000 1200 200 3 0 900 0\n"), Some(1000));
-        assert_eq!(own_pages("5000"), None);
         assert!(used_bytes().unwrap() > 100 << 10);
     }
 }

@@ -62,7 +62,7 @@ use crate::raft::peers::MESSAGE_BYTES_MAX;
 use crate::raft::snapshot::TemporaryFile;
 use crate::raft::{self, Node};
 use crate::reserve;
-use crate::reserve::memory::{Memory, limit_bytes};
+use crate::reserve::memory::{Memory, allowed_bytes};
 use crate::rpc::access::Access;
 use crate::rpc::access::token::Tokens;
 use crate::rpc::intake::Intake;
@@ -72,6 +72,7 @@ use crate::rpc::session::Caller;
 use crate::rpc::size_limit::GRPC_STATUS;
 use crate::rpc::untaken::Untaken;
 use crate::rpc::{self, Limits};
+use crate::shares;
 use crate::storage::fs::RealDisk;
 use crate::watch::Hub;
 
@@ -303,7 +304,7 @@ impl Assembly {
             tasks.push(raft.spawn(async move { match measuring.await {} }));
             let path = dir.join("member/nospace");
             let marker = reserve::Marker::new(Arc::new(RealDisk), path, node.workplace().clone());
-            let (node, memory) = (node.clone(), Memory::new(limit_bytes(config.memory_limit_bytes)));
+            let (node, memory) = (node.clone(), Memory::new(allowed_bytes()));
             tasks.push(raft.spawn(async move { match reserve::run(node, marker, memory).await {} }));
         }
         if !config.corrupt_check_time.is_zero() {
@@ -404,7 +405,7 @@ const QUESTION_BYTES_MAX: usize = 1 << 20;
 /// What clients may leave unread of answers, and unfinished of requests, all together.
 fn unread_bytes(config: &Config) -> usize {
     match config.unread_answer_bytes {
-        0 => usize::try_from(limit_bytes(config.memory_limit_bytes) / 8).unwrap_or(usize::MAX),
+        0 => shares::UNREAD.bytes(),
         bytes => bytes,
     }
 }

@@ -15,12 +15,13 @@ use super::meta::{Meta, RestoreError};
 use super::store::{Data, Sizes, Store};
 use super::volume::{Item, Packing, Volume};
 use crate::proto::Record;
+use crate::shares;
 
 /// Bytes of a volume in which restored records lie.
 const VOLUME_BYTES: usize = if cfg!(test) { 64 } else { 4 << 20 };
 
-/// Versions that are sorted at most, at 52 bytes each.
-const SORTED_MAX: usize = if cfg!(any(test, feature = "simulation")) { 16 } else { 1 << 21 };
+/// What a version takes while they are sorted.
+const SORTED_BYTES: usize = 52;
 
 /// Says where a volume's bytes are to lie.
 pub type Keep = Box<dyn FnMut(Packing) -> Volume + Send>;
@@ -126,8 +127,11 @@ impl Restore {
     }
 
     fn add(&mut self, volume: &Volume, items: impl Iterator<Item = Item>) {
+        // The state is the same, however many that are.
+        let sorted_max =
+            if cfg!(any(test, feature = "simulation")) { 16 } else { shares::SORTED.bytes() / SORTED_BYTES };
         for Item { revision, is_tombstone, record } in items {
-            if self.versions.len() == SORTED_MAX {
+            if self.versions.len() >= sorted_max {
                 self.indexed = Some(Indexed::of(&self.meta, &std::mem::take(&mut self.versions)));
             }
             let version = Version::new(record, revision, is_tombstone);

@@ -48,13 +48,12 @@ use super::record::{self, Kind, Record};
 use crate::blocking::{Bell, Loop};
 use crate::cipher::Cipher;
 use crate::clock::Clock;
+use crate::shares;
 
 /// Default length of a segment file.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
 /// From this length on a member's log is not read whole at its start; less takes no time worth the doubt.
 pub const LONG_BYTES: u64 = 128 << 20;
-/// Default budget for the newest entries kept in memory.
-pub const TAIL_BYTES_MAX: usize = 8 << 20;
 /// Largest payload of an entry; far above any request limit, far below what offsets can address.
 pub const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 /// Largest index, and largest term, that is believed: no log gets so far, and what says that one did was not written by
@@ -62,8 +61,7 @@ pub const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 pub const INDEX_MAX: u64 = u64::MAX / 2;
 /// Default number of purged files kept for reuse.
 const SPARES_MAX: usize = 2;
-/// Queue limits; an append waits while one is reached.
-const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// An append waits while so many do, or their bytes have reached their [share](shares::LOG_QUEUE).
 const QUEUE_REQUESTS_MAX: usize = 1 << 16;
 /// Bytes of entries read from disk with one call.
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -131,7 +129,7 @@ impl LogOptions {
     pub fn new(clock: Clock) -> Self {
         Self {
             segment_bytes: SEGMENT_BYTES,
-            tail_bytes_max: TAIL_BYTES_MAX,
+            tail_bytes_max: shares::LOG_TAIL.bytes(),
             spares_max: SPARES_MAX,
             prepare_ahead: true,
             unsafe_no_fsync: false,
@@ -635,7 +633,7 @@ impl Log {
 
 impl State {
     fn is_full(&self) -> bool {
-        self.queued_bytes >= QUEUE_BYTES_MAX || self.queue.len() >= QUEUE_REQUESTS_MAX
+        self.queued_bytes >= shares::LOG_QUEUE.bytes() || self.queue.len() >= QUEUE_REQUESTS_MAX
     }
 
     fn check_readable(&self, start: u64) -> Result<(), Error> {

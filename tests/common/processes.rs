@@ -141,6 +141,14 @@ impl Member {
         assert!(answered.is_ok(), "{} does not answer:\n{}", self.name, self.log());
     }
 
+    /// The most memory that it has had at once, by the kernel's count.
+    pub fn peak_bytes(&self) -> u64 {
+        let status = format!("/proc/{}/status", self.child.as_ref().expect("it runs").id());
+        let status = std::fs::read_to_string(status).unwrap();
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() << 10
+    }
+
     /// Sends it a signal.
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(self.child.as_ref().expect("it runs")), signal).unwrap();

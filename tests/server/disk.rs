@@ -50,18 +50,25 @@ async fn below_the_reserve_writes_are_refused_and_nothing_else_until_there_is_ro
 #[tokio::test]
 async fn a_member_that_comes_near_its_memory_limit_refuses_writes_until_it_has_more() {
     let dir = tempfile::tempdir().unwrap();
-    // Any process has more than a megabyte.
-    let config = Config { memory_limit_bytes: 1 << 20, ..on_disk(dir.path(), DiskReserve::Off) };
-    let member = Member::start_with(config).await;
-    until("the alarm is raised", || async { !alarms(&member).await.is_empty() }).await;
+    // Any process has more than a megabyte. One of its own, for the limit is that of all members in it.
+    let mut member = processes::Member::new(dir.path(), "m").with(&["--memory-limit=1MiB".to_owned()]);
+    member.start("", "new");
+    member.ready().await;
+    let client = member.client();
+    let is_raised = async || {
+        let status = client.maintenance(0).status(pb::StatusRequest {}).await;
+        status.unwrap().into_inner().errors.iter().any(|error| error.contains("NOSPACE"))
+    };
+    until("the alarm is raised", is_raised).await;
     let full = refused(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
-    assert_eq!(refusal(member.kv().put(put("k", "v")).await), full);
-    member.shutdown().await;
+    assert_eq!(refusal(client.kv(0).put(put("k", "v")).await), full);
+    member.stop().await;
 
-    let member = Member::start_with(on_disk(dir.path(), DiskReserve::Off)).await;
-    until("the alarm is lowered", || async { alarms(&member).await.is_empty() }).await;
-    member.put("k", "v").await;
-    member.shutdown().await;
+    let mut member = member.with(&["--memory-limit=0".to_owned()]);
+    member.restart();
+    member.ready().await;
+    let client = member.client();
+    until("writes are taken again", async || client.kv(0).put(put("k", "v")).await.is_ok()).await;
 }
 
 /// A member that ends in good order leaves its state to the next process, which believes nothing that has changed since.

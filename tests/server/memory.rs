@@ -188,3 +188,51 @@ async fn objects_that_are_rewritten_without_a_compaction_leave_memory_and_their_
     }
     await_past_off_the_heap(&member).await;
 }
+
+/// Without a container nobody took back the pages of files that were read: a list had all of them in memory, whatever the limit.
+#[tokio::test]
+async fn a_member_stays_near_its_limit_with_three_times_as_much_data() {
+    const LIMIT_BYTES: u64 = 128 << 20;
+    const KEYS: usize = 3 * LIMIT_BYTES as usize / VALUE_BYTES;
+    const VALUE_BYTES: usize = 16 << 10;
+    const AT_ONCE: usize = 32;
+    let directory = tempfile::tempdir().unwrap();
+    let mut member = Member::new(directory.path(), "m").with(&[format!("--memory-limit={LIMIT_BYTES}")]);
+    member.start(&initial_cluster([&member]), "new");
+    member.ready().await;
+    let value = |number: usize| format!("{number:08}").repeat(VALUE_BYTES / 8);
+    let assert_is_near = |member: &Member, after: &str| {
+        let peak = member.peak_bytes();
+        println!("{} MiB after {after}", peak >> 20);
+        assert!(peak <= LIMIT_BYTES * 5 / 4, "{} MiB after {after}", peak >> 20);
+    };
+    let mut kv = member.client().kv(0);
+    for first in (0..KEYS).step_by(AT_ONCE) {
+        let puts = (first..first + AT_ONCE).map(|number| put_op(&object_key(number), &value(number)));
+        kv.txn(then(puts.collect())).await.unwrap();
+    }
+    assert_is_near(&member, "writing");
+    for life in ["reading", "a stop", "a kill"] {
+        match life {
+            "a stop" => member.stop().await,
+            "a kill" => member.kill(),
+            _ => {}
+        }
+        if life != "reading" {
+            member.restart();
+            member.ready().await;
+        }
+        let client = member.client();
+        let mut kv = client.kv(0);
+        for first in (0..KEYS).step_by(4 * AT_ONCE) {
+            let page = pb::RangeRequest { limit: 4 * AT_ONCE as i64, ..range(&object_key(first), "0") };
+            let page = kv.range(page).await.unwrap().into_inner().kvs;
+            assert_eq!(page.len(), 4 * AT_ONCE);
+            assert!(page.iter().zip(first..).all(|(record, number)| record.value() == value(number).as_bytes()));
+        }
+        for number in (0..500).map(|step| step * 7919 % KEYS) {
+            assert!(client.get(0, &object_key(number)).await.unwrap() == Some(value(number)));
+        }
+        assert_is_near(&member, life);
+    }
+}

@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use super::{Inner, META_KEY, Writer};
 use crate::blocking::tidy;
-use crate::paging;
 use crate::raft::applied_state::Durable;
 use crate::raft::hibernation::{self, ENCLOSED_BYTES_MAX, Followed, VOLUME_BYTES};
 use crate::state::{Meta, Sizes};
 use crate::storage::engine::{self, Engine};
 use crate::storage::log::Log;
 use crate::storage::shelf::{Held, Shelf};
+use crate::{paging, shares};
 
 /// With fewer bytes of records the checkpoint is read in a few tenths of a second.
 const STATE_BYTES_MIN: u64 = 32 << 20;
@@ -208,7 +208,7 @@ impl Writer {
             && store.replacements() == self.replacements
             && self.dropped.is_empty()
             && *inner.compacted.borrow() >= store.compact_revision()
-            && store.history_heap_bytes() <= ENCLOSED_BYTES_MAX
+            && store.history_heap_bytes() <= shares::STILL.bytes().min(ENCLOSED_BYTES_MAX)
     }
 
     /// Leaves a still if that can be done, and says how many bytes it has before they are compressed.

@@ -19,12 +19,11 @@ use crate::server::answer::HEAD_BYTES;
 use crate::server::gzip;
 use crate::server::listen::remote;
 use crate::server::stopwatch::timestamp;
+use crate::shares;
 
 /// Written at once, as long as more is waiting.
 const WRITTEN_BYTES: usize = 64 << 10;
 
-/// Bytes of messages under way or waiting to be written, all together.
-const HEARD_BYTES_MAX: usize = 64 << 20;
 /// Kept of every message, for its keys.
 const BEGINNING_BYTES: usize = 2048;
 
@@ -75,7 +74,7 @@ impl Heard {
 
     /// Adds the next part. A message keeps `bytes_max` bytes, and next to none beyond its beginning when all together are too many.
     pub fn push(&mut self, part: &[u8], bytes_max: usize) {
-        let is_tight = self.pressure.heard_bytes.load(Ordering::Relaxed) > HEARD_BYTES_MAX;
+        let is_tight = self.pressure.heard_bytes.load(Ordering::Relaxed) > shares::AUDIT.bytes();
         let bytes_max = if is_tight { bytes_max.min(BEGINNING_BYTES) } else { bytes_max };
         let room = if self.is_cut { 0 } else { bytes_max.saturating_sub(self.bytes.len()) };
         let kept = &part[..part.len().min(room)];
@@ -282,10 +281,10 @@ mod tests {
         let pressure = writer.pressure.clone();
         let heard_bytes = || pressure.heard_bytes.load(Ordering::Relaxed);
         let mut begun = Heard::new(&pressure);
-        begun.push(&vec![0; HEARD_BYTES_MAX + 1], usize::MAX);
-        assert_eq!(heard_bytes(), HEARD_BYTES_MAX + 1, "one that has no end yet counts, too");
+        begun.push(&vec![0; shares::AUDIT.bytes() + 1], usize::MAX);
+        assert_eq!(heard_bytes(), shares::AUDIT.bytes() + 1, "one that has no end yet counts, too");
         let request = put("crown-jewels", &pressure);
-        assert_eq!(heard_bytes(), HEARD_BYTES_MAX + 1 + BEGINNING_BYTES);
+        assert_eq!(heard_bytes(), shares::AUDIT.bytes() + 1 + BEGINNING_BYTES);
         let text = writer.describe(&line(request)).unwrap();
         assert!(text.contains(r#""key":"crown-jewels""#) && text.contains(r#""request_is_cut":true"#), "{text}");
         assert!(!text.contains("sha256"), "nobody knows the whole value: {text}");
