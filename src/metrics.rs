@@ -395,8 +395,11 @@ impl Mvcc {
             compact_revision: maker.gauge("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction."),
             total_put_bytes: maker
                 .gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values that were put."),
-            db_total_bytes: maker.gauge("etcd_mvcc_db_total_size_in_bytes", "What counts against the quota."),
-            db_in_use_bytes: maker.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "The same: nothing lies idle."),
+            db_total_bytes: maker.gauge(
+                "etcd_mvcc_db_total_size_in_bytes",
+                "What the state takes on the disk, and no less than is in use.",
+            ),
+            db_in_use_bytes: maker.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "What counts against the quota."),
             db_logical_bytes: maker
                 .gauge("etcd_mvcc_db_logical_size_in_bytes", "Bytes of all keys that exist, without their history."),
             db_open_read_transactions: maker.gauge(

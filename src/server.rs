@@ -46,7 +46,6 @@ mod traces;
 mod turn_timer;
 mod turns;
 mod unary;
-mod usage;
 pub mod verify;
 mod vouch;
 mod waiting;

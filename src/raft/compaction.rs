@@ -135,14 +135,14 @@ impl Node {
             if !self.checkpoint.compaction_done(revision).await {
                 return;
             }
-            let bytes = self.db_bytes();
+            let (file_bytes, bytes) = (self.db_file_bytes(), self.db_bytes());
             tracing::info!(
                 "compact-revision" = revision,
                 took = ?self.meter().since(started),
                 "number-of-keys-compacted" = self.dropped_by_compactions().saturating_sub(dropped),
                 hash = hash.map(|hash| hash.hash),
-                "current-db-size-bytes" = bytes,
-                "current-db-size" = byte_size(bytes),
+                "current-db-size-bytes" = file_bytes,
+                "current-db-size" = byte_size(file_bytes),
                 "current-db-size-in-use-bytes" = bytes,
                 "current-db-size-in-use" = byte_size(bytes),
                 "finished scheduled compaction"

@@ -15,6 +15,7 @@ pub mod compaction;
 pub mod copy;
 mod dial;
 mod directories;
+mod disk_usage;
 mod entry_format;
 pub mod error;
 pub mod fetch;
@@ -267,6 +268,7 @@ pub struct Node {
     log: Arc<Log>,
     log_store: LogStore,
     checkpoint: Checkpoint,
+    places: disk_usage::Places,
     snapshots: Snapshots,
     /// Rung when a snapshot is wanted before it is due.
     snapshot_asked: Arc<tokio::sync::Notify>,
@@ -352,6 +354,7 @@ impl Node {
             log: parts.log,
             log_store,
             checkpoint: parts.checkpoint,
+            places: disk_usage::Places::new(),
             snapshots: parts.snapshots,
             snapshot_asked: Arc::default(),
             room: parts.room,
@@ -648,12 +651,8 @@ impl Node {
         &self.replica.meter
     }
 
-    /// How large the store is, for `Maintenance.Status` and the metrics: what counts against the quota. etcd tells the size of its
-    /// file, too, and alerts compare that with the quota, and with what is used of it. Here both are this: the checkpoint's files
-    /// may be larger, but that refuses no write, and nobody has to defragment them.
-    ///
-    /// What files take has metrics of its own (`storage::usage`). It would be no measure here: they hold records compressed, or twice, or
-    /// not yet, differently on each member, and whoever defragments by the difference of both sizes would never be done.
+    /// What is in use of the store, for `Maintenance.Status` and the metrics: what counts against the quota. Its files may take
+    /// [more](Node::db_file_bytes), differently on each member, but that refuses no write.
     pub fn db_bytes(&self) -> u64 {
         quota::used_bytes(self.store()).max(SIZE_BYTES_MIN)
     }

@@ -65,7 +65,7 @@ impl Maintenance {
     /// How this member is, without asking another.
     pub fn status(&self) -> pb::StatusResponse {
         let (raft, store) = (self.node.status(), self.node.store());
-        let db_size = bytes(self.node.db_bytes());
+        let db_size_in_use = bytes(self.node.db_bytes());
         let mut errors: Vec<String> = Vec::new();
         if raft.leader.is_none() {
             errors.push(Error::from(raft::Error::NoLeader).text().into_owned());
@@ -75,13 +75,14 @@ impl Maintenance {
         pb::StatusResponse {
             header: header::now(&self.node),
             version: ETCD_VERSION.into(),
-            db_size,
+            // A compaction may have come between the two.
+            db_size: bytes(self.node.db_file_bytes()).max(db_size_in_use),
             leader: raft.leader.unwrap_or(0),
             raft_index: raft.committed_index,
             raft_term: raft.term,
             raft_applied_index: raft.applied_index,
             errors,
-            db_size_in_use: db_size,
+            db_size_in_use,
             is_learner: raft.is_learner,
             storage_version: store.cluster_version(),
             // etcd reports a quota that is off as the negative number that turned it off.
@@ -179,11 +180,14 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Nothing: space is reclaimed by compaction, in the background, and the member need not stop for it. Counted, so
-    /// that whoever looks whether it ran finds it.
-    pub fn defragment(&self) -> pb::DefragmentResponse {
+    /// Waits for what compaction gives back in the background anyway, so that the next status has the size that is left. The member
+    /// serves meanwhile.
+    pub async fn defragment(&self) -> pb::DefragmentResponse {
         tracing::info!("starting defragment");
-        self.node.meter().metrics.disk.backend_defrag_seconds.observe(0.0);
+        let meter = self.node.meter();
+        let started = meter.clock.now();
+        self.node.reclaim().await;
+        meter.metrics.disk.backend_defrag_seconds.observe(meter.since(started).as_secs_f64());
         tracing::info!("finished defragment");
         pb::DefragmentResponse { header: None }
     }
@@ -290,7 +294,7 @@ impl pb::maintenance_server::Maintenance for Maintenance {
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         self.access.root(&Credentials::from(&request)).await?;
-        Ok(Response::new(Self::defragment(self)))
+        Ok(Response::new(Self::defragment(self).await))
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {

@@ -273,7 +273,7 @@ fn mirror_node(metrics: &Metrics, node: &Node) {
     mvcc.compact_revision.set(store.compact_revision());
     mvcc.total_put_bytes.set(count(sizes.put_bytes));
     mvcc.db_in_use_bytes.set(db_bytes);
-    mvcc.db_total_bytes.set(db_bytes);
+    mvcc.db_total_bytes.set(count(node.db_file_bytes()).max(db_bytes));
     mvcc.db_logical_bytes.set(count(sizes.live_bytes));
     metrics.lease.count.set(count(store.lease_count() as u64));
     metrics.disk.wal_write_bytes.set(count(node.log().sizes().written_bytes));

@@ -41,7 +41,7 @@ use super::stopwatch::{Ended, Stats, Stopwatch};
 use super::tally::{self, Incomplete, Tally};
 use super::traces::{Open, Traces};
 use super::unary::{self, Asked};
-use super::{leaderless, pages, usage};
+use super::{leaderless, pages};
 use crate::backup::{self, depot::Depot};
 use crate::compactor::Compactor;
 use crate::config::Config;
@@ -300,7 +300,7 @@ impl Assembly {
             tasks.push(raft.spawn(async move { match compactor.run(&node, &clock).await {} }));
         }
         if let Some(dir) = &config.data_dir {
-            let measuring = usage::run(node.clone(), dir.clone(), config.wal_dir.clone());
+            let measuring = node.clone().run_disk_usage(dir.clone(), config.wal_dir.clone());
             tasks.push(raft.spawn(async move { match measuring.await {} }));
             let path = dir.join("member/nospace");
             let marker = reserve::Marker::new(Arc::new(RealDisk), path, node.workplace().clone());

@@ -1,6 +1,6 @@
-//! What the files of a member take on the disk, as `du` counts it: blocks, and once for a file with two names. For the metrics.
+//! What the files of a member take on the disk, as `du` counts it: blocks, and once for a file with two names. Called by `raft/disk_usage`.
 //!
-//! It is not what the quota counts; `Node::db_bytes` says why.
+//! It is not what the quota counts: files hold records compressed, or twice, or not yet.
 
 use std::collections::BTreeSet;
 use std::fs;

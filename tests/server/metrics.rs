@@ -322,8 +322,7 @@ async fn sizes_are_those_of_the_status() {
     assert_eq!(scrape.get("etcd_mvcc_db_total_size_in_use_in_bytes"), status.db_size_in_use as f64);
 }
 
-/// etcd's alerts compare the whole size with the quota, and with what is in use. It was that of the checkpoint's files, which may pass the
-/// quota while there is room, and stay large after a compaction.
+/// The quota goes by what is in use: files may pass it while there is room, and stay large for a moment behind a compaction.
 #[tokio::test]
 async fn the_size_is_near_the_quota_when_writes_are_refused_and_compaction_lowers_it() {
     const QUOTA: u64 = 4 << 20;
@@ -353,11 +352,43 @@ async fn the_size_is_near_the_quota_when_writes_are_refused_and_compaction_lower
     };
     assert!(refusal.message().contains("space exceeded"), "{refusal}");
     let [total, in_use] = used().await;
-    assert!((0.95..=1.0).contains(&total) && total == in_use, "{total} {in_use}");
+    assert!((0.95..=1.0).contains(&in_use) && total >= in_use, "{total} {in_use}");
     let revision = member.revision().await;
     member.kv().compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
     let [total, in_use] = used().await;
-    assert!(total < 0.05 && total == in_use, "{total} {in_use}");
+    assert!(in_use < 0.05 && total >= in_use, "{total} {in_use}");
+}
+
+#[tokio::test]
+async fn the_whole_size_is_that_of_the_files_and_falls_behind_a_compaction() {
+    const VALUE_BYTES: usize = 256 << 10;
+    const VALUES: usize = 96;
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::start_with(Config { data_dir: Some(dir.path().join("m")), ..Config::for_test() }).await;
+    for key in 0..VALUES {
+        // Nothing that could be compressed.
+        let mut value = vec![0; VALUE_BYTES];
+        getrandom::fill(&mut value).unwrap();
+        member.kv().put(pb::PutRequest { value: value.into(), ..put(&key.to_string(), "") }).await.unwrap();
+    }
+    let defragmented = async || {
+        member.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
+        member.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner()
+    };
+    let full = defragmented().await;
+    assert!(full.db_size > full.db_size_in_use && full.db_size_in_use > (VALUES * VALUE_BYTES) as i64, "{full:?}");
+    until("status and metrics say what the files take", async || {
+        let (said, scrape) = (defragmented().await.db_size as f64, Scrape::of(&member).await);
+        ["etcd_mvcc_db_total_size_in_bytes", "kelson_disk_state_bytes"].map(|series| scrape.get(series)) == [said; 2]
+    })
+    .await;
+
+    member.kv().delete_range(delete("0", "a")).await.unwrap();
+    member.put("k", "v").await;
+    let revision = member.revision().await;
+    member.kv().compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+    // The hash of the state before may hold files for a moment longer.
+    until("the files have become small", async || defragmented().await.db_size < full.db_size / 2).await;
 }
 
 #[tokio::test]

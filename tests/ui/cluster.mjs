@@ -114,7 +114,7 @@ export function answer(url, body, hasFaults) {
       writes: { acknowledged: 18442, lost: 0, unknown: 2 },
     });
     case '/v3/cluster/member/list': return json({ header, members: MEMBERS });
-    case '/v3/maintenance/status': return json({ header, version: '3.7.3', dbSize: '242400000', dbSizeQuota: '2147483648', leader: LEADER.ID, raftTerm: '7', raftIndex: '911000', raftAppliedIndex: '911000' });
+    case '/v3/maintenance/status': return json({ header, version: '3.7.3', dbSize: '391000000', dbSizeInUse: '242400000', dbSizeQuota: '2147483648', leader: LEADER.ID, raftTerm: '7', raftIndex: '911000', raftAppliedIndex: '911000' });
     case '/v3/maintenance/alarm': return json({ header });
     case '/readyz': return { type: 'text/plain', body: 'ok' };
     case '/metrics': return { type: 'text/plain', body: [

@@ -133,7 +133,7 @@ function showMembers() {
     const card = cardOf(member);
     const lag = newest - Number(status?.raftAppliedIndex ?? 0);
     // The members are asked one after the other, and the others go on meanwhile.
-    const facts = status && !trouble ? [lag > 1000 ? `${count(lag)} entries behind` : 'up to date', `${bytes(Number(status.dbSize ?? 0))} of data`] : [];
+    const facts = status && !trouble ? [lag > 1000 ? `${count(lag)} entries behind` : 'up to date', `${bytes(Number(status.dbSizeInUse ?? 0))} of data`] : [];
     card.url = member.url;
     card.place.className = `panel member ${trouble ? 'bad' : lag > 1000 || status?.errors?.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
     card.name.textContent = member.name || 'not started';
@@ -201,7 +201,7 @@ function showFacts() {
   const revision = Number(status.header.revision ?? 0);
   const compacted = metrics.etcd_debugging_mvcc_compact_revision ?? 0;
   const compaction = since('etcd_debugging_mvcc_db_compaction_last');
-  const [size, quota] = [Number(status.dbSize ?? 0), Number(status.dbSizeQuota ?? 0)];
+  const [size, quota] = [Number(status.dbSizeInUse ?? 0), Number(status.dbSizeQuota ?? 0)];
   const [snapshot, kept] = [since('kelson_backup_snapshot_timestamp_seconds'), since('kelson_backup_kept_timestamp_seconds')];
   const start = since('process_start_time_seconds');
   const named = alarms.map(({ alarm, memberID }) => [alarm, known.members.find(({ ID }) => ID === memberID)?.name ?? memberID]);

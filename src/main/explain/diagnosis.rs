@@ -223,8 +223,13 @@ fn quota(vitals: &Vitals) -> (f64, f64) {
         quota => quota as f64,
     };
     // etcd's file stays as large as it was; kelson counts what is in it.
-    let used = if vitals.is_kelson() { status.db_size_in_use } else { status.db_size };
+    let used = if is_etcd(vitals) { status.db_size } else { status.db_size_in_use };
     (used as f64, quota)
+}
+
+/// Whether it is known to be one: without its metrics it may be a kelson, whose files pass the quota while there is room.
+fn is_etcd(vitals: &Vitals) -> bool {
+    vitals.metrics.is_ok() && !vitals.is_kelson()
 }
 
 fn find_mixture(cluster: &Cluster, findings: &mut Findings) {
@@ -334,9 +339,8 @@ fn find_trouble(name: &str, vitals: &Vitals, findings: &mut Findings) {
 fn find_size(name: &str, vitals: &Vitals, findings: &mut Findings) {
     let status = &vitals.status;
     let (used, quota) = quota(vitals);
-    let is_fragmented = !vitals.is_kelson()
-        && status.db_size as f64 > FRAGMENTED_BYTES_MIN
-        && status.db_size_in_use < status.db_size / 2;
+    let is_fragmented =
+        is_etcd(vitals) && status.db_size as f64 > FRAGMENTED_BYTES_MIN && status.db_size_in_use < status.db_size / 2;
     let size = |bytes: f64| byte_size(bytes as u64);
     if quota > 0.0 && used >= quota * FULL {
         let way_out = match is_fragmented {
@@ -618,6 +622,21 @@ mod tests {
             members[1] = member(2, &page(9, 2400));
         });
         assert!(changes.len() == 1 && changes[0].starts_with("! the leader changed 4 times in 2h0m"), "{changes:?}");
+    }
+
+    #[test]
+    fn files_of_a_member_that_may_be_a_kelson_are_neither_held_against_the_quota_nor_fragmented() {
+        for is_told in [true, false] {
+            let findings = found(|members| {
+                members[0] = member(1, "kelson_build_info 1\n");
+                let status = status(&mut members[0]);
+                (status.db_size, status.db_size_in_use, status.db_size_quota) = (3 << 30, 1 << 30, 2 << 30);
+                if !is_told {
+                    members[0].vitals.as_mut().unwrap().metrics = Err("refused".into());
+                }
+            });
+            assert!(!findings.iter().any(|line| line.contains("quota") || line.contains("are free")), "{findings:?}");
+        }
     }
 
     #[test]
