@@ -36,6 +36,8 @@ mod notify;
 mod pages;
 #[path = "main/parent.rs"]
 mod parent;
+#[path = "main/programs.rs"]
+mod programs;
 #[path = "main/recover.rs"]
 mod recover;
 #[path = "main/scrape.rs"]
@@ -267,6 +269,7 @@ fn serve(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
         Ok(Parsed::Print(text)) => return print(&text),
         Err(error) => return end_with(&error),
     };
+    programs::hide();
     if let Err(error) = init_log(&config.log) {
         return complain(&error.to_string());
     }

@@ -60,6 +60,7 @@ use super::engine::{
 use super::fs::is_passing;
 use crate::cipher::{Cipher, DataKey};
 use crate::mutants::{Mutant, planted};
+use crate::{paging, shares};
 
 mod aside;
 mod manifest;
@@ -88,6 +89,11 @@ const ENTRY_BYTES: u64 = 48;
 const PACE_BYTES: u64 = 1 << 20;
 /// What sled may come to hold while its entries are counted, or files are taken in, beside a member that serves.
 const PASSED_BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
+/// To open sled takes time for each of its leaves. With more entries than these it may hold as many times more before that, so that the time
+/// for each byte that passes stays the same, …
+const SMALL_ENTRIES_MAX: u64 = if cfg!(test) { 1 << 10 } else { 1 << 19 };
+/// … but no more than this part of the memory that is left, for short entries take several times their bytes.
+const SPARE_ONE_IN: u64 = 8;
 /// What sled may need besides what it is given: it writes leaves as a whole, and its own lists anew.
 const ROOM_BYTES_MIN: u64 = 4 << 20;
 const FIRST_GENERATION: u32 = 1;
@@ -162,10 +168,12 @@ pub struct SledEngine {
     failed: Cell<bool>,
     /// Bytes put and read since sled was opened; it keeps them all in memory.
     held_bytes: Cell<u64>,
+    /// Bytes put since the last flush: the disk does not have them yet.
+    bytes_unflushed: Cell<u64>,
     /// Where the entry lay that was read last.
     last_read: Cell<u64>,
-    /// And since the last flush: the disk does not have them yet.
-    bytes_unflushed: Cell<u64>,
+    /// How often sled was opened anew to be rid of what it held.
+    reopenings: u64,
     /// Whether the entries are still to be counted, and what a scan has found of the revisions among them.
     is_uncounted: bool,
     revisions: Cell<Option<Count>>,
@@ -198,7 +206,7 @@ impl SledEngine {
     /// [`SledEngine::open_or_set_aside`] is for servers.
     ///
     /// Opening runs the program `sync` twice, because sled does; it waits for all dirty pages of the machine. Where no
-    /// such program is on the `PATH` (an image with nothing but our binary), sled goes on without.
+    /// such program is on the `PATH` (our own sees to that, in `main/programs`), sled goes on without, and misses nothing.
     ///
     /// # Errors
     /// [`Error`]
@@ -226,6 +234,8 @@ impl SledEngine {
         check_room(&config.dir, 0)?;
         remove_generations_but(&config.dir, promised.generation);
         mend_metadata(&sled_dir(&config.dir, promised.generation))?;
+        // What sled runs `sync` for: it builds on files that a killed process may not have synced.
+        sync_tree(&sled_dir(&config.dir, promised.generation))?;
         let key = match promised.key {
             0 => None,
             id => {
@@ -418,6 +428,7 @@ impl SledEngine {
             failed: Cell::new(false),
             held_bytes: Cell::new(0),
             last_read: Cell::new(0),
+            reopenings: 0,
             bytes_unflushed: Cell::new(0),
             is_uncounted: false,
             revisions: Cell::new(None),
@@ -438,13 +449,14 @@ impl SledEngine {
     }
 
     /// Closes and opens the store when more than `bytes` were put or read since it was opened, for sled gives such pages
-    /// back only then. Takes some hundred milliseconds; not for a request's path. Returns whether it did.
+    /// back only then; a large store is given more. Takes some hundred milliseconds; not for a request's path. Returns whether it did.
     ///
     /// # Errors
     /// [`Error`]; the store must then be opened anew with [`SledEngine::open_or_set_aside`].
     pub fn reopen_if_over(&mut self, bytes: u64) -> Result<bool, Error> {
         // Opening takes room as well; while there is none, memory has to do.
-        if self.held_bytes.get() <= bytes || self.check_room(0).is_err() {
+        let held = self.held_bytes.get();
+        if held <= bytes || held <= step_bytes(bytes, self.seal.entries) || self.check_room(0).is_err() {
             return Ok(false);
         }
         // What is flushed here need not be flushed by the drop, which could not say that it failed.
@@ -468,6 +480,8 @@ impl SledEngine {
             return Err(self.corrupt("the seal changed while the store was reopened".to_owned()));
         }
         self.db = Some(db);
+        self.reopenings += 1;
+        tracing::debug!(times = self.reopenings, held_bytes = self.held_bytes.get(), "checkpoint store opened anew");
         self.held_bytes.set(0);
         Ok(())
     }
@@ -492,7 +506,7 @@ impl SledEngine {
         let sealed = self.call("count", |db| self.stored(db, &MAIN_ZERO))?;
         for &(from, to) in spans {
             let mut from = from.to_vec();
-            while let Some(next) = self.count_some(&from, to, &mut counted)? {
+            while let Some(next) = self.count_some(&from, to, promised.entries, &mut counted)? {
                 // Opening takes room; while there is none, memory has to do.
                 if self.check_room(0).is_ok() {
                     self.reopen(sealed.as_deref())?;
@@ -522,11 +536,19 @@ impl SledEngine {
         Ok(())
     }
 
-    /// Counts entries from a key on. Beside a member that serves it stops when sled has read much, and gives the first key that is left.
-    fn count_some(&self, from: &[u8], to: Option<&[u8]>, counted: &mut Count) -> Result<Option<Vec<u8>>, Error> {
+    /// Counts entries from a key on, in a store of about so many. Beside a member that serves it stops when sled has read much, and gives
+    /// the first key that is left.
+    fn count_some(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        entries: u64,
+        counted: &mut Count,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let read_bytes_max = step_bytes(passed_bytes_max(), entries);
         let (mut read_bytes, mut unpaid_bytes, mut next) = (0, 0, None);
         let mut visit = |key: &[u8], value: &[u8]| {
-            if self.config.bytes_per_second.is_some() && read_bytes >= PASSED_BYTES_MAX {
+            if self.config.bytes_per_second.is_some() && read_bytes >= read_bytes_max {
                 next = Some(key.to_vec());
                 return Ok(ControlFlow::Break(()));
             }
@@ -796,7 +818,7 @@ impl Engine for SledEngine {
             })?;
             self.write(&batch)?;
             self.flush()?;
-            self.reopen_if_over(PASSED_BYTES_MAX)?;
+            self.reopen_if_over(passed_bytes_max())?;
         }
         self.values.forget();
         Ok(())
@@ -836,6 +858,21 @@ impl Drop for SledEngine {
             tracing::warn!(dir = %self.config.dir.display(), %error, "checkpoint store did not close");
         }
     }
+}
+
+fn passed_bytes_max() -> u64 {
+    PASSED_BYTES_MAX.min(shares::CHECKPOINT.bytes() as u64)
+}
+
+/// What sled may hold with so many entries, where a small store may hold `bytes`.
+fn step_bytes(bytes: u64, entries: u64) -> u64 {
+    if entries <= SMALL_ENTRIES_MAX {
+        return bytes;
+    }
+    let (limit, used) = (paging::memory_bytes(), paging::Resident::now().map_or(0, |resident| resident.own_bytes));
+    let spare = (limit - shares::RESERVE.of(limit)).saturating_sub(used);
+    let most = shares::LARGE_CHECKPOINT.of(limit).min(spare / SPARE_ONE_IN);
+    (bytes.saturating_mul(entries) / SMALL_ENTRIES_MAX).min(most).max(bytes)
 }
 
 fn sled_dir(dir: &Path, generation: u32) -> PathBuf {

@@ -303,3 +303,20 @@ async fn a_member_whose_log_is_damaged_gets_everything_back_before_it_votes() {
     assert!(!data.join("log/damaged-2").exists());
     members::shutdown(running.into_iter().flatten().collect()).await;
 }
+
+/// sled ran it twice whenever it was opened, and waited until the machine had written all that anybody had left to write.
+#[tokio::test]
+async fn a_member_does_not_run_the_program_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let (program, ran) = (dir.path().join("sync"), dir.path().join("ran"));
+    std::fs::write(&program, format!("#!/bin/sh\n: > '{}'\n", ran.display())).unwrap();
+    std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let mut member = processes::Member::new(dir.path(), "m");
+    member.environment.push(("PATH", dir.path().display().to_string()));
+    member.start("", "new");
+    member.ready().await;
+    member.client().put("k", "v").await;
+    member.client().maintenance(0).defragment(pb::DefragmentRequest {}).await.unwrap();
+    assert!(member.data.join("member/state/checkpoint/MANIFEST").exists());
+    assert!(!ran.exists() && !member.log().contains("sync command"), "{}", member.log());
+}

@@ -143,6 +143,31 @@ fn a_store_that_is_counted_beside_a_member_holds_a_part_at_a_time() {
     }
 }
 
+/// Each time costs as much as the store is large, so that to count twice as much took four times as long.
+#[test]
+fn a_larger_store_is_not_opened_anew_more_often_while_it_is_counted() {
+    let reopenings = [1, 4].map(|times| {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut engine, mut all) = (open(dir.path()), WriteBatch::default());
+        for main in 1..=(times * SMALL_ENTRIES_MAX).cast_signed() {
+            all.put(&RevisionKey { main, sub: 0, tombstone: false }.encode(), &[7; 140]);
+        }
+        engine.write(&all).unwrap();
+        let held = engine.held_bytes();
+        assert_eq!(engine.reopen_if_over(held / 2).unwrap(), times == 1, "nor while it is written");
+        engine.flush().unwrap();
+        drop(engine);
+        SledEngine::open(SledConfig { bytes_per_second: Some(u64::MAX), ..config(dir.path()) }).unwrap().reopenings
+    });
+    assert_eq!(reopenings, [2, 2]);
+}
+
+#[test]
+fn however_large_a_store_is_it_holds_no_more_than_its_share() {
+    assert!(step_bytes(1 << 20, u64::MAX) <= shares::LARGE_CHECKPOINT.of(u64::MAX));
+    assert_eq!(step_bytes(u64::MAX, u64::MAX), u64::MAX);
+}
+
 /// To take in what was left of one file, behind a compaction, all that is newer was read into memory.
 #[test]
 fn a_scan_reads_no_leaves_behind_its_end() {
