@@ -104,10 +104,10 @@ impl StateView {
                 let key = RevisionKey { main: revision.main, sub: revision.sub, tombstone };
                 // etcd's record of a deletion is the bare key.
                 let bare = tombstone.then(|| Record::tombstone(record.key(), 0));
-                let written = bare.as_ref().unwrap_or(record);
+                let written = bare.as_ref().unwrap_or(&record);
                 let bytes = if wanted == Use::Sizes { written.unread() } else { written.as_bytes() };
                 file.record(key, bytes)?;
-                note(record, bytes.len() as u64)?;
+                note(&record, bytes.len() as u64)?;
             }
             Ok(())
         })

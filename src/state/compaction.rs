@@ -64,7 +64,7 @@ impl Store {
         let mut bytes = 0;
         let mut dropped = Vec::new();
         for version in garbage.versions() {
-            bytes += version.record().size() as u64;
+            bytes += version.size() as u64;
             version.record().count_out();
             dropped.push((version.revision(), version.is_tombstone()));
         }

@@ -41,7 +41,7 @@ fn hash(index: &KeyIndex, compact_revision: i64, at: i64, counted_at: i64) -> u3
             (revision.main <= at || planted(Mutant::HashOfLater)) && is_kept
         }
     });
-    versions.fold(crc32c::crc32c(b"key"), |hash, (revision, tombstone, record)| add(hash, revision, tombstone, record))
+    versions.fold(crc32c::crc32c(b"key"), |hash, (revision, tombstone, record)| add(hash, revision, tombstone, &record))
 }
 
 fn add(hash: u32, revision: Revision, tombstone: bool, record: &Record) -> u32 {

@@ -186,7 +186,7 @@ pub fn batches(volume: &Volume, index: &KeyIndex, after: i64, limits: Limits) ->
     if paging::is_crowded() {
         let wanted = volume.items(after).take_while(|item| item.revision.main <= limits.up_to);
         for item in wanted.take(limits.revisions_max.min(CALLED_AHEAD_MAX)) {
-            index.records_looked_at(item.record.key(), item.revision.main - 1).for_each(Record::call_for);
+            index.records_looked_at(item.record.key(), item.revision.main - 1).for_each(|record| record.call_for());
         }
     }
     // What each key has after the changes so far: the index finds old versions slowly where there are very many.
@@ -205,7 +205,7 @@ pub fn batches(volume: &Volume, index: &KeyIndex, after: i64, limits: Limits) ->
             } else {
                 latest.insert(key.to_vec(), now);
                 let version = index.get(key).and_then(|entry| entry.before(item.revision));
-                version.filter(|version| !version.is_tombstone()).map(|version| version.record().clone())
+                version.filter(|version| !version.is_tombstone()).map(|version| version.record().into_owned())
             };
             changes.push(Change {
                 kind: if item.is_tombstone { ChangeKind::Delete } else { ChangeKind::Put },

@@ -3,6 +3,7 @@
 //! To sort all at once takes as much memory again as the index does. So they are gathered a *run* of revisions at a time, each by a walk
 //! over the whole index; a sample says where runs end.
 
+use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -12,9 +13,9 @@ use super::trail::Trail;
 use crate::paging;
 use crate::proto::{Block, Record};
 
-/// A run has about so many versions, at 24 bytes each, …
+/// A run has about so many versions, at 32 bytes each, …
 const RUN_VERSIONS: usize = if cfg!(test) { 6 } else { 1 << 19 };
-/// … or more, where there would be more runs than this: the time grows no faster than the index, and the memory is 1.5 bytes a version.
+/// … or more, where there would be more runs than this: the time grows no faster than the index, and the memory is 2 bytes a version.
 const RUNS_MAX: usize = 16;
 /// One version in so many is in the sample. A prime, so that it does not keep step with how keys were written.
 const SAMPLED_ONE_IN: usize = if cfg!(test) { 3 } else { 1021 };
@@ -24,7 +25,7 @@ const CALLED_BYTES: usize = 2 << 20;
 const GAP_BYTES_MAX: usize = 16 << 10;
 
 /// A record at its place in MVCC time; the flag says whether it is a tombstone.
-pub type Placed<'a> = (Revision, bool, &'a Record);
+pub type Placed<'a> = (Revision, bool, Cow<'a, Record>);
 
 /// What is done with the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,15 +44,15 @@ pub fn in_order<'a, F: Fn(VersionRef<'a>) -> bool>(
 ) -> impl Iterator<Item = Placed<'a>> {
     let (runs, versions_each) = runs(index);
     let mut trail = Trail::default();
-    let placed = runs.into_iter().flat_map(move |revisions| {
+    let versions = runs.into_iter().flat_map(move |revisions| {
         let mut versions = Vec::with_capacity(versions_each + versions_each / 8);
         index.for_each(|entry| {
             if entry.newest().revision() < revisions.start {
                 return;
             }
             let is_selected = select(entry);
-            entry.for_each_version(|version| {
-                if revisions.contains(&version.revision()) && is_selected(version) {
+            entry.for_each_version_of(&revisions, |version| {
+                if is_selected(version) {
                     versions.push(version);
                 }
             });
@@ -59,10 +60,11 @@ pub fn in_order<'a, F: Fn(VersionRef<'a>) -> bool>(
         versions.sort_unstable_by_key(|version| as_number(version.revision()));
         Run { versions, wanted, next: 0, called: 0, calls_at: 0 }
     });
-    placed.inspect(move |&(_, is_tombstone, record)| {
-        if wanted == Use::Bytes || is_tombstone {
-            trail.note(record);
+    versions.map(move |version| {
+        if wanted == Use::Bytes || version.is_tombstone() {
+            trail.note(version.in_block());
         }
+        (version.revision(), version.is_tombstone(), version.record())
     })
 }
 
@@ -103,15 +105,15 @@ struct Run<'a> {
 }
 
 impl<'a> Iterator for Run<'a> {
-    type Item = Placed<'a>;
+    type Item = VersionRef<'a>;
 
-    fn next(&mut self) -> Option<Placed<'a>> {
+    fn next(&mut self) -> Option<VersionRef<'a>> {
         let version = *self.versions.get(self.next)?;
         if self.wanted == Use::Bytes {
             self.look_ahead();
         }
         self.next += 1;
-        Some((version.revision(), version.is_tombstone(), version.record()))
+        Some(version)
     }
 }
 
@@ -119,8 +121,7 @@ impl Run<'_> {
     fn look_ahead(&mut self) {
         if self.next.is_multiple_of(FETCH) {
             // In a block one follows the other, which the processor finds out by itself.
-            let records = self.versions[self.next..].iter().take(FETCH).map(|version| version.record());
-            fetch(records.filter(|record| record.block().is_none()));
+            fetch(self.versions[self.next..].iter().take(FETCH).filter_map(|version| version.alone()));
         }
         if self.next >= self.calls_at && paging::is_crowded() {
             self.calls_at = self.called.max(self.next);
@@ -134,11 +135,11 @@ fn call_for_some(versions: &[VersionRef<'_>]) -> usize {
     let mut bytes = 0;
     let is_called = |version: &&VersionRef<'_>| {
         let is_room = bytes < CALLED_BYTES;
-        bytes += version.record().size();
+        bytes += version.size();
         is_room
     };
     let some = &versions[..versions.iter().take_while(is_called).count()];
-    for (block, place) in joined(some.iter().filter_map(|version| version.record().in_block())) {
+    for (block, place) in joined(some.iter().filter_map(|version| version.in_block())) {
         block.call_for(place);
     }
     some.len()

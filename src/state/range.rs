@@ -1,6 +1,7 @@
 //! Range requests on an index: etcd's rules for limits, sorting and filters. Called by `view`, and by `draft` for the
 //! ranges inside a transaction.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
@@ -108,9 +109,10 @@ impl Reader<'_> {
         }
         if let KeyRange::One(key) = range {
             let found = self.index.get(key).and_then(|entry| entry.live_at(at));
+            let count = i64::from(found.is_some());
             let kvs = found.filter(|_| !request.count_only).filter(|record| passes(request, record));
             let kvs = kvs.map(|record| answer(record, request.keys_only)).into_iter().collect();
-            return Ok(pb::RangeResponse { header: None, kvs, more: false, count: i64::from(found.is_some()) });
+            return Ok(pb::RangeResponse { header: None, kvs, more: false, count });
         }
         if !self.afford(self.index.count_steps(at, self.budget.map_or(0, Budget::left))) {
             return Ok(pb::RangeResponse::default());
@@ -199,7 +201,7 @@ impl Reader<'_> {
             if !self.afford(1) {
                 return ControlFlow::Break(());
             }
-            records.extend(entry.live_at(at).filter(|record| passes(request, record)).cloned());
+            records.extend(entry.live_at(at).filter(|record| passes(request, record)).map(Cow::into_owned));
             if records.len() >= fetch { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         let is_cut = self.budget.is_some_and(Budget::is_spent);
@@ -211,7 +213,7 @@ impl Reader<'_> {
     pub fn reaches(&self, range: KeyRange<'_>, at: i64) -> bool {
         let Some(budget) = self.budget.filter(|budget| paging::is_crowded() && !budget.may_wait()) else { return true };
         let is_at_hand = match range {
-            KeyRange::One(key) => self.index.records_looked_at(key, at).all(Record::is_at_hand),
+            KeyRange::One(key) => self.index.records_looked_at(key, at).all(|record| record.is_at_hand()),
             // To ask for each takes longer than to let somebody else read them.
             KeyRange::Span { .. } => false,
         };
@@ -242,8 +244,8 @@ fn expected(request: &pb::RangeRequest, count: u64, limit: usize) -> usize {
     if filters(request) { 0 } else { usize::try_from(count).unwrap_or(usize::MAX).min(limit) }
 }
 
-fn answer(record: &Record, keys_only: bool) -> Record {
-    if keys_only { record.without_value() } else { record.clone() }
+fn answer(record: Cow<'_, Record>, keys_only: bool) -> Record {
+    if keys_only { record.without_value() } else { record.into_owned() }
 }
 
 fn filters(request: &pb::RangeRequest) -> bool {

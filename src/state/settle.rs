@@ -76,14 +76,14 @@ impl Store {
         for volume in &sparse {
             items.extend(volume.items(0).filter(|item| {
                 let version = view.index.written(item.record.key(), item.revision);
-                version.is_some_and(|version| volume.holds(version.record()))
+                version.is_some_and(|version| volume.holds(&version.record()))
             }));
             volume.block().give_back();
         }
         items.sort_unstable_by_key(|item| item.revision);
         let (mut packing, mut trail) = (Packing::default(), Trail::default());
         for item in &items {
-            trail.note(&item.record);
+            trail.note(item.record.in_block());
             packing.push(item.revision, item.is_tombstone, &item.record);
         }
         (!packing.is_empty()).then_some(packing)
@@ -146,8 +146,9 @@ impl Store {
 
     /// Forgets volumes in which nothing is left.
     pub fn drop_empty_volumes(&self) {
+        let writer = self.writer.lock();
         let empty = self.data.write().take_empty_volumes();
-        drop(empty);
+        drop((writer, empty));
     }
 }
 
@@ -159,8 +160,10 @@ pub(super) fn pack_heap(
 ) -> impl Iterator<Item = Packing> + use<> {
     let mut left: Vec<Item> = Vec::new();
     let mut visit = |version: VersionRef<'_>| {
-        let (revision, record) = (version.revision(), version.record());
-        if record.block().is_none() && is_wanted(revision) {
+        let revision = version.revision();
+        if let Some(record) = version.alone()
+            && is_wanted(revision)
+        {
             left.push(Item { revision, is_tombstone: version.is_tombstone(), record: record.clone() });
         }
     };
@@ -178,8 +181,12 @@ pub(super) fn pack_heap(
 }
 
 impl super::store::Data {
+    /// The caller holds the writer's lock: a long command would put an index here that has them still.
     fn take_empty_volumes(&mut self) -> Vec<Volume> {
         let compacted = self.compact_revision;
-        self.volumes.extract_if(.., |volume| volume.live_bytes() == 0 && volume.last() < compacted).collect()
+        let is_empty = |volume: &mut Volume| volume.live_bytes() == 0 && volume.last() < compacted;
+        let empty: Vec<Volume> = self.volumes.extract_if(.., is_empty).collect();
+        empty.iter().for_each(|volume| self.index.forget_block(volume.block()));
+        empty
     }
 }

@@ -1,7 +1,10 @@
 //! The blocks that a pass over many records has looked at. What is read of a file counts as memory until it is given back, so a
 //! hash or a snapshot gives back what is behind it, and takes a few megabytes however much it reads. Used by `order` and `settle`.
 
-use crate::proto::{Block, Record};
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::proto::Block;
 
 /// A pass has about so much in memory. Whoever else reads in these blocks pays a fault for each [`AROUND_BYTES`], once.
 const TRAIL_BYTES: usize = 4 << 20;
@@ -17,10 +20,10 @@ pub struct Trail<'a> {
 }
 
 impl<'a> Trail<'a> {
-    /// Notes a record that is read next; those before it have been.
+    /// Notes where the record lies that is read next, if that is in a block; those before it have been.
     #[inline]
-    pub fn note(&mut self, record: &'a Record) {
-        let Some((block, place)) = record.in_block() else { return };
+    pub fn note(&mut self, lies: Option<(&'a Arc<Block>, Range<usize>)>) {
+        let Some((block, place)) = lies else { return };
         if self.bytes >= TRAIL_BYTES {
             self.give_back();
         }
@@ -48,14 +51,13 @@ impl Drop for Trail<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use bytes::Bytes;
 
     use super::*;
     use crate::paging::Mapped;
-    use crate::proto::etcdserverpb as pb;
+    use crate::proto::{Record, etcdserverpb as pb};
     use crate::state::{Command, Packing, Store, Use};
 
     /// Files that count how often they are given back.
@@ -114,7 +116,7 @@ mod tests {
         let places = (0..TRAIL_BYTES / 4).step_by(128).flat_map(|at| blocks.each_ref().map(|block| (block, at)));
         let records: Vec<_> = places.map(|(block, at)| Record::within(block, at..at + 100)).collect();
         let mut trail = Trail::default();
-        records.iter().for_each(|record| trail.note(record));
+        records.iter().for_each(|record| trail.note(record.in_block()));
         drop(trail);
         assert_eq!(files.given_back(), [1, 1]);
     }

@@ -117,7 +117,7 @@ impl View {
             if !page.records.is_empty() && (page.records.len() >= keys_max || bytes >= bytes_max) {
                 return ControlFlow::Break(Bytes::copy_from_slice(entry.key()));
             }
-            let record = if request.keys_only { record.without_value() } else { record.clone() };
+            let record = if request.keys_only { record.without_value() } else { record.into_owned() };
             bytes += record.size();
             page.records.push(record);
             ControlFlow::Continue(())
@@ -131,14 +131,16 @@ impl View {
     }
 
     /// Every record that is kept, tombstones included, in revision order: what a snapshot holds. Independent of how far
-    /// physical compaction has come. It takes 14 MB of memory, or 1.7 bytes for each if that is more.
+    /// physical compaction has come. It takes 19 MB of memory, or 2.3 bytes for each if that is more.
     pub fn in_order(&self, wanted: Use) -> impl Iterator<Item = Placed<'_>> {
         hash::kept(&self.index, self.compact_revision, self.revision, wanted)
     }
 
     /// The same all at once, at 40 bytes each: for tests, which compare them.
     pub fn records(&self) -> Vec<(Revision, bool, Record)> {
-        self.in_order(Use::Sizes).map(|(revision, tombstone, record)| (revision, tombstone, record.clone())).collect()
+        self.in_order(Use::Sizes)
+            .map(|(revision, tombstone, record)| (revision, tombstone, record.into_owned()))
+            .collect()
     }
 
     /// Hashes what is kept up to `revision` (0 = the view's newest), as etcd does.

@@ -167,3 +167,32 @@ fn readers_see_whole_revisions_while_others_write_and_compact() {
     });
     assert_eq!(sum(&store.view().range(&accounts(0)).unwrap().kvs), TOTAL);
 }
+
+/// Bytes of index for each superseded version, when so many keys were written again so often and all records are put away.
+fn bytes_per_superseded_version(keys: u64, again: u64) -> u64 {
+    let store = Store::new();
+    let index_bytes = |rounds: u64| {
+        for number in (0..rounds).flat_map(|_| 0..keys) {
+            let request = pb::PutRequest { value: vec![0; 300].into(), ..put(account(number), 0) };
+            store.apply(&Command::Put(request)).0.response.unwrap();
+        }
+        assert!(store.put_all_away(4 << 20, &mut |packing| Some(packing.in_memory())));
+        store.footprint().index_bytes
+    };
+    let before = index_bytes(1);
+    let bytes = (index_bytes(again) - before).div_ceil(keys * again);
+    for (revision, number) in (2..=store.revision()).zip((0..keys).cycle()).step_by(7) {
+        let request = pb::RangeRequest { key: account(number), revision, ..Default::default() };
+        assert_eq!(store.view().range(&request).unwrap().kvs[0].mod_revision(), revision);
+    }
+    bytes
+}
+
+/// Kubernetes' migration of storage versions writes every object again, with no compaction between. That took 106 bytes for each.
+#[test]
+fn a_superseded_version_takes_few_bytes_once_its_record_is_put_away() {
+    for (keys, again, bytes_max) in [(10_000, 1, 16), (2000, 10, 13), (100, 200, 11), (1, 20_000, 10)] {
+        let bytes = bytes_per_superseded_version(keys, again);
+        assert!((1..=bytes_max).contains(&bytes), "{bytes} bytes where {keys} keys are written again {again} times");
+    }
+}

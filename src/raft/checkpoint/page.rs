@@ -148,7 +148,7 @@ impl DirtyPages {
         &mut self,
         engine: &dyn Engine,
         batch: &mut WriteBatch,
-        record: Placed<'_>,
+        record: (Revision, bool, &Record),
     ) -> Result<(), engine::Error> {
         let (revision, tombstone, record) = record;
         let bytes = record.as_bytes();
@@ -294,6 +294,8 @@ pub(super) fn entries(records: &[Placed<'_>]) -> Vec<Entry> {
 
 #[cfg(test)]
 mod tests {
+    use std::borrow::Cow;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -366,7 +368,7 @@ mod tests {
                 laid_out.push((key.to_vec(), value.to_vec()));
                 Ok(std::ops::ControlFlow::Continue(()))
             }).unwrap();
-            let expected: Vec<Placed<'_>> = expected.iter().map(|(at, tombstone, record)| (*at, *tombstone, record)).collect();
+            let expected: Vec<Placed<'_>> = expected.iter().map(|(at, tombstone, record)| (*at, *tombstone, Cow::Borrowed(record))).collect();
             let entries: Vec<_> = entries(&expected)
                 .iter()
                 .map(|entry| {

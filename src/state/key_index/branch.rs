@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::entries::moved;
 use super::leaf::{GROWTH, Half};
 use super::node::{Split, Subtree};
 use super::separators::Separators;
+use super::sparse::moved;
 use super::stats::{Bounds, Stats};
 
 /// Children of a branch at most; few in tests, as with leaves.

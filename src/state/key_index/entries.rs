@@ -2,22 +2,28 @@
 
 use std::ops::Range;
 
+use super::blocks::Blocks;
 use super::fetch::fetch;
 use super::list::List;
-use super::versions::{Entry, Garbage, Version, VersionRef, Versions};
+use super::packed::Packed;
+use super::sparse::{Sparse, behind, has, mask, moved, with_gap};
+use super::versions::{Garbage, Version, VersionRef, Versions, pack};
 use crate::proto::Record;
 use crate::state::event::Revision;
 
-/// In key order; at most 64, for each has one bit in a word.
+/// While a key has further versions on the heap, so many of those that were put away are packed at a time.
+const PACKED_TOGETHER: usize = if cfg!(test) { 2 } else { 8 };
+
+/// In key order; at most 64, for each has one bit in a word. Where `blocks` are asked for, they are those of the index.
 #[derive(Clone, Debug, Default)]
 pub struct Entries {
     newest: Vec<Newest>,
     /// Bit `i` says whether entry `i` exists at the newest revision, so that counting need not look at entries.
     live: u64,
-    /// Bit `i` says whether entry `i` has something in `rest`.
-    has_rest: u64,
-    /// In the order of their entries.
-    rest: Vec<Rest>,
+    /// None is empty.
+    rest: Sparse<Rest>,
+    /// The oldest versions. None is empty.
+    packed: Sparse<Packed>,
 }
 
 /// The newest version of a key. Whether it is a tombstone is said by `live`.
@@ -53,9 +59,16 @@ const _: () = assert!(size_of::<Newest>() == 24, "there is one for each key");
 /// What else belongs to an entry.
 #[derive(Clone, Debug, Default)]
 struct Rest {
-    older: List<Version>,
+    /// Between the packed versions and the newest. Unless there is none, the record of at least one lies on the heap.
+    loose: List<Version>,
     /// Sub-revision of the newest version, where [`When`] does not have it.
     sub: u32,
+}
+
+impl Rest {
+    fn is_empty(&self) -> bool {
+        self.loose.is_empty() && self.sub == 0
+    }
 }
 
 impl Entries {
@@ -87,9 +100,9 @@ impl Entries {
         self.newest.reserve_exact(more);
     }
 
-    /// What they take in memory, but for older versions and records.
+    /// What they take in memory, but for records and for older versions that lie elsewhere.
     pub fn bytes(&self) -> usize {
-        self.newest.capacity() * size_of::<Newest>() + self.rest.capacity() * size_of::<Rest>()
+        self.newest.capacity() * size_of::<Newest>() + self.rest.bytes() + self.packed.bytes()
     }
 
     /// One bit for each, set if it exists at the newest revision.
@@ -104,24 +117,53 @@ impl Entries {
         self.newest[at].record.key()
     }
 
-    /// One of them.
+    /// The newest record of one.
     #[inline]
-    pub fn get(&self, at: usize) -> Entry<'_> {
+    pub fn record(&self, at: usize) -> &Record {
+        &self.newest[at].record
+    }
+
+    /// Its main revision.
+    #[inline]
+    pub fn main(&self, at: usize) -> i64 {
+        self.newest[at].when.get(0).0
+    }
+
+    /// Whether it is no tombstone.
+    #[inline]
+    pub fn is_live(&self, at: usize) -> bool {
+        has(self.live, at)
+    }
+
+    /// The newest version of one.
+    #[inline]
+    pub fn newest(&self, at: usize) -> VersionRef<'_> {
         let Newest { record, when } = &self.newest[at];
-        let rest = has(self.has_rest, at).then(|| &self.rest[self.rest_before(at)]);
-        let (main, sub) = when.get(rest.map_or(0, |rest| rest.sub));
-        let newest = VersionRef::new(record, main, sub, !has(self.live, at));
-        Entry::new(newest, rest.map(|rest| &rest.older))
+        let (main, sub) = when.get(self.rest.get(at).map_or(0, |rest| rest.sub));
+        VersionRef::new(record, main, sub, !self.is_live(at))
     }
 
-    /// Those at `places`.
-    pub fn within(&self, places: Range<usize>) -> impl DoubleEndedIterator<Item = Entry<'_>> {
-        places.map(|at| self.get(at))
+    /// Its loose versions, if there are any.
+    #[inline]
+    pub fn loose(&self, at: usize) -> Option<&List<Version>> {
+        self.rest.get(at).map(|rest| &rest.loose).filter(|loose| !loose.is_empty())
     }
 
-    /// All of them.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = Entry<'_>> {
-        self.within(0..self.len())
+    /// Its packed versions, if there are any.
+    #[inline]
+    pub fn packed(&self, at: usize) -> Option<&Packed> {
+        self.packed.get(at)
+    }
+
+    /// Whether compaction may have something to do with one.
+    #[inline]
+    pub fn is_stale(&self, at: usize) -> bool {
+        has(!self.live | self.packed.bits(), at) || self.loose(at).is_some()
+    }
+
+    /// Bytes of the newest records of those at `places` that exist.
+    pub fn live_bytes(&self, places: Range<usize>) -> u64 {
+        places.filter(|at| self.is_live(*at)).map(|at| self.record(at).size() as u64).sum()
     }
 
     /// The newest records of those at `places`.
@@ -140,22 +182,25 @@ impl Entries {
         let (when, sub) = When::new(main, sub);
         self.newest.insert(at, Newest { record, when });
         self.live = with_gap(self.live, at) | u64::from(!tombstone) << at;
-        self.has_rest = with_gap(self.has_rest, at);
+        self.rest.make_gap(at);
+        self.packed.make_gap(at);
         if sub != 0 {
-            self.rest_mut(at).sub = sub;
+            self.rest.get_or_default(at).sub = sub;
         }
     }
 
     /// Adds a key behind all others.
     pub fn push(&mut self, versions: Versions) {
-        let Versions { newest: Version { record, main, sub, tombstone }, older } = versions;
+        let Versions { newest: Version { record, main, sub, tombstone }, loose, packed } = versions;
         let at = self.len();
         let (when, sub) = When::new(main, sub);
         self.newest.push(Newest { record, when });
         self.live |= u64::from(!tombstone) << at;
-        if sub != 0 || !older.is_empty() {
-            self.has_rest |= 1 << at;
-            self.rest.push(Rest { older, sub });
+        if sub != 0 || !loose.is_empty() {
+            *self.rest.get_or_default(at) = Rest { loose, sub };
+        }
+        if !packed.is_empty() {
+            *self.packed.get_or_default(at) = packed;
         }
     }
 
@@ -166,56 +211,81 @@ impl Entries {
     }
 
     /// Gives a key its newest version.
-    pub fn write(&mut self, at: usize, version: Version) {
-        debug_assert!(version.revision() > self.get(at).newest().revision(), "{version:?} follows {:?}", self.get(at));
+    pub fn write(&mut self, at: usize, version: Version, blocks: &mut Blocks) {
+        debug_assert!(version.revision() > self.newest(at).revision(), "{version:?} follows {:?}", self.record(at));
         let Version { record, main, sub, tombstone } = version;
-        let was_tombstone = !has(self.live, at);
+        let was_tombstone = !self.is_live(at);
         self.live = self.live & !(1 << at) | u64::from(!tombstone) << at;
-        let (when, sub) = When::new(main, sub);
+        let (when, left) = When::new(main, sub);
         let Newest { record, when } = std::mem::replace(&mut self.newest[at], Newest { record, when });
-        let rest = self.rest_mut(at);
-        let (main, sub) = when.get(std::mem::replace(&mut rest.sub, sub));
-        rest.older.push(Version { record, main, sub, tombstone: was_tombstone });
+        let (main, sub) = when.get(self.rest.get_mut(at).map_or(0, |rest| std::mem::take(&mut rest.sub)));
+        let superseded = Version { record, main, sub, tombstone: was_tombstone };
+        match if self.loose(at).is_none() { superseded.pack(blocks) } else { None } {
+            Some(item) => self.packed.get_or_default(at).extend([item]),
+            None => self.rest.get_or_default(at).loose.push(superseded),
+        }
+        if left != 0 {
+            self.rest.get_or_default(at).sub = left;
+        }
+        self.rest.remove_if(at, Rest::is_empty);
     }
 
-    /// Lets the version of a key that was written at `revision` be read from another place; the bytes are the same. Returns the
-    /// record that it had, `None` if there is no such version.
-    pub fn settle(&mut self, at: usize, revision: Revision, record: Record) -> Option<Record> {
-        let place = if self.get(at).newest().revision() == revision {
-            &mut self.newest[at].record
-        } else {
-            let older = has(self.has_rest, at).then(|| self.rest_before(at))?;
-            let newest = self.rest[older].older.newest_of_mut(|version| version.revision() <= revision);
-            &mut newest.filter(|version| version.revision() == revision)?.record
+    /// Lets the version of a key that was written at `revision` be read from a block where the same bytes lie. Returns the record
+    /// that is of no more use: the one that it had, or this one if there is no such version.
+    pub fn settle(&mut self, at: usize, revision: Revision, record: Record, blocks: &mut Blocks) -> Record {
+        if self.newest(at).revision() == revision {
+            return moved_to(&mut self.newest[at].record, record);
+        }
+        let is_old = |version: &Version| version.revision() <= revision;
+        let Some(Rest { loose, .. }) = self.rest.get_mut(at) else {
+            return self.settle_packed(at, revision, record, blocks);
         };
-        // Not its value, which may have to be read from a disk, while everybody waits.
-        debug_assert_eq!((place.key(), place.size()), (record.key(), record.size()), "the same record elsewhere");
-        #[cfg(test)]
-        assert_eq!(*place, record, "the same record elsewhere");
-        Some(std::mem::replace(place, record))
+        let Some((versions, place)) = loose.newest_of_mut(is_old) else {
+            return self.settle_packed(at, revision, record, blocks);
+        };
+        if versions[place].revision() != revision {
+            return record;
+        }
+        let before = moved_to(&mut versions[place].record, record);
+        // It may wait only for one whose turn is still to come.
+        let may_wait = versions.get(place + 1).is_some_and(|next| next.record.block().is_none());
+        if !may_wait || (place + 1).is_multiple_of(PACKED_TOGETHER) {
+            pack(loose, self.packed.get_or_default(at), blocks);
+            self.packed.remove_if(at, Packed::is_empty);
+            self.rest.remove_if(at, Rest::is_empty);
+        }
+        before
+    }
+
+    fn settle_packed(&mut self, at: usize, revision: Revision, record: Record, blocks: &mut Blocks) -> Record {
+        let Some(packed) = self.packed.get_mut(at) else { return record };
+        let found = packed.newest_of(|other| other <= revision).filter(|item| item.revision() == revision);
+        let Some(found) = found else { return record };
+        let mut version =
+            Version::new(VersionRef::unpack(found, blocks).record().into_owned(), revision, found.tombstone);
+        let before = moved_to(&mut version.record, record);
+        let replaced = packed.replace(version.pack(blocks).expect("records settle in blocks"));
+        assert_eq!(replaced, Some(found), "it was found just now");
+        before
     }
 
     /// Takes out those from `at` on.
     pub fn split_off(&mut self, at: usize) -> Self {
-        let (left, first) = (mask(0..at), self.rest_before(at));
-        let behind = |bits: u64| bits.checked_shr(at as u32).unwrap_or(0);
-        let (live, has_rest) = (behind(self.live), behind(self.has_rest));
-        let right = Self { newest: self.newest.split_off(at), live, has_rest, rest: self.rest.split_off(first) };
-        (self.live, self.has_rest) = (self.live & left, self.has_rest & left);
-        // Allocators shrink nothing to its half: what stays goes to a place of its own.
+        let (rest, packed) = (self.rest.split_off(at), self.packed.split_off(at));
+        let right = Self { newest: self.newest.split_off(at), live: behind(self.live, at), rest, packed };
+        self.live &= mask(0..at);
         self.newest = moved(&mut self.newest);
-        self.rest = moved(&mut self.rest);
         right
     }
 
     /// Compacts each; see [`Versions::compact`]. Returns one bit for each that there was, set if it is still there.
-    pub fn compact(&mut self, at: i64, garbage: &mut Garbage) -> u64 {
+    pub fn compact(&mut self, at: i64, blocks: &mut Blocks, garbage: &mut Garbage) -> u64 {
         let before = std::mem::take(self);
-        let removed = before.iter().filter(|entry| entry.newest().is_past_tombstone(at)).count();
+        let removed = (0..before.len()).filter(|place| before.newest(*place).is_past_tombstone(at)).count();
         self.newest.reserve_exact(before.len() - removed);
         let mut kept = 0;
         for (place, mut versions) in before.into_versions().enumerate() {
-            if versions.compact(at, garbage) {
+            if versions.compact(at, blocks, garbage) {
                 garbage.add_removed(versions);
             } else {
                 kept |= 1 << place;
@@ -226,63 +296,34 @@ impl Entries {
     }
 
     fn into_versions(self) -> impl Iterator<Item = Versions> {
-        let Self { newest, live, has_rest, rest } = self;
-        let mut rest = rest.into_iter();
-        newest.into_iter().enumerate().map(move |(at, Newest { record, when })| {
-            let rest = if has(has_rest, at) { rest.next() } else { None };
-            let Rest { older, sub } = rest.unwrap_or_default();
+        let Self { newest, live, rest, packed } = self;
+        let each = newest.into_iter().zip(rest.into_each().zip(packed.into_each())).enumerate();
+        each.map(move |(at, (Newest { record, when }, (Rest { loose, sub }, packed)))| {
             let (main, sub) = when.get(sub);
-            Versions { newest: Version { record, main, sub, tombstone: !has(live, at) }, older }
+            Versions { newest: Version { record, main, sub, tombstone: !has(live, at) }, loose, packed }
         })
-    }
-
-    /// How many entries before `at` have something in `rest`: the place there of what belongs to the one at `at`.
-    #[inline]
-    fn rest_before(&self, at: usize) -> usize {
-        (self.has_rest & mask(0..at)).count_ones() as usize
-    }
-
-    fn rest_mut(&mut self, at: usize) -> &mut Rest {
-        let place = self.rest_before(at);
-        if !has(self.has_rest, at) {
-            self.has_rest |= 1 << at;
-            self.rest.insert(place, Rest::default());
-        }
-        &mut self.rest[place]
     }
 
     /// Asserts what holds of them.
     #[cfg(test)]
     pub fn check(&self) {
         assert!(self.newest.is_sorted_by(|a, b| a.record.key() < b.record.key()));
-        assert_eq!((self.live | self.has_rest) & !mask(0..self.len()), 0, "bits of no entry");
-        assert_eq!(self.has_rest.count_ones() as usize, self.rest.len());
+        assert_eq!((self.live | self.rest.bits() | self.packed.bits()) & !mask(0..self.len()), 0, "bits of no entry");
+        for at in 0..self.len() {
+            assert!(!self.rest.get(at).is_some_and(Rest::is_empty) && !self.packed(at).is_some_and(Packed::is_empty));
+            let waits = |loose: &List<Version>| loose.iter().any(|version| version.record.block().is_none());
+            assert!(self.loose(at).is_none_or(waits), "versions that nobody will pack");
+        }
     }
 }
 
-/// The bits of `places`.
-#[inline]
-pub fn mask(places: Range<usize>) -> u64 {
-    let below = |end: usize| if end >= 64 { u64::MAX } else { (1 << end) - 1 };
-    below(places.end) & !below(places.start)
-}
-
-#[inline]
-fn has(bits: u64, at: usize) -> bool {
-    bits >> at & 1 == 1
-}
-
-/// With room for one more bit at `at`.
-fn with_gap(bits: u64, at: usize) -> u64 {
-    let below = mask(0..at);
-    bits & below | (bits & !below) << 1
-}
-
-/// The same items, with room for no others.
-pub fn moved<T>(items: &mut Vec<T>) -> Vec<T> {
-    let mut moved = Vec::with_capacity(items.len());
-    moved.append(items);
-    moved
+/// Puts the same record from elsewhere in a record's place; returns the one that was there.
+fn moved_to(place: &mut Record, record: Record) -> Record {
+    // Not its value, which may have to be read from a disk, while everybody waits.
+    debug_assert_eq!((place.key(), place.size()), (record.key(), record.size()), "the same record elsewhere");
+    #[cfg(test)]
+    assert_eq!(*place, record, "the same record elsewhere");
+    std::mem::replace(place, record)
 }
 
 #[cfg(test)]
@@ -292,6 +333,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::state::key_index::Entry;
+    use crate::state::key_index::tests::in_block;
 
     /// More than nodes have in tests: as many as there are bits.
     const KEYS: usize = 64;
@@ -309,6 +352,10 @@ mod tests {
 
     fn known(entry: Entry<'_>) -> Known {
         entry.versions().map(|version| (version.revision(), version.is_tombstone())).collect()
+    }
+
+    fn is_same(a: &Record, b: &Record) -> bool {
+        std::ptr::eq(a.unread(), b.unread())
     }
 
     /// What compaction is to leave of a key.
@@ -332,10 +379,10 @@ mod tests {
     proptest! {
         #[test]
         fn each_key_keeps_its_versions_whatever_is_done_to_others(
-            ops in proptest::collection::vec((0..KEYS, 0..5_usize, any::<bool>(), 0..10_u8), 1..60),
+            ops in proptest::collection::vec((prop_oneof![0..KEYS, KEYS - 2..KEYS], 0..5_usize, any::<bool>(), 0..10_u8), 1..60),
             first in prop_oneof![Just(2), Just((i64::MAX >> SUB_BITS) - 20)],
         ) {
-            let mut entries = Entries::default();
+            let (mut entries, mut blocks) = (Entries::default(), Blocks::default());
             let mut model: BTreeMap<usize, Known> = BTreeMap::new();
             for key in 0..KEYS {
                 let revision = Revision { main: 1, sub: key as i64 % 2 };
@@ -353,20 +400,24 @@ mod tests {
                         entries.append(right);
                     }
                     1 => {
-                        let kept = entries.compact(main - 10, &mut Garbage::default());
+                        let kept = entries.compact(main - 10, &mut blocks, &mut Garbage::default());
                         model.values_mut().for_each(|known| compact(known, main - 10));
                         let expected =
                             model.values().rev().fold(0_u64, |bits, known| bits << 1 | u64::from(!known.is_empty()));
                         prop_assert_eq!(kept, expected);
                         model.retain(|_, known| !known.is_empty());
                     }
-                    2 => {
-                        for (revision, _) in model.get(&key).into_iter().flatten() {
-                            let record = version(key, *revision, false).record().clone();
-                            prop_assert_eq!(entries.settle(at, *revision, record.clone()), Some(record));
+                    2 | 3 => {
+                        // All of them or some, and the newest first, which is not how they are packed.
+                        for (revision, _) in model.get(&key).into_iter().flatten().step_by(1 + sub / 3) {
+                            let record = in_block(version(key, *revision, false).record());
+                            let before = entries.settle(at, *revision, record.clone(), &mut blocks);
+                            let now = entries.get(at, &blocks).written_at(*revision).unwrap().record();
+                            prop_assert!(is_same(&now, &record) && !is_same(&before, &record));
                         }
                         if model.contains_key(&key) {
-                            prop_assert_eq!(entries.settle(at, revision, Record::default()), None);
+                            let record = in_block(version(key, revision, false).record());
+                            prop_assert!(is_same(&entries.settle(at, revision, record.clone(), &mut blocks), &record));
                         }
                     }
                     _ => {
@@ -374,13 +425,13 @@ mod tests {
                         if known.is_empty() {
                             entries.insert(at, version(key, revision, tombstone));
                         } else {
-                            entries.write(at, version(key, revision, tombstone));
+                            entries.write(at, version(key, revision, tombstone), &mut blocks);
                         }
                         known.insert(0, (revision, tombstone));
                     }
                 }
                 entries.check();
-                let found: Vec<_> = entries.iter().map(|entry| (entry.key().to_vec(), known(entry))).collect();
+                let found: Vec<_> = entries.iter(&blocks).map(|entry| (entry.key().to_vec(), known(entry))).collect();
                 let expected: Vec<_> = model.iter().map(|(key, known)| (name(*key), known.clone())).collect();
                 prop_assert_eq!(found, expected);
                 let live = model.values().rev().fold(0_u64, |bits, known| bits << 1 | u64::from(!known[0].1));

@@ -2,11 +2,13 @@
 
 use std::ops::Range;
 
+use super::blocks::Blocks;
 use super::entries::Entries;
+use super::entry::Entry;
 use super::search::{find, head, shared_prefix};
 use super::separators::separator;
 use super::stats::{Bounds, Delta, Share, Stats};
-use super::versions::{Entry, Garbage, Version, Versions};
+use super::versions::{Garbage, Version, Versions};
 use crate::state::dormant::{Input, Output};
 use crate::state::event::Revision;
 
@@ -52,15 +54,15 @@ impl Leaf {
     }
 
     /// Writes it without its records.
-    pub fn write_to(&self, output: &mut Output<'_>) {
+    pub fn write_to(&self, blocks: &Blocks, output: &mut Output<'_>) {
         output.number(self.skip as u64);
         output.number(self.entries.len() as u64);
         self.heads.iter().for_each(|head| output.word(*head));
-        self.entries.iter().for_each(|entry| entry.write_to(output));
+        self.entries.iter(blocks).for_each(|entry| entry.write_to(output));
     }
 
     /// The leaf that was written; no record is looked at.
-    pub fn read_from(input: &mut Input<'_>) -> Option<Self> {
+    pub fn read_from(input: &mut Input<'_>, blocks: &mut Blocks) -> Option<Self> {
         let skip = usize::try_from(input.number()?).ok()?;
         let len = input.count().filter(|len| *len <= LEAF_MAX)?;
         let (mut heads, mut entries) = (Vec::with_capacity(len), Entries::with_capacity(len));
@@ -68,7 +70,7 @@ impl Leaf {
             heads.push(input.word()?);
         }
         for _ in 0..len {
-            entries.push(Versions::read_from(input)?);
+            entries.push(Versions::read_from(input, blocks)?);
         }
         Some(Self { skip, heads, entries })
     }
@@ -81,12 +83,12 @@ impl Leaf {
 
     /// The only place that may have what was written to a key at a revision. Mostly no record is looked at: the newest ones of all the
     /// keys in an old volume lie in all the others.
-    pub fn place_of_written(&self, key: &[u8], revision: Revision) -> Option<usize> {
+    pub fn place_of_written(&self, key: &[u8], revision: Revision, blocks: &Blocks) -> Option<usize> {
         let mut places = self.compared(key);
         match places.len() {
             0 | 1 => places.next(),
             len if len <= SOUGHT_BY_REVISION_MAX => {
-                places.find(|at| self.entries.get(*at).written_at(revision).is_some())
+                places.find(|at| self.entries.get(*at, blocks).written_at(revision).is_some())
             }
             _ => self.find(key).ok(),
         }
@@ -131,8 +133,8 @@ impl Leaf {
     pub fn stats(&self) -> Stats {
         Stats {
             live: u64::from(self.entries.live().count_ones()),
-            bytes: self.entries.iter().map(Entry::live_bytes).sum(),
-            stale: self.entries.iter().filter(|entry| entry.is_stale()).count() as u64,
+            bytes: self.entries.live_bytes(0..self.entries.len()),
+            stale: (0..self.entries.len()).filter(|at| self.entries.is_stale(*at)).count() as u64,
             reshaped: 0,
         }
     }
@@ -141,20 +143,21 @@ impl Leaf {
     pub fn write(
         &mut self,
         key: &[u8],
+        blocks: &mut Blocks,
         make: impl FnOnce(Option<Entry<'_>>) -> Version,
     ) -> (Delta, Option<Half<Self>>) {
         match self.find(key) {
             Ok(at) => {
-                let entry = self.entries.get(at);
+                let entry = self.entries.get(at, blocks);
                 let before = Share::of(entry);
                 let version = make(Some(entry));
-                self.entries.write(at, version);
-                (Delta::between(before, self.entries.get(at)), None)
+                self.entries.write(at, version, blocks);
+                (Delta::between(before, self.entries.get(at, blocks)), None)
             }
             Err(at) => {
                 let version = make(None);
                 debug_assert_eq!(version.record().key(), key, "the version is of the key");
-                let delta = Delta::between(Share::default(), Entry::new(version.as_ref(), None));
+                let delta = Delta::of_first(&version);
                 if self.entries.len() < LEAF_MAX {
                     self.insert(at, version);
                     return (delta, None);
@@ -211,14 +214,14 @@ impl Leaf {
 
     /// Whether the key at `at` was created by the last write here. One that is written again and again says nothing of those behind it.
     fn came_last(&self, at: usize) -> bool {
-        let newest = self.entries.get(at).newest();
-        self.entries.iter().all(|entry| entry.newest().revision() <= newest.revision())
-            && newest.record().version() == 1
+        let newest = self.entries.newest(at).revision();
+        (0..self.entries.len()).all(|other| self.entries.newest(other).revision() <= newest)
+            && self.entries.record(at).version() == 1
     }
 
     /// Compacts every entry; see [`Versions::compact`].
-    pub fn compact(&mut self, at: i64, garbage: &mut Garbage) {
-        let kept = self.entries.compact(at, garbage);
+    pub fn compact(&mut self, at: i64, blocks: &mut Blocks, garbage: &mut Garbage) {
+        let kept = self.entries.compact(at, blocks, garbage);
         let mut heads = Vec::with_capacity(self.entries.capacity());
         heads.extend(self.heads.iter().enumerate().filter(|(place, _)| kept >> place & 1 == 1).map(|(_, head)| *head));
         self.heads = heads;

@@ -16,7 +16,7 @@ pub trait Dated {
     fn main(&self) -> i64;
 }
 
-/// Items in the order of their main revisions. As small as a pointer, for every key has one.
+/// Items in the order of their revisions. As small as a pointer, for many keys have one.
 #[derive(Clone, Debug)]
 pub struct List<T> {
     head: Option<Arc<Block<T>>>,
@@ -36,7 +36,7 @@ impl<T> Default for List<T> {
     }
 }
 
-impl<T: Dated + Clone> List<T> {
+impl<T: Clone> List<T> {
     /// Whether there is no item.
     pub fn is_empty(&self) -> bool {
         self.head.is_none()
@@ -44,7 +44,9 @@ impl<T: Dated + Clone> List<T> {
 
     /// What its blocks take in memory.
     pub fn bytes(&self) -> usize {
-        self.blocks().map(|block| size_of::<Block<T>>() + block.items.capacity() * size_of::<T>()).sum()
+        // With the two counts of an `Arc`.
+        let bare = size_of::<[usize; 2]>() + size_of::<Block<T>>();
+        self.blocks().map(|block| bare + block.items.capacity() * size_of::<T>()).sum()
     }
 
     /// All items, newest first.
@@ -52,9 +54,11 @@ impl<T: Dated + Clone> List<T> {
         self.blocks().flat_map(|block| block.items.iter().rev())
     }
 
-    /// The newest item at or before main revision `at`.
-    pub fn newest_at(&self, at: i64) -> Option<&T> {
-        self.newest_of(|item| item.main() <= at)
+    /// All items, oldest first.
+    pub fn oldest_first(&self) -> impl Iterator<Item = &T> {
+        // Most lists have one block, for which nothing is allocated.
+        let older: Vec<&Block<T>> = self.blocks().skip(1).collect();
+        older.into_iter().rev().chain(self.head.as_deref()).flat_map(|block| &block.items)
     }
 
     /// The newest of those items for which `is_old` holds, as it does for all that are older than one of them.
@@ -63,28 +67,27 @@ impl<T: Dated + Clone> List<T> {
         block.items.get(block.items.partition_point(is_old).checked_sub(1)?)
     }
 
-    /// As [`List::newest_of`], to be changed in what does not make it older or newer.
-    pub fn newest_of_mut(&mut self, is_old: impl Fn(&T) -> bool) -> Option<&mut T> {
+    /// As [`List::newest_of`], to be changed in what does not make it older or newer: the items of its block, oldest first, and
+    /// its place among them.
+    pub fn newest_of_mut(&mut self, is_old: impl Fn(&T) -> bool) -> Option<(&mut [T], usize)> {
         let block = Arc::make_mut(Self::block_of(&mut self.head, &is_old).as_mut()?);
         let at = block.items.partition_point(is_old).checked_sub(1)?;
-        Some(&mut block.items[at])
-    }
-
-    /// The oldest item.
-    pub fn oldest(&self) -> Option<&T> {
-        self.blocks().last().map(|block| &block.items[0])
+        Some((&mut block.items, at))
     }
 
     /// How many items are newer than main revision `at`; about as costly as one step a block. Above `max` it counts no
     /// further.
-    pub fn newer_than(&self, at: i64, max: u64) -> usize {
+    pub fn newer_than(&self, at: i64, max: u64) -> usize
+    where
+        T: Dated,
+    {
         let mut newer = 0;
         for block in self.blocks() {
             if newer as u64 > max {
                 break;
             }
             if block.items[0].main() <= at {
-                return newer + block.items.len() - block.end(at);
+                return newer + block.items.len() - block.items.partition_point(|item| item.main() <= at);
             }
             newer += block.items.len();
         }
@@ -112,11 +115,19 @@ impl<T: Dated + Clone> List<T> {
     }
 
     /// Takes out the items at or before main revision `at`, but for the newest of them if `keep` says so.
-    pub fn cut(&mut self, at: i64, keep: impl FnOnce(&T) -> bool) -> Cut<T> {
-        let link = Self::block_of(&mut self.head, |item| item.main() <= at);
+    pub fn cut(&mut self, at: i64, keep: impl FnOnce(&T) -> bool) -> Cut<T>
+    where
+        T: Dated,
+    {
+        self.cut_where(|item| item.main() <= at, keep)
+    }
+
+    /// The same of the items for which `is_old` holds, as for [`List::newest_of`].
+    pub fn cut_where(&mut self, is_old: impl Fn(&T) -> bool, keep: impl FnOnce(&T) -> bool) -> Cut<T> {
+        let link = Self::block_of(&mut self.head, &is_old);
         let mut cut = Cut::default();
         let Some(head) = link else { return cut };
-        let end = head.end(at);
+        let end = head.items.partition_point(is_old);
         let end = if keep(&head.items[end - 1]) { end - 1 } else { end };
         if end == head.items.len() {
             cut.rest.head = link.take();
@@ -156,7 +167,7 @@ impl<T> Default for Cut<T> {
     }
 }
 
-impl<T: Dated + Clone> Cut<T> {
+impl<T: Clone> Cut<T> {
     /// All of a list.
     pub fn all(list: List<T>) -> Self {
         Self { items: Vec::new(), rest: list }
@@ -170,13 +181,6 @@ impl<T: Dated + Clone> Cut<T> {
     /// What was taken out, in no order.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.items.iter().chain(self.rest.iter())
-    }
-}
-
-impl<T: Dated> Block<T> {
-    /// Where the items newer than `at` begin.
-    fn end(&self, at: i64) -> usize {
-        self.items.partition_point(|item| item.main() <= at)
     }
 }
 
@@ -223,10 +227,10 @@ mod tests {
             let list = list(1_000, pin);
             assert!(list.iter().map(|item| item.0).eq((1..=1_000).rev()));
             for at in [0, 1, 255, 256, 257, 999, 1_000, 5_000] {
-                assert_eq!(list.newest_at(at).map_or(0, |item| item.0), at.min(1_000));
+                assert_eq!(list.newest_of(|item| item.0 <= at).map_or(0, |item| item.0), at.min(1_000));
                 assert_eq!(list.newer_than(at, u64::MAX) as i64, (1_000 - at).max(0));
             }
-            assert_eq!(list.oldest(), Some(&At(1)));
+            assert!(list.oldest_first().map(|item| item.0).eq(1..=1_000));
         }
     }
 

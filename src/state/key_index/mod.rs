@@ -4,25 +4,33 @@
 //! walks a clone without any lock. It knows revisions, but neither leases nor requests. Called by `apply`, `view`,
 //! `compaction`, `restore`.
 
+mod blocks;
 mod branch;
 mod entries;
+mod entry;
 mod fetch;
 mod leaf;
 mod list;
 mod node;
+mod packed;
 mod reshapings;
 mod search;
 mod separators;
+mod sparse;
 mod stats;
 mod versions;
 
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
+use blocks::Blocks;
 use branch::BRANCH_MAX;
 use entries::Entries;
+pub use entry::Entry;
 pub use fetch::{FETCH, fetch};
 use leaf::LEAF_MAX;
 use node::Subtree;
@@ -30,11 +38,11 @@ use reshapings::Reshapings;
 pub use search::{HEAD_BYTES, head};
 use stats::{Bounds, Stats};
 use versions::Size;
-pub use versions::{Entry, Garbage, Version, VersionRef, Versions};
+pub use versions::{Garbage, Version, VersionRef, Versions};
 
 use super::dormant::{Input, Output};
 use super::event::Revision;
-use crate::proto::Record;
+use crate::proto::{Block, Record};
 
 /// Main revision that stands for the newest state.
 pub const NEWEST: i64 = i64::MAX;
@@ -78,6 +86,8 @@ pub struct KeyIndex {
     root: Subtree,
     /// Every creation and removal since the compacted revision.
     reshapings: Reshapings,
+    /// Every block in which a packed version lies, until it is [forgotten](KeyIndex::forget_block).
+    blocks: Blocks,
 }
 
 impl<'a> KeyRange<'a> {
@@ -110,16 +120,20 @@ pub struct Builder {
     /// The leaf being filled.
     entries: Entries,
     reshaped: i64,
+    blocks: Blocks,
 }
 
 impl Builder {
     /// Adds a key that follows all those before; it was not created or removed after `reshaped`.
-    pub fn push(&mut self, versions: Versions, reshaped: i64) {
+    pub fn push(&mut self, mut versions: Versions, reshaped: i64) {
         if self.entries.len() == LEAF_MAX / 4 * FILL {
             self.end_leaf();
         }
         if self.entries.is_empty() {
             self.entries.reserve_exact(LEAF_MAX / 4 * FILL);
+        }
+        if !versions.loose.is_empty() {
+            versions::pack(&mut versions.loose, &mut versions.packed, &mut self.blocks);
         }
         self.entries.push(versions);
         self.reshaped = self.reshaped.max(reshaped);
@@ -136,7 +150,11 @@ impl Builder {
                 level.push(Subtree::branch(children.by_ref().take(BRANCH_MAX / 4 * FILL).collect()));
             }
         }
-        KeyIndex { root: level.pop().unwrap_or_else(Subtree::empty), reshapings: Reshapings::default() }
+        KeyIndex {
+            root: level.pop().unwrap_or_else(Subtree::empty),
+            reshapings: Reshapings::default(),
+            blocks: self.blocks,
+        }
     }
 
     fn end_leaf(&mut self) {
@@ -149,7 +167,7 @@ impl Builder {
 
 impl Default for KeyIndex {
     fn default() -> Self {
-        Self { root: Subtree::empty(), reshapings: Reshapings::default() }
+        Self { root: Subtree::empty(), reshapings: Reshapings::default(), blocks: Blocks::default() }
     }
 }
 
@@ -157,12 +175,13 @@ impl KeyIndex {
     /// Writes it without its records.
     pub fn write_to(&self, output: &mut Output<'_>) {
         self.reshapings.write_to(output);
-        self.root.write_to(output);
+        self.root.write_to(&self.blocks, output);
     }
 
     /// The index that was written.
     pub fn read_from(input: &mut Input<'_>) -> Option<Self> {
-        Some(Self { reshapings: Reshapings::read_from(input)?, root: Subtree::read_from(input, HEIGHT_MAX)? })
+        let (reshapings, mut blocks) = (Reshapings::read_from(input)?, Blocks::default());
+        Some(Self { root: Subtree::read_from(input, &mut blocks, HEIGHT_MAX)?, reshapings, blocks })
     }
 
     /// Keys that exist at the newest revision.
@@ -174,25 +193,26 @@ impl KeyIndex {
     /// are many.
     pub fn bytes(&self) -> (u64, u64) {
         let mut size = Size { index: self.reshapings.bytes(), records: 0 };
-        self.root.measure(&mut size, if self.live() > MEASURED_KEYS_MAX { LEAVES_PER_MEASURED } else { 1 });
+        let step = if self.live() > MEASURED_KEYS_MAX { LEAVES_PER_MEASURED } else { 1 };
+        self.root.measure(&self.blocks, &mut size, step);
         (size.index as u64, size.records as u64)
     }
 
     /// The entry of a key, which may be a removed one.
     pub fn get(&self, key: &[u8]) -> Option<Entry<'_>> {
-        self.root.get(key)
+        self.root.get(key, &self.blocks)
     }
 
     /// The version that was written at a revision, if it is kept; it was one of this key.
     pub fn written(&self, key: &[u8], revision: Revision) -> Option<VersionRef<'_>> {
         let leaf = self.root.leaf_of(key);
-        leaf.entries.get(leaf.place_of_written(key, revision)?).written_at(revision)
+        leaf.entries.get(leaf.place_of_written(key, revision, &self.blocks)?, &self.blocks).written_at(revision)
     }
 
     /// Records that are looked at to find the one of a key at main revision `at`, that one included.
-    pub fn records_looked_at(&self, key: &[u8], at: i64) -> impl Iterator<Item = &Record> {
+    pub fn records_looked_at(&self, key: &[u8], at: i64) -> impl Iterator<Item = Cow<'_, Record>> {
         let leaf = self.root.leaf_of(key);
-        leaf.entries.within(leaf.compared(key)).flat_map(move |entry| {
+        leaf.entries.within(leaf.compared(key), &self.blocks).flat_map(move |entry| {
             let newest = entry.newest();
             let older = if newest.revision().main > at { entry.live_at(at) } else { None };
             std::iter::once(newest.record()).chain(older)
@@ -209,7 +229,7 @@ impl KeyIndex {
     /// leaves in which keys were created or removed since, or follows the log of that, whichever is less.
     pub fn count(&self, range: KeyRange<'_>, at: i64) -> u64 {
         let bounds = match range {
-            KeyRange::One(key) => return u64::from(self.get(key).is_some_and(|entry| entry.live_at(at).is_some())),
+            KeyRange::One(key) => return u64::from(self.get(key).is_some_and(|entry| entry.exists_at(at))),
             KeyRange::Span { start, end } => KeyRange::bounds(start, end),
         };
         let Some(bounds) = bounds else { return 0 };
@@ -221,7 +241,7 @@ impl KeyIndex {
         } else {
             usize::MAX
         };
-        if let Some(count) = self.root.count_at(bounds, at, &mut leaves_max) {
+        if let Some(count) = self.root.count_at(bounds, at, &self.blocks, &mut leaves_max) {
             return count;
         }
         let gained = self.reshapings.gained_since(at, |key| range.contains(key));
@@ -268,7 +288,7 @@ impl KeyIndex {
         match range {
             KeyRange::One(key) => self.get(key).map_or(ControlFlow::Continue(()), visit),
             KeyRange::Span { start, end } => match KeyRange::bounds(start, end) {
-                Some(bounds) => self.root.scan(bounds, &|stats: &Stats| stats.is_dead_at(at), &mut visit),
+                Some(bounds) => self.root.scan(bounds, &self.blocks, &|stats: &Stats| stats.is_dead_at(at), &mut visit),
                 None => ControlFlow::Continue(()),
             },
         }
@@ -284,7 +304,9 @@ impl KeyIndex {
         match range {
             KeyRange::One(key) => self.get(key).map_or(ControlFlow::Continue(()), visit),
             KeyRange::Span { start, end } => match KeyRange::bounds(start, end) {
-                Some(bounds) => self.root.scan_back(bounds, &|stats: &Stats| stats.is_dead_at(at), &mut visit),
+                Some(bounds) => {
+                    self.root.scan_back(bounds, &self.blocks, &|stats: &Stats| stats.is_dead_at(at), &mut visit)
+                }
                 None => ControlFlow::Continue(()),
             },
         }
@@ -292,13 +314,13 @@ impl KeyIndex {
 
     /// Visits every entry, removed keys included.
     pub fn for_each<'a>(&'a self, mut visit: impl FnMut(Entry<'a>)) {
-        self.root.for_each(&mut visit);
+        self.root.for_each(&self.blocks, &mut visit);
     }
 
     /// Gives `key` the version that `make` makes of its entry so far.
     pub fn write(&mut self, key: &[u8], make: impl FnOnce(Option<Entry<'_>>) -> Version) {
-        let Self { root, reshapings } = self;
-        let split = root.write(key, |entry| {
+        let Self { root, reshapings, blocks } = self;
+        let split = root.write(key, blocks, |entry| {
             let version = make(entry);
             if entry.is_some_and(|entry| entry.live().is_some()) == version.is_tombstone() {
                 reshapings.push(key, version.revision().main, !version.is_tombstone());
@@ -320,8 +342,8 @@ impl KeyIndex {
             }
             KeyRange::Span { start, end } => {
                 let Some(bounds) = KeyRange::bounds(start, end) else { return };
-                let Self { root, reshapings } = self;
-                root.retire(bounds, &mut |entry| {
+                let Self { root, reshapings, blocks } = self;
+                root.retire(bounds, blocks, &mut |entry| {
                     let tombstone = make(entry);
                     reshapings.push(entry.key(), tombstone.revision().main, false);
                     tombstone
@@ -330,15 +352,16 @@ impl KeyIndex {
         }
     }
 
-    /// Lets the version of a key that was written at `revision` be read from another place, where the same record lies.
+    /// Lets the version of a key that was written at `revision` be read from a block, where the same record lies.
     /// Nothing is done when there is no such version any more.
     pub fn settle(&mut self, revision: Revision, record: Record) {
-        if self.written(record.key(), revision).is_none() {
-            return;
-        }
         record.count_in();
-        let before = self.root.settle(revision, record).expect("it was found just now");
-        before.count_out();
+        self.root.settle(revision, record, &mut self.blocks).count_out();
+    }
+
+    /// Lets go of a block in which nothing counts as live, and so no version lies. Until then the index may keep it alive.
+    pub fn forget_block(&mut self, block: &Arc<Block>) {
+        self.blocks.forget(block);
     }
 
     /// Says of an index made by a [`Builder`] that `version` created or removed its key; to be called in
@@ -367,7 +390,8 @@ impl KeyIndex {
     /// at the end.
     pub fn compact(&mut self, from: Option<&[u8]>, at: i64, keys_max: usize, garbage: &mut Garbage) -> Option<Vec<u8>> {
         let mut budget = keys_max.max(1);
-        let next = self.root.compact(from, at, &mut budget, garbage);
+        let next = self.root.compact(from, at, &mut budget, &mut self.blocks, garbage);
+        garbage.blocks = self.blocks.clone();
         while let Some(child) = self.root.only_child() {
             self.root = child;
         }
@@ -380,6 +404,25 @@ impl KeyIndex {
     /// Asserts the tree's invariants.
     #[cfg(test)]
     pub fn check(&self) {
-        self.root.check(Bounds::default());
+        self.root.check(&self.blocks, Bounds::default());
+    }
+
+    /// The blocks that it keeps alive for packed versions.
+    #[cfg(test)]
+    pub fn blocks(&self) -> impl Iterator<Item = &Arc<Block>> {
+        self.blocks.iter()
+    }
+
+    /// How many keys have packed versions in their leaf, in one run, and in many.
+    #[cfg(test)]
+    pub fn packed_keys(&self) -> [usize; 3] {
+        let mut keys = [0; 3];
+        self.for_each(|entry| match entry.packed() {
+            None => {}
+            Some(packed::Packed::Inline(_)) => keys[0] += 1,
+            Some(packed::Packed::One(_)) => keys[1] += 1,
+            Some(packed::Packed::Many(_)) => keys[2] += 1,
+        });
+        keys
     }
 }

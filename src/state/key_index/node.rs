@@ -6,18 +6,21 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
+use super::blocks::Blocks;
 use super::branch::{BRANCH_MAX, Branch, MERGED_BRANCH_MAX};
-use super::entries::{Entries, mask};
+use super::entries::Entries;
+use super::entry::Entry;
 use super::fetch::{FETCH, fetch};
 use super::leaf::{Leaf, MERGED_LEAF_MAX};
 use super::separators::{Separators, separator};
+use super::sparse::mask;
 use super::stats::{Bounds, Delta, Share, Stats};
-use super::versions::{Entry, Garbage, Size, Version};
+use super::versions::{Garbage, Size, Version};
 use crate::proto::Record;
 use crate::state::dormant::{Input, Output};
 use crate::state::event::Revision;
 
-/// A node with its statistics.
+/// A node with its statistics. Where `blocks` are asked for, they are those of its index.
 #[derive(Clone, Debug)]
 pub struct Subtree {
     /// Of everything below.
@@ -65,12 +68,12 @@ impl Subtree {
     }
 
     /// Writes it without its records, unless the output wants no more.
-    pub fn write_to(&self, output: &mut Output<'_>) {
+    pub fn write_to(&self, blocks: &Blocks, output: &mut Output<'_>) {
         output.number(self.stats.reshaped as u64);
         match &*self.node {
             Node::Leaf(leaf) => {
                 output.number(0);
-                leaf.write_to(output);
+                leaf.write_to(blocks, output);
             }
             Node::Branch(branch) => {
                 output.number(branch.children.len() as u64);
@@ -79,23 +82,23 @@ impl Subtree {
                     if !output.goes_on() {
                         return;
                     }
-                    child.write_to(output);
+                    child.write_to(blocks, output);
                 }
             }
         }
     }
 
     /// The subtree that was written, if it is no higher than `height_max`.
-    pub fn read_from(input: &mut Input<'_>, height_max: usize) -> Option<Self> {
+    pub fn read_from(input: &mut Input<'_>, blocks: &mut Blocks, height_max: usize) -> Option<Self> {
         let (reshaped, width) = (input.number()? as i64, input.count()?);
         let node = if width == 0 {
-            Node::Leaf(Leaf::read_from(input)?)
+            Node::Leaf(Leaf::read_from(input, blocks)?)
         } else {
             let height_max = height_max.checked_sub(1).filter(|_| width <= BRANCH_MAX)?;
             let separators = Arc::new(Separators::read_from(input).filter(|separators| separators.len() + 1 == width)?);
             let mut children = Vec::with_capacity(width);
             for _ in 0..width {
-                children.push(Self::read_from(input, height_max)?);
+                children.push(Self::read_from(input, blocks, height_max)?);
             }
             Node::Branch(Branch { separators, children })
         };
@@ -123,19 +126,19 @@ impl Subtree {
     }
 
     /// Adds what it takes in memory; one leaf in `step` stands for those beside it.
-    pub fn measure(&self, size: &mut Size, step: usize) {
+    pub fn measure(&self, blocks: &Blocks, size: &mut Size, step: usize) {
         size.index += size_of::<Node>();
         match &*self.node {
             Node::Leaf(leaf) => {
                 size.index += leaf.heads.capacity() * size_of::<u64>() + leaf.entries.bytes();
-                leaf.entries.iter().for_each(|entry| entry.measure(size));
+                leaf.entries.iter(blocks).for_each(|entry| entry.measure(size));
             }
             Node::Branch(branch) => {
                 size.index += branch.separators.bytes() + branch.children.capacity() * size_of::<Self>();
                 let is_lowest = branch.children.first().is_some_and(|child| matches!(*child.node, Node::Leaf(_)));
                 let (mut seen, mut looked_at) = (Size::default(), 0);
                 for child in branch.children.iter().step_by(if is_lowest { step } else { 1 }) {
-                    child.measure(&mut seen, step);
+                    child.measure(blocks, &mut seen, step);
                     looked_at += 1;
                 }
                 let of_all = |bytes: usize| bytes * branch.children.len() / looked_at.max(1);
@@ -146,9 +149,9 @@ impl Subtree {
     }
 
     /// The entry of a key.
-    pub fn get(&self, key: &[u8]) -> Option<Entry<'_>> {
+    pub fn get<'a>(&'a self, key: &[u8], blocks: &'a Blocks) -> Option<Entry<'a>> {
         let leaf = self.leaf_of(key);
-        leaf.find(key).ok().map(|at| leaf.entries.get(at))
+        leaf.find(key).ok().map(|at| leaf.entries.get(at, blocks))
     }
 
     /// Where a key is or would be.
@@ -181,7 +184,7 @@ impl Subtree {
         match &*self.node {
             Node::Leaf(leaf) => {
                 let within = leaf.within(bounds);
-                let bytes = leaf.entries.within(within.clone()).map(Entry::live_bytes).sum();
+                let bytes = leaf.entries.live_bytes(within.clone());
                 (u64::from((leaf.entries.live() & mask(within)).count_ones()), bytes)
             }
             Node::Branch(branch) => {
@@ -193,30 +196,30 @@ impl Subtree {
 
     /// Keys in `bounds` that existed at main revision `at`. Walks the leaves where keys were created or removed since;
     /// `None` when these are more than `leaves_max`.
-    pub fn count_at(&self, bounds: Bounds<'_>, at: i64, leaves_max: &mut usize) -> Option<u64> {
+    pub fn count_at(&self, bounds: Bounds<'_>, at: i64, blocks: &Blocks, leaves_max: &mut usize) -> Option<u64> {
         if self.stats.reshaped <= at {
             return Some(self.count(bounds));
         }
         match &*self.node {
             Node::Leaf(leaf) => {
                 *leaves_max = leaves_max.checked_sub(1)?;
-                let entries = leaf.entries.within(leaf.within(bounds));
-                Some(entries.filter(|entry| entry.live_at(at).is_some()).count() as u64)
+                let entries = leaf.entries.within(leaf.within(bounds), blocks);
+                Some(entries.filter(|entry| entry.exists_at(at)).count() as u64)
             }
             Node::Branch(branch) => {
-                branch.within(bounds).map(|(child, bounds)| child.count_at(bounds, at, leaves_max)).sum()
+                branch.within(bounds).map(|(child, bounds)| child.count_at(bounds, at, blocks, leaves_max)).sum()
             }
         }
     }
 
     /// Visits every entry in key order. Unlike a scan, it looks at no record that lies in a block.
-    pub fn for_each<'a>(&'a self, visit: &mut impl FnMut(Entry<'a>)) {
+    pub fn for_each<'a>(&'a self, blocks: &'a Blocks, visit: &mut impl FnMut(Entry<'a>)) {
         match &*self.node {
             Node::Leaf(leaf) => runs(0..leaf.entries.len()).for_each(|places| {
                 leaf.entries.fetch_alone(places.clone());
-                leaf.entries.within(places).for_each(&mut *visit);
+                leaf.entries.within(places, blocks).for_each(&mut *visit);
             }),
-            Node::Branch(branch) => branch.children.iter().for_each(|child| child.for_each(visit)),
+            Node::Branch(branch) => branch.children.iter().for_each(|child| child.for_each(blocks, visit)),
         }
     }
 
@@ -224,6 +227,7 @@ impl Subtree {
     pub fn scan<'a, B>(
         &'a self,
         bounds: Bounds<'_>,
+        blocks: &'a Blocks,
         skip: &impl Fn(&Stats) -> bool,
         visit: &mut impl FnMut(Entry<'a>) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
@@ -233,10 +237,10 @@ impl Subtree {
         match &*self.node {
             Node::Leaf(leaf) => runs(leaf.within(bounds)).try_for_each(|places| {
                 fetch(leaf.entries.records(places.clone()));
-                leaf.entries.within(places).try_for_each(&mut *visit)
+                leaf.entries.within(places, blocks).try_for_each(&mut *visit)
             }),
             Node::Branch(branch) => {
-                branch.within(bounds).try_for_each(|(child, bounds)| child.scan(bounds, skip, visit))
+                branch.within(bounds).try_for_each(|(child, bounds)| child.scan(bounds, blocks, skip, visit))
             }
         }
     }
@@ -245,6 +249,7 @@ impl Subtree {
     pub fn scan_back<'a, B>(
         &'a self,
         bounds: Bounds<'_>,
+        blocks: &'a Blocks,
         skip: &impl Fn(&Stats) -> bool,
         visit: &mut impl FnMut(Entry<'a>) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
@@ -254,28 +259,38 @@ impl Subtree {
         match &*self.node {
             Node::Leaf(leaf) => runs(leaf.within(bounds)).rev().try_for_each(|places| {
                 fetch(leaf.entries.records(places.clone()));
-                leaf.entries.within(places).rev().try_for_each(&mut *visit)
+                leaf.entries.within(places, blocks).rev().try_for_each(&mut *visit)
             }),
             Node::Branch(branch) => {
-                branch.within(bounds).rev().try_for_each(|(child, bounds)| child.scan_back(bounds, skip, visit))
+                branch.within(bounds).rev().try_for_each(|(child, bounds)| child.scan_back(bounds, blocks, skip, visit))
             }
         }
     }
 
     /// Gives `key` the version that `make` makes of its entry so far.
-    pub fn write(&mut self, key: &[u8], make: impl FnOnce(Option<Entry<'_>>) -> Version) -> Option<Split> {
-        self.write_below(key, make).1
+    pub fn write(
+        &mut self,
+        key: &[u8],
+        blocks: &mut Blocks,
+        make: impl FnOnce(Option<Entry<'_>>) -> Version,
+    ) -> Option<Split> {
+        self.write_below(key, blocks, make).1
     }
 
-    fn write_below(&mut self, key: &[u8], make: impl FnOnce(Option<Entry<'_>>) -> Version) -> (Delta, Option<Split>) {
+    fn write_below(
+        &mut self,
+        key: &[u8],
+        blocks: &mut Blocks,
+        make: impl FnOnce(Option<Entry<'_>>) -> Version,
+    ) -> (Delta, Option<Split>) {
         let (delta, right) = match Arc::make_mut(&mut self.node) {
             Node::Leaf(leaf) => {
-                let (delta, half) = leaf.write(key, make);
+                let (delta, half) = leaf.write(key, blocks, make);
                 (delta, half.map(|(key, half)| (key, Node::Leaf(half))))
             }
             Node::Branch(branch) => {
                 let at = branch.separators.child_of(key);
-                let (delta, split) = branch.children[at].write_below(key, make);
+                let (delta, split) = branch.children[at].write_below(key, blocks, make);
                 (delta, split.and_then(|split| branch.insert(at, split)).map(|(key, half)| (key, Node::Branch(half))))
             }
         };
@@ -290,41 +305,41 @@ impl Subtree {
         (delta, split)
     }
 
-    /// Lets the version of a record's key that was written at `revision` be read from there. Returns the record that it had,
-    /// `None` if there is no such version.
-    pub fn settle(&mut self, revision: Revision, record: Record) -> Option<Record> {
+    /// Lets the version of a record's key that was written at `revision` be read from there. Returns the record that is of no
+    /// more use: the one that it had, or this one if there is no such version.
+    pub fn settle(&mut self, revision: Revision, record: Record, blocks: &mut Blocks) -> Record {
         match Arc::make_mut(&mut self.node) {
             Node::Leaf(leaf) => {
-                let at = leaf.place_of_written(record.key(), revision)?;
-                leaf.entries.settle(at, revision, record)
+                let Some(at) = leaf.place_of_written(record.key(), revision, blocks) else { return record };
+                leaf.entries.settle(at, revision, record, blocks)
             }
             Node::Branch(branch) => {
                 let at = branch.separators.child_of(record.key());
-                branch.children[at].settle(revision, record)
+                branch.children[at].settle(revision, record, blocks)
             }
         }
     }
 
     /// Gives every key in `bounds` that exists the tombstone that `make` makes for it, in key order.
-    pub fn retire(&mut self, bounds: Bounds<'_>, make: &mut impl FnMut(Entry<'_>) -> Version) {
+    pub fn retire(&mut self, bounds: Bounds<'_>, blocks: &mut Blocks, make: &mut impl FnMut(Entry<'_>) -> Version) {
         if self.count(bounds) == 0 {
             return;
         }
         match Arc::make_mut(&mut self.node) {
             Node::Leaf(leaf) => {
                 for at in leaf.within(bounds) {
-                    let entry = leaf.entries.get(at);
+                    let entry = leaf.entries.get(at, blocks);
                     if entry.live().is_some() {
                         let before = Share::of(entry);
                         let tombstone = make(entry);
-                        leaf.entries.write(at, tombstone);
-                        self.stats.add(Delta::between(before, leaf.entries.get(at)));
+                        leaf.entries.write(at, tombstone, blocks);
+                        self.stats.add(Delta::between(before, leaf.entries.get(at, blocks)));
                     }
                 }
             }
             Node::Branch(branch) => {
                 for (at, bounds) in branch.positions(bounds) {
-                    branch.children[at].retire(bounds, make);
+                    branch.children[at].retire(bounds, blocks, make);
                 }
                 self.stats = branch.stats();
             }
@@ -338,19 +353,20 @@ impl Subtree {
         lower: Option<&[u8]>,
         at: i64,
         budget: &mut usize,
+        blocks: &mut Blocks,
         garbage: &mut Garbage,
     ) -> Option<Vec<u8>> {
         if self.stats.stale == 0 {
             return None;
         }
         if matches!(*self.node, Node::Leaf(_)) {
-            return self.compact_leaf(lower, at, budget, garbage);
+            return self.compact_leaf(lower, at, budget, blocks, garbage);
         }
         // A branch is not copied for a view's sake before something below it has to change; but by then most have.
         let Node::Branch(branch) = Arc::make_mut(&mut self.node) else { return None };
         let mut next = None;
         for (position, bounds) in branch.positions(Bounds { lower, upper: None }) {
-            next = branch.children[position].compact(bounds.lower, at, budget, garbage);
+            next = branch.children[position].compact(bounds.lower, at, budget, blocks, garbage);
             if next.is_some() {
                 break;
             }
@@ -365,6 +381,7 @@ impl Subtree {
         lower: Option<&[u8]>,
         at: i64,
         budget: &mut usize,
+        blocks: &mut Blocks,
         garbage: &mut Garbage,
     ) -> Option<Vec<u8>> {
         let Node::Leaf(leaf) = &*self.node else { return None };
@@ -374,10 +391,10 @@ impl Subtree {
         *budget = budget.saturating_sub(leaf.entries.len());
         // Only then is the key looked at, which may have to come from a disk.
         let next = if *budget == 0 { leaf.last_key().map(|last| [last, &[0]].concat()) } else { None };
-        if leaf.entries.iter().any(|entry| entry.has_garbage(at))
+        if leaf.entries.iter(blocks).any(|entry| entry.has_garbage(at))
             && let Node::Leaf(leaf) = Arc::make_mut(&mut self.node)
         {
-            leaf.compact(at, garbage);
+            leaf.compact(at, blocks, garbage);
             self.stats = Stats { reshaped: self.stats.reshaped, ..leaf.stats() };
         }
         next
@@ -438,7 +455,7 @@ impl Subtree {
 
     /// Asserts everything that holds of a tree; returns its height.
     #[cfg(test)]
-    pub fn check(&self, bounds: Bounds<'_>) -> usize {
+    pub fn check(&self, blocks: &Blocks, bounds: Bounds<'_>) -> usize {
         let exact = self.node.stats();
         let counts = |stats: &Stats| (stats.live, stats.bytes, stats.stale);
         assert_eq!(counts(&self.stats), counts(&exact), "statistics");
@@ -448,12 +465,13 @@ impl Subtree {
                 assert_eq!(leaf.heads.len(), leaf.entries.len());
                 assert!(leaf.entries.len() <= super::leaf::LEAF_MAX);
                 leaf.entries.check();
-                for (entry, found) in leaf.entries.iter().zip(&leaf.heads) {
+                for (entry, found) in leaf.entries.iter(blocks).zip(&leaf.heads) {
                     assert_eq!(*found, super::search::head(entry.key(), leaf.skip));
                     assert!(bounds.lower.is_none_or(|lower| lower <= entry.key()));
                     assert!(bounds.upper.is_none_or(|upper| upper > entry.key()));
                     let versions: Vec<_> = entry.versions().map(|version| version.revision()).collect();
                     assert!(versions.is_sorted_by(|a, b| a > b), "versions {versions:?}");
+                    assert!(entry.versions().all(|version| version.record().key() == entry.key()));
                 }
                 1
             }
@@ -462,10 +480,13 @@ impl Subtree {
                 assert_eq!(branch.separators.len() + 1, branch.children.len());
                 let last = branch.children.len() - 1;
                 let heights = branch.children.iter().enumerate().map(|(at, child)| {
-                    child.check(Bounds {
-                        lower: if at == 0 { bounds.lower } else { Some(branch.separators.get(at - 1)) },
-                        upper: if at == last { bounds.upper } else { Some(branch.separators.get(at)) },
-                    })
+                    child.check(
+                        blocks,
+                        Bounds {
+                            lower: if at == 0 { bounds.lower } else { Some(branch.separators.get(at - 1)) },
+                            upper: if at == last { bounds.upper } else { Some(branch.separators.get(at)) },
+                        },
+                    )
                 });
                 let heights: Vec<usize> = heights.collect();
                 assert!(heights.iter().all(|height| *height == heights[0]), "leaves are equally deep");

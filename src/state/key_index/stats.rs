@@ -1,6 +1,7 @@
 //! What is known of a subtree without looking at it, and the bounds of a walk.
 
-use super::versions::Entry;
+use super::entry::Entry;
+use super::versions::Version;
 
 /// What a subtree holds; kept beside the pointer to it, so that it can be skipped unseen.
 #[derive(Clone, Copy, Debug, Default)]
@@ -63,8 +64,8 @@ impl Stats {
     }
 }
 
-/// What one entry adds to the statistics; nothing by default.
-#[derive(Clone, Copy, Default)]
+/// What one entry adds to the statistics.
+#[derive(Clone, Copy)]
 pub struct Share {
     is_live: bool,
     is_stale: bool,
@@ -79,6 +80,14 @@ impl Share {
 }
 
 impl Delta {
+    /// From no entry to one with this version.
+    pub fn of_first(version: &Version) -> Self {
+        if version.is_tombstone() {
+            return Self { stale: 1, ..Self::default() };
+        }
+        Self { live: 1, bytes: version.record().size() as i64, stale: 0, reshaped: version.revision().main }
+    }
+
     /// From what an entry was to what it is.
     pub fn between(before: Share, entry: Entry<'_>) -> Self {
         let now = Share::of(entry);

@@ -21,6 +21,8 @@ enum Op {
     Delete(u8, u8),
     /// At this part of history, in 1/100, in steps of about so many keys.
     Compact(i64, usize),
+    /// Of the versions up to this part of history, in 1/100, one in so many goes to a new block.
+    Settle(i64, usize),
     /// What counts do not follow is forgotten.
     Shorten,
     /// The index is cloned, as for a reader.
@@ -50,11 +52,18 @@ fn key(number: u8) -> Vec<u8> {
     }
 }
 
+/// The same record in a block of its own, and not at its start.
+pub fn in_block(record: &Record) -> Record {
+    let start = record.size() % 7;
+    Record::within(&Block::new([&vec![0; start][..], record.as_bytes()].concat().into()), start..start + record.size())
+}
+
 fn any_op() -> impl Strategy<Value = Op> {
     prop_oneof![
-        10 => vec(0..KEYS, 1..6).prop_map(Op::Put),
+        10 => vec(prop_oneof![0..KEYS, 4..7_u8], 1..6).prop_map(Op::Put),
         3 => (0..KEYS, 0..KEYS).prop_map(|(start, end)| Op::Delete(start, end)),
         1 => (0..=100_i64, 1..30_usize).prop_map(|(part, keys_max)| Op::Compact(part, keys_max)),
+        3 => (0..=100_i64, 1..3_usize).prop_map(|(part, step)| Op::Settle(part, step)),
         1 => Just(Op::Shorten),
         1 => Just(Op::Pin),
     ]
@@ -71,6 +80,16 @@ impl Run {
         match op {
             Op::Pin => return,
             Op::Shorten => return drop(self.index.shorten_reshapings()),
+            Op::Settle(part, step) => {
+                let mut all = Vec::new();
+                self.index.for_each(|entry| {
+                    all.extend(entry.versions().map(|version| (version.revision(), in_block(&version.record()))));
+                });
+                all.retain(|(revision, _)| revision.main <= main * part / 100);
+                all.sort_by_key(|(revision, _)| *revision);
+                all.into_iter().step_by(step).for_each(|(revision, record)| self.index.settle(revision, record));
+                return self.forget_empty_blocks();
+            }
             Op::Put(keys) => {
                 for (key, sub) in keys.into_iter().map(key).zip(0..) {
                     let record = Record::put(Put { key: &key, mod_revision: main, ..Put::default() });
@@ -93,7 +112,8 @@ impl Run {
                 loop {
                     from = self.index.compact(from.as_deref(), self.compacted, keys_max, &mut garbage);
                     if from.is_none() {
-                        return;
+                        garbage.versions().for_each(|version| version.record().count_out());
+                        return self.forget_empty_blocks();
                     }
                 }
             }
@@ -101,12 +121,22 @@ impl Run {
         self.states.push(state);
     }
 
+    /// So their numbers are used again, while clones have them still.
+    fn forget_empty_blocks(&mut self) {
+        let empty: Vec<_> = self.index.blocks().filter(|block| block.live_bytes() == 0).cloned().collect();
+        empty.iter().for_each(|block| self.index.forget_block(block));
+    }
+
     fn check(&self) {
         self.index.check();
         for (at, state) in (0..).zip(&self.states).skip(self.compacted as usize) {
             for number in 0..KEYS {
                 let record = self.index.get(&key(number)).and_then(|entry| entry.live_at(at));
-                assert_eq!(record.map(Record::mod_revision), state.get(&key(number)).copied(), "{number} at {at}");
+                assert_eq!(
+                    record.map(|record| record.mod_revision()),
+                    state.get(&key(number)).copied(),
+                    "{number} at {at}"
+                );
             }
             for (start, end) in [(0, 0), (1, 0), (5, 14), (47, 2), (8, 7), (40, 61)] {
                 let (start, end) = (key(start), key(end));
@@ -162,7 +192,7 @@ fn a_version_is_found_without_a_look_at_the_newest_record_of_its_key() {
         index.write(key, |_| Version::new(misleading, at(main), false));
     }
     for (key, main) in keys.into_iter().zip(2..) {
-        assert_eq!(index.written(key, at(main)).map(|version| version.record().key()), Some(key));
+        assert_eq!(index.written(key, at(main)).and_then(VersionRef::alone).map(Record::key), Some(key));
         assert!(index.written(key, at(1)).is_none());
     }
     assert!(index.written(b"c", at(2)).is_none());

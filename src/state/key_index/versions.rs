@@ -1,8 +1,15 @@
-//! The versions of one key: the newest in the leaf itself, older ones in a list.
+//! The versions of one key: the newest in the leaf itself, older ones *loose* in a list while their records lie on the heap, and
+//! [packed](super::packed) from then on.
 
+use std::borrow::Cow;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::blocks::Blocks;
 use super::list::{Cut, Dated, List};
+use super::packed::{Dropped, Item, Packed};
 use crate::mutants::{Mutant, planted};
-use crate::proto::Record;
+use crate::proto::{Block, Record};
 use crate::state::dormant::{Input, Output};
 use crate::state::event::Revision;
 
@@ -31,18 +38,19 @@ pub struct Version {
 /// One version of a key where it lies in the index.
 #[derive(Clone, Copy, Debug)]
 pub struct VersionRef<'a> {
-    record: &'a Record,
+    record: Held<'a>,
     main: i64,
     sub: u32,
     tombstone: bool,
 }
 
-/// A key with its versions, where they lie in the index. The key's bytes are those in its newest record.
+const _: () = assert!(size_of::<VersionRef<'_>>() == 32, "millions are sorted");
+
+/// How the index has a record.
 #[derive(Clone, Copy, Debug)]
-pub struct Entry<'a> {
-    newest: VersionRef<'a>,
-    /// Only when there are any.
-    older: Option<&'a List<Version>>,
+enum Held<'a> {
+    Whole(&'a Record),
+    Packed { block: &'a Arc<Block>, start: u32, len: u32 },
 }
 
 /// All versions of a key, on their way into a leaf or out of one.
@@ -50,8 +58,10 @@ pub struct Entry<'a> {
 pub struct Versions {
     /// The newest.
     pub newest: Version,
-    /// All others.
-    pub older: List<Version>,
+    /// Those before it.
+    pub(super) loose: List<Version>,
+    /// Those before these.
+    pub(super) packed: Packed,
 }
 
 /// What compaction took out of the index, to be counted and freed outside any lock.
@@ -59,6 +69,9 @@ pub struct Versions {
 pub struct Garbage {
     removed: Vec<Version>,
     cuts: Vec<Cut<Version>>,
+    packed: Dropped,
+    /// Those of the index, which forgets none while something in it counts as live.
+    pub(super) blocks: Blocks,
 }
 
 impl Version {
@@ -79,7 +92,16 @@ impl Version {
     #[inline]
     pub fn as_ref(&self) -> VersionRef<'_> {
         let Self { record, main, sub, tombstone } = self;
-        VersionRef { record, main: *main, sub: *sub, tombstone: *tombstone }
+        VersionRef::new(record, *main, *sub, *tombstone)
+    }
+
+    /// To be packed; `None` while its record lies on the heap.
+    pub(super) fn pack(&self, blocks: &mut Blocks) -> Option<Item> {
+        let Self { main, sub, tombstone, .. } = *self;
+        let (block, place) = self.record.in_block()?;
+        // No block has 4 GiB.
+        let (start, len) = (place.start as u32, place.len() as u32);
+        Some(Item { main, sub, tombstone, block: blocks.number(block), start, len })
     }
 
     /// Its record.
@@ -105,18 +127,56 @@ impl<'a> VersionRef<'a> {
     /// A version of which the parts lie apart.
     #[inline]
     pub fn new(record: &'a Record, main: i64, sub: u32, tombstone: bool) -> Self {
-        Self { record, main, sub, tombstone }
+        Self { record: Held::Whole(record), main, sub, tombstone }
     }
 
-    fn write_to(self, output: &mut Output<'_>) {
-        output.place(self.record, self.revision());
+    /// One that is packed, in the index that has these blocks.
+    #[inline]
+    pub(super) fn unpack(item: Item, blocks: &'a Blocks) -> Self {
+        let Item { main, sub, tombstone, block, start, len } = item;
+        Self { record: Held::Packed { block: blocks.get(block), start, len }, main, sub, tombstone }
+    }
+
+    /// Writes it without its record.
+    pub(super) fn write_to(self, output: &mut Output<'_>) {
+        output.place(&self.record(), self.revision());
         output.number(u64::from(self.sub) << 1 | u64::from(self.tombstone));
     }
 
-    /// Its record.
+    /// Its record. That of a packed version is made for the caller, which costs as much as a clone.
     #[inline]
-    pub fn record(self) -> &'a Record {
-        self.record
+    pub fn record(self) -> Cow<'a, Record> {
+        match self.record {
+            Held::Whole(record) => Cow::Borrowed(record),
+            Held::Packed { block, start, len } => Cow::Owned(Record::within(block, place(start, len))),
+        }
+    }
+
+    /// Its record, if that lies alone on the heap.
+    #[inline]
+    pub fn alone(self) -> Option<&'a Record> {
+        match self.record {
+            Held::Whole(record) => record.block().is_none().then_some(record),
+            Held::Packed { .. } => None,
+        }
+    }
+
+    /// As [`Record::in_block`].
+    #[inline]
+    pub fn in_block(self) -> Option<(&'a Arc<Block>, Range<usize>)> {
+        match self.record {
+            Held::Whole(record) => record.in_block(),
+            Held::Packed { block, start, len } => Some((block, place(start, len))),
+        }
+    }
+
+    /// As [`Record::size`].
+    #[inline]
+    pub fn size(self) -> usize {
+        match self.record {
+            Held::Whole(record) => record.size(),
+            Held::Packed { len, .. } => len as usize,
+        }
     }
 
     /// When it was written.
@@ -144,142 +204,49 @@ impl Dated for Version {
     }
 }
 
-impl<'a> Entry<'a> {
-    /// A key with its newest version and the list of the others.
-    #[inline]
-    pub fn new(newest: VersionRef<'a>, older: Option<&'a List<Version>>) -> Self {
-        Self { newest, older: older.filter(|older| !older.is_empty()) }
-    }
-
-    /// Writes all versions, but not their records.
-    pub fn write_to(self, output: &mut Output<'_>) {
-        self.newest.write_to(output);
-        let older: Vec<VersionRef<'_>> = self.versions().skip(1).collect();
-        output.number(older.len() as u64);
-        older.into_iter().rev().for_each(|version| version.write_to(output));
-    }
-
-    /// Adds what it takes beside its place in the leaf.
-    pub fn measure(self, size: &mut Size) {
-        size.index += self.older.map_or(0, List::bytes);
-        size.records += self.versions().map(|version| version.record.heap_bytes()).sum::<usize>();
-    }
-
-    /// The key.
-    #[inline]
-    pub fn key(self) -> &'a [u8] {
-        self.newest.record.key()
-    }
-
-    /// The newest version.
-    #[inline]
-    pub fn newest(self) -> VersionRef<'a> {
-        self.newest
-    }
-
-    /// The newest record, if the key exists.
-    #[inline]
-    pub fn live(self) -> Option<&'a Record> {
-        (!self.newest.tombstone).then_some(self.newest.record)
-    }
-
-    /// Bytes of that record.
-    #[inline]
-    pub fn live_bytes(self) -> u64 {
-        self.live().map_or(0, |record| record.size() as u64)
-    }
-
-    /// The record at main revision `at`, if the key existed then.
-    #[inline]
-    pub fn live_at(self, at: i64) -> Option<&'a Record> {
-        if self.newest.main <= at {
-            return self.live();
-        }
-        self.older?.newest_at(at).filter(|version| !version.tombstone).map(Version::record)
-    }
-
-    /// The newest version from before `revision`.
-    pub fn before(self, revision: Revision) -> Option<VersionRef<'a>> {
-        if self.newest.revision() < revision {
-            return Some(self.newest);
-        }
-        self.older?.newest_of(|version| version.revision() < revision).map(Version::as_ref)
-    }
-
-    /// The version written at `revision`, if there is one.
-    pub fn written_at(self, revision: Revision) -> Option<VersionRef<'a>> {
-        self.before(Revision { sub: revision.sub + 1, ..revision }).filter(|version| version.revision() == revision)
-    }
-
-    /// Whether compaction may have something to do here.
-    pub fn is_stale(self) -> bool {
-        self.newest.tombstone || self.older.is_some()
-    }
-
-    /// All versions, newest first.
-    pub fn versions(self) -> impl Iterator<Item = VersionRef<'a>> {
-        let older = self.older.into_iter().flat_map(|older| older.iter().map(Version::as_ref));
-        std::iter::once(self.newest).chain(older)
-    }
-
-    /// The same for a walk over millions of keys, of which most have one version: an iterator over none costs more than the rest.
-    #[inline]
-    pub fn for_each_version(self, mut visit: impl FnMut(VersionRef<'a>)) {
-        visit(self.newest);
-        if let Some(older) = self.older {
-            older.iter().for_each(|version| visit(version.as_ref()));
-        }
-    }
-
-    /// The newest version at main revision `at`, which may be a tombstone.
-    #[inline]
-    pub fn current_at(self, at: i64) -> Option<VersionRef<'a>> {
-        if self.newest.main <= at { Some(self.newest) } else { self.older?.newest_at(at).map(Version::as_ref) }
-    }
-
-    /// Whether [`Versions::compact`] would drop anything.
-    pub fn has_garbage(self, at: i64) -> bool {
-        if self.newest.main <= at {
-            return self.older.is_some() || self.newest.is_past_tombstone(at);
-        }
-        // The newest version at or before `at` stays, unless it is a past tombstone; what is older goes.
-        let Some(keeper) = self.older.and_then(|older| older.newest_at(at)) else { return false };
-        let oldest = self.older.and_then(|older| older.oldest()).unwrap_or(keeper);
-        keeper.as_ref().is_past_tombstone(at) || oldest.revision() < keeper.revision()
-    }
-}
-
 impl Versions {
     /// A key with one version.
     pub fn new(newest: Version) -> Self {
-        Self { newest, older: List::default() }
+        Self { newest, loose: List::default(), packed: Packed::default() }
     }
 
-    /// Those that [`Entry::write_to`] wrote.
-    pub fn read_from(input: &mut Input<'_>) -> Option<Self> {
+    /// Those that [`Entry::write_to`](super::Entry::write_to) wrote.
+    pub(super) fn read_from(input: &mut Input<'_>, blocks: &mut Blocks) -> Option<Self> {
         let mut versions = Self::new(Version::read_from(input)?);
-        for _ in 0..input.count()? {
-            versions.older.push(Version::read_from(input)?);
+        let (count, mut read) = (input.count()?, 0);
+        if count > 0 {
+            let older = (0..count).map_while(|_| Version::read_from(input)?.pack(blocks));
+            versions.packed.extend(older.inspect(|_| read += 1));
         }
-        Some(versions)
+        (read == count).then_some(versions)
     }
 
     /// Makes `version` the newest.
     pub fn push(&mut self, version: Version) {
         debug_assert!(version.revision() > self.newest.revision(), "{version:?} follows {:?}", self.newest);
-        self.older.push(std::mem::replace(&mut self.newest, version));
+        self.loose.push(std::mem::replace(&mut self.newest, version));
     }
 
     /// Drops what nobody may ask for when nothing before `at` may be read: all but the newest version at or before
     /// `at`, and that one too if it is a tombstone from before `at`; a tombstone at `at` itself stays until the next
     /// compaction. Returns whether the whole entry is to be removed; then only its newest version is left.
-    pub fn compact(&mut self, at: i64, garbage: &mut Garbage) -> bool {
-        if self.newest.main <= at {
-            garbage.add(Cut::all(std::mem::take(&mut self.older)));
-            return self.newest.as_ref().is_past_tombstone(at);
+    pub(super) fn compact(&mut self, at: i64, blocks: &mut Blocks, garbage: &mut Garbage) -> bool {
+        let Self { newest, loose, packed } = self;
+        if newest.main <= at {
+            garbage.add(Cut::all(std::mem::take(loose)));
+            packed.cut(|_| true, &mut garbage.packed);
+            return newest.as_ref().is_past_tombstone(at);
         }
-        let is_kept = |keeper: &Version| !keeper.as_ref().is_past_tombstone(at) && !planted(Mutant::CompactionTooMuch);
-        garbage.add(self.older.cut(at, is_kept));
+        let is_kept = |keeper: VersionRef<'_>| !keeper.is_past_tombstone(at) && !planted(Mutant::CompactionTooMuch);
+        if loose.newest_of(|version| version.main <= at).is_some() {
+            garbage.add(loose.cut(at, |keeper| is_kept(keeper.as_ref())));
+            packed.cut(|_| true, &mut garbage.packed);
+            // What kept the others from being packed may be gone.
+            pack(loose, packed, blocks);
+        } else if let Some(keeper) = packed.newest_of(|revision| revision.main <= at) {
+            let (last, is_kept) = (keeper.revision(), is_kept(VersionRef::unpack(keeper, blocks)));
+            packed.cut(|revision| if is_kept { revision < last } else { revision <= last }, &mut garbage.packed);
+        }
         false
     }
 }
@@ -291,8 +258,9 @@ impl Garbage {
     }
 
     /// Everything dropped.
-    pub fn versions(&self) -> impl Iterator<Item = &Version> {
-        self.removed.iter().chain(self.cuts.iter().flat_map(Cut::iter))
+    pub fn versions(&self) -> impl Iterator<Item = VersionRef<'_>> {
+        let whole = self.removed.iter().chain(self.cuts.iter().flat_map(Cut::iter)).map(Version::as_ref);
+        whole.chain(self.packed.iter().map(|item| VersionRef::unpack(item, &self.blocks)))
     }
 
     fn add(&mut self, cut: Cut<Version>) {
@@ -300,4 +268,19 @@ impl Garbage {
             self.cuts.push(cut);
         }
     }
+}
+
+/// Packs the oldest loose versions of a key, up to the first whose record lies on the heap.
+pub fn pack(loose: &mut List<Version>, packed: &mut Packed, blocks: &mut Blocks) {
+    let mut last = None;
+    let items = loose.oldest_first().map_while(|version| version.pack(blocks));
+    packed.extend(items.inspect(|item| last = Some(item.revision())));
+    if let Some(last) = last {
+        drop(loose.cut_where(|version| version.revision() <= last, |_| false));
+    }
+}
+
+#[inline]
+fn place(start: u32, len: u32) -> Range<usize> {
+    start as usize..start as usize + len as usize
 }

@@ -2,6 +2,8 @@
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
 
 use super::model::{Model, ModelEvent, record, within};
 use super::*;
@@ -67,7 +69,9 @@ fn any_range() -> impl Strategy<Value = (Bytes, Bytes)> {
 fn any_put() -> impl Strategy<Value = pb::PutRequest> {
     let lease = prop_oneof![3 => Just(0_i64), 1 => 1..4_i64];
     let rarely = || prop::bool::weighted(0.15);
-    (any_key(), 0..4_u8, lease, any::<bool>(), rarely(), rarely()).prop_map(
+    // Some keys get so many versions that these are packed in every form.
+    let keys = prop_oneof![3 => any_key(), 1 => (3..5_u8).prop_map(key)];
+    (keys, 0..4_u8, lease, any::<bool>(), rarely(), rarely()).prop_map(
         |(key, value, lease, prev_kv, ignore_value, ignore_lease)| pb::PutRequest {
             key,
             value: if ignore_value { Bytes::new() } else { vec![b'v'; usize::from(value)].into() },
@@ -390,6 +394,11 @@ impl Run {
             assert_eq!(volume.live_bytes(), live_bytes);
             assert!(live_bytes > 0 || volume.last() >= self.model.compact_revision);
         }
+        let volumes = self.store.volumes();
+        for block in self.store.view().index.blocks() {
+            let is_known = volumes.iter().any(|volume| std::sync::Arc::ptr_eq(volume.block(), block));
+            assert!(is_known, "the index keeps a volume alive that is gone");
+        }
     }
 
     /// All history after a revision, as a watcher reads it.
@@ -485,6 +494,27 @@ fn assert_batch(batch: &EventBatch, expected: &[ModelEvent]) {
         previous: before.as_ref().map(|kv| record(key, kv)),
     });
     assert_eq!(batch.changes, expected.collect::<Vec<_>>(), "revision {}", batch.revision);
+}
+
+/// Otherwise the test below would say nothing of them.
+#[test]
+fn such_sequences_pack_versions_in_every_form_and_compact_them() {
+    let mut runner = TestRunner::deterministic();
+    let (mut packed, mut compacted) = ([0; 3], [0; 3]);
+    for _ in 0..60 {
+        let mut run = Run::new();
+        for op in vec(any_op(), 1..160).new_tree(&mut runner).unwrap().current() {
+            let (before, is_slice) = (run.store.view().index.packed_keys(), matches!(op, Op::Slice(..)));
+            run.step(op);
+            let after = run.store.view().index.packed_keys();
+            for form in 0..3 {
+                packed[form] += usize::from(after[form] > before[form]);
+                compacted[form] += usize::from(is_slice && after[form] < before[form]);
+            }
+        }
+    }
+    assert!(packed.iter().all(|steps| *steps >= 20), "steps that made each form: {packed:?}");
+    assert!(compacted.iter().all(|steps| *steps > 0), "slices that did away with it: {compacted:?}");
 }
 
 proptest! {
