@@ -610,6 +610,37 @@ fn long_records_that_were_dropped_leave_the_engine_a_few_at_a_time() {
     assert_eq!(writer.dropped.len(), 4);
 }
 
+/// What they were long was forgotten when a step failed, and the next one took all that was left.
+#[test]
+fn removals_that_failed_at_any_point_are_gone_on_with_a_few_at_a_time() {
+    // Three steps, of a write and a flush each.
+    for calls in 0..6 {
+        let (replica, disk) = (replica(Store::new(), applied_state(10)), Arc::<Mutex<MemoryEngine>>::default());
+        let (inner, mut writer) = checkpoint(&replica, &disk, None);
+        let store = &replica.store;
+        (0..7).for_each(|_| put(store, "key", LONG));
+        writer.round(&inner).unwrap();
+        compact(store, store.revision());
+        let goal = writer.goal();
+        writer.write(&inner, &goal).unwrap();
+        writer.compact(&inner, store.revision());
+        let left_after = |writer: &mut Writer, calls_left| {
+            writer.engine = Some(Box::new(Opened { disk: disk.clone(), calls_left, is_full: false }));
+            if let Err(error) = writer.remove_dropped(&inner) {
+                inner.fail(writer, &error);
+                disk.lock().crash();
+            }
+            writer.dropped.len()
+        };
+        let left = left_after(&mut writer, calls);
+        assert_eq!(left, 6 - calls / 2 * 2, "what is not flushed is not forgotten");
+        assert_eq!(left_after(&mut writer, 2), left - 2, "after {calls} calls");
+        writer.close(store.revision());
+        writer.round(&inner).unwrap();
+        assert!(holds(&disk, &copy(store), 10), "after {calls} calls");
+    }
+}
+
 #[test]
 fn many_long_records_are_written_once_and_go_when_they_are_compacted() {
     let dir = tempfile::tempdir().unwrap();

@@ -109,6 +109,34 @@ fn a_still_has_the_long_records_that_wait_and_those_whose_history_is_gone() {
     assert!(store.volumes().is_empty(), "the state is as it was");
 }
 
+/// A process numbers its files behind those that it finds, so that one of them may be called as one that has gone.
+#[test]
+fn a_still_is_not_taken_with_another_file_in_the_place_of_one_that_has_gone() {
+    let (disk, dir) = (Arc::new(SimDisk::new()), Path::new("/records"));
+    let open = || Arc::new(Shelf::open(disk.clone(), dir.to_owned()).unwrap());
+    let numbers = || disk.read_dir(dir).unwrap().into_iter().filter_map(|name| name.parse::<u64>().ok());
+    let replica = replica(Store::new(), applied_state(10));
+    let (inner, mut writer) = checkpoint(&replica, &Arc::default(), None);
+    let (store, shelf) = (&replica.store, open());
+    writer.shelf = Some(shelf.clone());
+    put(store, "waits", 3000);
+    writer.waiting.push_back(shelving::put(&shelf, store.pack_after(0, i64::MAX, 1 << 20)).unwrap());
+    assert!(writer.leave_still(&inner, &shelf).unwrap().is_some());
+    let gone = numbers().max().unwrap();
+    let path = dir.join(gone.to_string());
+    let bytes = crate::storage::fs::read(&*disk, &path).unwrap();
+    // Killed before it has seen that the still is void.
+    writer.waiting.clear();
+    assert!(!disk.exists(&path).unwrap());
+
+    let next = open();
+    assert!(hibernation::is_still_left(&next) && hibernation::awake(&next).is_none());
+    // Killed again, before it has swept, with a file that would even fit.
+    let _held = next.put(&bytes).unwrap();
+    assert_eq!(numbers().max(), Some(gone));
+    assert!(hibernation::awake(&open()).is_none());
+}
+
 /// A member with enough for stills.
 struct Running {
     inner: Arc<Inner>,
