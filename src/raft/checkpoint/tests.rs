@@ -1,18 +1,24 @@
 //! Rounds by hand, on an engine in memory that can lose power at any call.
 
+use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
+use std::sync::mpsc::sync_channel;
+use std::{io, thread};
 
 mod stills;
 
+use super::compaction::DROPPED_AT_ONCE;
 use super::*;
 use crate::clock::Clock;
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb as pb;
-use crate::raft::applied_state::LoadedState;
+use crate::raft::applied_state::{AppliedState, LoadedState};
 use crate::raft::batch::Batcher;
+use crate::raft::hibernation;
 use crate::raft::meter::Meter;
+use crate::raft::shelving;
 use crate::raft::types::log_id;
-use crate::state::{Command, SharedBatch};
+use crate::state::{Command, SharedBatch, Use};
 use crate::storage::engine::{Error, Visitor};
 use crate::storage::fs::{RealDisk, SimDisk};
 use crate::storage::memory::MemoryEngine;

@@ -1,0 +1,110 @@
+//! How the checkpoint's thread opens its engine while the member serves: for the first time, after a failure, or to have it counted.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::sync_channel;
+use std::thread;
+use std::time::Duration;
+
+use super::{APPLIED_STATE_KEY, INTERVAL, Inner, Reopen, Writer};
+use crate::mutants::{Mutant, planted};
+use crate::raft::applied_state::AppliedState;
+use crate::storage::engine::{self, Engine};
+
+/// How often it is looked what there is to do while the engine is being opened.
+const OPENING_INTERVAL: Duration = if cfg!(test) { Duration::from_millis(10) } else { INTERVAL };
+
+impl Writer {
+    /// Whether the engine is to be replaced, for what it holds is not encrypted as it should be.
+    pub(super) fn is_outdated(&self, inner: &Inner) -> bool {
+        inner.may_renew.load(Ordering::Acquire) && self.engine.as_ref().is_some_and(|engine| engine.is_outdated())
+    }
+
+    /// Opens the engine if it is not. One that could not be used has an empty one in its place, which holds nothing of
+    /// what was durable before.
+    pub(super) fn open(&mut self, inner: &Inner) -> Result<(), engine::Error> {
+        if planted(Mutant::CheckpointNotReopened) && inner.failures.load(Ordering::Relaxed) > 0 {
+            return Err(engine::Error::Failed);
+        }
+        if self.is_outdated(inner) {
+            // Everything in it was flushed at the end of the last round; `reopen` gives an empty one.
+            drop(self.engine.take());
+        }
+        let Some(reopen) = self.reopen.take_if(|_| self.engine.is_none()) else { return Ok(()) };
+        let engine = self.open_apart(inner, reopen)?;
+        let applied_state = engine.get(&engine::meta_key(APPLIED_STATE_KEY))?;
+        let applied_state = applied_state.and_then(|bytes| AppliedState::decode(&bytes).ok());
+        let index = applied_state.map(|applied_state| applied_state.log_id.map_or(0, |id| id.index));
+        // It was taken on trust where a state awoke.
+        if index.is_none_or(|index| index < inner.index.load(Ordering::Acquire)) {
+            inner.index.store(0, Ordering::Release);
+            inner.revision.store(0, Ordering::Release);
+            (self.written, self.rebuild) = (0, true);
+        }
+        self.catch_up(inner, &*engine, index.unwrap_or(0))?;
+        self.engine = Some(engine);
+        Ok(())
+    }
+
+    /// Opens the engine on a thread of its own, for all of it is read then. Meanwhile records leave the heap, for the log has them
+    /// still, and a member that is to end does not wait.
+    fn open_apart(&mut self, inner: &Inner, reopen: Reopen) -> Result<Box<dyn Engine>, engine::Error> {
+        let may_renew = inner.may_renew.load(Ordering::Acquire);
+        let (done, opened) = sync_channel(1);
+        let (give, taken) = sync_channel::<Reopen>(1);
+        let open = move || {
+            let Ok(mut reopen) = taken.recv() else { return };
+            let engine = catch_unwind(AssertUnwindSafe(|| reopen(may_renew)));
+            // Nobody waits any more where the member ends.
+            drop(done.send((reopen, engine.unwrap_or(Err(engine::Error::Failed)))));
+        };
+        if let Err(source) = thread::Builder::new().name("checkpoint-open".to_owned()).spawn(open) {
+            self.reopen = Some(reopen);
+            return Err(engine::Error::Io { what: "start a thread for", path: "checkpoint".into(), source });
+        }
+        give.send(reopen).expect("the thread waits for it");
+        loop {
+            match opened.recv_timeout(OPENING_INTERVAL) {
+                Ok((reopen, engine)) => {
+                    self.reopen = Some(reopen);
+                    return engine;
+                }
+                Err(_) if inner.requests.lock().close => {
+                    self.opening = Some(opened);
+                    return Err(engine::Error::Ending);
+                }
+                Err(_) => self.put_away(self.replica.store.revision()),
+            }
+        }
+    }
+
+    /// Closes the engine and opens it again.
+    pub(super) fn recount(&mut self, inner: &Inner) -> Result<u64, engine::Error> {
+        if self.is_outdated(inner) {
+            return Ok(0);
+        }
+        let Some(engine) = self.engine.as_deref_mut() else { return Ok(0) };
+        // What is flushed here need not be flushed by the drop, which could not say that it failed.
+        engine.flush()?;
+        let bytes = engine.size_on_disk()?;
+        drop(self.engine.take());
+        let was_rebuilt = std::mem::take(&mut self.rebuild);
+        let opened = self.open(inner);
+        let is_empty = self.rebuild;
+        self.rebuild |= was_rebuilt;
+        opened?;
+        if is_empty && !was_rebuilt {
+            let reason = "it was damaged, and is rebuilt".to_owned();
+            return Err(engine::Error::Corrupt { path: "checkpoint".into(), reason });
+        }
+        Ok(bytes)
+    }
+
+    /// Closes the engine after a failure; the next round opens it again and goes on behind what is known to be durable
+    /// in it. Memory still has everything newer, for compaction drops nothing that is not.
+    pub(super) fn close(&mut self, durable: i64) {
+        drop(self.engine.take());
+        self.written = durable;
+        self.rebuild |= durable == 0;
+    }
+}
