@@ -13,7 +13,7 @@ const GROUPS: [(&str, &str, &str); 2] =
 /// What is assumed where nobody says anything.
 const UNKNOWN_BYTES: u64 = 1 << 30;
 
-/// Finds the limit, from which all [`shares`] follow. `configured` is the operator's, or 0.
+/// Finds the limit, from which all `shares` follow. `configured` is the operator's, or 0.
 pub fn set_limit(configured: u64) {
     let (limit, systems) = (limit_bytes(configured), limit_bytes(0));
     paging::set_memory(limit);
