@@ -118,7 +118,7 @@ enum Command {
         /// Only cases whose names begin so
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
-        /// kelson with bugs to plant: cargo build --features mutants --target-dir target/mutants
+        /// kelson with bugs to plant: cargo build --profile test --features mutants --target-dir target/mutants
         #[arg(long)]
         binary: Option<PathBuf>,
         /// etcd 3.7.3, for the good cases of etcd and for reads and syncs that it is told to get wrong
