@@ -1,7 +1,8 @@
-"""What the kernel says of running members, by `perf`: wake-ups, system calls, and the functions that have the processor."""
+"""What the kernel says of running members, by `perf`: wake-ups, system calls, allocations, and the functions that have the processor."""
 
 import collections
 import contextlib
+import os
 import re
 import shutil
 import subprocess
@@ -20,6 +21,8 @@ KINDS = {
     "write": ["write", "writev", "sendto", "pwrite64"],
     "sync": ["fdatasync", "fsync"],
 }
+# By which kelson's program asks its allocator for a block.
+ALLOCATING = ["mi_malloc", "mi_zalloc", "mi_malloc_aligned", "mi_zalloc_aligned", "mi_realloc_aligned"]
 SAMPLES_PER_SECOND = 1999
 BUSIEST_KEPT = 12
 
@@ -62,20 +65,47 @@ def attached(commands: list[list[str]]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def counted(pids: list[int]) -> Iterator[dict[int, dict[str, float]]]:
-    """Afterwards this has for each process its `CPU µs`, `wake-ups` and, where they are counted, `system calls` and their kinds."""
+def tallied(pids: list[int], names: list[str]) -> Iterator[dict[int, dict[str, float]]]:
+    """Afterwards this has for each process the count of each event."""
     found: dict[int, dict[str, float]] = {}
     with tempfile.TemporaryDirectory() as scratch:
-        with attached([["perf", "stat", "-x", ";", "-e", ",".join(events()), "-o", f"{scratch}/{pid}", "-p", str(pid)] for pid in pids]):
+        with attached([["perf", "stat", "-x", ";", "-e", ",".join(names), "-o", f"{scratch}/{pid}", "-p", str(pid)] for pid in pids]):
             yield found
         for pid in pids:
             lines = [line.split(";") for line in Path(f"{scratch}/{pid}").read_text().splitlines() if ";" in line]
             # A process that never ran is `<not counted>`.
-            counts = {event.removesuffix(":u"): 0 if count.startswith("<") else float(count) for count, _, event, *_ in lines}
-            found[pid] = {"CPU µs": counts[CPU] * 1000, "wake-ups": counts[WAKE_UPS]}
-            if CALLS in counts:
-                found[pid]["system calls"] = counts[CALLS]
-                found[pid] |= {kind: sum(counts.get(f"syscalls:sys_enter_{name}", 0) for name in names) for kind, names in KINDS.items()}
+            found[pid] = {event.removesuffix(":u"): 0 if count.startswith("<") else float(count) for count, _, event, *_ in lines}
+
+
+@contextlib.contextmanager
+def allocations(pids: list[int]) -> Iterator[dict[int, float]]:
+    """Afterwards this has for each process how often it has asked for memory; nothing where the kernel has no probes, or the program is
+    another one. A probe takes longer than an allocation, so that batches are larger meanwhile."""
+    found: dict[int, float] = {}
+    group, program = f"kelson_{os.getpid()}", os.readlink(f"/proc/{pids[0]}/exe")
+    probes = [f"--add={group}:{name}={name}" for name in ALLOCATING]
+    try:
+        if subprocess.run(["perf", "probe", "--exec", program, *probes], capture_output=True, check=False).returncode != 0:
+            yield found
+            return
+        with tallied(pids, [f"{group}:{name}" for name in ALLOCATING]) as counts:
+            yield found
+        found |= {pid: sum(counts[pid].values()) for pid in pids}
+    finally:
+        subprocess.run(["perf", "probe", f"--del={group}:*"], capture_output=True, check=False)
+
+
+@contextlib.contextmanager
+def counted(pids: list[int]) -> Iterator[dict[int, dict[str, float]]]:
+    """Afterwards this has for each process its `CPU µs`, `wake-ups` and, where they are counted, `system calls` and their kinds."""
+    found: dict[int, dict[str, float]] = {}
+    with tallied(pids, events()) as tallies:
+        yield found
+    for pid, counts in tallies.items():
+        found[pid] = {"CPU µs": counts[CPU] * 1000, "wake-ups": counts[WAKE_UPS]}
+        if CALLS in counts:
+            found[pid]["system calls"] = counts[CALLS]
+            found[pid] |= {kind: sum(counts.get(f"syscalls:sys_enter_{name}", 0) for name in names) for kind, names in KINDS.items()}
 
 
 @contextlib.contextmanager
