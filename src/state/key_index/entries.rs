@@ -63,6 +63,9 @@ struct Rest {
     loose: List<Version>,
     /// Sub-revision of the newest version, where [`When`] does not have it.
     sub: u32,
+    /// Whether the oldest of them was left on the heap while a later one was put away, as a compaction may bring about. Until it goes
+    /// there is nothing to pack, and to look would cost a step for each block of the list.
+    is_blocked: bool,
 }
 
 impl Rest {
@@ -197,7 +200,7 @@ impl Entries {
         self.newest.push(Newest { record, when });
         self.live |= u64::from(!tombstone) << at;
         if sub != 0 || !loose.is_empty() {
-            *self.rest.get_or_default(at) = Rest { loose, sub };
+            *self.rest.get_or_default(at) = Rest { loose, sub, is_blocked: false };
         }
         if !packed.is_empty() {
             *self.packed.get_or_default(at) = packed;
@@ -237,7 +240,7 @@ impl Entries {
             return moved_to(&mut self.newest[at].record, record);
         }
         let is_old = |version: &Version| version.revision() <= revision;
-        let Some(Rest { loose, .. }) = self.rest.get_mut(at) else {
+        let Some(Rest { loose, is_blocked, .. }) = self.rest.get_mut(at) else {
             return self.settle_packed(at, revision, record, blocks);
         };
         let Some((versions, place)) = loose.newest_of_mut(is_old) else {
@@ -249,8 +252,10 @@ impl Entries {
         let before = moved_to(&mut versions[place].record, record);
         // It may wait only for one whose turn is still to come.
         let may_wait = versions.get(place + 1).is_some_and(|next| next.record.block().is_none());
-        if !may_wait || (place + 1).is_multiple_of(PACKED_TOGETHER) {
+        let is_due = if *is_blocked { place == 0 } else { !may_wait || (place + 1).is_multiple_of(PACKED_TOGETHER) };
+        if is_due {
             pack(loose, self.packed.get_or_default(at), blocks);
+            *is_blocked = loose.newest_of(is_old).is_some();
             self.packed.remove_if(at, Packed::is_empty);
             self.rest.remove_if(at, Rest::is_empty);
         }
@@ -298,7 +303,7 @@ impl Entries {
     fn into_versions(self) -> impl Iterator<Item = Versions> {
         let Self { newest, live, rest, packed } = self;
         let each = newest.into_iter().zip(rest.into_each().zip(packed.into_each())).enumerate();
-        each.map(move |(at, (Newest { record, when }, (Rest { loose, sub }, packed)))| {
+        each.map(move |(at, (Newest { record, when }, (Rest { loose, sub, .. }, packed)))| {
             let (main, sub) = when.get(sub);
             Versions { newest: Version { record, main, sub, tombstone: !has(live, at) }, loose, packed }
         })
@@ -374,6 +379,23 @@ mod tests {
             entries.bytes()
         };
         assert_eq!([bytes(1), bytes(65_535)], [bytes(0); 2]);
+    }
+
+    #[test]
+    fn versions_behind_one_that_is_left_on_the_heap_are_packed_when_that_goes() {
+        let (mut entries, mut blocks) = (Entries::default(), Blocks::default());
+        let of = |main| version(0, Revision { main, sub: 0 }, false);
+        entries.insert(0, of(1));
+        (2..=40).for_each(|main| entries.write(0, of(main), &mut blocks));
+        let mut settle = |entries: &mut Entries, main| {
+            entries.settle(0, Revision { main, sub: 0 }, in_block(of(main).record()), &mut blocks);
+            entries.check();
+        };
+        (1..=40).filter(|main| *main != 4).for_each(|main| settle(&mut entries, main));
+        assert!(entries.rest.get(0).is_some_and(|rest| rest.is_blocked && rest.loose.iter().count() == 36));
+        settle(&mut entries, 4);
+        assert!(entries.loose(0).is_none());
+        assert_eq!(known(entries.get(0, &blocks)).len(), 40);
     }
 
     proptest! {
