@@ -30,8 +30,8 @@ pub const PAUSED_HISTORY: Share = Share::new(4, 16 * MIB, 64 * MIB);
 pub const UNREAD: Share = Share::new(8, 0, u64::MAX);
 /// Commands that wait to be applied, proposed or not.
 pub const WAITING: Share = Share::new(8, 8 * MIB, 256 * MIB);
-/// Entries that wait for the log's thread.
-pub const LOG_QUEUE: Share = Share::new(16, 4 * MIB, 64 * MIB);
+/// Entries that wait for the log's thread. More than a leader with any limit has [`UNANSWERED`], for Raft's thread waits when it is full.
+pub const LOG_QUEUE: Share = Share::new(16, 32 * MIB, 64 * MIB);
 /// The log's newest entries.
 pub const LOG_TAIL: Share = Share::new(32, MIB, 8 * MIB);
 /// Entries that were sent to one follower and are not answered yet.
@@ -94,6 +94,11 @@ mod tests {
             let row = format!("| {name} | 1/{} | {small} | {large} | {most} |", share.one_in);
             assert!(page.contains(&row), "{row}");
         }
+    }
+
+    #[test]
+    fn the_largest_leader_does_not_fill_the_queue_of_the_smallest_follower() {
+        assert!(LOG_QUEUE.of(0) >= 2 * UNANSWERED.of(u64::MAX));
     }
 
     #[test]
