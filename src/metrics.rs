@@ -166,6 +166,7 @@ pub struct Disk {
     pub log_bytes: IntGauge,
     pub snapshot_bytes: IntGauge,
     pub state_bytes: IntGauge,
+    pub checkpoint_bytes: IntGauge,
 }
 
 /// Backups.
@@ -397,7 +398,7 @@ impl Mvcc {
                 .gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values that were put."),
             db_total_bytes: maker.gauge(
                 "etcd_mvcc_db_total_size_in_bytes",
-                "What the state takes on the disk, and no less than is in use.",
+                "What the checkpoint takes on the disk, and no less than is in use.",
             ),
             db_in_use_bytes: maker.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "What counts against the quota."),
             db_logical_bytes: maker
@@ -494,6 +495,7 @@ impl Disk {
             log_bytes: maker.gauge("kelson_disk_log_bytes", "What the log takes on the disk, with the segments that are prepared."),
             snapshot_bytes: maker.gauge("kelson_disk_snapshot_bytes", "What this member's own snapshots take on the disk."),
             state_bytes: maker.gauge("kelson_disk_state_bytes", "What the checkpoint and the files of records take on the disk."),
+            checkpoint_bytes: maker.gauge("kelson_disk_checkpoint_bytes", "What the checkpoint takes on the disk."),
             outdated_bytes: maker.gauge(
                 "kelson_encryption_outdated_bytes",
                 "Bytes on the disk that are still to be written anew, for they are in clear or encrypted with an older key.",

@@ -468,7 +468,7 @@ fn load_checkpoint(
 /// How the checkpoint of a member is opened.
 pub fn engine_options(dir: &DataDir) -> durable::Options {
     durable::Options {
-        dir: dir.state_dir().join("checkpoint"),
+        dir: dir.checkpoint_dir(),
         cipher: dir.cipher().cloned(),
         cache_bytes: CHECKPOINT_CACHE_BYTES,
         open_deadline: CHECKPOINT_DEADLINE,

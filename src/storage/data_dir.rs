@@ -513,6 +513,11 @@ impl DataDir {
         state_of(&self.root)
     }
 
+    /// Where the checkpoint lies.
+    pub fn checkpoint_dir(&self) -> PathBuf {
+        checkpoint_of(&self.root)
+    }
+
     /// Where the member's own snapshot is.
     pub fn snapshot_dir(&self) -> PathBuf {
         snapshot_of(&self.root)
@@ -684,6 +689,11 @@ pub(super) fn log_of(data_dir: &Path, wal_dir: Option<&Path>) -> PathBuf {
 /// See [`DataDir::state_dir`].
 pub(super) fn state_of(data_dir: &Path) -> PathBuf {
     data_dir.join("member/state")
+}
+
+/// See [`DataDir::checkpoint_dir`].
+pub(super) fn checkpoint_of(data_dir: &Path) -> PathBuf {
+    state_of(data_dir).join("checkpoint")
 }
 
 /// See [`DataDir::snapshot_dir`].

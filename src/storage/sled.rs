@@ -234,8 +234,9 @@ impl SledEngine {
         check_room(&config.dir, 0)?;
         remove_generations_but(&config.dir, promised.generation);
         mend_metadata(&sled_dir(&config.dir, promised.generation))?;
-        // What sled runs `sync` for: it builds on files that a killed process may not have synced.
+        // What sled runs `sync` for: it builds on files that a killed process may not have synced, nor their names.
         sync_tree(&sled_dir(&config.dir, promised.generation))?;
+        config.dir.ancestors().take(2).filter(|dir| !dir.as_os_str().is_empty()).try_for_each(sync_dir)?;
         let key = match promised.key {
             0 => None,
             id => {

@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::data_dir::{log_of, snapshot_of, state_of};
+use super::data_dir::{checkpoint_of, log_of, snapshot_of, state_of};
 
 /// The unit of `st_blocks`, whatever the file system's own.
 const BLOCK_BYTES: u64 = 512;
@@ -18,6 +18,8 @@ const BLOCK_BYTES: u64 = 512;
 pub struct Usage {
     /// The checkpoint and the files of records, with their garbage and with what was set aside.
     pub state_bytes: u64,
+    /// The checkpoint alone, with the files of records that it names.
+    pub checkpoint_bytes: u64,
     /// The member's own snapshots, also one that is being written.
     pub snapshot_bytes: u64,
     /// The log, with the segments that are prepared.
@@ -33,9 +35,10 @@ impl Usage {
         let mut seen = BTreeSet::new();
         // From the innermost on: snapshots lie below the state, and `--wal-dir` may be anywhere.
         let snapshot_bytes = bytes_at(&snapshot_of(data_dir), &mut seen)?;
-        let state_bytes = bytes_at(&state_of(data_dir), &mut seen)?;
+        let checkpoint_bytes = bytes_at(&checkpoint_of(data_dir), &mut seen)?;
+        let state_bytes = checkpoint_bytes + bytes_at(&state_of(data_dir), &mut seen)?;
         let log_bytes = bytes_at(&log_of(data_dir, wal_dir), &mut seen)?;
-        Ok(Self { state_bytes, snapshot_bytes, log_bytes })
+        Ok(Self { state_bytes, checkpoint_bytes, snapshot_bytes, log_bytes })
     }
 }
 

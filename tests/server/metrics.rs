@@ -375,11 +375,17 @@ async fn the_whole_size_is_that_of_the_files_and_falls_behind_a_compaction() {
         member.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
         member.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner()
     };
+    until("the files hold it all", async || {
+        let now = defragmented().await;
+        now.db_size > now.db_size_in_use
+    })
+    .await;
     let full = defragmented().await;
-    assert!(full.db_size > full.db_size_in_use && full.db_size_in_use > (VALUES * VALUE_BYTES) as i64, "{full:?}");
+    assert!(full.db_size_in_use > (VALUES * VALUE_BYTES) as i64, "{full:?}");
     until("status and metrics say what the files take", async || {
         let (said, scrape) = (defragmented().await.db_size as f64, Scrape::of(&member).await);
-        ["etcd_mvcc_db_total_size_in_bytes", "kelson_disk_state_bytes"].map(|series| scrape.get(series)) == [said; 2]
+        ["etcd_mvcc_db_total_size_in_bytes", "kelson_disk_checkpoint_bytes"].map(|series| scrape.get(series))
+            == [said; 2]
     })
     .await;
 
