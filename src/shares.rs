@@ -39,6 +39,7 @@ pub const UNANSWERED: Share = Share::new(32, 2 * MIB, 16 * MIB);
 /// What the checkpoint's engine holds of what was written and read, and what is compared with it at a time, …
 pub const CHECKPOINT: Share = Share::new(16, 4 * MIB, 32 * MIB);
 /// … and what it may hold instead where it has so many entries that to let go of them takes long.
+#[cfg(any(feature = "full", test))]
 pub const LARGE_CHECKPOINT: Share = Share::new(32, 0, 1024 * MIB);
 /// Records on the heap that are copied into a still.
 pub const STILL: Share = Share::new(8, 16 * MIB, 64 * MIB);
