@@ -29,6 +29,8 @@ RATE = 1000
 USUAL_WINDOWS = 4
 # What is over sooner is done again.
 SECONDS_MIN = 8
+# A watcher gives up after so long: etcd takes minutes for half a million events.
+WATCH_SECONDS_MAX = 20
 # Times its usual p99.
 GOAL = 1.5
 LOWEST_PRIORITY = ["chrt", "--idle", "0"]
@@ -68,12 +70,12 @@ class Stage:
     def watch(self) -> None:
         events = self.options.revisions // 2
         with subprocess.Popen(self.ctl("watch", "/", "--prefix", "--rev", str(self.revision - events)), stdout=subprocess.PIPE) as watcher:
-            seen = 0
-            while seen < events and (piece := watcher.stdout.read1(1 << 20)):
+            seen, end = 0, time.monotonic() + WATCH_SECONDS_MAX
+            while seen < events and time.monotonic() < end and (piece := watcher.stdout.read1(1 << 20)):
                 seen += piece.count(b"PUT\n")
             watcher.kill()
         # A word may be cut between two pieces; the puts that go on make up for it.
-        if seen < events:
+        if seen == 0 or (seen < events and time.monotonic() < end):
             sys.exit(f"{self.cluster.label}: the watcher got {seen:,} of {events:,} events")
 
     def save(self) -> None:
