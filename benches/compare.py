@@ -17,9 +17,11 @@ Needs only Python's standard library, cargo, and etcd 3.7.3.
 import argparse
 import collections
 import contextlib
+import itertools
 import json
 import os
 import platform
+import random
 import signal
 import socket
 import statistics
@@ -215,15 +217,21 @@ def arguments(workload: Workload) -> list[str]:
     return workload.arguments
 
 
+# Below those that Linux gives to connections, which one server may make before the next one listens. None is given twice in a row.
+PORTS = itertools.cycle(random.sample(range(20_000, 30_000), 10_000))
+
+
 def free_ports(count: int) -> list[int]:
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [one.getsockname()[1] for one in sockets]
-    finally:
-        for one in sockets:
-            one.close()
+    def is_free(port: int) -> bool:
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return True
+        return False
+
+    ports = list(itertools.islice(filter(is_free, itertools.islice(PORTS, 10_000)), count))
+    if len(ports) < count:
+        sys.exit("there are no free ports between 20000 and 30000")
+    return ports
 
 
 def metrics(endpoint: str) -> dict[str, str]:
