@@ -125,7 +125,7 @@ impl Store {
         }
         drop(items);
         volume.block().give_back();
-        let _writer = self.writer.lock();
+        let writer = self.writer.lock();
         let mut data = self.data.write();
         if data.replacements != replacements {
             return;
@@ -134,8 +134,8 @@ impl Store {
         data.volumes.push(volume);
         let empty = data.take_empty_volumes();
         let forgotten = data.index.shorten_reshapings();
-        drop(data);
-        // Freeing them keeps nobody waiting.
+        drop((data, writer));
+        // Freeing them keeps nobody waiting: a disk may take a tenth of a second to remove the files that a compaction has emptied.
         drop((batches, empty, forgotten));
     }
 
@@ -188,5 +188,56 @@ impl super::store::Data {
         let empty: Vec<Volume> = self.volumes.extract_if(.., is_empty).collect();
         empty.iter().for_each(|volume| self.index.forget_block(volume.block()));
         empty
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{SyncSender, sync_channel};
+    use std::sync::{Arc, Weak};
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::proto::etcdserverpb as pb;
+    use crate::state::Command;
+
+    /// Says when it is removed whether a command could be applied meanwhile.
+    struct File {
+        bytes: Vec<u8>,
+        store: Weak<Store>,
+        removed: SyncSender<bool>,
+    }
+
+    impl AsRef<[u8]> for File {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+
+    impl Drop for File {
+        fn drop(&mut self) {
+            if let Some(store) = self.store.upgrade() {
+                self.removed.send(!store.writer.is_locked() && !store.data.is_locked()).unwrap();
+            }
+        }
+    }
+
+    /// Puts waited for 100 ms behind a compaction.
+    #[test]
+    fn nobody_waits_while_the_file_of_an_empty_volume_is_removed() {
+        let (store, (removed, was_free)) = (Arc::new(Store::new()), sync_channel(1));
+        let put = || store.apply(&Command::Put(pb::PutRequest { key: "k".into(), ..Default::default() })).0.revision;
+        let packing = store.pack_after(0, put(), 1 << 20);
+        let file = File { bytes: packing.as_bytes().to_vec(), store: Arc::downgrade(&store), removed };
+        store.settle(packing.at(Bytes::from_owner(file)), store.replacements());
+        // The history keeps what the batch at the compacted revision has replaced.
+        let (_, revision) = (put(), put());
+        store.apply(&Command::Compact(pb::CompactionRequest { revision, physical: false }));
+        while !store.compact_slice(revision, 100).done {}
+        assert!(was_free.try_recv().is_err(), "it is there until the next one is settled");
+
+        store.settle(store.pack_after(0, put(), 1 << 20).in_memory(), store.replacements());
+        assert_eq!(was_free.try_recv(), Ok(true));
     }
 }
