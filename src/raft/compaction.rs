@@ -36,11 +36,13 @@ struct Known {
     hashes: VecDeque<HashKv>,
     /// With the revision that each goes to.
     pending: VecDeque<(Begun, i64)>,
+    /// Whether the state of the first of these is being read.
+    is_hashing: bool,
 }
 
 /// A compaction that is not reported yet.
 #[derive(Clone)]
-enum Begun {
+pub(super) enum Begun {
     /// With the state as it was before.
     Here(View),
     /// By an earlier process, which was cut off.
@@ -72,17 +74,32 @@ impl Compactions {
     async fn next(&self) -> (Begun, i64) {
         loop {
             let changed = self.changed.notified();
-            if let Some(next) = self.known.lock().pending.front() {
-                return next.clone();
+            if let Some(next) = self.begin() {
+                return next;
             }
             changed.await;
         }
     }
 
+    /// The same if there is one.
+    pub(super) fn begin(&self) -> Option<(Begun, i64)> {
+        let mut known = self.known.lock();
+        let next = known.pending.front().cloned()?;
+        known.is_hashing = matches!(next.0, Begun::Here(_));
+        Some(next)
+    }
+
+    /// Whether a state of before a compaction is being hashed. To drop anything meanwhile would free nothing, for that state has it; and each
+    /// leaf of the index would be copied first, while writers wait. The next hash begins only when the compaction is done.
+    pub(super) fn is_hashing(&self) -> bool {
+        self.known.lock().is_hashing
+    }
+
     /// Ends what [`Compactions::next`] has begun.
-    fn settle(&self, hash: Option<HashKv>) {
+    pub(super) fn settle(&self, hash: Option<HashKv>) {
         let mut known = self.known.lock();
         let done = known.pending.pop_front();
+        known.is_hashing = false;
         known.hashes.extend(hash);
         if known.hashes.len() > REMEMBERED_MAX {
             known.hashes.pop_front();

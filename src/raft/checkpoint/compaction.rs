@@ -30,6 +30,10 @@ impl Writer {
     /// Drops what this compacted revision has passed, which the engine knows of. If there is a later one by now, its turn comes
     /// with the next round: what it drops, the engine's state still has.
     pub(super) fn compact(&mut self, inner: &Inner, compact_revision: i64) {
+        // Whoever hashes asks for a round afterwards; an end does not wait for him.
+        if self.replica.compactions.is_hashing() && !inner.requests.lock().close {
+            return;
+        }
         // Those before the applied index are there for the last time.
         self.replica.writes.follow(&self.replica.store);
         let meter = &self.replica.meter;

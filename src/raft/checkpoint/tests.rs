@@ -307,6 +307,31 @@ fn a_stop_leaves_the_rest_of_a_compaction_that_pauses_to_the_next_start() {
     assert_eq!((*inner.compacted.borrow(), writer.unfinished), (21, None));
 }
 
+/// Both ran at once, on both cores of a small machine, and the whole index was copied for the sake of the hash.
+#[test]
+fn nothing_is_dropped_while_the_state_before_is_hashed_unless_the_member_ends() {
+    for is_ending in [false, true] {
+        let store = Store::new();
+        (0..20).for_each(|_| put(&store, "k", 1));
+        let before = store.view();
+        compact(&store, 21);
+        let (replica, disk) = (replica(store, applied_state(10)), Arc::default());
+        let (inner, mut writer) = checkpoint(&replica, &disk, None);
+        replica.compactions.note(before, 21);
+        assert!(replica.compactions.begin().is_some());
+        writer.round(&inner).unwrap();
+        assert_eq!((*inner.compacted.borrow(), inner.revision.load(Ordering::Acquire)), (0, 21));
+
+        if is_ending {
+            inner.requests.lock().close = true;
+        } else {
+            replica.compactions.settle(None);
+        }
+        writer.round(&inner).unwrap();
+        assert_eq!(*inner.compacted.borrow(), 21);
+    }
+}
+
 /// Whoever deletes and compacts on a full disk must get memory and room back, though the engine cannot be written to.
 #[test]
 fn compaction_goes_on_while_the_engine_has_no_room_and_the_engine_follows_later() {
