@@ -185,8 +185,10 @@ impl Node {
         self.log_store.note_voters(server.membership_config.membership());
         // Raft wakes fifty times a second to tell others who leads, and to stand when nobody does. Whoever leads a cluster of
         // one need do neither, until the membership names somebody else, which its metrics say before anybody is added.
+        // Nor need a follower who has just heard of his leader.
         let is_alone = is_mine && server.membership_config.membership().nodes().count() == 1;
-        self.raft.runtime_config().tick(!is_alone);
+        let is_led = leader.is_some_and(|leader| leader != me) && is_fresh(self.unheard_for(), self.leader_deadline());
+        self.raft.runtime_config().tick(!is_alone && !is_led);
         let before = self.leadership();
         if leader == Some(me) && before.leader != Some(me) {
             // Lease clocks begin anew now. What is in the log may end a lease that ran out before a pause without a quorum, and
@@ -233,6 +235,12 @@ impl Node {
         heard.is_some_and(|heard| now.saturating_sub(heard) < self.options.election_timeout_ms)
     }
 
+    /// Since a leader was heard of; `None` if never, or if the clock has gone back.
+    fn unheard_for(&self) -> Option<Duration> {
+        let heard = self.heard_ms.load(Ordering::Acquire).checked_sub(1)?;
+        self.meter().clock.now().checked_sub(Duration::from_millis(heard))
+    }
+
     /// Silence after which a leader is none.
     pub fn leader_deadline(&self) -> Duration {
         Duration::from_millis(self.options.election_timeout_ms)
@@ -247,6 +255,12 @@ impl Node {
     pub fn watch_leadership(&self) -> channel::Receiver<Leadership> {
         self.leadership.subscribe()
     }
+}
+
+/// Whether no election can be due before the next look, which comes within a heartbeat: a fifth of `election_timeout` at most. The soonest one
+/// is due after two fifths, when a leader has given up its lease.
+fn is_fresh(silence: Option<Duration>, election_timeout: Duration) -> bool {
+    silence.is_some_and(|silence| silence < election_timeout / 5)
 }
 
 /// Whether a member votes by a membership that is half changed, and will not when it is whole.
@@ -276,6 +290,12 @@ mod tests {
         assert!(!is_leaving(&[&[1, 3], &[1, 2, 3]], 2), "it comes");
         assert!(!is_leaving(&[&[1, 2, 3]], 2) && !is_leaving(&[&[1, 3]], 2));
         assert!(!is_leaving(&[&[1, 2, 3], &[1, 3]], 4), "it never voted");
+    }
+
+    #[test]
+    fn rafts_timer_stands_still_between_heartbeats_and_runs_before_an_election_is_due() {
+        let is_fresh = |silence: Option<u64>| is_fresh(silence.map(Duration::from_millis), Duration::from_secs(1));
+        assert_eq!([Some(0), Some(150), Some(200), None].map(is_fresh), [true, true, false, false]);
     }
 
     #[test]
