@@ -312,6 +312,7 @@ async fn run(
             stop::in_time(server.shutdown(), left).await;
             Ok(())
         }
+        never = pages::follow_writes(|| server.node().store().sizes().put_bytes) => match never {},
         // Nothing more is written, answered or flushed: what was acknowledged is in the log, the rest is unknown.
         reason = server.failed() => {
             if server.was_removed() {

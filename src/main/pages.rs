@@ -4,7 +4,11 @@
 //! with 90 or 150 MB (benches/HISTORY.md). They cost memory: the allocator's first ones hold mostly nothing, 24 MB in a member that
 //! has no data, and the system makes huge pages of what has been given back in between. So they are off until the process has
 //! used [`SMALL_BYTES`]; whatever it uses from then on comes in huge pages, unless it has little more than that.
+//!
+//! What is free goes back at once, but not [while much is written](follow_writes): records come to the heap and leave it again, and to have
+//! the system clear new pages for them each time took a tenth of a put.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use kelson::reserve::memory;
@@ -25,6 +29,12 @@ const QUIET_TIMES: u64 = 4;
 /// second, is rarely reached before the next call comes, and after a burst there may be none: it would keep fifty megabytes.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 const PURGE_DELAY_MS: std::ffi::c_long = 10;
+/// The same while much is written: …
+const BUSY_PURGE_DELAY_MS: std::ffi::c_long = 10_000;
+/// … so many bytes of records in an [`INTERVAL`], …
+const BUSY_BYTES_MIN: u64 = 1 << 20;
+/// … in one of the last so many.
+const BUSY_INTERVALS: u32 = 3;
 
 /// Runs before the allocator starts, whose first two pages would be huge ones: three megabytes of nothing.
 #[used]
@@ -38,13 +48,12 @@ static BEFORE_ALL: extern "C" fn() = {
 };
 
 /// To be called before anything large is allocated.
-#[expect(unsafe_code, reason = "the allocator is written in C")]
+#[cfg_attr(target_env = "gnu", expect(unsafe_code, reason = "the allocator is written in C"))]
 pub fn start_small() {
-    // SAFETY: no other thread runs yet.
-    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, PURGE_DELAY_MS) }
+    set_purge_delay(PURGE_DELAY_MS);
     // zstd allocates with the C library, which gives back the end of no heap but its first.
     #[cfg(target_env = "gnu")]
-    // SAFETY: the same.
+    // SAFETY: no other thread runs yet.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 1);
     }
@@ -64,11 +73,56 @@ fn tidy() {
 
 /// For a command that holds a whole store and soon ends: its memory comes in huge pages, and nothing is given back. To be called
 /// before it begins.
-#[expect(unsafe_code, reason = "the allocator is written in C")]
 pub fn start_large() {
     allow(true);
-    // SAFETY: no other thread runs yet.
-    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, -1) }
+    set_purge_delay(-1);
+}
+
+#[expect(unsafe_code, reason = "the allocator is written in C")]
+fn set_purge_delay(milliseconds: std::ffi::c_long) {
+    // SAFETY: one thread sets it. It is an aligned word, which others read anew whenever they free, and either value is right for them.
+    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, milliseconds) }
+}
+
+/// Has the allocator keep what is free while much is written, and the process is far from its limit. `written` gives the bytes of all puts.
+pub async fn follow_writes(written: impl Fn() -> u64) -> Infallible {
+    let mut writes = Writes { bytes: written(), intervals_left: 0 };
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        match writes.turns_busy(written(), || used_if_little().is_some()) {
+            Some(true) => set_purge_delay(BUSY_PURGE_DELAY_MS),
+            Some(false) => {
+                set_purge_delay(PURGE_DELAY_MS);
+                tidy();
+            }
+            None => {}
+        }
+    }
+}
+
+/// Whether much was written of late.
+struct Writes {
+    /// In all, at the last look.
+    bytes: u64,
+    /// For so many more looks it counts as busy.
+    intervals_left: u32,
+}
+
+impl Writes {
+    /// To be told after each [`INTERVAL`] what was written in all; whether it is busy now, if that is news.
+    fn turns_busy(&mut self, bytes: u64, has_room: impl FnOnce() -> bool) -> Option<bool> {
+        let was_busy = self.intervals_left > 0;
+        let is_much = bytes.saturating_sub(std::mem::replace(&mut self.bytes, bytes)) >= BUSY_BYTES_MIN;
+        let left = if is_much { BUSY_INTERVALS } else { self.intervals_left.saturating_sub(1) };
+        let is_busy = left > 0 && has_room();
+        self.intervals_left = if is_busy { left } else { 0 };
+        (is_busy != was_busy).then_some(is_busy)
+    }
+}
+
+/// What the process uses, if that is far from its limit.
+fn used_if_little() -> Option<u64> {
+    memory::used_bytes().filter(|bytes| *bytes < memory::allowed_bytes() / USED_ONE_IN)
 }
 
 /// While the process is far from its limit: allows huge pages once it is large, and lets go of the program's when it has come to rest.
@@ -77,7 +131,7 @@ pub async fn grow() {
     forget_program();
     let (mut is_allowed, mut rest) = (false, Rest::default());
     // A member that takes over etcd's data, or looks for others, knows its limit only afterwards.
-    while let Some(bytes) = memory::used_bytes().filter(|bytes| *bytes < memory::allowed_bytes() / USED_ONE_IN) {
+    while let Some(bytes) = used_if_little() {
         if bytes >= SMALL_BYTES && !std::mem::replace(&mut is_allowed, true) {
             allow(true);
         }
@@ -172,6 +226,22 @@ mod tests {
             assert_eq!(part(other), None, "{other}");
         }
         unmap_program().unwrap();
+    }
+
+    /// A letter for each look: `w` much was written, `!` the same near the limit, `.` little. `+` is where it turns busy, `-` where that ends.
+    fn turns(looks: &str) -> String {
+        let (mut writes, mut bytes) = (Writes { bytes: 0, intervals_left: 0 }, 0);
+        let turn = |look| {
+            bytes += if look == '.' { BUSY_BYTES_MIN - 1 } else { BUSY_BYTES_MIN };
+            writes.turns_busy(bytes, || look != '!').map_or(' ', |is_busy| if is_busy { '+' } else { '-' })
+        };
+        looks.chars().map(turn).collect()
+    }
+
+    #[test]
+    fn what_is_free_is_kept_while_much_is_written_and_there_is_room() {
+        assert_eq!(turns("..ww..w....."), "  +      -  ");
+        assert_eq!(turns("!!w!!.w"), "  +-  +");
     }
 
     #[test]
