@@ -23,7 +23,11 @@ KINDS = {
 }
 # By which kelson's program asks its allocator for a block.
 ALLOCATING = ["mi_malloc", "mi_zalloc", "mi_malloc_aligned", "mi_zalloc_aligned", "mi_realloc_aligned"]
+# One in so many is noted; a prime, for requests allocate in a rhythm.
+ALLOCATIONS_PER_SAMPLE = 101
 SAMPLES_PER_SECOND = 1999
+# `perf` fails where a thread ends just as it is to be followed.
+TRIES = 5
 BUSIEST_KEPT = 12
 
 
@@ -47,14 +51,18 @@ def events() -> list[str]:
 def attached(commands: list[list[str]]) -> Iterator[None]:
     """Each `perf` lasts as long as a `cat`, which it starts when it is ready: so an echo says that it has begun."""
     running = []
+
+    def begin(command: list[str]) -> bool:
+        perf = subprocess.Popen([*command, "--", "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0)
+        running.append(perf)
+        with contextlib.suppress(BrokenPipeError):
+            perf.stdin.write(b"\n")
+        return bool(perf.stdout.readline())
+
     try:
         for command in commands:
-            running.append(subprocess.Popen([*command, "--", "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0))
-        for perf in running:
-            with contextlib.suppress(BrokenPipeError):
-                perf.stdin.write(b"\n")
-            if not perf.stdout.readline():
-                sys.exit(f"{' '.join(perf.args)} failed: {perf.stderr.read().decode()}")
+            if not any(begin(command) for _ in range(TRIES)):
+                sys.exit(f"{' '.join(command)} failed: {running[-1].stderr.read().decode()}")
         yield
     finally:
         for perf in running:
@@ -78,6 +86,17 @@ def tallied(pids: list[int], names: list[str]) -> Iterator[dict[int, dict[str, f
 
 
 @contextlib.contextmanager
+def sampled(events: list[str], fields: str) -> Iterator[list[str]]:
+    """Afterwards this has a line for each sample. They are of the whole machine, for threads come and go."""
+    lines: list[str] = []
+    with tempfile.TemporaryDirectory() as scratch:
+        file = f"{scratch}/perf.data"
+        with attached([["perf", "record", "--all-cpus", *events, "--no-buildid", "--no-buildid-cache", "-o", file]]):
+            yield lines
+        lines += subprocess.run(["perf", "script", "-i", file, "-F", fields], capture_output=True, text=True, check=True).stdout.splitlines()
+
+
+@contextlib.contextmanager
 def allocations(pids: list[int]) -> Iterator[dict[int, float]]:
     """Afterwards this has for each process how often it has asked for memory; nothing where the kernel has no probes, or the program is
     another one. A probe takes longer than an allocation, so that batches are larger meanwhile."""
@@ -88,9 +107,10 @@ def allocations(pids: list[int]) -> Iterator[dict[int, float]]:
         if subprocess.run(["perf", "probe", "--exec", program, *probes], capture_output=True, check=False).returncode != 0:
             yield found
             return
-        with tallied(pids, [f"{group}:{name}" for name in ALLOCATING]) as counts:
+        with sampled(["-e", f"{group}:*", "-c", str(ALLOCATIONS_PER_SAMPLE), "--no-period"], "pid") as lines:
             yield found
-        found |= {pid: sum(counts[pid].values()) for pid in pids}
+        counts = collections.Counter(map(int, lines))
+        found |= {pid: counts[pid] * ALLOCATIONS_PER_SAMPLE for pid in pids}
     finally:
         subprocess.run(["perf", "probe", f"--del={group}:*"], capture_output=True, check=False)
 
@@ -113,14 +133,10 @@ def recorded(pids: list[int]) -> Iterator[dict[int, dict]]:
     """Afterwards this has for each process the percent of its samples in the `kernel`, and in its busiest `threads`, `functions` and
     `kernel functions`."""
     found: dict[int, dict] = {}
-    with tempfile.TemporaryDirectory() as scratch:
-        file = f"{scratch}/perf.data"
-        with attached([["perf", "record", "-e", "cpu-clock", "-F", str(SAMPLES_PER_SECOND), "--no-buildid", "--no-buildid-cache", "-o", file,
-                        "-p", ",".join(map(str, pids))]]):
-            yield found
-        script = subprocess.run(["perf", "script", "-i", file, "-F", "comm,pid,ip,sym,dso"], capture_output=True, text=True, check=True).stdout
+    with sampled(["-e", "cpu-clock", "-F", str(SAMPLES_PER_SECOND)], "comm,pid,ip,sym,dso") as lines:
+        yield found
     samples = collections.defaultdict(list)
-    for thread, pid, function, place in re.findall(r"^\s*(.*?)\s+(\d+)\s+[0-9a-f]+ (.*) \((.*)\)$", script, re.MULTILINE):
+    for thread, pid, function, place in re.findall(r"^\s*(.*?)\s+(\d+)\s+[0-9a-f]+ (.*) \((.*)\)$", "\n".join(lines), re.MULTILINE):
         samples[int(pid)].append((thread, re.sub(r"(::h[0-9a-f]{16})?(\.llvm\.\d+)?$", "", function), place.startswith("[kernel")))
     for pid in pids:
         own = samples[pid]

@@ -22,6 +22,8 @@ TXNS_PER_SECOND, STMS_PER_SECOND = 6000, 1500
 QUIET_SECONDS = 0.1
 # kelson's checkpoint follows its log once a second.
 BACKGROUND_SECONDS = 1.2
+# Behind a filling of so many bytes it writes a snapshot, when it has been quiet for two or three seconds. Of ten million keys that takes a minute.
+LARGE_BYTES, LULL_SECONDS, REST_SECONDS_MAX = 32 << 20, 4, 300
 
 
 class Side(Cluster):
@@ -39,12 +41,14 @@ class Side(Cluster):
         """As many as a page and the clients need stay."""
         return max(int(count * self.options.scale), min(count, 500))
 
-    def await_quiet(self, seconds_max: float) -> None:
+    def await_quiet(self, seconds_max: float, lasting: float = QUIET_SECONDS) -> None:
         """What it does in the background is not to delay whoever is measured next."""
+        quiet = 0
         for _ in range(int(seconds_max / QUIET_SECONDS)):
             before = self.cpu_seconds()
             time.sleep(QUIET_SECONDS)
-            if self.cpu_seconds() - before < 2.5 / TICKS:
+            quiet = quiet + 1 if self.cpu_seconds() - before < 2.5 / TICKS else 0
+            if quiet >= round(lasting / QUIET_SECONDS):
                 return
 
     def await_background(self) -> None:
@@ -72,6 +76,8 @@ class Side(Cluster):
             self.unfilled.remove(prefix)
             self.filled[prefix] = keys
             self.await_background()
+            if keys * data.value_bytes >= LARGE_BYTES:
+                self.await_quiet(REST_SECONDS_MAX, LULL_SECONDS)
         return arguments
 
     def work_for(self, row: Row, seed: int, warm_up_share: float = WARM_UP_SHARE) -> list[tuple[int, list[str]]]:
