@@ -37,6 +37,8 @@ pub struct Leases {
     leases: BTreeMap<i64, Lease>,
     /// [`LeaseInfo::remaining_ttl`] where that is not 0, as it is only in what etcd has left.
     remaining_ttls: BTreeMap<i64, i64>,
+    /// The keys of all leases; to count them when somebody asks would hold up whoever changes one.
+    attached: usize,
 }
 
 #[derive(Debug)]
@@ -114,7 +116,7 @@ impl Leases {
         let remaining_ttls = remaining_ttls.map(|lease| (lease.id, lease.remaining_ttl.min(TTL_SECONDS_MAX))).collect();
         let leases =
             leases.iter().map(|lease| (lease.id, Lease { ttl: lease.ttl.min(TTL_SECONDS_MAX), keys: Keys::NONE }));
-        Self { leases: leases.collect(), remaining_ttls }
+        Self { leases: leases.collect(), remaining_ttls, attached: 0 }
     }
 
     /// Writes the keys that are attached.
@@ -132,6 +134,7 @@ impl Leases {
             for _ in 0..input.count()? {
                 lease.keys.insert(input.bytes()?);
             }
+            leases.attached += lease.keys.len();
         }
         Some(leases)
     }
@@ -153,7 +156,7 @@ impl Leases {
 
     /// How many keys all of them have.
     pub fn attached_keys(&self) -> usize {
-        self.leases.values().map(|lease| lease.keys.len()).sum()
+        self.attached
     }
 
     /// Whether the lease exists.
@@ -168,13 +171,13 @@ impl Leases {
 
     /// Adds a lease without keys.
     pub fn grant(&mut self, id: i64, ttl: i64) {
+        self.revoke(id);
         self.leases.insert(id, Lease { ttl, keys: Keys::NONE });
-        self.remaining_ttls.remove(&id);
     }
 
     /// Forgets a lease; its keys are the caller's to remove.
     pub fn revoke(&mut self, id: i64) {
-        self.leases.remove(&id);
+        self.attached -= self.leases.remove(&id).map_or(0, |lease| lease.keys.len());
         self.remaining_ttls.remove(&id);
     }
 
@@ -182,7 +185,9 @@ impl Leases {
     pub fn follow(&mut self, moves: &[LeaseMove]) {
         for LeaseMove { record, from, to } in moves {
             if let Some(lease) = self.leases.get_mut(from) {
+                let before = lease.keys.len();
                 lease.keys.remove(record.key());
+                self.attached -= before - lease.keys.len();
             }
             self.attach(*to, record.key());
         }
@@ -191,7 +196,9 @@ impl Leases {
     /// Attaches a key, if the lease exists.
     pub fn attach(&mut self, id: i64, key: &[u8]) {
         if let Some(lease) = self.leases.get_mut(&id) {
+            let before = lease.keys.len();
             lease.keys.insert(key);
+            self.attached += lease.keys.len() - before;
         }
     }
 

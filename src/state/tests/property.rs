@@ -350,6 +350,7 @@ impl Run {
         self.check_counts();
         let leases: Vec<_> = model.leases.iter().map(|(id, ttl)| (*id, *ttl)).collect();
         assert_eq!(store.leases(), leases);
+        assert_eq!(store.attached_keys(), leases.iter().map(|(id, _)| store.lease_key_count(*id)).sum::<usize>());
         for id in model.leases.keys() {
             let keys: Vec<Vec<u8>> = store.lease(*id).unwrap().keys.iter().map(|key| key.to_vec()).collect();
             assert_eq!(keys, model.lease_keys(*id), "keys of lease {id}");
