@@ -404,6 +404,8 @@ struct Writer {
     opening: Option<Receiver<Opening>>,
     /// When the compaction under way began, which may take several rounds.
     compacting_since: Option<Duration>,
+    /// When the compaction that is due first had to wait for a hash.
+    hash_awaited_since: Option<Duration>,
     /// Intervals until memory is given back again.
     holding_intervals: u32,
     /// The compaction that an earlier process may have left half done, until that is known.

@@ -90,7 +90,7 @@ impl Compactions {
     }
 
     /// Whether a state of before a compaction is being hashed. To drop anything meanwhile would free nothing, for that state has it; and each
-    /// leaf of the index would be copied first, while writers wait. The next hash begins only when the compaction is done.
+    /// leaf of the index would be copied first, while writers wait.
     pub(super) fn is_hashing(&self) -> bool {
         self.known.lock().is_hashing
     }

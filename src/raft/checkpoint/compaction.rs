@@ -1,6 +1,7 @@
 //! Drops what a compaction has passed: in slices from the state, and then in durable steps from the engine. Part of a round.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::{INTERVAL, Inner, Writer, held_bytes_max, write_out};
 use crate::storage::engine;
@@ -15,8 +16,20 @@ const DROPPED_BYTES_AT_ONCE: u64 = 8 << 20;
 const DROPPED_PAGES_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 /// Slices of one round: what they drop is held in memory until it is deleted from the engine.
 const COMPACT_SLICES_MAX: usize = 2048;
+/// A compaction waits no longer for a hash, whose thread may get little of a busy processor.
+pub(super) const HASH_PATIENCE: Duration = Duration::from_secs(10);
 
 impl Writer {
+    /// Whether a compaction is to wait for a [hash](crate::raft::compaction::Compactions::is_hashing), whose maker asks for a round
+    /// afterwards. Not at an end, nor while an alarm is raised: the quota goes by what has been dropped.
+    pub(super) fn awaits_hash(&mut self, inner: &Inner) -> bool {
+        let (replica, now) = (&self.replica, inner.clock.now());
+        replica.compactions.is_hashing()
+            && now.saturating_sub(*self.hash_awaited_since.get_or_insert(now)) < HASH_PATIENCE
+            && !inner.requests.lock().close
+            && replica.store.alarms().is_empty()
+    }
+
     /// Compaction without the engine, whose disk may be full for want of it: memory need not keep the past for an engine
     /// that will be brought to the state as a whole.
     pub(super) fn compact_alone(&mut self, inner: &Inner) {
@@ -30,10 +43,6 @@ impl Writer {
     /// Drops what this compacted revision has passed, which the engine knows of. If there is a later one by now, its turn comes
     /// with the next round: what it drops, the engine's state still has.
     pub(super) fn compact(&mut self, inner: &Inner, compact_revision: i64) {
-        // Whoever hashes asks for a round afterwards; an end does not wait for him.
-        if self.replica.compactions.is_hashing() && !inner.requests.lock().close {
-            return;
-        }
         // Those before the applied index are there for the last time.
         self.replica.writes.follow(&self.replica.store);
         let meter = &self.replica.meter;
@@ -56,7 +65,7 @@ impl Writer {
             }
             if slice.done {
                 meter.compaction(began);
-                (self.compacting_since, self.unfinished) = (None, None);
+                (self.compacting_since, self.hash_awaited_since, self.unfinished) = (None, None, None);
                 inner.compacted.send_replace(compact_revision);
                 return;
             }

@@ -66,7 +66,7 @@ impl Writer {
         inner.revision.store(goal.meta.revision, Ordering::Release);
         inner.index.store(goal.applied_state.log_id.map_or(0, |id| id.index), Ordering::Release);
         self.replica.writes.follow(&self.replica.store);
-        if *inner.compacted.borrow() < goal.meta.compact_revision {
+        if *inner.compacted.borrow() < goal.meta.compact_revision && !self.awaits_hash(inner) {
             self.compact(inner, goal.meta.compact_revision);
         }
         self.put_away(goal.meta.revision);

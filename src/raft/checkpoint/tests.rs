@@ -7,7 +7,7 @@ use std::{io, thread};
 
 mod stills;
 
-use super::compaction::DROPPED_AT_ONCE;
+use super::compaction::{DROPPED_AT_ONCE, HASH_PATIENCE};
 use super::*;
 use crate::clock::Clock;
 use crate::metrics::Metrics;
@@ -309,8 +309,13 @@ fn a_stop_leaves_the_rest_of_a_compaction_that_pauses_to_the_next_start() {
 
 /// Both ran at once, on both cores of a small machine, and the whole index was copied for the sake of the hash.
 #[test]
-fn nothing_is_dropped_while_the_state_before_is_hashed_unless_the_member_ends() {
-    for is_ending in [false, true] {
+fn nothing_is_dropped_while_the_state_before_is_hashed_unless_there_is_a_hurry() {
+    let nospace = pb::AlarmRequest {
+        action: pb::alarm_request::AlarmAction::Activate as i32,
+        member_id: 1,
+        alarm: pb::AlarmType::Nospace as i32,
+    };
+    for reason in ["hashed", "end", "alarm", "late", "no engine"] {
         let store = Store::new();
         (0..20).for_each(|_| put(&store, "k", 1));
         let before = store.view();
@@ -322,13 +327,15 @@ fn nothing_is_dropped_while_the_state_before_is_hashed_unless_the_member_ends() 
         writer.round(&inner).unwrap();
         assert_eq!((*inner.compacted.borrow(), inner.revision.load(Ordering::Acquire)), (0, 21));
 
-        if is_ending {
-            inner.requests.lock().close = true;
-        } else {
-            replica.compactions.settle(None);
+        match reason {
+            "hashed" => replica.compactions.settle(None),
+            "end" => inner.requests.lock().close = true,
+            "alarm" => assert!(replica.store.apply(&Command::Alarm(nospace)).0.response.is_ok()),
+            "late" => inner.clock.skew(HASH_PATIENCE.as_nanos() as i64),
+            _ => writer.compact_alone(&inner),
         }
         writer.round(&inner).unwrap();
-        assert_eq!(*inner.compacted.borrow(), 21);
+        assert_eq!(*inner.compacted.borrow(), 21, "{reason}");
     }
 }
 

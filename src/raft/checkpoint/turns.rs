@@ -53,6 +53,7 @@ impl Inner {
             left_bytes: 0,
             opening: None,
             compacting_since: None,
+            hash_awaited_since: None,
             holding_intervals: FIRST_GIVE_BACK_INTERVALS,
             unfinished: Some(compacted).filter(|&revision| revision > 0),
         })
