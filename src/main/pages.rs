@@ -29,9 +29,10 @@ const QUIET_TIMES: u64 = 4;
 /// second, is rarely reached before the next call comes, and after a burst there may be none: it would keep fifty megabytes.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 const PURGE_DELAY_MS: std::ffi::c_long = 10;
-/// The same while much is written: …
-const BUSY_PURGE_DELAY_MS: std::ffi::c_long = 10_000;
-/// … so many bytes of records in an [`INTERVAL`], …
+/// While much is written that is done here, after so many intervals: the allocator would leave it to whoever frees next, who may run Raft.
+const BUSY_TIDY_INTERVALS: u32 = 10;
+const BUSY_PURGE_DELAY_MS: std::ffi::c_long = 60_000;
+/// Much is so many bytes of records in an [`INTERVAL`], …
 const BUSY_BYTES_MIN: u64 = 1 << 20;
 /// … in one of the last so many.
 const BUSY_INTERVALS: u32 = 3;
@@ -87,6 +88,7 @@ fn set_purge_delay(milliseconds: std::ffi::c_long) {
 /// Has the allocator keep what is free while much is written, and the process is far from its limit. `written` gives the bytes of all puts.
 pub async fn follow_writes(written: impl Fn() -> u64) -> Infallible {
     let mut writes = Writes { bytes: written(), intervals_left: 0 };
+    let mut kept_intervals = 0;
     loop {
         tokio::time::sleep(INTERVAL).await;
         match writes.turns_busy(written(), || used_if_little().is_some()) {
@@ -96,6 +98,11 @@ pub async fn follow_writes(written: impl Fn() -> u64) -> Infallible {
                 tidy();
             }
             None => {}
+        }
+        kept_intervals = if writes.intervals_left > 0 { kept_intervals + 1 } else { 0 };
+        if kept_intervals > BUSY_TIDY_INTERVALS {
+            kept_intervals = 1;
+            tidy();
         }
     }
 }
