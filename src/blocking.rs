@@ -5,6 +5,7 @@
 //! of work that clients can ask for has a [`Pool`] of its own, so that none keeps another waiting. With the feature
 //! `simulation` it is a task instead, for a simulated world has one thread and an order of its own; nothing there blocks.
 
+mod bin;
 #[cfg(feature = "simulation")]
 mod tasks;
 #[cfg(not(feature = "simulation"))]
@@ -19,6 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
+pub use bin::Bin;
 #[cfg(feature = "simulation")]
 pub use tasks::{Bell, Loop};
 #[cfg(not(feature = "simulation"))]

@@ -34,7 +34,7 @@ impl Store {
         // A watcher may start at the compacted revision itself, so the batch there stays.
         let first_kept = data.compact_revision + i64::from(planted(Mutant::CompactionOffByOne));
         let before = first_kept.min(up_to.saturating_add(1));
-        let batches = data.history.drop_before(before, keys_max.max(1));
+        let (batches, volumes) = data.history.drop_before(before, keys_max.max(1));
         let compacted = data.compact_revision;
         let target = compacted.min(up_to);
         let mut forgotten = None;
@@ -60,7 +60,7 @@ impl Store {
         // What follows, counting and freeing, keeps nobody waiting.
         let done = ended && reached >= target && batches.len() < keys_max.max(1);
         let left_bytes = batches.iter().map(|batch| history::batch_bytes(batch) as u64).sum();
-        drop((forgotten, batches));
+        drop((forgotten, batches, volumes));
         let mut bytes = 0;
         let mut dropped = Vec::new();
         for version in garbage.versions() {

@@ -146,11 +146,9 @@ impl History {
     }
 
     /// Takes out batches with `revision < before`, at most about `max`, and all volumes without others.
-    pub fn drop_before(&mut self, before: i64, max: usize) -> Vec<SharedBatch> {
-        while self.volumes.front().is_some_and(|volume| volume.last() < before) {
-            self.volumes.pop_front();
-        }
-        self.drop_batches(before, max)
+    pub fn drop_before(&mut self, before: i64, max: usize) -> (Vec<SharedBatch>, Vec<Volume>) {
+        let volumes = std::iter::from_fn(|| self.volumes.pop_front_if(|volume| volume.last() < before)).collect();
+        (self.drop_batches(before, max), volumes)
     }
 
     fn drop_batches(&mut self, before: i64, max: usize) -> Vec<SharedBatch> {

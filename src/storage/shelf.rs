@@ -14,6 +14,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::fs::{self, Disk, File, Map, Open};
+use crate::blocking::Bin;
 use crate::paging::{self, Mapped};
 
 /// What lies beside the files and says what a process may make of them if this one is killed. There is none once a file was found damaged.
@@ -41,6 +42,8 @@ pub struct Shelf {
     was_crowded: AtomicBool,
     // Held while all files are told how they are read, so that the last word is that of `was_crowded`.
     advising: Mutex<()>,
+    /// Where files go that nobody reads any more.
+    bin: Bin<Arc<Shelved>>,
 }
 
 struct Place {
@@ -105,11 +108,24 @@ impl Held {
     }
 }
 
-struct MappedBytes(Arc<Shelved>);
+/// Whoever lets go of the last bytes may serve clients: any read that is under way while a compaction empties files holds them all.
+struct MappedBytes {
+    /// Until it is dropped.
+    file: Option<Arc<Shelved>>,
+    bin: Bin<Arc<Shelved>>,
+}
+
+impl Drop for MappedBytes {
+    fn drop(&mut self) {
+        if let Some(file) = self.file.take() {
+            self.bin.put(file);
+        }
+    }
+}
 
 impl AsRef<[u8]> for MappedBytes {
     fn as_ref(&self) -> &[u8] {
-        self.0.map.bytes()
+        self.file.as_ref().map_or(&[], |file| file.map.bytes())
     }
 }
 
@@ -151,7 +167,7 @@ impl Shelf {
         let place = Arc::new(Place { disk, dir, is_damaged: AtomicBool::new(false) });
         let (files, was_crowded, advising) = Default::default();
         let (made, found) = (AtomicU64::new(made), Mutex::new(found));
-        Ok(Self { place, made, files, found, was_crowded, advising })
+        Ok(Self { place, made, files, found, was_crowded, advising, bin: Bin::default() })
     }
 
     /// Removes what an earlier process left and nobody took. What lies beside the files says what to make of them, and not even a
@@ -385,7 +401,7 @@ impl Shelf {
         let mut files = self.files.lock();
         files.retain(|_, file| file.strong_count() > 0);
         files.insert(file.map.bytes().as_ptr().addr(), Arc::downgrade(&file));
-        Bytes::from_owner(MappedBytes(file))
+        Bytes::from_owner(MappedBytes { file: Some(file), bin: self.bin.clone() })
     }
 
     /// Finds out whether the memory holds all files, and has the system read them accordingly. To be called now and then, when
