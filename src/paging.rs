@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::mem::MaybeUninit;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
@@ -258,6 +259,15 @@ pub fn call_for(bytes: &[u8]) {
         // SAFETY: this advice changes no memory. Where it is not taken, the look itself reads.
         unsafe { libc::madvise((start + at) as *mut libc::c_void, CALLED_BYTES.min(len - at), libc::MADV_WILLNEED) };
     }
+}
+
+/// Gives back the memory of the whole pages in a buffer whose bytes nobody needs. They are zero afterwards, or as they were.
+#[expect(unsafe_code, reason = "memory is taken away")]
+pub fn discard(buffer: &mut [MaybeUninit<u8>]) {
+    let before = buffer.as_ptr().addr().next_multiple_of(page_size()) - buffer.as_ptr().addr();
+    let Some(pages) = buffer.get_mut(before..) else { return };
+    // SAFETY: it is as if these bytes were written, which the caller may do.
+    unsafe { libc::madvise(pages.as_mut_ptr().cast(), pages.len() / page_size() * page_size(), libc::MADV_DONTNEED) };
 }
 
 /// Reads bytes, and waits for the disk if need be.

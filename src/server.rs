@@ -33,6 +33,7 @@ mod private;
 mod rates;
 mod recover;
 mod refetch;
+mod rest;
 pub mod restore;
 pub mod salvage;
 mod services;

@@ -81,6 +81,13 @@ impl<S> Lenient<S> {
         self
     }
 
+    /// Whether any frame may be read next: the client has greeted by HTTP/2, and neither a frame nor a request's headers are read in part.
+    pub(super) fn is_between_frames(&self) -> bool {
+        let Frames { stage, rest, greeted, .. } = &self.frames;
+        let is_whole = *rest == 0 && self.held.is_empty() && self.ready.is_empty();
+        *stage == Stage::Frames && is_whole && greeted.load(Ordering::Relaxed)
+    }
+
     /// Sorts what has come: gives how many bytes from the start on may be read as they are; all others are kept.
     fn sort(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let (mut at, mut as_they_are) = (0, 0);

@@ -9,9 +9,9 @@ use crate::rpc::intake::Intake;
 use crate::state::Footprint;
 use crate::watch::Hub;
 
-/// What a connection takes that has had a call, and a watch of a key that nobody else watches, among others on its stream; measured
+/// What a connection takes that has had a call and rests, and a watch of a key that nobody else watches, among others on its stream; measured
 /// with 5,000 and 20,000 of them.
-const CONNECTION_BYTES: u64 = 22 << 10;
+const CONNECTION_BYTES: u64 = 19 << 10;
 const WATCHER_BYTES: u64 = 470;
 
 /// Lets the metrics say what takes how much.

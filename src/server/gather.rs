@@ -29,6 +29,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::load::Counts;
 use super::pace::Lookout;
+use super::rest::Rest;
 use super::waiting::Waiting;
 use crate::clock::Clock;
 use crate::mutants::{Mutant, planted};
@@ -69,6 +70,7 @@ struct Inner<S> {
     stuck_bytes: Option<usize>,
     /// The other end has closed its side.
     has_ended: bool,
+    rest: Option<Rest<S>>,
 }
 
 /// What a connection did since its turn began.
@@ -94,7 +96,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Gathered<S> {
             piece_bytes: None,
             stuck_bytes: None,
             has_ended: false,
+            rest: None,
         })))
+    }
+
+    /// The same, and it rests when nothing comes.
+    pub fn resting(self, rest: Rest<S>) -> Self {
+        self.0.lock().rest = Some(rest);
+        self
     }
 
     /// Whether the other end has closed its side.
@@ -235,6 +244,12 @@ impl<S: AsyncRead + Unpin> Read for Gathered<S> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+        if let Some(rest) = &mut inner.rest
+            && rest.is_due()
+            && rest.look(&inner.socket.inner().socket, now, cx, &mut buf)
+        {
+            return Poll::Ready(Ok(()));
+        }
         let has_room = buf.remaining() > 0;
         if let Some(piece_bytes) = inner.piece_bytes {
             let mut piece = [MaybeUninit::uninit(); PIECE_BYTES_MAX];
@@ -247,6 +262,9 @@ impl<S: AsyncRead + Unpin> Read for Gathered<S> {
         let bytes = inner.socket.inner().read_bytes;
         inner.has_ended |= has_room && bytes == 0;
         inner.turn.given = Some((now, bytes));
+        if let Some(rest) = &mut inner.rest {
+            rest.note_read(now, cx);
+        }
         if let Some(stuck_bytes) = &mut inner.stuck_bytes {
             *stuck_bytes += bytes;
         }

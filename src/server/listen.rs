@@ -31,6 +31,7 @@ use super::load::{Load, Registration};
 use super::pace::Pace;
 use super::pings::{self, Pings};
 use super::places::Places;
+use super::rest::Rest;
 use super::socket::{Accepted, Bound};
 use super::turn_timer::TurnTimer;
 use super::workers::{Home, Workers};
@@ -368,6 +369,7 @@ where
     let has_greeted = Arc::<AtomicBool>::default();
     let socket = Lenient::new(stream, has_greeted.clone()).counted_by(pings, backlog.as_ref().map(Backlog::streams));
     let socket = Gathered::new(socket.heard_by(heard), traffic, lookout.clone(), options.clock.clone());
+    let socket = socket.resting(Rest::new(Lenient::is_between_frames));
     let mut connection = Box::pin(builder.serve_connection_with_upgrades(socket.clone(), service).into_owned());
     // Each is there until it has come, or cannot come any more.
     let mut drain = Some(Box::pin(async move { draining.wait_for(|&draining| draining).await.is_ok() }));

@@ -111,6 +111,29 @@ fn a_client_has_greeted_when_it_has_agreed_to_our_settings_or_asked_for_somethin
 }
 
 #[test]
+fn a_connection_is_between_frames_only_where_another_one_may_come() {
+    let between = |bytes: &[u8]| -> Vec<usize> {
+        let is_between = |len: &usize| {
+            let (mut client, server) = tokio::io::duplex(1 << 10);
+            client.write_all(&bytes[..*len]).now_or_never().unwrap().unwrap();
+            let mut socket = Lenient::new(server, Arc::default());
+            while socket.read(&mut [0; 5]).now_or_never().is_some() {}
+            socket.is_between_frames()
+        };
+        (0..=bytes.len()).filter(is_between).collect()
+    };
+    for authority in [&b"host:2379"[..], b"#odd"] {
+        let headers = first_headers(authority);
+        let request =
+            [greeting(), frame(HEADERS, 0, 1, &headers[..4]), frame(CONTINUATION, END_HEADERS, 1, &headers[4..])]
+                .concat();
+        let all = [request.clone(), frame(DATA, END_STREAM, 1, b"message")].concat();
+        assert_eq!(between(&all), [request.len(), all.len()]);
+    }
+    assert!(between(b"GET / HTTP/1.1\r\nhost: h\r\n\r\n").is_empty());
+}
+
+#[test]
 fn headers_without_end_are_not_held() {
     let mut bytes = [greeting(), frame(HEADERS, 0, 1, &first_headers(b"a b"))].concat();
     while bytes.len() <= HEADER_BYTES_MAX {
