@@ -216,6 +216,13 @@ impl Record {
         if self.block().is_some() { 0 } else { size_of::<[usize; 2]>() + self.size() }
     }
 
+    /// Whether there are more records than the memory holds, so that it pays to ask which are [at hand](Record::is_at_hand), and to
+    /// [call for](Record::call_for) the others. It differs between members: it may decide how an answer is found, never which.
+    #[inline]
+    pub fn may_be_far() -> bool {
+        paging::is_crowded()
+    }
+
     /// Whether its bytes can be read without waiting for a disk.
     pub fn is_at_hand(&self) -> bool {
         self.0.is_at_hand()

@@ -30,6 +30,9 @@ const ORDER: [&[&str]; 17] = [
 const NONDETERMINISTIC: [&str; 8] =
     ["std::time", "tokio", "rand::", "getrandom", "HashMap", "HashSet", "std::thread", "std::fs"];
 
+/// All that `state` names beside itself. Where a record lies, and what a look at it costs, it learns from `proto::Record` and `Block`.
+const KNOWN_TO_STATE: [&str; 4] = ["config", "mutants", "proto", "shares"];
+
 /// Files of one module that may use each other, because their types are made of each other.
 const INTERWOVEN: [(&str, &[&str]); 1] = [
     // A node is a leaf or a branch, and a branch has nodes.
@@ -246,6 +249,21 @@ fn the_state_machine_names_nothing_that_differs_between_members() {
             for word in NONDETERMINISTIC.iter().filter(|word| line.contains(*word)) {
                 findings.push(format!("src/{}:{at} names {word}", source.path));
             }
+        }
+    }
+    expect_none(findings);
+}
+
+#[test]
+fn the_state_machine_knows_no_disk() {
+    let mut findings = Vec::new();
+    for source in sources().iter().filter(|source| source.module() == "state") {
+        let code = source.code().map(|(_, line)| line).collect::<Vec<_>>().join("\n");
+        let is_foreign =
+            |module: &&str| rank(module).is_some() && *module != "state" && !KNOWN_TO_STATE.contains(module);
+        let named = named_places(&code, &source.place());
+        for module in named.iter().filter_map(|place| place.first().copied()).filter(is_foreign) {
+            findings.push(format!("src/{} uses {module}", source.path));
         }
     }
     expect_none(findings);

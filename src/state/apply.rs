@@ -12,7 +12,6 @@ use super::lease;
 use super::store::{Data, Store};
 use super::txn;
 use crate::mutants::{Mutant, planted};
-use crate::paging;
 use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
 use pb::AlarmType;
@@ -109,7 +108,7 @@ impl Store {
     /// Records that commands will look at while everybody waits for them, and that are not at hand; only when memory is short.
     pub fn far_records(&self, commands: &[Command]) -> Vec<Record> {
         let mut far = Vec::new();
-        if paging::is_crowded() {
+        if Record::may_be_far() {
             let revoked = commands.iter().filter_map(|command| match command.parts().1 {
                 Command::LeaseRevoke(request) => Some(request.id),
                 _ => None,
@@ -148,7 +147,7 @@ impl Store {
         work: u64,
         run: impl FnOnce(&mut Draft<'_>) -> Result<Response, Error>,
     ) -> (Applied, Effects) {
-        let work_max = if paging::is_crowded() { FAR_WORK_IN_PLACE_MAX } else { WORK_IN_PLACE_MAX };
+        let work_max = if Record::may_be_far() { FAR_WORK_IN_PLACE_MAX } else { WORK_IN_PLACE_MAX };
         let (response, outcome, revision) = if work <= work_max {
             let mut data = self.data.write();
             if let Err(refused) = data.check(refusal) {

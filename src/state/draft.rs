@@ -13,7 +13,6 @@ use super::key_index::{KeyIndex, KeyRange, NEWEST, Version};
 use super::lease::{LeaseMove, Leases};
 use super::range::Reader;
 use crate::mutants::{Mutant, planted};
-use crate::paging;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::{Put, Record};
 
@@ -147,7 +146,7 @@ impl<'a> Draft<'a> {
         let keys = reader.keys_read(request);
         let keys_read = self.keys_read.saturating_add(keys);
         // One key is read for less than a late range keeps.
-        let is_far = paging::is_crowded() && !request.range_end.is_empty() && !request.count_only;
+        let is_far = Record::may_be_far() && !request.range_end.is_empty() && !request.count_only;
         if keys <= 1 || keys_read <= KEYS_READ_MAX && !is_far {
             let response = reader.range(request);
             self.keys_read = keys_read;

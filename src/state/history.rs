@@ -8,7 +8,6 @@ use super::dormant::{Input, Output};
 use super::event::{Change, ChangeKind, EventBatch, SharedBatch};
 use super::key_index::KeyIndex;
 use super::volume::Volume;
-use crate::paging;
 use crate::proto::Record;
 
 /// Batches in one segment. Segments keep growth from ever moving the whole history under the lock.
@@ -181,7 +180,7 @@ impl Limits {
 pub fn batches(volume: &Volume, index: &KeyIndex, after: i64, limits: Limits) -> Vec<SharedBatch> {
     let mut found = Vec::new();
     let mut bytes = 0;
-    if paging::is_crowded() {
+    if Record::may_be_far() {
         let wanted = volume.items(after).take_while(|item| item.revision.main <= limits.up_to);
         for item in wanted.take(limits.revisions_max.min(CALLED_AHEAD_MAX)) {
             index.records_looked_at(item.record.key(), item.revision.main - 1).for_each(|record| record.call_for());

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use super::event::Revision;
 use super::key_index::{Entry, FETCH, KeyIndex, VersionRef, fetch};
 use super::trail::Trail;
-use crate::paging;
 use crate::proto::{Block, Record};
 
 /// A run has about so many versions, at 32 bytes each, …
@@ -123,7 +122,7 @@ impl Run<'_> {
             // In a block one follows the other, which the processor finds out by itself.
             fetch(self.versions[self.next..].iter().take(FETCH).filter_map(|version| version.alone()));
         }
-        if self.next >= self.calls_at && paging::is_crowded() {
+        if self.next >= self.calls_at && Record::may_be_far() {
             self.calls_at = self.called.max(self.next);
             self.called = self.calls_at + call_for_some(&self.versions[self.calls_at..]);
         }

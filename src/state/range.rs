@@ -9,7 +9,6 @@ use super::budget::{self, Budget, LOOKUP_STEPS};
 use super::error::Error;
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use crate::mutants::{Mutant, planted};
-use crate::paging;
 use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
 use pb::range_request::{SortOrder, SortTarget};
@@ -88,7 +87,7 @@ impl Reader<'_> {
         let response = self.find(request)?;
         if let Some(budget) = self.budget {
             budget.keep(response.kvs.len());
-            if budget.may_wait() && paging::is_crowded() {
+            if budget.may_wait() && Record::may_be_far() {
                 // Whoever sends them may not wait.
                 let mut some = response.kvs.chunks(BROUGHT_AT_ONCE);
                 some.by_ref().take_while(|_| self.afford(STEPS_PER_BRINGING)).for_each(Record::bring);
@@ -211,7 +210,7 @@ impl Reader<'_> {
 
     /// Whether the records of a range can be read at once. If not, and whoever asks may not wait for a disk, the budget is spent.
     pub fn reaches(&self, range: KeyRange<'_>, at: i64) -> bool {
-        let Some(budget) = self.budget.filter(|budget| paging::is_crowded() && !budget.may_wait()) else { return true };
+        let Some(budget) = self.budget.filter(|budget| Record::may_be_far() && !budget.may_wait()) else { return true };
         let is_at_hand = match range {
             KeyRange::One(key) => self.index.records_looked_at(key, at).all(|record| record.is_at_hand()),
             // To ask for each takes longer than to let somebody else read them.

@@ -13,7 +13,6 @@ use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::order::{Placed, Use};
 use super::range::Reader;
 use super::txn;
-use crate::paging;
 use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
 
@@ -123,7 +122,7 @@ impl View {
             ControlFlow::Continue(())
         });
         page.next = end.break_value();
-        if paging::is_crowded() && budget.is_none_or(Budget::may_wait) {
+        if Record::may_be_far() && budget.is_none_or(Budget::may_wait) {
             // Whoever sends them may not wait.
             Record::bring(&page.records);
         }

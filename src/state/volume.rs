@@ -16,7 +16,6 @@ use bytes::Bytes;
 
 use super::dormant::{Input, Output};
 use super::event::{Revision, SharedBatch};
-use crate::paging;
 use crate::proto::{Block, Record, Sums};
 
 /// Items between two that can be found without reading those before.
@@ -270,7 +269,7 @@ impl Volume {
         let nearest = offsets.partition_point(|(main, _)| *main <= after + 1).saturating_sub(1);
         let at = offsets.get(nearest).map_or(0, |(_, at)| *at);
         let block = &self.block;
-        if paging::is_crowded() {
+        if Record::may_be_far() {
             // One after the other is how they are read.
             block.call_for(at..block.unread().len());
         }

@@ -1,6 +1,5 @@
 //! Reading many records at once instead of one after the other.
 
-use crate::paging;
 use crate::proto::Record;
 
 /// Records to fetch together: enough to keep memory busy, few enough to still be in the cache when they are used.
@@ -9,7 +8,7 @@ pub const FETCH: usize = 16;
 /// Reads a byte of each record. Records lie all over the heap; met one by one, with a reference counted between, each
 /// costs a whole trip to memory, but asked for together they arrive together.
 pub fn fetch<'a>(records: impl Iterator<Item = &'a Record> + Clone) {
-    if paging::is_crowded() {
+    if Record::may_be_far() {
         records.clone().for_each(Record::call_for);
     }
     let read = records.fold(0_u8, |read, record| read ^ record.unread().first().unwrap_or(&0));
