@@ -9,8 +9,9 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::clients::Client;
 use crate::common::{Duplex, put_op, range, then, until};
-use crate::processes::{KELSON, Member, initial_cluster};
+use crate::processes::{KELSON, Member, initial_cluster, leader, start_all};
 
 /// Keys enough that the program's own needs are a small part.
 const TXNS: usize = 1500;
@@ -234,5 +235,62 @@ async fn a_member_stays_near_its_limit_with_three_times_as_much_data() {
             assert!(client.get(0, &object_key(number)).await.unwrap() == Some(value(number)));
         }
         assert_is_near(&member, life);
+    }
+}
+
+#[tokio::test]
+async fn three_members_hold_more_than_their_limit_and_one_catches_up_by_a_snapshot() {
+    const LIMIT_BYTES: usize = 128 << 20;
+    /// A snapshot is due after so much, so that the last one has about as much as the limit, or more.
+    const SNAPSHOT_LOG_BYTES: usize = 32 << 20;
+    const KEYS: usize = (LIMIT_BYTES + SNAPSHOT_LOG_BYTES) / VALUE_BYTES;
+    const VALUE_BYTES: usize = 64 << 10;
+    const AT_ONCE: usize = 16;
+    const EARLY: usize = 4 * AT_ONCE;
+    let directory = tempfile::tempdir().unwrap();
+    let flags = [
+        format!("--memory-limit={LIMIT_BYTES}"),
+        format!("--snapshot-log-bytes={SNAPSHOT_LOG_BYTES}"),
+        "--snapshot-count=1".to_owned(),
+        "--snapshot-catchup-entries=0".to_owned(),
+    ];
+    let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&flags)));
+    start_all(&mut members).await;
+    let value = |number: usize| format!("{number:08}").repeat(VALUE_BYTES / 8);
+    let write = async |client: &Client, numbers: std::ops::Range<usize>| {
+        for first in numbers.step_by(AT_ONCE) {
+            let put = async |number| client.put(&object_key(number), &value(number)).await;
+            futures_util::future::join_all((first..first + AT_ONCE).map(put)).await;
+        }
+    };
+    write(&Client::of(&members), 0..EARLY).await;
+    let follower = (leader(&members).await + 1) % members.len();
+    let mut laggard = members.remove(follower);
+    laggard.stop().await;
+
+    let others = Client::of(&members);
+    write(&others, EARLY..KEYS).await;
+    for member in &members {
+        until("the log is purged", async || member.log().contains("compacted Raft logs")).await;
+    }
+    laggard.restart();
+    // While it catches up.
+    write(&others, KEYS..KEYS + EARLY).await;
+    until("it has a snapshot", async || laggard.log().contains("snapshot installed")).await;
+    let (revision, _) = others.put("last", "").await;
+    members.insert(0, laggard);
+
+    let all = Client::of(&members);
+    let mut hashes = Vec::new();
+    for place in 0..members.len() {
+        until("it has everything", async || matches!(all.get(place, "last").await, Ok(Some(_)))).await;
+        hashes.push(all.maintenance(place).hash_kv(pb::HashKvRequest { revision }).await.unwrap().into_inner().hash);
+    }
+    assert_eq!(hashes, [hashes[0]; 3]);
+    for first in (0..KEYS + EARLY).step_by(EARLY) {
+        let page = pb::RangeRequest { limit: EARLY as i64, serializable: true, ..range(&object_key(first), "0") };
+        let page = all.kv(0).range(page).await.unwrap().into_inner().kvs;
+        assert_eq!(page.len(), EARLY);
+        assert!(page.iter().zip(first..).all(|(record, number)| record.value() == value(number).as_bytes()));
     }
 }
