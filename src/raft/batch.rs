@@ -34,6 +34,10 @@ const SHORT_WORK_MAX: u64 = 300;
 const REST_MAX: Duration = Duration::from_secs(1);
 /// Commands that may wait, proposed or not, before [`Error::TooManyRequests`]; their bytes have a [share](shares::WAITING).
 const WAITING_COMMANDS_MAX: usize = 1 << 20;
+/// A longer command is large: more than requests may have by default, so that one or a few may fill that share.
+const SMALL_BYTES_MAX: usize = 2 << 20;
+/// However much the large ones have, the others may have this part of it.
+const SMALL_ONE_IN: usize = 4;
 
 /// Work that may wait (see [`crate::state::Store::work`]): half a minute or so, during which every member applies nothing else.
 const WAITING_WORK_MAX: u64 = 30_000_000;
@@ -61,6 +65,8 @@ pub struct Batcher {
     // Guards the replies of batches on their way; taken once a batch by the proposer and once by apply.
     pending: Mutex<HashMap<u64, Pending>>,
     waiting_bytes: AtomicUsize,
+    /// Those of them that are of large commands.
+    large_bytes: AtomicUsize,
     waiting_commands: AtomicUsize,
     waiting_work: AtomicU64,
     rung: Notify,
@@ -88,6 +94,7 @@ enum Turn {
 
 struct Batch {
     payload: BytesMut,
+    large_bytes: usize,
     work: u64,
     replies: Vec<Reply>,
 }
@@ -95,6 +102,7 @@ struct Batch {
 /// A batch on its way.
 struct Pending {
     payload_bytes: usize,
+    large_bytes: usize,
     work: u64,
     is_long: bool,
     replies: Vec<Reply>,
@@ -121,6 +129,7 @@ impl Batcher {
             }),
             pending: Mutex::new(HashMap::new()),
             waiting_bytes: AtomicUsize::new(0),
+            large_bytes: AtomicUsize::new(0),
             waiting_commands: AtomicUsize::new(0),
             waiting_work: AtomicU64::new(0),
             rung: Notify::new(),
@@ -132,7 +141,18 @@ impl Batcher {
     /// # Errors
     /// [`Error::TooManyRequests`] or [`Error::Stopped`]; then nothing was proposed.
     pub fn add(&self, command: &Command, work: u64) -> Result<oneshot::Receiver<Result<Applied, Error>>, Error> {
-        if self.waiting_bytes.load(Ordering::Relaxed) > shares::WAITING.bytes()
+        self.add_within(command, work, shares::WAITING.bytes())
+    }
+
+    /// The same, where `share` bytes may wait.
+    #[inline]
+    fn add_within(
+        &self,
+        command: &Command,
+        work: u64,
+        share: usize,
+    ) -> Result<oneshot::Receiver<Result<Applied, Error>>, Error> {
+        if (self.waiting_bytes.load(Ordering::Relaxed) > share && !self.fits_beside_large(command, share))
             || self.waiting_commands.load(Ordering::Relaxed) > WAITING_COMMANDS_MAX
             || self.waiting_work.load(Ordering::Relaxed).saturating_add(work) > WAITING_WORK_MAX
         {
@@ -154,6 +174,10 @@ impl Batcher {
             batch.work += work;
             self.waiting_work.fetch_add(work, Ordering::Relaxed);
             self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
+            if bytes > SMALL_BYTES_MAX {
+                batch.large_bytes += bytes;
+                self.large_bytes.fetch_add(bytes, Ordering::Relaxed);
+            }
             self.waiting_commands.fetch_add(1, Ordering::Relaxed);
             wake
         };
@@ -161,6 +185,13 @@ impl Batcher {
             self.rung.notify_one();
         }
         Ok(result)
+    }
+
+    /// Whether a command may wait though the share is used up: one client's large request is not to have everybody's writes refused.
+    #[cold]
+    fn fits_beside_large(&self, command: &Command, share: usize) -> bool {
+        let [all, large] = [&self.waiting_bytes, &self.large_bytes].map(|bytes| bytes.load(Ordering::Relaxed));
+        all.saturating_sub(large) <= share / SMALL_ONE_IN && command.size() <= SMALL_BYTES_MAX
     }
 
     /// Whether it was told to end.
@@ -272,8 +303,8 @@ impl Batcher {
                     open.sequence += 1;
                     let sequence = open.sequence;
                     drop(open);
-                    let Batch { payload, work, replies } = batch;
-                    let pending = Pending { payload_bytes: payload.len(), work, is_long, replies };
+                    let Batch { payload, large_bytes, work, replies } = batch;
+                    let pending = Pending { payload_bytes: payload.len(), large_bytes, work, is_long, replies };
                     self.pending.lock().insert(sequence, pending);
                     return Some((sequence, Proposal::finish(payload, sequence)));
                 }
@@ -294,6 +325,7 @@ impl Batcher {
         // The header and the format byte of a payload were never counted.
         let bytes = pending.payload_bytes.saturating_sub(PROPOSAL_HEADER_BYTES + 1);
         self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.large_bytes.fetch_sub(pending.large_bytes, Ordering::Relaxed);
         self.waiting_commands.fetch_sub(pending.replies.len(), Ordering::Relaxed);
         self.waiting_work.fetch_sub(pending.work, Ordering::Relaxed);
         if pending.is_long {
@@ -345,7 +377,7 @@ fn open_batch(queue: &mut VecDeque<Batch>, work: u64, origin: u64) -> &mut Batch
         let mut payload = BytesMut::with_capacity(4096);
         Proposal::begin(origin, &mut payload);
         Command::begin_batch(&mut payload);
-        queue.push_back(Batch { payload, work: 0, replies: Vec::new() });
+        queue.push_back(Batch { payload, large_bytes: 0, work: 0, replies: Vec::new() });
     }
     queue.back_mut().expect("a batch was just made sure of")
 }
@@ -387,6 +419,20 @@ mod tests {
         assert!(matches!(batcher.add(&put(), 1), Err(Error::TooManyRequests)), "under way is not done");
         assert!(batcher.take(1, sequence).is_some());
         batcher.add(&put(), 1).unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_request_that_is_larger_than_the_share_leaves_room_for_small_ones() {
+        const SHARE: usize = 4 * SMALL_BYTES_MAX;
+        let of = |bytes| Command::Put(pb::PutRequest { value: vec![0; bytes].into(), ..pb::PutRequest::default() });
+        let (batcher, large, small) = (Batcher::new(1), of(SHARE + 1), of(SHARE / SMALL_ONE_IN * 2 / 3));
+        let _large = batcher.add_within(&large, 1, SHARE).unwrap();
+        let is_refused = |command| matches!(batcher.add_within(command, 1, SHARE), Err(Error::TooManyRequests));
+        assert_eq!([&large, &small, &small, &small].map(is_refused), [true, false, false, true]);
+        let (sequence, _) = batcher.next().await.unwrap();
+        assert!(batcher.take(1, sequence).is_some());
+        assert_eq!(batcher.large_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!([&large, &small].map(is_refused), [false, true], "the small ones have their part");
     }
 
     /// A leader was cut off when leases with many keys ran out. It lost the leadership and won it again while all but the first

@@ -105,6 +105,11 @@ impl Command {
         out.len() - before
     }
 
+    /// About what it takes in a batch.
+    pub fn size(&self) -> usize {
+        self.kind_and_len().1
+    }
+
     fn kind_and_len(&self) -> (u8, usize) {
         match self {
             Self::Put(m) => (1, m.encoded_len()),
