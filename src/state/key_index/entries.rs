@@ -7,7 +7,7 @@ use super::fetch::fetch;
 use super::list::List;
 use super::packed::Packed;
 use super::sparse::{Sparse, behind, has, mask, moved, with_gap};
-use super::versions::{Garbage, Version, VersionRef, Versions, pack};
+use super::versions::{Garbage, PACKED_UNDER_LOCK_MAX, Version, VersionRef, Versions, pack};
 use crate::proto::Record;
 use crate::state::event::Revision;
 
@@ -59,12 +59,14 @@ const _: () = assert!(size_of::<Newest>() == 24, "there is one for each key");
 /// What else belongs to an entry.
 #[derive(Clone, Debug, Default)]
 struct Rest {
-    /// Between the packed versions and the newest. Unless there is none, the record of at least one lies on the heap.
+    /// Between the packed versions and the newest. Unless there is none, the record of at least one lies on the heap, or they
+    /// were more than are packed at a time.
     loose: List<Version>,
     /// Sub-revision of the newest version, where [`When`] does not have it.
     sub: u32,
     /// Whether the oldest of them was left on the heap while a later one was put away, as a compaction may bring about. Until it goes
-    /// there is nothing to pack, and to look would cost a step for each block of the list.
+    /// there is nothing to pack, and to look would cost a step for each block of the list. So it is done once a block; also while
+    /// those that waited behind it are worked off.
     is_blocked: bool,
 }
 
@@ -254,7 +256,7 @@ impl Entries {
         let may_wait = versions.get(place + 1).is_some_and(|next| next.record.block().is_none());
         let is_due = if *is_blocked { place == 0 } else { !may_wait || (place + 1).is_multiple_of(PACKED_TOGETHER) };
         if is_due {
-            pack(loose, self.packed.get_or_default(at), blocks);
+            pack(loose, self.packed.get_or_default(at), blocks, PACKED_UNDER_LOCK_MAX);
             *is_blocked = loose.newest_of(is_old).is_some();
             self.packed.remove_if(at, Packed::is_empty);
             self.rest.remove_if(at, Rest::is_empty);
@@ -396,6 +398,24 @@ mod tests {
         settle(&mut entries, 4);
         assert!(entries.loose(0).is_none());
         assert_eq!(known(entries.get(0, &blocks)).len(), 40);
+    }
+
+    #[test]
+    fn many_versions_behind_one_that_was_left_on_the_heap_are_packed_little_by_little() {
+        const WAITING: i64 = 4 * PACKED_UNDER_LOCK_MAX as i64;
+        let (mut entries, mut blocks) = (Entries::default(), Blocks::default());
+        let of = |main| version(0, Revision { main, sub: 0 }, false);
+        entries.insert(0, of(1));
+        (2..=3 * WAITING).for_each(|main| entries.write(0, of(main), &mut blocks));
+        let loose = |entries: &Entries| entries.loose(0).map_or(0, |loose| loose.iter().count());
+        for main in (2..=WAITING).chain([1]).chain(WAITING + 1..=3 * WAITING) {
+            let before = loose(&entries);
+            entries.settle(0, Revision { main, sub: 0 }, in_block(of(main).record()), &mut blocks);
+            assert!(before - loose(&entries) <= PACKED_UNDER_LOCK_MAX, "at {main}");
+        }
+        assert_eq!(loose(&entries), 0);
+        let mains = known(entries.get(0, &blocks)).into_iter().map(|(revision, _)| revision.main);
+        assert!(mains.eq((1..=3 * WAITING).rev()));
     }
 
     proptest! {

@@ -133,7 +133,7 @@ impl Builder {
             self.entries.reserve_exact(LEAF_MAX / 4 * FILL);
         }
         if !versions.loose.is_empty() {
-            versions::pack(&mut versions.loose, &mut versions.packed, &mut self.blocks);
+            versions::pack(&mut versions.loose, &mut versions.packed, &mut self.blocks, usize::MAX);
         }
         self.entries.push(versions);
         self.reshaped = self.reshaped.max(reshaped);

@@ -13,6 +13,10 @@ use crate::proto::{Block, Record};
 use crate::state::dormant::{Input, Output};
 use crate::state::event::Revision;
 
+/// Versions of one key that are packed at a time while others wait. One that was left on the heap may have had millions wait behind it;
+/// these follow with the key's further versions, faster than those come, for this is twice a block of their list.
+pub const PACKED_UNDER_LOCK_MAX: usize = 512;
+
 /// Bytes of memory.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Size {
@@ -242,7 +246,7 @@ impl Versions {
             garbage.add(loose.cut(at, |keeper| is_kept(keeper.as_ref())));
             packed.cut(|_| true, &mut garbage.packed);
             // What kept the others from being packed may be gone.
-            pack(loose, packed, blocks);
+            pack(loose, packed, blocks, PACKED_UNDER_LOCK_MAX);
         } else if let Some(keeper) = packed.newest_of(|revision| revision.main <= at) {
             let (last, is_kept) = (keeper.revision(), is_kept(VersionRef::unpack(keeper, blocks)));
             packed.cut(|revision| if is_kept { revision < last } else { revision <= last }, &mut garbage.packed);
@@ -270,10 +274,10 @@ impl Garbage {
     }
 }
 
-/// Packs the oldest loose versions of a key, up to the first whose record lies on the heap.
-pub fn pack(loose: &mut List<Version>, packed: &mut Packed, blocks: &mut Blocks) {
+/// Packs the oldest loose versions of a key, up to the first whose record lies on the heap, and `count_max` at most.
+pub fn pack(loose: &mut List<Version>, packed: &mut Packed, blocks: &mut Blocks, count_max: usize) {
     let mut last = None;
-    let items = loose.oldest_first().map_while(|version| version.pack(blocks));
+    let items = loose.oldest_first().take(count_max).map_while(|version| version.pack(blocks));
     packed.extend(items.inspect(|item| last = Some(item.revision())));
     if let Some(last) = last {
         drop(loose.cut_where(|version| version.revision() <= last, |_| false));
