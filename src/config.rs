@@ -230,6 +230,9 @@ pub struct Config {
     /// Most connections of clients at once. Kelson's own.
     pub max_connections: usize,
     /// Memory that the process may have; 0 is what its container or its machine has. Kelson's own.
+    ///
+    /// This and `hot_bytes` are the process's: of members that share one, all go by what the last one was started with, and each
+    /// takes its shares of the whole limit.
     pub memory_limit_bytes: u64,
     /// Bytes of records that are taken to fit into it; 0 is two thirds of it. Kelson's own.
     pub hot_bytes: u64,

@@ -4,8 +4,8 @@
 //! - [`client`] is what tests speak to them with.
 //! - A [`Server`] is one member, for a program that embeds it, and [`Config`] its settings.
 //!
-//! Members share nothing and never meet unless told to. [`Config::for_test`] keeps everything in memory, takes a free port and
-//! leaves nothing behind:
+//! Members share nothing but [the limit of memory](Config::memory_limit_bytes), and never meet unless told to. [`Config::for_test`] keeps
+//! everything in memory, takes a free port and leaves nothing behind:
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
