@@ -56,7 +56,7 @@ impl<T> Clone for Bin<T> {
     }
 }
 
-#[cfg(all(test, not(feature = "simulation")))]
+#[cfg(test)]
 mod tests {
     use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
     use std::thread::{self, ThreadId};
@@ -76,6 +76,7 @@ mod tests {
         }
     }
 
+    #[cfg(not(feature = "simulation"))]
     #[tokio::test]
     async fn many_things_go_on_one_other_thread() {
         let (bin, (gone, threads), (allow, may_go)) = (Bin::default(), sync_channel(100), sync_channel(1));
