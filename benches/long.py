@@ -11,6 +11,7 @@ not on the server's disk. Needs what benches/compare.py needs.
 
 import argparse
 import concurrent.futures
+import os
 import statistics
 import subprocess
 import sys
@@ -104,6 +105,7 @@ class Stage:
     def works(self) -> dict[str, Callable[[], None]]:
         """By name, in the order in which they can be done."""
         return {
+            "nothing: other programs keep all cores busy": compute,
             f"a watcher reads {self.options.revisions // 2:,} old events": again(self.watch),
             "snapshots are saved": again(self.save),
             "all keys and values are listed": again(lambda: self.ask("get", "/", "--prefix")),
@@ -123,6 +125,13 @@ class Stage:
         if self.cluster.processes[1]:
             self.cluster.kill(1)
         return {"usual": usual + [self.window() for _ in range(USUAL_WINDOWS)], "meanwhile": meanwhile}
+
+
+def compute() -> None:
+    """What the other client costs by being on the same machine, even if it asks for nothing."""
+    command = [*LOWEST_PRIORITY, "timeout", str(SECONDS_MIN), "sha256sum", "/dev/zero"]
+    for program in [subprocess.Popen(command) for _ in os.sched_getaffinity(0)]:
+        program.wait()
 
 
 def again(work: Callable[[], None]) -> Callable[[], None]:

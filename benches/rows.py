@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from floor import Shape
+
 LEADER, FOLLOWER, ALL = "the leader", "a follower", "all members"
 
 
@@ -92,6 +94,7 @@ STM = of_clients("STM", "stm", 20, WRITTEN)
 KEEP_ALIVE = of_clients("keep-alive", "keep-alive", 16, WRITTEN)
 LEASE_LIFE = of_clients("lease cycle (grant, put, keep-alive, revoke)", "lease-life", 16, WRITTEN)
 GRANT_REVOKE = of_clients("grant and revoke", "lease-cycle", 16, WRITTEN)
+PAGE = Work("500-key page of 5,000 keys × 1 KiB", "page", OBJECTS, 4, 4)
 OWN_STREAMS = events("event to 1,000 watchers, each a stream", 1000, "--streams 1000")
 WATCHED_KEYS = Work("put and its event, 10,000 watched keys", "put-watched", WATCHED, 100, 10, watchers=10_000)
 
@@ -99,7 +102,7 @@ WATCHED_KEYS = Work("put and its event, 10,000 watched keys", "put-watched", WAT
 GOALS = [
     Row(1, put(1), 1 / 4, p50_goal=0.6), Row(1, put(100), 1 / 6), Row(1, put(1000), 1 / 6),
     Row(1, get(1), 1 / 8), Row(1, get(100), 1 / 8),
-    Row(1, Work("500-key page of 5,000 keys × 1 KiB", "page", OBJECTS, 4, 4), 1 / 12),
+    Row(1, PAGE, 1 / 12),
     Row(1, Work("list of 5,000 in pages of 500 (a page)", "list", OBJECTS, 4, 4), 1 / 10),
     Row(1, OWN_STREAMS, 1 / 6), Row(1, WATCHED_KEYS, 1 / 4), Row(1, KEEP_ALIVE, 1 / 6),
     Row(1, mix(16), 1 / 5), Row(1, mix(128), 1 / 7),
@@ -108,6 +111,11 @@ GOALS = [
     Row(3, mix(16), 1 / 5), Row(3, mix(128), 1 / 7),
     Row(3, events("event to 200 streams, 100 puts/s", 200, "--streams 200", rate=100), 1 / 5),
 ]
+
+# The goals with few clients, where most of the time is the kernel's.
+SHAPES = {(1, put(1)): Shape(1, disks=1), (3, put(1)): Shape(1, disks=2), (1, get(1)): Shape(1, 320),
+          (1, PAGE): Shape(4, 500 * 1070), (1, KEEP_ALIVE): Shape(16)}
+FLOORS = {row: SHAPES[row.members, row.work] for row in GOALS if (row.members, row.work) in SHAPES}
 
 PLACES = [Row(3, work, where=where) for work in (put(1), put(100), get(1), get(100), KEEP_ALIVE, mix(16))
           for where in (LEADER, FOLLOWER, ALL) if work.clients > 1 or where != ALL]

@@ -1,0 +1,116 @@
+"""What the kernel alone takes for an operation: in servers that make the system calls which it needs, and nothing else.
+
+They have one thread, and know no protocol, no keys and no Raft. Only their time in the kernel is counted, so that it does not matter that they are Python.
+Of three members two take part, which is a quorum.
+"""
+
+import contextlib
+import mmap
+import multiprocessing
+import os
+import select
+import socket
+import tempfile
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+from cluster import TICKS
+
+REQUEST = bytes(300)
+PAGE_BYTES, LOG_PAGES = 4096, 1024
+
+
+class Shape(NamedTuple):
+    """An operation, as the kernel sees it."""
+
+    # Each has a connection, and one request under way.
+    clients: int
+    answer_bytes: int = 64
+    # So many members have it on their disk before the answer.
+    disks: int = 0
+
+
+class Log:
+    """A file that is written already, as kelson's are: a sync costs no commit of the file system's journal."""
+
+    def __init__(self, directory: Path):
+        self.file = tempfile.NamedTemporaryFile(dir=directory)
+        self.file.write(bytes(PAGE_BYTES * LOG_PAGES))
+        self.file.flush()
+        os.fsync(self.file.fileno())
+        self.direct, self.page, self.count = os.open(self.file.name, os.O_WRONLY | os.O_DIRECT), mmap.mmap(-1, PAGE_BYTES), 0
+
+    def append(self) -> None:
+        os.pwrite(self.direct, self.page, self.count % LOG_PAGES * PAGE_BYTES)
+        os.fdatasync(self.direct)
+        self.count += 1
+
+
+def connected() -> tuple[socket.socket, socket.socket]:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        ends = socket.create_connection(listener.getsockname()), listener.accept()[0]
+    for end in ends:
+        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return ends
+
+
+def serve(clients: list[socket.socket], answer_bytes: int, log: Log | None, follower: socket.socket | None) -> None:
+    """Until it is ended."""
+    answer, by_descriptor, poll = bytes(answer_bytes), {client.fileno(): client for client in clients}, select.epoll()
+    for client in clients:
+        poll.register(client, select.EPOLLIN)
+    while True:
+        for descriptor, _ in poll.poll(maxevents=len(clients)):
+            request = by_descriptor[descriptor].recv(len(REQUEST))
+            if follower:
+                follower.sendall(request)
+            if log:
+                log.append()
+            if follower:
+                follower.recv(len(REQUEST))
+            by_descriptor[descriptor].sendall(answer)
+
+
+def ask(connections: list[socket.socket], answer_bytes: int, seconds: float) -> int:
+    """Returns how many answers came."""
+    answer, count, end = bytearray(answer_bytes), 0, time.monotonic() + seconds
+    while time.monotonic() < end:
+        for connection in connections:
+            connection.sendall(REQUEST)
+        for connection in connections:
+            connection.recv_into(answer, answer_bytes, socket.MSG_WAITALL)
+        count += len(connections)
+    return count
+
+
+def kernel_seconds(pid: int) -> float:
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[12]) / TICKS
+
+
+def measure(shape: Shape, directory: Path, seconds: float) -> dict[str, float]:
+    """One run: the `rate` of operations, and the `cpu` of the kernel in all servers for one, in µs."""
+    with contextlib.ExitStack() as running:
+        def start(*arguments) -> int:
+            server = multiprocessing.get_context("fork").Process(target=serve, args=arguments, daemon=True)
+            server.start()
+            running.callback(server.join)
+            running.callback(server.kill)
+            return server.pid
+
+        def pair() -> list[socket.socket]:
+            return [running.enter_context(end) for end in connected()]
+
+        def log() -> Log:
+            made = Log(directory)
+            running.enter_context(made.file)
+            running.callback(os.close, made.direct)
+            return made
+
+        ours, theirs = zip(*(pair() for _ in range(shape.clients)))
+        follower, leader = pair() if shape.disks > 1 else (None, None)
+        pids = [start([leader], shape.answer_bytes, log(), None)] if leader else []
+        pids.append(start(theirs, shape.answer_bytes, log() if shape.disks else None, follower))
+        before = sum(map(kernel_seconds, pids))
+        count = ask(ours, shape.answer_bytes, seconds)
+        return {"rate": count / seconds, "cpu": (sum(map(kernel_seconds, pids)) - before) * 1e6 / count}
