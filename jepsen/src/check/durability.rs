@@ -305,12 +305,22 @@ impl Ledger {
             deletes && open && !replay.found.contains_key(index)
         };
         let candidates: Vec<usize> = (0..replay.operations.len()).filter(open).collect();
-        if let Some(&index) = candidates.iter().find(|&&index| self.effect(&replay.operations[index].action) == actual)
-        {
+        let lease = events.first().and_then(|event| self.state.get(&event.kv.key)).map_or(0, |kv| kv.lease);
+        let may_have_run_out =
+            self.leases.get(&lease).is_some_and(|facts| expired(facts, now)) && self.lease_effect(lease) == actual;
+        // A request without an answer may have found the lease gone already.
+        let came_too_late = |operation: &Operation| {
+            let has_seen_it = |other: &Operation| other.answer().is_some_and(|answer| answer.revision >= revision);
+            operation.is_unknown()
+                && replay.operations.iter().any(|other| other.end < operation.start && has_seen_it(other))
+        };
+        let fits = |operation: &Operation| {
+            self.effect(&operation.action) == actual && !(may_have_run_out && came_too_late(operation))
+        };
+        if let Some(&index) = candidates.iter().find(|&&index| fits(&replay.operations[index])) {
             return Ok(Some(index));
         }
-        let lease = events.first().and_then(|event| self.state.get(&event.kv.key)).map_or(0, |kv| kv.lease);
-        if self.leases.get(&lease).is_some_and(|facts| expired(facts, now)) && self.lease_effect(lease) == actual {
+        if may_have_run_out {
             return Ok(None);
         }
         let keys: Vec<&str> = events.iter().map(|event| event.kv.key.as_str()).collect();

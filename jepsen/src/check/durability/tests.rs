@@ -410,6 +410,24 @@ fn a_lease_may_run_out_but_not_early() {
 }
 
 #[test]
+fn a_lease_may_have_run_out_before_a_revocation_without_an_answer() {
+    let mut server = Server::new();
+    server.grant(5, 2);
+    server.put_leased("x", 5);
+    server.leases.clear();
+    server.change(BTreeMap::from([("x".into(), None)]), 0);
+    server.put("later");
+    server.revoke(5);
+    let judged_at = |server: &Server, time| {
+        kinds(Ledger::new().judge(&server.operations, &Observation { time, ..server.observe() }))
+    };
+    assert_eq!(judged_at(&server, 3 * SECOND), [Kind::WrongOrder], "it was said to be there still");
+    server.make_last_unknown();
+    assert_eq!(judged_at(&server, 3 * SECOND), []);
+    assert_eq!(judged_at(&server, SECOND), [Kind::WrongOrder], "it had not run out");
+}
+
+#[test]
 fn a_forgotten_compaction_and_one_nobody_asked_for_are_found() {
     let mut server = Server::busy();
     let mut ledger = Ledger::new();
