@@ -1,7 +1,7 @@
 """What the kernel alone takes for an operation: in servers that make the system calls which it needs, and nothing else.
 
-They have one thread, and know no protocol, no keys and no Raft. Only their time in the kernel is counted, so that it does not matter that they are Python.
-Of three members two take part, which is a quorum.
+They have one thread, and know no protocol, no keys and no Raft. Only their time in the kernel is counted. That is an estimate and no bound: Python
+between the calls, and a slower client, make it larger. Of three members two take part, which is a quorum.
 """
 
 import contextlib
@@ -19,6 +19,7 @@ from cluster import TICKS
 
 REQUEST = bytes(300)
 PAGE_BYTES, LOG_PAGES = 4096, 1024
+IDLE_SECONDS_MAX = 10
 
 
 class Shape(NamedTuple):
@@ -56,12 +57,12 @@ def connected() -> tuple[socket.socket, socket.socket]:
 
 
 def serve(clients: list[socket.socket], answer_bytes: int, log: Log | None, follower: socket.socket | None) -> None:
-    """Until it is ended."""
+    """Until it is ended, or nobody asks any more."""
     answer, by_descriptor, poll = bytes(answer_bytes), {client.fileno(): client for client in clients}, select.epoll()
     for client in clients:
         poll.register(client, select.EPOLLIN)
-    while True:
-        for descriptor, _ in poll.poll(maxevents=len(clients)):
+    while ready := poll.poll(IDLE_SECONDS_MAX, len(clients)):
+        for descriptor, _ in ready:
             request = by_descriptor[descriptor].recv(len(REQUEST))
             if follower:
                 follower.sendall(request)
@@ -79,7 +80,8 @@ def ask(connections: list[socket.socket], answer_bytes: int, seconds: float) -> 
         for connection in connections:
             connection.sendall(REQUEST)
         for connection in connections:
-            connection.recv_into(answer, answer_bytes, socket.MSG_WAITALL)
+            if connection.recv_into(answer, answer_bytes, socket.MSG_WAITALL) < answer_bytes:
+                raise ConnectionError("the server that only makes system calls has ended")
         count += len(connections)
     return count
 
@@ -91,11 +93,14 @@ def kernel_seconds(pid: int) -> float:
 def measure(shape: Shape, directory: Path, seconds: float) -> dict[str, float]:
     """One run: the `rate` of operations, and the `cpu` of the kernel in all servers for one, in µs."""
     with contextlib.ExitStack() as running:
-        def start(*arguments) -> int:
-            server = multiprocessing.get_context("fork").Process(target=serve, args=arguments, daemon=True)
+        def start(clients: list[socket.socket], *arguments) -> int:
+            server = multiprocessing.get_context("fork").Process(target=serve, args=(clients, *arguments), daemon=True)
             server.start()
             running.callback(server.join)
             running.callback(server.kill)
+            # So that its end is noticed.
+            for client in clients:
+                client.close()
             return server.pid
 
         def pair() -> list[socket.socket]:

@@ -35,6 +35,8 @@ WATCH_SECONDS_MAX = 20
 # Times its usual p99.
 GOAL = 1.5
 LOWEST_PRIORITY = ["chrt", "--idle", "0"]
+# The exit code of `timeout`.
+TIMED_OUT = 124
 
 # The quantiles of one window, in µs.
 Window = dict[str, float]
@@ -131,7 +133,8 @@ def compute() -> None:
     """What the other client costs by being on the same machine, even if it asks for nothing."""
     command = [*LOWEST_PRIORITY, "timeout", str(SECONDS_MIN), "sha256sum", "/dev/zero"]
     for program in [subprocess.Popen(command) for _ in os.sched_getaffinity(0)]:
-        program.wait()
+        if program.wait() != TIMED_OUT:
+            sys.exit(f"{' '.join(command)} ended before its time")
 
 
 def again(work: Callable[[], None]) -> Callable[[], None]:
