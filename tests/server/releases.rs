@@ -1,6 +1,10 @@
 //! Data directories of earlier releases: this one goes on with them, and answers what they did. And what is kept from their members.
 //!
-//! `tests/fixtures/record.py` packs them; its last lines say which questions there are.
+//! `tests/fixtures/record.py` packs them; its last lines say which questions there are. The tests
+//! in this file are for release dbee5a8, those in the submodules for 816d222.
+
+mod data;
+mod rust_api;
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -34,8 +38,9 @@ fn fixtures() -> Vec<PathBuf> {
     found
 }
 
-/// Unpacks a tar file of directories and plain files. Zeroes, of which a log mostly consists, take no room.
-fn unpack(fixture: &Path, into: &Path) {
+/// Unpacks a tar file of directories, plain files and hard links.
+/// Zeroes, of which a log mostly consists, take no room.
+pub fn unpack(fixture: &Path, into: &Path) {
     let mut packed = zstd::Decoder::new(File::open(fixture).unwrap()).unwrap();
     let zeroes = vec![0_u8; PIECE_BYTES];
     let mut buffer = zeroes.clone();
@@ -51,6 +56,10 @@ fn unpack(fixture: &Path, into: &Path) {
             fs::create_dir(path).unwrap();
             continue;
         }
+        if buffer[156] == b'1' {
+            fs::hard_link(into.join(field(157, 257)), path).unwrap();
+            continue;
+        }
         let bytes = usize::from_str_radix(field(124, 135), 8).unwrap();
         let (file, padded) = (File::create(path).unwrap(), bytes.next_multiple_of(BLOCK_BYTES));
         for at in (0..padded).step_by(PIECE_BYTES) {
@@ -64,20 +73,21 @@ fn unpack(fixture: &Path, into: &Path) {
     }
 }
 
-fn settle(answer: &mut Value) {
+fn settle(answer: &mut Value, ignored: &[&str]) {
     match answer {
         Value::Object(fields) => {
-            fields.retain(|name, _| !OWN.contains(&name.as_str()));
-            fields.values_mut().for_each(settle);
+            fields.retain(|name, _| !OWN.contains(&name.as_str()) && !ignored.contains(&name.as_str()));
+            fields.values_mut().for_each(|value| settle(value, ignored));
         }
-        Value::Array(items) => items.iter_mut().for_each(settle),
+        Value::Array(items) => items.iter_mut().for_each(|item| settle(item, ignored)),
         _ => {}
     }
 }
 
-/// Asks what the release was asked, each time with the token that came last.
-async fn compare(server: &Server, recorded: &str) {
-    let mut http = Http::to(&server.client_endpoint()).await;
+/// Asks what the release was asked, each time with the token that came last. Fields named
+/// in `ignored` are not compared.
+async fn compare(endpoint: &str, recorded: &str, ignored: &[&str]) {
+    let mut http = Http::to(endpoint).await;
     let mut token = String::new();
     for line in recorded.lines() {
         let mut line: Value = serde_json::from_str(line).unwrap();
@@ -101,8 +111,8 @@ async fn compare(server: &Server, recorded: &str) {
         if let Some(given) = answer["token"].as_str() {
             token = given.to_owned();
         }
-        settle(&mut answer);
-        settle(&mut then);
+        settle(&mut answer, ignored);
+        settle(&mut then, ignored);
         assert!(answer == then, "{path} {body}:\nthen: {then}\nnow:  {answer}");
     }
 }
@@ -143,12 +153,12 @@ async fn goes_on(fixture: &Path, name: &str, lost: Option<&str>) {
     };
     let recorded = fs::read_to_string(directory.path().join(format!("{name}.jsonl"))).unwrap();
     let server = Server::start(config.clone()).await.unwrap();
-    compare(&server, &recorded).await;
+    compare(&server.client_endpoint(), &recorded, &[]).await;
     assert!(server.node().checkpoint().flush().await);
     server.kill();
     // What this release has made of it.
     let server = Server::start(config).await.unwrap();
-    compare(&server, &recorded).await;
+    compare(&server.client_endpoint(), &recorded, &[]).await;
     server.shutdown().await;
     assert_eq!(set_aside(&data), Vec::<PathBuf>::new());
 }
