@@ -8,6 +8,8 @@ mod fence;
 mod page;
 #[path = "migrate/replay.rs"]
 mod replay;
+#[path = "migrate/users.rs"]
+mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -53,7 +55,8 @@ says how far it is, and so does a page for Prometheus with --listen-metrics-urls
 Into a cluster that runs, kelson's or etcd's, and so also the way back: restore a snapshot of the old cluster on each of its
 members, start them, and let nobody else write there. With --to they are told what has changed since, with the same
 revisions, versions and leases. Nothing is kept in between, so that it may be stopped at any time, but not for longer than
-the shortest lease lasts. What has changed of users and roles since the snapshot no API can be given: --finish says so.
+the shortest lease lasts. Changes to users and roles are not copied: --finish compares them, password hashes included,
+and lists what differs. If there are users, it downloads a snapshot of each cluster to TMPDIR for that.
 
 The flags for TLS and users are those of etcdctl, and may stand in its variables. Where there are users it must be root who
 asks; an etcd 3.4 does not tell of passwords that are changed meanwhile. Other members join the new one with `etcdctl
@@ -82,6 +85,10 @@ const OWN: &[Flag] = &[
         "fence",
         "With --finish, for a cluster without users: once everything is here, make the user that --user names, and turn \
          authentication on, so that the old cluster lets in nobody else.",
+    ),
+    Flag::switch(
+        "copy-passwords",
+        "With --to and --finish: give the target the source's password hashes where they differ.",
     ),
     Flag::switch("without-source", "With --finish: the old cluster is lost; end with what is here."),
     flags::KEY_FILE,
@@ -136,6 +143,10 @@ fn migrate(given: &Given) -> Result<String, String> {
     if is_last && is_standby {
         return Err("--standby goes on, and --finish ends: give one of them".to_owned());
     }
+    let copies_passwords = given.is_on("copy-passwords")?;
+    if copies_passwords && !(is_last && given.value("to").is_some()) {
+        return Err("--copy-passwords needs --to and --finish".to_owned());
+    }
     if let Some(to) = given.value("to") {
         if is_alone || is_standby || given.value("data-dir").is_some() {
             let reason = "--to takes the place of --data-dir, and goes without --without-source and --standby";
@@ -146,7 +157,7 @@ fn migrate(given: &Given) -> Result<String, String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
         let fence = is_fencing.then(|| from.credentials().ok_or(FENCE_NEEDS_USER)).transpose()?;
-        return runtime.block_on(replay::follow(&from, &to, is_last, fence));
+        return runtime.block_on(replay::follow(&from, &to, is_last, fence, copies_passwords));
     }
     let config = crate::snapshot::config(given)?;
     let dir = config.data_dir.clone().unwrap_or_default();

@@ -63,6 +63,7 @@ const FRAME_BYTES_MAX: u32 = 256 << 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The member to ask, and how.
+#[derive(Clone)]
 pub struct Source {
     /// As it was given.
     pub endpoint: String,

@@ -41,6 +41,7 @@ mod members;
 mod memory;
 mod metrics;
 mod migrate;
+mod migrate_users;
 mod operate;
 mod process;
 mod releases;

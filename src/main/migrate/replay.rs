@@ -15,7 +15,6 @@ use futures_util::future::try_join_all;
 use futures_util::{FutureExt, StreamExt, stream};
 use kelson::clock::Clock;
 use kelson::proto::{Record, etcdserverpb as pb, mvccpb};
-use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -25,7 +24,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::{
     KEYS_AT_ONCE, LEASES_AT_ONCE, LOOK_INTERVAL, RETRY_PAUSE, TELL_INTERVAL, TTL_OF_THE_DEAD, fence, place, tell, ttl,
-    watch,
+    users, watch,
 };
 use crate::source::{Session, Source};
 
@@ -57,9 +56,16 @@ impl From<fence::Refusal> for Break {
 }
 
 /// Follows until both have the same, if that is asked for, else for ever; says how far they came. `fence` is whom the source is to let in
-/// at the end.
-pub async fn follow(from: &Source, to: &Source, is_last: bool, fence: Option<(&str, &str)>) -> Result<String, String> {
-    let mut follower = Follower { from, to, is_last, fence, has_followed: false, has_fenced: false, at_once: 1 };
+/// at the end. `copies_passwords` is `--copy-passwords`.
+pub async fn follow(
+    from: &Source,
+    to: &Source,
+    is_last: bool,
+    fence: Option<(&str, &str)>,
+    copies_passwords: bool,
+) -> Result<String, String> {
+    let mut follower =
+        Follower { from, to, is_last, fence, copies_passwords, has_followed: false, has_fenced: false, at_once: 1 };
     loop {
         match follower.run().await {
             Ok(end) => {
@@ -86,6 +92,7 @@ struct Follower<'a> {
     to: &'a Source,
     is_last: bool,
     fence: Option<(&'a str, &'a str)>,
+    copies_passwords: bool,
     has_followed: bool,
     has_fenced: bool,
     /// How many revisions are sent together: twice as many as came in their order last time.
@@ -140,10 +147,18 @@ impl Follower<'_> {
                     if self.is_last && behind == 0 && self.renew(&mut renewal, &here, &there).await? {
                         self.copy_all(&here, &there, &mut renewal).await?;
                         let how = self.compare(&here, &there, &mut renewal).await?;
-                        // Behind a fence only leases run out, as they will there.
-                        if self.has_fenced || self.newest(&here).await? == reached {
-                            let end = format!("{} has everything up to revision {reached}, {how}", self.to.endpoint);
-                            return self.end(&here, &there, &end).await;
+                        if !self.is_quiet(&here, reached).await? {
+                            continue;
+                        }
+                        let end = format!("{} has everything up to revision {reached}, {how}", self.to.endpoint);
+                        if let Some(differences) = self.compare_users(&here, &there, &mut renewal).await? {
+                            return Err(Break::Fatal(format!(
+                                "{end}, but not what has changed of users and roles since its snapshot: {differences}"
+                            )));
+                        }
+                        // Comparing passwords takes as long as two snapshots.
+                        if self.is_quiet(&here, reached).await? {
+                            return Ok(format!("{end}: the clients go there\n"));
                         }
                     }
                 }
@@ -197,24 +212,29 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// The last words. No watch tells of users and roles, and no answer of passwords; but their changes are numbered.
-    async fn end(&self, here: &Session, there: &Session, end: &str) -> Result<String, Break> {
-        let mut found = Vec::new();
-        for (source, session) in [(self.from, here), (self.to, there)].into_iter().filter(|_| !self.has_fenced) {
-            match AuthClient::new(session.channel.clone()).auth_status(session.ask(pb::AuthStatusRequest {})).await {
-                Ok(status) => found.push((status.get_ref().enabled, status.get_ref().auth_revision)),
-                // etcd 3.4 does not say.
-                Err(status) if status.code() == Code::Unimplemented => {}
-                Err(status) => return Err(self.silent(source, &status)),
+    /// Describes how users and roles differ, if they do. No watch reports their changes.
+    async fn compare_users(
+        &self,
+        here: &Session,
+        there: &Session,
+        renewal: &mut Renewal,
+    ) -> Result<Option<String>, Break> {
+        let compared = users::compare((self.from, here), (self.to, there), self.has_fenced, self.copies_passwords);
+        let mut compared = std::pin::pin!(compared);
+        // A password change may invalidate the token in `there`. The renewal then fails, and
+        // `follow` logs in again.
+        loop {
+            tokio::select! {
+                differences = &mut compared => return Ok(differences?),
+                _ = renewal.due.tick() => self.renew(renewal, here, there).await.map(drop)?,
             }
         }
-        match found[..] {
-            [ours, theirs] if ours != theirs => Err(Break::Fatal(format!(
-                "{end}, but not what has changed of users and roles since its snapshot: change them there, too, before the \
-                 clients go there"
-            ))),
-            _ => Ok(format!("{end}: the clients go there\n")),
-        }
+    }
+
+    /// Whether the source has had no write after `reached`. Behind a fence only leases expire, as
+    /// they will on the target.
+    async fn is_quiet(&self, here: &Session, reached: i64) -> Result<bool, Break> {
+        Ok(self.has_fenced || self.newest(here).await? == reached)
     }
 
     /// Does there what made some revisions here, each of which is its events; says how many were done, which is the first at least.
