@@ -44,6 +44,8 @@ mod recover;
 mod scrape;
 #[path = "main/screen.rs"]
 mod screen;
+#[path = "main/sigbus.rs"]
+mod sigbus;
 #[path = "main/snapshot.rs"]
 mod snapshot;
 #[path = "main/source.rs"]
@@ -281,6 +283,9 @@ fn serve(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
         tracing::error!("{warning}");
     }
     warn_of_danger(&config);
+    if let Some(data_dir) = &config.data_dir {
+        sigbus::install(data_dir);
+    }
     block_on(async {
         let asked = stop::asked();
         stop::at_the_latest();

@@ -41,8 +41,6 @@ pub const CHECKPOINT: Share = Share::new(16, 4 * MIB, 32 * MIB);
 /// … and what it may hold instead where it has so many entries that to let go of them takes long.
 #[cfg(any(feature = "full", test))]
 pub const LARGE_CHECKPOINT: Share = Share::new(32, 0, 1024 * MIB);
-/// Records on the heap that are copied into a still.
-pub const STILL: Share = Share::new(8, 16 * MIB, 64 * MIB);
 /// Versions that are sorted while a state is read.
 pub const SORTED: Share = Share::new(8, MIB, 104 * MIB);
 /// Messages that wait for the audit log.
@@ -71,7 +69,7 @@ mod tests {
     use super::*;
 
     /// As the documentation calls them.
-    const DOCUMENTED: [(&str, Share); 12] = [
+    const DOCUMENTED: [(&str, Share); 11] = [
         ("kept free: with less, writes are refused", RESERVE),
         ("changes that have not left memory yet", HISTORY),
         ("answers that clients leave unread", UNREAD),
@@ -81,7 +79,6 @@ mod tests {
         ("entries under way, to each follower", UNANSWERED),
         ("the checkpoint", CHECKPOINT),
         ("a checkpoint of millions of entries", LARGE_CHECKPOINT),
-        ("records that are copied for a start after a kill", STILL),
         ("sorting at a start", SORTED),
         ("calls that wait for the audit log", AUDIT),
     ];
@@ -104,7 +101,7 @@ mod tests {
 
     #[test]
     fn with_two_gibibytes_no_queue_or_cache_is_smaller_than_with_more() {
-        for share in [PAUSED_HISTORY, WAITING, LOG_QUEUE, LOG_TAIL, UNANSWERED, CHECKPOINT, STILL, SORTED, AUDIT] {
+        for share in [PAUSED_HISTORY, WAITING, LOG_QUEUE, LOG_TAIL, UNANSWERED, CHECKPOINT, SORTED, AUDIT] {
             assert_eq!(share.of(2048 * MIB), share.of(u64::MAX), "{share:?}");
             assert!(share.of(128 * MIB) < share.of(u64::MAX) && share.of(0) >= MIB, "{share:?}");
         }

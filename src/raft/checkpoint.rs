@@ -35,18 +35,20 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch as channel};
 
 use super::applied_state::Durable;
+use super::image::{Backend, Origin};
 use super::replica::Replica;
 use crate::blocking::{Bell, Loop, SECOND_NICE, give_way};
 use crate::config::CompactionPauses;
 use crate::shares;
 use crate::state::{Revision, Store, Volume};
 use crate::storage::engine::{self, Engine, WriteBatch};
+use crate::storage::log::Log;
 use crate::storage::shelf::{Held, Shelf};
 
-pub use self::end::more_time_to_end;
+use self::images::Images;
+pub use self::images::more_time_to_end;
 pub use self::load::load;
 use self::page::DirtyPages;
-pub use self::stills::{Stills, is_worth_replaying};
 
 /// A round is made at least this often while there is much to write.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -58,6 +60,8 @@ const KEY_UNKNOWN: u64 = u64::MAX;
 
 const APPLIED_STATE_KEY: &str = "mark";
 const META_KEY: &str = "state";
+/// Holds [`Writer::removals`] as u64le. A backend without the key has the counter 0.
+const REMOVALS_KEY: &str = "removals";
 
 /// Opens the engine for the first time, or again after it failed; it may come back empty. Given `true`, it does if its values
 /// are not encrypted as they should be.
@@ -81,6 +85,10 @@ struct Inner {
     revision: AtomicI64,
     /// Revision up to which compaction has reclaimed space.
     compacted: channel::Sender<i64>,
+    /// The last entry in the index image; `u64::MAX` if the WAL is not retained for one.
+    image_index: AtomicU64,
+    /// The last entry in the newest snapshot. An older image is replaced.
+    snapshot_index: AtomicU64,
     size_on_disk: AtomicU64,
     /// The data key of the engine; `KEY_UNKNOWN` while there is none.
     key: AtomicU64,
@@ -107,12 +115,13 @@ struct Inner {
 }
 
 /// The engine and the way to it; without a way this is a member in memory.
+#[derive(Default)]
 struct Seat {
     engine: Option<Box<dyn Engine>>,
     reopen: Option<Reopen>,
     shelf: Option<Arc<Shelf>>,
-    dropped: Vec<(Revision, bool)>,
-    stills: Stills,
+    backend: Backend,
+    images: Images,
 }
 
 #[derive(Default)]
@@ -137,19 +146,14 @@ impl Checkpoint {
         clock: crate::clock::Clock,
         observe_flush: Box<dyn Fn(Duration) + Send + Sync>,
     ) -> Self {
-        let seat = Seat { engine, reopen: Some(reopen), shelf, dropped: Vec::new(), stills: Stills::default() };
+        let seat = Seat { engine, reopen: Some(reopen), shelf, ..Seat::default() };
         Self::with(seat, durable, clock, observe_flush)
     }
 
     /// No engine: the thread does compaction alone.
     pub fn memory_only(store: &Store, clock: crate::clock::Clock) -> Self {
         let durable = Durable { revision: store.revision(), ..Durable::default() };
-        Self::with(
-            Seat { engine: None, reopen: None, shelf: None, dropped: Vec::new(), stills: Stills::default() },
-            durable,
-            clock,
-            Box::new(|_| ()),
-        )
+        Self::with(Seat::default(), durable, clock, Box::new(|_| ()))
     }
 
     fn with(
@@ -172,6 +176,8 @@ impl Checkpoint {
             index: AtomicU64::new(durable.index),
             revision: AtomicI64::new(durable.revision),
             compacted: channel::channel(durable.compacted).0,
+            image_index: AtomicU64::new(u64::MAX),
+            snapshot_index: AtomicU64::new(0),
             size_on_disk: AtomicU64::new(size),
             held_bytes: AtomicU64::new(0),
             trouble: Mutex::new(None),
@@ -194,20 +200,16 @@ impl Checkpoint {
         self
     }
 
-    /// The same, with what a compaction in the process before has taken out of the state and not yet out of the engine.
+    /// The same, and it writes periodic index images. `origin` is the image from which the member
+    /// starts, if any.
     #[must_use]
-    pub fn with_dropped(self, dropped: Vec<(Revision, bool)>) -> Self {
+    pub fn with_images(self, log: &Arc<Log>, origin: Option<Origin>) -> Self {
         if let Some(seat) = self.0.seat.lock().as_mut() {
-            seat.dropped = dropped;
-        }
-        self
-    }
-
-    /// The same, and it leaves stills for a start after a kill.
-    #[must_use]
-    pub fn with_stills(self, stills: Stills) -> Self {
-        if let Some(seat) = self.0.seat.lock().as_mut() {
-            seat.stills = stills;
+            seat.images = Images::new(Arc::downgrade(log), origin.as_ref());
+            if let Some(Origin { backend, .. }) = origin {
+                let ahead_max = images::last_index(log).min(backend.ahead_max.unwrap_or(u64::MAX));
+                seat.backend = Backend { ahead_max: Some(ahead_max), ..backend };
+            }
         }
         self
     }
@@ -231,6 +233,13 @@ impl Checkpoint {
     /// Index of the last entry that the engine holds durably.
     pub fn index(&self) -> u64 {
         self.0.index.load(Ordering::Acquire)
+    }
+
+    /// The last entry that the WAL may lose without invalidating the index image. An image that is
+    /// older than `snapshot_index` is replaced or deleted at the thread's next poll.
+    pub fn image_index(&self, snapshot_index: u64) -> u64 {
+        self.0.snapshot_index.store(snapshot_index, Ordering::Release);
+        self.0.image_index.load(Ordering::Acquire)
     }
 
     /// Bytes of the engine's files at the last round.
@@ -393,7 +402,13 @@ struct Writer {
     dropped: Vec<(Revision, bool)>,
     /// What they were long, as far as this process has seen them.
     dropped_bytes: u64,
-    stills: Stills,
+    /// Counts the durable steps that removed compacted versions from the engine, which stores the
+    /// same number. These steps do not change the applied index, so only this counter tells an
+    /// older copy of the engine from the one that an index image describes.
+    removals: u64,
+    /// See [`Backend::ahead_max`].
+    ahead_max: Option<u64>,
+    images: Images,
     /// Volumes with what is still read from the heap, where the newest history stays; in order, and without gaps.
     waiting: VecDeque<Volume>,
     batch: WriteBatch,
@@ -417,6 +432,12 @@ fn held_bytes_max() -> u64 {
     shares::CHECKPOINT.bytes() as u64
 }
 
+/// The removal counter that an engine stores.
+fn read_removals(engine: &dyn Engine) -> Result<u64, engine::Error> {
+    let stored = engine.get(&engine::meta_key(REMOVALS_KEY))?;
+    Ok(stored.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes))
+}
+
 /// Hands the engine what has gathered for it.
 fn write_out(engine: &mut dyn Engine, pages: &mut DirtyPages, batch: &mut WriteBatch) -> Result<(), engine::Error> {
     pages.put_into(batch);
@@ -426,14 +447,13 @@ fn write_out(engine: &mut dyn Engine, pages: &mut DirtyPages, batch: &mut WriteB
 }
 
 mod compaction;
-mod end;
 mod heap;
+mod images;
 mod load;
 mod opening;
 mod page;
 mod rebuild;
 mod round;
-mod stills;
 #[cfg(test)]
 mod tests;
 mod turns;

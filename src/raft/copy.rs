@@ -8,8 +8,9 @@ use std::sync::Arc;
 use super::Node;
 use super::applied_state::{AppliedState, LoadedState};
 use super::log_store::is_proposal;
+use super::shelving::keep_on;
 use super::snapshot::{self, StateView};
-use crate::state::{Answers, Command, Packing, Store};
+use crate::state::{Answers, Command, Store};
 use crate::storage::etcd_file::Finished;
 use crate::storage::fs::Disk;
 use crate::storage::log::{self, LogEntry};
@@ -88,7 +89,7 @@ impl Past {
     /// # Errors
     /// The disk's; [`io::ErrorKind::InvalidData`] and others when the file is damaged.
     pub fn open(disk: &dyn Disk, path: &Path) -> io::Result<Self> {
-        let LoadedState { store, applied_state } = snapshot::load(disk, path, Box::new(Packing::in_memory))?;
+        let LoadedState { store, applied_state } = snapshot::load(disk, path, keep_on(None))?;
         Ok(Self { store, applied_state })
     }
 

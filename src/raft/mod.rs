@@ -21,7 +21,7 @@ pub mod error;
 pub mod fetch;
 mod forward;
 pub mod haste;
-pub mod hibernation;
+pub mod image;
 mod leadership;
 pub mod line;
 pub mod log_store;

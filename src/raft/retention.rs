@@ -1,6 +1,6 @@
 //! How much of the log is kept: when a snapshot is due, and what is purged behind it. Nobody else decides on either.
 //!
-//! The log is purged behind what both the snapshot and the checkpoint hold. Where room is short, or the checkpoint fails,
+//! The log is purged behind what the snapshot, the checkpoint and the index image all hold. Where room is short, or the checkpoint fails,
 //! a snapshot that has just been checked is enough: the log must not fill the disk for the other's sake.
 //!
 //! In a [lull](super::lull) a snapshot is written before it is due, if it is much shorter than the log that goes for it.
@@ -398,6 +398,11 @@ impl Node {
                 attempts.relied_on = Some(snapshot);
             }
             safe = if attempts.relied_on == Some(snapshot) { surplus } else { safe };
+        }
+        // The index image is a cache: it yields to a full disk and to a failing checkpoint.
+        let image = self.checkpoint.image_index(snapshot);
+        if !is_short && self.checkpoint.trouble().is_none() {
+            safe = safe.min(image);
         }
         attempts.purge_asked = if safe >= first { safe } else { 0 };
         if attempts.purge_asked > 0

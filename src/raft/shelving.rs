@@ -1,18 +1,19 @@
 //! Where the records of the state lie that are not on the heap: on the member's [`Shelf`], if it has a disk.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Arc;
 
-use crate::paging;
 use crate::state::{Keep, Packing, Store, Volume};
 use crate::storage::shelf::Shelf;
+use crate::{paging, shares};
 
 /// The newest history stays on the heap, where it is read most: so much of it, …
 const HEAP_BYTES_MAX: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 8 << 20 };
 /// … or this part of the memory for records.
 const HEAP_ONE_IN: usize = 16;
 /// What is older is put away in pieces of this size, …
-const VOLUME_BYTES_MAX: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 4 << 20 };
+pub(super) const VOLUME_BYTES_MAX: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 4 << 20 };
 /// … or of this part of that memory, …
 const VOLUME_ONE_IN: usize = 8;
 /// … but of no less than this.
@@ -43,13 +44,36 @@ pub fn volume_bytes() -> usize {
     (paging::hot_bytes() / VOLUME_ONE_IN).clamp(VOLUME_BYTES_MIN, VOLUME_BYTES_MAX)
 }
 
-/// For a state that is rebuilt: what is much goes to the shelf. Where that fails it stays in memory.
+/// Stores the records of a state that is being loaded in blob files. Those that cannot be written
+/// stay on the heap, up to the memory limit. Beyond it the load fails, because the kernel would
+/// kill the process at every start without saying why.
 pub fn keep_on(shelf: Option<Arc<Shelf>>) -> Keep {
-    Box::new(move |packing| match &shelf {
-        Some(shelf) if packing.as_bytes().len() >= SHELF_BYTES_MIN.min(volume_bytes()) => {
-            put(shelf, packing).unwrap_or_else(Packing::in_memory)
+    keep_within(shelf, || {
+        let limit = paging::memory_bytes();
+        paging::Resident::now().is_none_or(|resident| resident.own_bytes < limit - shares::MARGIN.of(limit))
+    })
+}
+
+fn keep_within(shelf: Option<Arc<Shelf>>, has_memory: fn() -> bool) -> Keep {
+    let mut has_warned = false;
+    Box::new(move |packing| {
+        let is_large = packing.as_bytes().len() >= SHELF_BYTES_MIN.min(volume_bytes());
+        match shelf.as_ref().filter(|_| is_large).map(|shelf| shelf.put(packing.as_bytes())) {
+            Some(Ok(bytes)) => return Ok(packing.at(bytes)),
+            Some(Err(error)) if !has_memory() => {
+                let reason = format!(
+                    "the records do not fit in memory, and no blob file can be written in member/state/records \
+                     ({error}); free disk space, or raise the memory limit (--memory-limit, or the container's)"
+                );
+                // This kind does not count as corruption of the checkpoint or the snapshot.
+                return Err(io::Error::new(io::ErrorKind::OutOfMemory, reason));
+            }
+            Some(Err(error)) if !std::mem::replace(&mut has_warned, true) => {
+                tracing::warn!(%error, "a blob file cannot be written; its records stay in memory");
+            }
+            _ => {}
         }
-        _ => packing.in_memory(),
+        Ok(packing.in_memory())
     })
 }
 
@@ -104,6 +128,30 @@ impl<'a> Meanwhile<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proto::etcdserverpb as pb;
+    use crate::state::Command;
+    use crate::storage::fs::{Faults, SimDisk, is_passing};
+
+    #[test]
+    fn a_load_on_a_full_disk_uses_the_heap_and_fails_when_that_is_full_too() {
+        let (disk, store) = (SimDisk::new(), Store::new());
+        let shelf = Arc::new(Shelf::open(Arc::new(disk.clone()), "/records".into()).unwrap());
+        store.apply(&Command::Put(pb::PutRequest {
+            key: "k".into(),
+            value: vec![0; 5000].into(),
+            ..Default::default()
+        }));
+        let load = |has_memory| {
+            let records = store.view().records().into_iter().map(Ok::<_, io::Error>);
+            Store::restore_keeping(store.meta(), keep_within(Some(shelf.clone()), has_memory), records)
+        };
+        assert!(load(|| false).is_ok(), "blob files take no memory");
+        disk.set_faults(Faults { capacity_bytes: Some(0), ..Faults::default() });
+        assert!(load(|| true).unwrap().view().records() == store.view().records());
+        let error = io::Error::other(load(|| false).map(drop).unwrap_err());
+        assert!(error.to_string().contains("free disk space"), "{error}");
+        assert!(is_passing(&error), "nothing is quarantined for it");
+    }
 
     /// Fast writers had 600 MB waiting whatever the index took, and were refused for want of memory long before that was full.
     #[test]

@@ -24,8 +24,8 @@ use crate::clock::Clock;
 use crate::config::{Config, DiskReserve};
 use crate::metrics::Metrics;
 use crate::raft::applied_state::{AppliedState, Durable, LoadedState};
-use crate::raft::checkpoint::{self, Checkpoint, Reopen, Stills};
-use crate::raft::hibernation::{self, Awake, Followed};
+use crate::raft::checkpoint::{self, Checkpoint, Reopen};
+use crate::raft::image::Image;
 use crate::raft::log_store::LogStore;
 use crate::raft::snapshot::Snapshots;
 use crate::state::Store;
@@ -41,8 +41,6 @@ use crate::storage::shelf::Shelf;
 const CHECKPOINT_CACHE_BYTES: usize = 4 << 20;
 /// The checkpoint must open, load and pass its checks within this, else it is rebuilt.
 const CHECKPOINT_DEADLINE: Duration = Duration::from_secs(300);
-/// What a killed process has left stays while the log is opened, if there is room for twice this.
-const LOG_ROOM_BYTES: u64 = 32 << 20;
 /// A sync of the log that takes longer is told, as by etcd.
 const SLOW_FSYNC: Duration = Duration::from_secs(1);
 /// A checkpoint that is opened while the member serves is read no faster than this; the deadline allows for 19 GB.
@@ -144,18 +142,22 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
     if data_dir.cipher().is_some_and(|cipher| cipher.current().is_some()) {
         warn_of_etcd(dir);
     }
-    if config.force_new_cluster {
-        // The checkpoint may have entries that only the others had in their logs, and a start with a still does not look there.
-        open_shelf(Arc::new(RealDisk), &data_dir)?.remove_still();
-    }
+    // The checkpoint may have entries that only the other members had in their WALs, and a start
+    // from an image does not look there.
+    let uses_image = !config.force_new_cluster;
     let at_once = engine_options(&data_dir);
     let later = durable::Options { bytes_per_second: Some(RECOUNT_BYTES_PER_SECOND), ..at_once.clone() };
     let reopen = Box::new(move |may_renew| durable::reopen(&later, may_renew));
     let options = log_options(config, metrics, clock);
-    let opened =
-        open_on(Arc::new(RealDisk), &mut data_dir, options, metrics, reopen, |span, snapshot_index, shelf| {
-            open_checkpoint(at_once, span, snapshot_index, shelf)
-        })?;
+    let opened = open_on(
+        Arc::new(RealDisk),
+        &mut data_dir,
+        uses_image,
+        options,
+        metrics,
+        reopen,
+        |span, snapshot_index, shelf| open_checkpoint(at_once, span, snapshot_index, shelf),
+    )?;
     let dirs = vec![data_dir.state_dir(), data_dir.log_dir().to_owned()];
     let room = Arc::new(Room::new(Arc::new(RealDisk), dirs, config.disk_reserve));
     Ok(Opened { data_dir: Some(data_dir), room, ..opened })
@@ -177,6 +179,7 @@ fn warn_of_etcd(dir: &Path) {
 fn open_on(
     disk: Arc<dyn Disk>,
     data_dir: &mut DataDir,
+    uses_image: bool,
     options: LogOptions,
     metrics: &Arc<Metrics>,
     reopen: Reopen,
@@ -190,19 +193,10 @@ fn open_on(
     let cipher = data_dir.cipher().cloned();
     let options = LogOptions { must_exist: !data_dir.is_new(), cipher: cipher.clone(), ..options };
     let records = Arc::new(open_shelf(disk.clone(), data_dir)?);
-    let is_left =
-        hibernation::is_left(&records) || hibernation::is_still_left(&records) && records.has_room(LOG_ROOM_BYTES);
-    if !is_left {
-        // Of a process that was killed; the log may need the room.
-        records.sweep()?;
-    }
     // Its files are in clear, as memory is: what is encrypted elsewhere stays on the heap.
     let shelf = Some(records.clone()).filter(|_| cipher.as_ref().is_none_or(|cipher| cipher.current().is_none()));
-    let left = shelf.as_deref().filter(|_| is_left);
-    let (log, awake) = while_awaking(left, || Log::open(of_log(disk.clone()), data_dir.log_dir(), options));
-    if let (Err(_), Some(awake)) = (&log, &awake) {
-        hibernation::put_back(&records, awake);
-    }
+    let open_log = || Log::open(of_log(disk.clone()), data_dir.log_dir(), options);
+    let (log, found) = image::read_during(shelf.as_deref().filter(|_| uses_image), open_log);
     let (log, recovered) = log?;
     let room = Arc::new(Room::new(disk.clone(), vec![data_dir.state_dir()], DiskReserve::Usual));
     let log = Arc::new(log);
@@ -214,18 +208,12 @@ fn open_on(
     }
     let snapshot_index =
         snapshots.newest_applied_state()?.and_then(|applied_state| applied_state.log_id).map_or(0, |id| id.index);
-    let mut awake = match awake {
-        Some(awake) => go_on_with(awake, &records, &log, &span, snapshot_index)?,
-        None => None,
-    };
-    records.sweep()?;
-    let dropped = awake.as_mut().map(|awake| std::mem::take(&mut awake.followed.dropped)).unwrap_or_default();
-    let ahead_max = awake.as_ref().map(|awake| span.last.min(awake.followed.ahead_max.unwrap_or(u64::MAX)));
-    let is_still = awake.as_ref().is_some_and(|awake| awake.is_still);
-    let stills = Stills::new(Arc::downgrade(&log), ahead_max, if is_still { records.held() } else { Vec::new() });
-    let (engine, loaded, durable) = match awake {
+    let accepted = found.and_then(|found| image::accept(found, &log, &span, snapshot_index));
+    image::commit(&records, accepted.as_ref())?;
+    let (from_image, origin) = accepted.map(|Image { loaded, origin, .. }| (loaded, origin)).unzip();
+    let (engine, loaded, durable) = match from_image {
         // The checkpoint's thread opens the engine.
-        Some(Awake { loaded, followed, .. }) => (None, Some(loaded), Some(followed.durable)),
+        Some(loaded) => (None, Some(loaded), origin.as_ref().map(|origin| origin.backend.durable)),
         None => {
             let (engine, loaded) = open_checkpoint(span.clone(), snapshot_index, shelf.clone())?;
             let (engine, is_fresh) = engine.unzip();
@@ -267,7 +255,7 @@ fn open_on(
         revision = store.revision(),
         applied_index,
         entries_left = span.last.saturating_sub(applied_index),
-        is_still,
+        from_image = origin.is_some(),
         "state read; what the log has behind it is applied next"
     );
     let store = Arc::new(store);
@@ -280,57 +268,8 @@ fn open_on(
         clock,
         Box::new(move |took| flush_metrics.disk.backend_commit_seconds.observe(took.as_secs_f64())),
     )
-    .with_dropped(dropped)
-    .with_stills(stills);
+    .with_images(&log, origin);
     Ok(Opened { data_dir: None, log, recovered, store, applied_state, checkpoint, snapshots, room })
-}
-
-/// What the process before has left, if the member can go on with that.
-fn go_on_with(
-    awake: Awake,
-    records: &Shelf,
-    log: &Log,
-    span: &Span,
-    snapshot_index: u64,
-) -> Result<Option<Awake>, Error> {
-    let Awake { loaded: LoadedState { store, applied_state }, followed: Followed { durable, .. }, is_still } = &awake;
-    let applied = applied_state.log_id.map_or(0, |id| id.index);
-    // openraft purges a log that ends before the state; the checkpoint may need it.
-    let is_kept = applied <= span.last || applied <= durable.index;
-    // Behind a state that is older than the snapshot, and a log that was purged, another snapshot would be owed.
-    let is_overtaken = snapshot_index > applied && span.purged > 0;
-    let is_recent =
-        !is_still || !is_overtaken && checkpoint::is_worth_replaying(log.bytes_behind(applied), store.sizes());
-    if !is_kept || !is_recent || span.fits(applied_state).is_err() || span.is_superseded(applied_state, snapshot_index)
-    {
-        return Ok(None);
-    }
-    // Of a long log only that is taken on trust which the checkpoint has as well.
-    match log.check_from(durable.index) {
-        Ok(()) => Ok(Some(awake)),
-        Err(error) if *is_still => {
-            tracing::warn!(%error, "the log behind the still cannot be read; the checkpoint may be further");
-            Ok(None)
-        }
-        Err(error) => {
-            hibernation::put_back(records, &awake);
-            Err(error.into())
-        }
-    }
-}
-
-/// Does something while the state that was left on a shelf is read: that and the log take about equally long.
-fn while_awaking<T>(left: Option<&Shelf>, work: impl FnOnce() -> T) -> (T, Option<Awake>) {
-    let Some(shelf) = left else { return (work(), None) };
-    let awake = || hibernation::awake(shelf);
-    // A simulation, and tests that count what is asked of the disk, want the same order each time.
-    if cfg!(any(test, feature = "simulation")) {
-        return (work(), awake());
-    }
-    std::thread::scope(|scope| match std::thread::Builder::new().name("awake".to_owned()).spawn_scoped(scope, awake) {
-        Ok(thread) => (work(), thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))),
-        Err(_) => (work(), awake()),
-    })
 }
 
 /// Opens a member of a simulation, whose log and snapshots are on `disk` and whose checkpoint is `engine`, which outlives
@@ -349,12 +288,13 @@ pub fn open_simulated(
     let mut data_dir = DataDir::open(disk.clone(), dir, None)?;
     let first = engine();
     let reopen = Box::new(move |_| Ok(engine()));
-    let opened = open_on(disk.clone(), &mut data_dir, options, metrics, reopen, |span, snapshot_index, shelf| {
-        let loaded = load_checkpoint(&*first, &span, snapshot_index, shelf);
-        let loaded = loaded.map_err(|error| Error::Recovery(error.to_string()))?;
-        let fresh = loaded.is_none();
-        Ok((Some((first, fresh)), loaded))
-    })?;
+    let opened =
+        open_on(disk.clone(), &mut data_dir, true, options, metrics, reopen, |span, snapshot_index, shelf| {
+            let loaded = load_checkpoint(&*first, &span, snapshot_index, shelf);
+            let loaded = loaded.map_err(|error| Error::Recovery(error.to_string()))?;
+            let fresh = loaded.is_none();
+            Ok((Some((first, fresh)), loaded))
+        })?;
     Ok(Opened { data_dir: Some(data_dir), ..opened })
 }
 
@@ -489,5 +429,6 @@ fn from_snapshot(snapshots: &Snapshots, span: &Span) -> Result<Option<LoadedStat
     Ok(Some(loaded))
 }
 
+mod image;
 #[cfg(test)]
 mod tests;

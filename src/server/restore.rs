@@ -344,7 +344,7 @@ fn store_of(
 ) -> Result<Store, Error> {
     Store::restore(meta, records).map_err(|error| match error {
         RestoreError::Source(error) => Error::File(error),
-        RestoreError::Order { .. } | RestoreError::Revision(_) => {
+        RestoreError::Order { .. } | RestoreError::Revision(_) | RestoreError::Keep(_) => {
             Error::Records { file: source.file.clone(), reason: error.to_string() }
         }
     })

@@ -1,5 +1,5 @@
-//! Numbers, bytes and the places of records, as they are written when a store [hibernates](super::hibernation) and read when it
-//! awakes. Heads, places and revisions are written as steps from those before, for neighbours are often alike.
+//! The encoding of numbers, bytes and record positions in an [index image](super::image). Heads,
+//! positions and revisions are delta-encoded, because neighbours are often alike.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

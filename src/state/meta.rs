@@ -115,6 +115,9 @@ pub enum RestoreError<E> {
     /// The source of the records failed.
     #[error("record source: {0}")]
     Source(E),
+    /// There is no place for the records.
+    #[error("{0}")]
+    Keep(#[source] std::io::Error),
     /// The state counts the changes of one command in 32 bits.
     #[error("record at revision {}/{}, which no command comes to", .0.main, .0.sub)]
     Revision(Revision),

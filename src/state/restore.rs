@@ -4,6 +4,7 @@
 //! with the first ones only, and all further ones are written to it as they come.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use super::alarm::Alarms;
 use super::auth::Auth;
@@ -23,8 +24,8 @@ const VOLUME_BYTES: usize = if cfg!(test) { 64 } else { 4 << 20 };
 /// What a version takes while they are sorted.
 const SORTED_BYTES: usize = 52;
 
-/// Says where a volume's bytes are to lie.
-pub type Keep = Box<dyn FnMut(Packing) -> Volume + Send>;
+/// Stores a volume's bytes, or fails the restore.
+pub type Keep = Box<dyn FnMut(Packing) -> io::Result<Volume> + Send>;
 
 /// A store that is being rebuilt, record by record.
 pub struct Restore {
@@ -50,7 +51,7 @@ impl Restore {
     /// Adds the next record in revision order; those newer than `meta.revision` are ignored.
     ///
     /// # Errors
-    /// When it is out of order or its revision is none.
+    /// When it is out of order or its revision is none, and those of `keep`.
     pub fn push<E>(&mut self, revision: Revision, tombstone: bool, record: Record) -> Result<(), RestoreError<E>> {
         if self.is_full {
             return Ok(());
@@ -69,7 +70,7 @@ impl Restore {
         let record = if tombstone { Record::tombstone(record.key(), revision.main) } else { record };
         // The changes of one revision are not parted: history is read volume by volume.
         if self.packing.as_bytes().len() >= VOLUME_BYTES && self.last.is_some_and(|last| last.main < revision.main) {
-            self.put_away();
+            self.put_away().map_err(RestoreError::Keep)?;
             // So many come that the next one will be full, too.
             self.packing.reserve(VOLUME_BYTES + VOLUME_BYTES / 64);
         }
@@ -80,7 +81,10 @@ impl Restore {
 
     /// Adds records that lie in a volume already, and stay there; `false`, and nothing is done, if the state cannot be read from
     /// it: something there is newer than the state, or is not among these records though it belongs to the history.
-    pub fn push_volume(&mut self, volume: &Volume, items: &[Item]) -> bool {
+    ///
+    /// # Errors
+    /// Those of `keep`.
+    pub fn push_volume(&mut self, volume: &Volume, items: &[Item]) -> io::Result<bool> {
         let Meta { revision, compact_revision, .. } = self.meta;
         let is_next = self.last.is_none_or(|last| last.main < volume.first()) && volume.last() <= revision;
         let history = items.iter().filter(|item| item.revision.main > compact_revision);
@@ -88,21 +92,20 @@ impl Restore {
             || !is_next
             || !volume.items(compact_revision).map(|item| item.revision).eq(history.map(|item| item.revision))
         {
-            return false;
+            return Ok(false);
         }
-        if !self.packing.is_empty() {
-            self.put_away();
-        }
+        self.put_away()?;
         self.add(volume, items.iter().cloned());
         self.last = items.last().map(|item| item.revision).or(self.last);
-        true
+        Ok(true)
     }
 
     /// The store.
-    pub fn finish(mut self) -> Store {
-        if !self.packing.is_empty() {
-            self.put_away();
-        }
+    ///
+    /// # Errors
+    /// Those of `keep`.
+    pub fn finish(mut self) -> io::Result<Store> {
+        self.put_away()?;
         let Self { meta, volumes, versions, indexed, .. } = self;
         let Indexed { mut index, leases, sizes } = indexed.unwrap_or_else(|| Indexed::of(&meta, &versions));
         drop((index.forget_reshapings(meta.compact_revision), index.shorten_reshapings()));
@@ -118,12 +121,15 @@ impl Restore {
             downgrade: meta.downgrade,
             replacements: 0,
         };
-        Store::from_parts(leases, data, Auth::new(meta.auth))
+        Ok(Store::from_parts(leases, data, Auth::new(meta.auth)))
     }
 
-    fn put_away(&mut self) {
-        let volume = (self.keep)(std::mem::take(&mut self.packing));
-        self.add(&volume, volume.items(i64::MIN));
+    fn put_away(&mut self) -> io::Result<()> {
+        if !self.packing.is_empty() {
+            let volume = (self.keep)(std::mem::take(&mut self.packing))?;
+            self.add(&volume, volume.items(i64::MIN));
+        }
+        Ok(())
     }
 
     fn add(&mut self, volume: &Volume, items: impl Iterator<Item = Item>) {
@@ -157,7 +163,7 @@ impl Store {
         meta: Meta,
         records: impl Iterator<Item = Result<(Revision, bool, Record), E>>,
     ) -> Result<Self, RestoreError<E>> {
-        Self::restore_keeping(meta, Box::new(Packing::in_memory), records)
+        Self::restore_keeping(meta, Box::new(|packing| Ok(packing.in_memory())), records)
     }
 
     /// As [`Store::restore`], with the records where `keep` puts them.
@@ -174,7 +180,7 @@ impl Store {
             let (revision, tombstone, record) = record.map_err(RestoreError::Source)?;
             restore.push(revision, tombstone, record)?;
         }
-        Ok(restore.finish())
+        restore.finish().map_err(RestoreError::Keep)
     }
 }
 

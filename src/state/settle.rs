@@ -139,6 +139,31 @@ impl Store {
         drop((batches, empty, forgotten));
     }
 
+    /// Puts all records away that still lie on the heap, in volumes of about `volume_bytes`; `false` when `keep` gave none.
+    pub fn put_all_away(&self, volume_bytes: usize, keep: &mut dyn FnMut(Packing) -> Option<Volume>) -> bool {
+        let replacements = self.replacements();
+        let mut after = 0;
+        loop {
+            let packing = self.pack_after(after, i64::MAX, volume_bytes);
+            if packing.is_empty() {
+                break;
+            }
+            after = packing.last();
+            let Some(volume) = keep(packing) else { return false };
+            self.settle(volume, replacements);
+        }
+        for packing in self.pack_left(i64::MAX, volume_bytes) {
+            let Some(volume) = keep(packing) else { return false };
+            self.settle_left(volume, replacements);
+        }
+        true
+    }
+
+    /// The volumes in which all records lie.
+    pub fn volumes(&self) -> Vec<Volume> {
+        self.data.read().volumes.clone()
+    }
+
     /// Bytes of all records that were put away, garbage among them.
     pub fn put_away_bytes(&self) -> u64 {
         self.data.read().volumes.iter().map(Volume::record_bytes).sum()

@@ -97,6 +97,10 @@ pub trait Disk: Send + Sync + 'static {
     fn create_long(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         self.open(path, Open::Create)
     }
+    /// As [`Open::Create`], but `AlreadyExists` if the path names anything.
+    fn create_new(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        if self.exists(path)? { Err(io::ErrorKind::AlreadyExists.into()) } else { self.open(path, Open::Create) }
+    }
     /// What the path names, `None` if nothing.
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>>;
     /// Names in a directory, sorted, without their path.

@@ -1,8 +1,9 @@
-//! Files that are memory for bytes which are seldom read: written once, mapped, and gone when nobody holds the bytes any more.
-//! Never the only copy of anything. Called by the checkpoint and while a member starts.
+//! Blob store: immutable, memory-mapped files that hold cold records, and the index image that
+//! names them. Never the only copy of anything. Called by the checkpoint and by a start.
 //!
-//! A process that ends in good order may [leave](Shelf::leave) them to the next one. Of what a killed one had, that is
-//! taken which its [`STILL`] names, and the rest is [swept](Shelf::sweep).
+//! A blob file is deleted when its last reference is dropped and the [`IMAGE`] does not name it.
+//! Opening the store and reading from it change nothing: the files of the previous process stay
+//! until [`Shelf::sweep`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,8 +18,12 @@ use super::fs::{self, Disk, File, Map, Open};
 use crate::blocking::Bin;
 use crate::paging::{self, Mapped};
 
-/// What lies beside the files and says what a process may make of them if this one is killed. There is none once a file was found damaged.
-pub const STILL: &str = "still";
+/// The index image. It is deleted when a blob file is found corrupt.
+pub const IMAGE: &str = "image";
+/// The next image until it is durable.
+const NEW_IMAGE: &str = "image.new";
+/// A sparse file whose length counts the starts from an image since the last graceful stop.
+const STARTS: &str = "starts";
 
 /// Fewer bytes than this may stay in memory.
 const FORGET_BYTES_MIN: u64 = 32 << 20;
@@ -27,17 +32,13 @@ const WRITTEN_BYTES: usize = 64 << 10;
 /// Bytes read at a time from a file that is not mapped yet.
 const READ_BYTES: usize = 256 << 10;
 
-/// What is done with a file when it was written.
-type Syncing = fn(&dyn File) -> io::Result<()>;
-
-/// Where such files are made.
+/// The blob store.
 pub struct Shelf {
     place: Arc<Place>,
     made: AtomicU64,
     // Guards what was given out, by the address where it lies; held to add one, and to go through all.
     files: Mutex<BTreeMap<usize, Weak<Shelved>>>,
-    /// What an earlier process left, until somebody takes it or it is swept.
-    found: Mutex<BTreeSet<String>>,
+    put_bytes: AtomicU64,
     /// As all files know it.
     was_crowded: AtomicBool,
     // Held while all files are told how they are read, so that the last word is that of `was_crowded`.
@@ -49,17 +50,33 @@ pub struct Shelf {
 struct Place {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    // Not held during disk calls.
+    names: Mutex<Names>,
+    has_dir: AtomicBool,
     /// Whether a file was found that is not as it was written.
     is_damaged: AtomicBool,
 }
 
-/// A file that was left, for [`Shelf::take`].
+/// The files that must not be deleted with their last reference.
+#[derive(Default)]
+struct Names {
+    /// The files of the previous process, until they are adopted or swept.
+    found: BTreeSet<String>,
+    /// The blob files that the image names.
+    pinned: BTreeSet<u64>,
+    /// Those of them that have no reference left, with their sizes in bytes.
+    retained: BTreeMap<u64, u64>,
+}
+
+/// A blob file as an image names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Left {
-    /// What it is called.
+pub struct Blob {
+    /// Its name.
     pub number: u64,
     /// The CRC-32 of its bytes.
     pub crc: u32,
+    /// Its length, if known.
+    pub bytes: Option<u64>,
 }
 
 /// What holds a mapped file for as long as its bytes are held.
@@ -68,16 +85,18 @@ struct Shelved {
     /// What it is called here, until nobody holds it. One that is somebody else's as well may have no name of ours.
     name: Option<(Arc<Place>, u64)>,
     crc: u32,
-    /// Whether the name outlives the process.
-    stays: AtomicBool,
     _mapped: Mapped,
 }
 
 impl Drop for Shelved {
     fn drop(&mut self) {
-        let name = self.name.as_ref().filter(|_| !*self.stays.get_mut());
-        if let Some(Err(error)) = name.map(|(place, number)| place.remove(*number)) {
-            tracing::debug!(%error, "a file of records stays until the next start");
+        let Some((place, number)) = &self.name else { return };
+        let mut names = place.names.lock();
+        if names.pinned.contains(number) {
+            names.retained.insert(*number, self.map.bytes().len() as u64);
+        } else if !names.found.contains(&number.to_string()) {
+            drop(names);
+            place.discard(&number.to_string());
         }
     }
 }
@@ -86,25 +105,29 @@ impl Drop for Shelved {
 pub struct Held(Weak<Shelved>);
 
 impl Held {
-    /// Whether nobody reads from it any more, so that it was removed.
-    pub fn is_gone(&self) -> bool {
-        self.0.strong_count() == 0
-    }
-
-    /// Reads all of it, and keeps none in memory; how many bytes that were, which is none if it has gone meanwhile. Blocks.
+    /// Verifies the file's checksum and returns its size in bytes, or 0 if it is gone. Blocks.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] when they are others.
+    /// [`io::ErrorKind::InvalidData`] when it is corrupt or unreadable.
     pub fn check(&self) -> io::Result<u64> {
         let Some(file) = self.0.upgrade() else { return Ok(0) };
         let bytes = file.map.bytes();
-        let crc = crc32fast::hash(bytes);
+        // Through the mapping, an unreadable or truncated file would raise SIGBUS.
+        let opened =
+            file.name.as_ref().and_then(|(place, number)| place.disk.open(&place.path(*number), Open::Read).ok());
+        let crc = match opened.map(|opened| read_through(&*opened)) {
+            Some(Err(error)) if !fs::is_passing(&error) => Err(error),
+            Some(Ok(crc)) => Ok(crc),
+            _ => Ok(crc32fast::hash(bytes)),
+        };
         forget(&*file.map, paging::is_crowded());
-        if crc != file.crc {
-            paging::condemn(bytes);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a file of records is not as it was written"));
-        }
-        Ok(bytes.len() as u64)
+        let reason = match crc {
+            Ok(crc) if crc == file.crc => return Ok(bytes.len() as u64),
+            Ok(_) => "a file of records is not as it was written".to_owned(),
+            Err(error) => format!("a blob file cannot be read: {error}"),
+        };
+        paging::condemn(bytes);
+        Err(io::Error::new(io::ErrorKind::InvalidData, reason))
     }
 }
 
@@ -138,106 +161,167 @@ impl Place {
         self.disk.remove(&self.path(number))
     }
 
-    /// One that stays, or that a power cut brings back, is found wanting by whoever takes it.
-    fn remove_still(&self) {
-        match self.disk.remove(&self.dir.join(STILL)) {
+    /// Deletes a file that nothing needs. If that fails, the next start sweeps it.
+    fn discard(&self, name: &str) {
+        match self.disk.remove(&self.dir.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::debug!(%error, "a still stays until the next start");
+                tracing::debug!(%error, name, "a file of the blob store stays until the next start");
             }
             _ => {}
         }
     }
 
+    /// Pins exactly these blob files, and deletes the others that only an image retained.
+    fn pin(&self, numbers: BTreeSet<u64>) {
+        let mut names = self.names.lock();
+        let released: Vec<_> = names.retained.extract_if(.., |number, _| !numbers.contains(number)).collect();
+        names.pinned = numbers;
+        drop(names);
+        released.into_iter().for_each(|(number, _)| self.discard(&number.to_string()));
+    }
+
     fn condemn(&self) {
         self.is_damaged.store(true, Ordering::SeqCst);
-        self.remove_still();
+        if !self.names.lock().found.contains(IMAGE) {
+            self.discard(IMAGE);
+        }
+    }
+
+    fn create_dir(&self) -> io::Result<()> {
+        if !self.has_dir.load(Ordering::Acquire) {
+            self.disk.create_dir_all(&self.dir)?;
+            self.has_dir.store(true, Ordering::Release);
+        }
+        Ok(())
     }
 }
 
 impl Shelf {
-    /// A shelf in a directory of its own, which is made if need be. What an earlier process left there is to be taken, or swept.
+    /// Opens the blob store in a directory of its own, without changing the disk. A missing
+    /// directory is created by the first write.
     ///
     /// # Errors
     /// The file system's.
     pub fn open(disk: Arc<dyn Disk>, dir: PathBuf) -> io::Result<Self> {
-        disk.create_dir_all(&dir)?;
-        let found: BTreeSet<String> = disk.read_dir(&dir)?.into_iter().collect();
+        let has_dir = disk.exists(&dir)?;
+        let found: BTreeSet<String> =
+            if has_dir { disk.read_dir(&dir)?.into_iter().collect() } else { BTreeSet::new() };
         // Whoever still holds a file of theirs, in this process, may remove its name later.
         let made = found.iter().filter_map(|name| name.parse::<u64>().ok()).max().map_or(0, |last| last + 1);
-        let place = Arc::new(Place { disk, dir, is_damaged: AtomicBool::new(false) });
-        let (files, was_crowded, advising) = Default::default();
-        let (made, found) = (AtomicU64::new(made), Mutex::new(found));
-        Ok(Self { place, made, files, found, was_crowded, advising, bin: Bin::default() })
+        let names = Mutex::new(Names { found, ..Names::default() });
+        let place = Arc::new(Place { disk, dir, names, has_dir: has_dir.into(), is_damaged: false.into() });
+        let (files, put_bytes, was_crowded, advising) = Default::default();
+        Ok(Self { place, made: made.into(), files, put_bytes, was_crowded, advising, bin: Bin::default() })
     }
 
-    /// Removes what an earlier process left and nobody took. What lies beside the files says what to make of them, and not even a
-    /// power cut brings it back.
+    /// Deletes the files of the previous process that were not [adopted](Shelf::adopt_image). An
+    /// image is deleted durably.
     ///
     /// # Errors
     /// The file system's.
     pub fn sweep(&self) -> io::Result<()> {
-        let found = std::mem::take(&mut *self.found.lock());
-        let has_beside = found.iter().any(|name| name.parse::<u64>().is_err());
-        found.into_iter().try_for_each(|name| match self.place.disk.remove(&self.place.dir.join(name)) {
+        self.place.create_dir()?;
+        let found = std::mem::take(&mut self.place.names.lock().found);
+        let has_image = found.iter().any(|name| name.parse::<u64>().is_err());
+        // Names sort after numbers, so an image goes before its blob files.
+        found.into_iter().rev().try_for_each(|name| match self.place.disk.remove(&self.place.dir.join(name)) {
             // Whoever still held it in this process was faster.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,
         })?;
-        if has_beside { self.place.disk.sync_dir(&self.place.dir) } else { Ok(()) }
+        if has_image { self.place.disk.sync_dir(&self.place.dir) } else { Ok(()) }
     }
 
-    /// Whether an earlier process left a file of this name.
+    /// Whether the previous process left a file of this name.
     pub fn has_found(&self, name: &str) -> bool {
-        self.found.lock().contains(name)
+        self.place.names.lock().found.contains(name)
     }
 
-    /// Opens a file that lies beside the others, under a name that is no number.
+    /// Opens such a file for reading.
     ///
     /// # Errors
     /// The file system's.
-    pub fn open_beside(&self, name: &str, how: Open) -> io::Result<Arc<dyn File>> {
-        self.place.disk.open(&self.place.dir.join(name), how)
+    pub fn open_found(&self, name: &str) -> io::Result<Arc<dyn File>> {
+        self.place.disk.open(&self.place.dir.join(name), Open::Read)
     }
 
-    /// Removes such a file; not even a power cut brings it back.
+    /// Makes such a file the current [`IMAGE`], pins its blob files and counts a start.
     ///
     /// # Errors
     /// The file system's.
-    pub fn remove_beside(&self, name: &str) -> io::Result<()> {
-        self.place.disk.remove(&self.place.dir.join(name))?;
-        self.place.disk.sync_dir(&self.place.dir)?;
-        // Where that failed it is still to be swept.
-        self.found.lock().remove(name);
-        Ok(())
-    }
-
-    /// Gives such a file, which an earlier process left, another name, under which it is still to be swept. Not durably.
-    ///
-    /// # Errors
-    /// The file system's.
-    pub fn rename_found(&self, from: &str, to: &str) -> io::Result<()> {
-        self.place.disk.rename(&self.place.dir.join(from), &self.place.dir.join(to))?;
-        let mut found = self.found.lock();
-        found.remove(from);
-        found.insert(to.to_owned());
-        Ok(())
-    }
-
-    /// Makes such a file the [`STILL`], in the place of the one before. Not durably.
-    ///
-    /// # Errors
-    /// The file system's.
-    pub fn make_still(&self, name: &str) -> io::Result<()> {
-        self.place.disk.rename(&self.place.dir.join(name), &self.place.dir.join(STILL))?;
-        if self.place.is_damaged.load(Ordering::SeqCst) {
-            self.remove_still();
+    pub fn adopt_image(&self, name: &str, blobs: &[u64]) -> io::Result<()> {
+        let Place { disk, dir, .. } = &*self.place;
+        if name != IMAGE {
+            disk.rename(&dir.join(name), &dir.join(IMAGE))?;
+        }
+        self.place.pin(blobs.iter().copied().collect());
+        let kept = [name, STARTS].map(str::to_owned).into_iter().chain(blobs.iter().map(u64::to_string));
+        let kept: BTreeSet<String> = kept.collect();
+        self.place.names.lock().found.retain(|name| !kept.contains(name));
+        let starts = self.starts() + 1;
+        if let Err(error) = disk.open(&dir.join(STARTS), Open::Create).and_then(|file| file.set_len(starts)) {
+            tracing::debug!(%error, "this start is not counted");
         }
         Ok(())
     }
 
-    /// Removes the [`STILL`], if there is one and that can be done. Not durably.
-    pub fn remove_still(&self) {
-        self.place.remove_still();
+    /// The number of starts from an image since the last graceful stop; 0 if that is unknown.
+    pub fn starts(&self) -> u64 {
+        self.open_found(STARTS).and_then(|file| file.len()).unwrap_or(0)
+    }
+
+    /// Records a graceful stop.
+    pub fn reset_starts(&self) {
+        self.place.discard(STARTS);
+    }
+
+    /// Replaces the [`IMAGE`] with the file that `write` fills and syncs. The caller holds a
+    /// reference to each of `blobs`. The old image and its blob files stay until the new one is
+    /// durable.
+    ///
+    /// # Errors
+    /// The file system's, and those of `write`.
+    pub fn replace_image<T>(
+        &self,
+        blobs: &[Blob],
+        write: impl FnOnce(Arc<dyn File>) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let Place { disk, dir, .. } = &*self.place;
+        self.place.create_dir()?;
+        let numbers: BTreeSet<u64> = blobs.iter().map(|blob| blob.number).collect();
+        let replaced = disk.open(&dir.join(NEW_IMAGE), Open::Create).and_then(write).and_then(|written| {
+            // The names of the blob files are durable before an image that needs them.
+            disk.sync_dir(dir)?;
+            disk.rename(&dir.join(NEW_IMAGE), &dir.join(IMAGE))?;
+            // Until the next sync, a power cut may leave either image.
+            self.place.names.lock().pinned.extend(&numbers);
+            disk.sync_dir(dir).map(|()| written)
+        });
+        match &replaced {
+            Ok(_) => self.place.pin(numbers),
+            Err(_) => self.place.discard(NEW_IMAGE),
+        }
+        if self.place.is_damaged.load(Ordering::SeqCst) {
+            self.remove_image();
+        }
+        replaced
+    }
+
+    /// Deletes the [`IMAGE`] and the blob files that only it retains. Not durable: a start rejects
+    /// an image that is invalid or lacks a blob file.
+    pub fn remove_image(&self) {
+        self.place.discard(IMAGE);
+        self.place.pin(BTreeSet::new());
+    }
+
+    /// Bytes of the blob files that only the image retains.
+    pub fn retained_bytes(&self) -> u64 {
+        self.place.names.lock().retained.values().sum()
+    }
+
+    /// Bytes that [`Shelf::put`] has written so far.
+    pub fn put_bytes(&self) -> u64 {
+        self.put_bytes.load(Ordering::Relaxed)
     }
 
     /// Puts bytes into a file and gives them back as they lie there. They are on the disk by then: where that fails the
@@ -246,21 +330,10 @@ impl Shelf {
     /// # Errors
     /// The file system's.
     pub fn put(&self, bytes: &[u8]) -> io::Result<Bytes> {
-        self.put_with(bytes, |file| file.sync_data())
-    }
-
-    /// The same without waiting for the disk, as for what is [left](Shelf::leave).
-    ///
-    /// # Errors
-    /// The file system's.
-    pub fn put_unsynced(&self, bytes: &[u8]) -> io::Result<Bytes> {
-        self.put_with(bytes, |_| Ok(()))
-    }
-
-    fn put_with(&self, bytes: &[u8], sync: Syncing) -> io::Result<Bytes> {
-        let number = self.number();
-        let file = self.place.disk.open(&self.place.path(number), Open::Create)?;
-        let put = self.fill(&*file, bytes, sync, Some((self.place.clone(), number)));
+        let number = self.number()?;
+        let file = self.place.disk.create_new(&self.place.path(number))?;
+        let put = self.fill(&*file, bytes, Some((self.place.clone(), number)));
+        self.put_bytes.fetch_add(put.as_ref().map_or(0, |put| put.len() as u64), Ordering::Relaxed);
         if put.is_err() {
             // It would take the room that was lacking.
             self.place.remove(number)?;
@@ -271,13 +344,14 @@ impl Shelf {
     /// As [`Shelf::put`], in a file that is the caller's and keeps its name; to make that durable is his, too.
     ///
     /// # Errors
-    /// The file system's; then there is no file.
+    /// The file system's; then no file was created. An existing file is never overwritten.
     pub fn put_at(&self, path: &Path, bytes: &[u8]) -> io::Result<Bytes> {
-        let file = self.place.disk.open(path, Open::Create)?;
-        let number = self.number();
+        let number = self.number()?;
+        // Truncating a file that is mapped would raise SIGBUS in its readers.
+        let file = self.place.disk.create_new(path)?;
         // Not every file system can.
         let is_named = self.place.disk.link(path, &self.place.path(number)).is_ok();
-        let put = self.fill(&*file, bytes, |file| file.sync_data(), is_named.then(|| (self.place.clone(), number)));
+        let put = self.fill(&*file, bytes, is_named.then(|| (self.place.clone(), number)));
         if put.is_err() {
             self.place.disk.remove(path)?;
             // It would take the room that was lacking.
@@ -306,23 +380,21 @@ impl Shelf {
             }
             map => map?,
         };
-        let number = self.number();
+        let number = self.number()?;
         let is_named = self.place.disk.link(path, &self.place.path(number)).is_ok();
         Ok(self.hold(map, is_named.then(|| (self.place.clone(), number)), crc))
     }
 
-    /// Bytes of files that have no name here, and are copied when they are [left](Shelf::leave).
+    /// Bytes of files that have no name here, and are copied for an image.
     pub fn nameless_bytes(&self) -> u64 {
         let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
         files.iter().filter(|file| file.name.is_none()).map(|file| file.map.bytes().len() as u64).sum()
     }
 
-    /// Whether so much can be left, and as much room stays for others; as far as anybody can tell.
+    /// Whether so much can be written, and as much room stays for others; as far as anybody can tell.
     pub fn has_room(&self, bytes: u64) -> bool {
-        self.place
-            .disk
-            .space(&self.place.dir)
-            .is_ok_and(|space| space.is_none_or(|space| space.free_bytes / 2 >= bytes))
+        let space = self.place.create_dir().and_then(|()| self.place.disk.space(&self.place.dir));
+        space.is_ok_and(|space| space.is_none_or(|space| space.free_bytes / 2 >= bytes))
     }
 
     /// See [`Disk::life`].
@@ -330,36 +402,27 @@ impl Shelf {
         self.place.disk.life()
     }
 
-    /// Lets the next process find bytes that came from here or not.
-    ///
-    /// # Errors
-    /// The file system's.
-    pub fn leave(&self, bytes: &[u8]) -> io::Result<Left> {
-        let file = self.files.lock().get(&bytes.as_ptr().addr()).and_then(Weak::upgrade);
-        if let Some((file, (_, number))) = file.as_ref().and_then(|file| Some((file, file.name.as_ref()?))) {
-            file.stays.store(true, Ordering::Relaxed);
-            return Ok(Left { number: *number, crc: file.crc });
-        }
-        let number = self.number();
-        // Not synced: after a power cut whoever takes it has to see whether it is whole.
-        write(&*self.place.disk.open(&self.place.path(number), Open::Create)?, bytes)?;
-        Ok(Left { number, crc: file.map_or_else(|| crc32fast::hash(bytes), |file| file.crc) })
-    }
-
-    /// The file at whose beginning these bytes lie, if it has a name here. The next process finds it if this one is killed while it is held.
-    pub fn name_of(&self, bytes: &[u8]) -> Option<(Left, Held)> {
+    /// The blob file that is mapped at these bytes, if it has a name here.
+    pub fn name_of(&self, bytes: &[u8]) -> Option<Blob> {
         let file = self.files.lock().get(&bytes.as_ptr().addr()).and_then(Weak::upgrade)?;
-        Some((Left { number: file.name.as_ref()?.1, crc: file.crc }, Held(Arc::downgrade(&file))))
+        Some(Blob { number: file.name.as_ref()?.1, crc: file.crc, bytes: Some(file.map.bytes().len() as u64) })
     }
 
-    /// Takes a file that an earlier process left.
+    /// Maps a blob file of the previous process. With `verifies`, checks its checksum first.
     ///
     /// # Errors
-    /// The file system's.
-    pub fn take(&self, left: Left) -> io::Result<Bytes> {
-        let Left { number, crc } = left;
-        let map = self.place.disk.open(&self.place.path(number), Open::Read)?.map()?;
-        self.found.lock().remove(&number.to_string());
+    /// The file is missing, unreadable or not the one described. The error names it.
+    pub fn take(&self, blob: Blob, verifies: bool) -> io::Result<Bytes> {
+        let (Blob { number, crc, bytes }, path) = (blob, self.place.path(blob.number));
+        let map = self.place.disk.open(&path, Open::Read).and_then(|file| {
+            let len = file.len()?;
+            if bytes.is_some_and(|bytes| bytes != len) || verifies && read_through(&*file)? != crc {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "length or checksum mismatch"));
+            }
+            file.map()
+        });
+        let map =
+            map.map_err(|error| io::Error::new(error.kind(), format!("blob file {}: {error}", path.display())))?;
         Ok(self.hold(map, Some((self.place.clone(), number)), crc))
     }
 
@@ -377,13 +440,14 @@ impl Shelf {
         self.files.lock().values().cloned().map(Held).collect()
     }
 
-    fn number(&self) -> u64 {
-        self.made.fetch_add(1, Ordering::Relaxed)
+    /// The name of a new blob file, in a directory that exists.
+    fn number(&self) -> io::Result<u64> {
+        self.place.create_dir().map(|()| self.made.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn fill(&self, file: &dyn File, bytes: &[u8], sync: Syncing, name: Option<(Arc<Place>, u64)>) -> io::Result<Bytes> {
+    fn fill(&self, file: &dyn File, bytes: &[u8], name: Option<(Arc<Place>, u64)>) -> io::Result<Bytes> {
         write(file, bytes)?;
-        sync(file)?;
+        file.sync_data()?;
         let map = file.map()?;
         if map.bytes().len() != bytes.len() {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -397,7 +461,7 @@ impl Shelf {
         let place = self.place.clone();
         let mapped = mapped.condemned_by(Arc::new(move || place.condemn()));
         map.read_around(!self.was_crowded.load(Ordering::Relaxed));
-        let file = Arc::new(Shelved { map, name, crc, stays: AtomicBool::new(false), _mapped: mapped });
+        let file = Arc::new(Shelved { map, name, crc, _mapped: mapped });
         let mut files = self.files.lock();
         files.retain(|_, file| file.strong_count() > 0);
         files.insert(file.map.bytes().as_ptr().addr(), Arc::downgrade(&file));
@@ -503,68 +567,77 @@ mod tests {
         assert!(disk.read_dir(dir).unwrap().is_empty());
     }
 
-    fn what_is_left_is_there_for_the_next_process(disk: Arc<dyn Disk>, dir: &Path) {
-        disk.create_dir_all(dir).unwrap();
-        let (path, shared) = (dir.join("another's"), [7; 9000]);
-        let open = || Shelf::open(disk.clone(), dir.join("shelf")).unwrap();
-        let first = open();
-        let kept = [first.put(&[1; 5000]).unwrap(), first.put_at(&path, &shared).unwrap(), Bytes::from_static(b"heap")];
-        let left = kept.each_ref().map(|bytes| first.leave(bytes).unwrap());
-        drop((first, kept));
-        disk.remove(&path).unwrap();
-        let next = open();
-        let [own, of_another, heap] = left.map(|left| next.take(left).unwrap());
-        assert!(own == [1; 5000][..] && of_another == shared[..] && heap == b"heap"[..]);
-        next.sweep().unwrap();
-        // They are left once more, or go with whoever holds them.
-        let again = next.leave(&of_another).unwrap();
-        assert_eq!(again.crc, crc32fast::hash(&shared));
-        drop((next, own, of_another, heap));
-        let last = open();
-        assert_eq!(last.take(again).unwrap(), shared[..]);
-        last.sweep().unwrap();
-        drop(last);
-        assert!(disk.read_dir(&dir.join("shelf")).unwrap().is_empty());
+    fn name_in_image(shelf: &Shelf, files: &[&Bytes]) -> io::Result<Vec<Blob>> {
+        let blobs: Vec<Blob> = files.iter().map(|bytes| shelf.name_of(bytes).unwrap()).collect();
+        shelf.replace_image(&blobs, |file| file.sync_all()).map(|()| blobs)
     }
 
-    /// A state that was left and not taken could come back when the checkpoint had gone on, and dropped what that state needs.
+    fn an_image_retains_its_blob_files(disk: Arc<dyn Disk>, root: &Path) {
+        let dir = root.join("blobs");
+        let (open, names) = (|| Shelf::open(disk.clone(), dir.clone()).unwrap(), || disk.read_dir(&dir).unwrap());
+        let first = open();
+        assert!(!disk.exists(&dir).unwrap(), "opening creates nothing");
+        let (own, shared) = (first.put(&[1; 5000]).unwrap(), first.put(&[7; 9000]).unwrap());
+        let blobs = name_in_image(&first, &[&own, &shared]).unwrap();
+        drop((own, shared, first.put(b"garbage").unwrap()));
+        assert_eq!(first.retained_bytes(), 14_000);
+        assert_eq!(names(), ["0", "1", IMAGE]);
+
+        drop(open().take(blobs[0], true).unwrap());
+        assert_eq!(names(), ["0", "1", IMAGE], "reading deletes nothing");
+
+        let next = open();
+        let [own, shared] = [0, 1].map(|at| next.take(blobs[at], true).unwrap());
+        assert!(own == [1; 5000][..] && shared == [7; 9000][..]);
+        next.adopt_image(IMAGE, &[0, 1]).unwrap();
+        next.sweep().unwrap();
+        drop(own);
+        assert!(next.replace_image(&[], |_| Err::<(), _>(io::ErrorKind::StorageFull.into())).is_err());
+        assert_eq!(names(), ["0", "1", IMAGE, STARTS], "a failed write leaves the old image");
+        name_in_image(&next, &[&shared]).unwrap();
+        drop(shared);
+        assert_eq!(names(), ["1", IMAGE, STARTS]);
+        next.remove_image();
+        assert_eq!(names(), [STARTS]);
+    }
+
     #[test]
-    fn what_is_swept_from_beside_the_files_does_not_come_back() {
+    fn a_swept_image_does_not_return_after_a_power_cut() {
         let (disk, dir) = (SimDisk::new(), Path::new("/shelf"));
         let open = || Shelf::open(Arc::new(disk.clone()), dir.to_owned()).unwrap();
-        drop(open().open_beside("a state", Open::Create).unwrap());
-        disk.sync_dir(dir).unwrap();
+        name_in_image(&open(), &[]).unwrap();
         open().sweep().unwrap();
         disk.crash(0.0, 1);
         assert!(disk.read_dir(dir).unwrap().is_empty());
     }
 
-    /// The sweep passed over it, and the next start found it.
+    /// Through the mapping, the truncated file would raise SIGBUS.
     #[test]
-    fn what_could_not_be_removed_from_beside_the_files_is_swept() {
-        let (disk, dir) = (SimDisk::new(), Path::new("/shelf"));
-        let open = || Shelf::open(Arc::new(disk.clone()), dir.to_owned()).unwrap();
-        drop(open().open_beside("a state", Open::Create).unwrap());
-        let shelf = open();
-        disk.set_faults(Faults { read_only: true, ..Faults::default() });
-        assert!(shelf.remove_beside("a state").is_err());
-        disk.set_faults(Faults::default());
-        shelf.sweep().unwrap();
-        assert!(disk.read_dir(dir).unwrap().is_empty());
+    fn a_check_finds_a_corrupt_or_truncated_blob_file_and_deletes_the_image() {
+        for is_truncated in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let shelf = Shelf::open(Arc::new(RealDisk), dir.path().to_owned()).unwrap();
+            let put = shelf.put(&[7; 90_000]).unwrap();
+            name_in_image(&shelf, &[&put]).unwrap();
+            assert_eq!(shelf.held()[0].check().unwrap(), 90_000);
+            let file = RealDisk.open(&dir.path().join("0"), Open::Write).unwrap();
+            if is_truncated { file.set_len(1) } else { file.write_at(5, b"x") }.unwrap();
+            assert_eq!(shelf.check(&put).unwrap_err().kind(), io::ErrorKind::InvalidData);
+            assert!(!dir.path().join(IMAGE).exists());
+            name_in_image(&shelf, &[&put]).unwrap();
+            assert!(!dir.path().join(IMAGE).exists(), "no later image stays either");
+        }
     }
 
     #[test]
-    fn what_is_held_is_compared_with_what_was_put_there() {
-        let shelf = Shelf::open(Arc::new(SimDisk::new()), "/shelf".into()).unwrap();
-        let whole = shelf.put(&[7; 9000]).unwrap();
-        drop(shelf.put(&[8; 9000]).unwrap());
-        let checked = || -> Vec<io::Result<u64>> { shelf.held().iter().map(Held::check).collect() };
-        assert!(checked().into_iter().all(|checked| checked.is_ok_and(|bytes| [0, 9000].contains(&bytes))));
-        let left = shelf.leave(&[9; 5000]).unwrap();
-        let damaged = shelf.take(Left { crc: left.crc ^ 1, ..left }).unwrap();
-        assert_eq!(checked().iter().filter(|checked| checked.is_err()).count(), 1);
-        drop((whole, damaged));
-        assert!(checked().into_iter().all(|checked| checked.is_ok_and(|bytes| bytes == 0)));
+    fn a_mapped_file_is_never_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        for disk in [Arc::new(RealDisk) as Arc<dyn Disk>, Arc::new(SimDisk::new())] {
+            let (shelf, path) = (Shelf::open(disk.clone(), dir.path().join("blobs")).unwrap(), dir.path().join("1"));
+            let put = shelf.put_at(&path, &[7; 90_000]).unwrap();
+            assert_eq!(shelf.put_at(&path, b"short").unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+            assert!(put == [7; 90_000][..] && fs::read(&*disk, &path).unwrap() == put);
+        }
     }
 
     /// Kilobytes of the file that lies in these bytes which count as this process's memory.
@@ -619,10 +692,10 @@ mod tests {
     }
 
     #[test]
-    fn a_process_may_leave_bytes_to_the_next_one() {
+    fn blob_files_stay_until_no_image_names_them() {
         let dir = tempfile::tempdir().unwrap();
-        what_is_left_is_there_for_the_next_process(Arc::new(RealDisk), dir.path());
-        what_is_left_is_there_for_the_next_process(Arc::new(SimDisk::new()), Path::new("/"));
+        an_image_retains_its_blob_files(Arc::new(RealDisk), dir.path());
+        an_image_retains_its_blob_files(Arc::new(SimDisk::new()), Path::new("/"));
     }
 
     #[test]

@@ -93,7 +93,7 @@ async fn records_that_are_damaged_while_a_member_is_stopped_are_never_answered()
     assert_eq!((whole.len(), revision), (12_000, 121));
     member.stop().await;
     // It has a second for that, which on a busy machine is not always enough.
-    let is_left = |member: &processes::Member| member.log().contains("the state is left for the next start");
+    let is_left = |member: &processes::Member| member.log().contains("index image written");
     for _ in 0..10 {
         if is_left(&member) {
             break;
@@ -106,7 +106,7 @@ async fn records_that_are_damaged_while_a_member_is_stopped_are_never_answered()
 
     let records = member.data.join("member/state/records");
     let files: Vec<_> = std::fs::read_dir(&records).unwrap().map(|entry| entry.unwrap().path()).collect();
-    let is_volume = |path: &&std::path::PathBuf| path.file_name().unwrap() != "hibernated";
+    let is_volume = |path: &&std::path::PathBuf| path.file_name().unwrap() != "image";
     let volumes: Vec<_> = files.iter().filter(is_volume).collect();
     assert!(volumes.len() > 1, "{files:?}");
     for path in volumes {

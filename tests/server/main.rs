@@ -32,6 +32,7 @@ mod explain;
 mod flags;
 mod former_etcd;
 mod gateway;
+mod image;
 mod kv;
 mod leaderless;
 mod lease;

@@ -68,7 +68,7 @@ impl Keys {
 fn files_in(name: &str, below: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(below).into_iter().flatten().flatten().map(|entry| entry.path());
     let (dirs, mut files): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
-    files.retain(|path| below.ends_with(name) && path.file_stem().unwrap() != "still");
+    files.retain(|path| below.ends_with(name) && path.file_stem().unwrap() != "image");
     files.extend(dirs.iter().flat_map(|dir| files_in(name, dir)));
     files
 }
@@ -146,29 +146,29 @@ async fn a_small_value_that_rots_between_two_reads_is_not_answered() {
     keys.assert_whole(&member).await;
 }
 
-/// With the still the next process would die of it, too.
+/// With the image the next process would die of it, too.
 #[tokio::test]
-async fn a_still_serves_after_a_kill_and_goes_with_a_value_that_rots() {
+async fn an_image_serves_after_a_kill_and_is_deleted_with_a_corrupt_blob_file() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100));
     let mut member = started(dir.path(), &["--hot-bytes=64KiB".to_owned()]).await;
     for _ in 0..20 {
         keys.write(&member, 100).await;
     }
-    let still = member.data.join("member/state/records/still");
+    let image = member.data.join("member/state/records/image");
     until("it is crowded", || async { member.log().contains(CROWDED) }).await;
-    until("there is a still", || async { still.exists() }).await;
+    until("there is an image", || async { image.exists() }).await;
     keys.write(&member, 100).await;
     member.kill();
     member.restart();
     member.ready().await;
-    assert!(member.log().contains(r#""is_still":true"#), "{}", member.log());
+    assert!(member.log().contains(r#""from_image":true"#), "{}", member.log());
     keys.assert_whole(&member).await;
 
-    until("there is another", || async { still.exists() }).await;
+    assert!(image.exists());
     let (key, path, at) = oldest_in("records", &member).unwrap();
     flip(&path, at);
     keys.read_to_the_end(&mut member, &key).await;
-    assert!(!still.exists());
+    assert!(!image.exists());
     member.restart();
     member.ready().await;
     keys.assert_whole(&member).await;

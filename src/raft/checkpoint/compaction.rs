@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{INTERVAL, Inner, Writer, held_bytes_max, write_out};
+use super::{INTERVAL, Inner, REMOVALS_KEY, Writer, held_bytes_max, write_out};
 use crate::storage::engine;
 
 /// Keys visited by one slice of compaction; bounds the time the state is locked.
@@ -84,13 +84,17 @@ impl Writer {
 
     /// Takes out of the engine what compaction dropped. If the member is to end, the next start goes on with it.
     pub(super) fn remove_dropped(&mut self, inner: &Inner) -> Result<(), engine::Error> {
-        let Some(engine) = self.engine.as_deref_mut().filter(|_| !self.dropped.is_empty()) else { return Ok(()) };
+        if self.engine.is_none() || self.dropped.is_empty() {
+            return Ok(());
+        }
         // The oldest last, which go first; in order, so that neighbours are written once.
         self.dropped.sort_unstable_by_key(|(revision, _)| std::cmp::Reverse(*revision));
         let mean_bytes = self.dropped_bytes / self.dropped.len() as u64;
         let bytes_at_once = DROPPED_BYTES_AT_ONCE.min(held_bytes_max());
         let at_once = (bytes_at_once / mean_bytes.max(1)).clamp(1, DROPPED_AT_ONCE as u64) as usize;
         while !self.dropped.is_empty() && !inner.requests.lock().close {
+            self.maintain_image(inner);
+            let engine = self.engine.as_deref_mut().ok_or(engine::Error::Failed)?;
             let left = self.dropped.len().saturating_sub(at_once);
             for &dropped in self.dropped[left..].iter().rev() {
                 if self.pages.bytes() >= DROPPED_PAGES_BYTES {
@@ -100,15 +104,15 @@ impl Writer {
                 }
                 self.pages.remove(engine, &mut self.batch, dropped)?;
             }
+            self.batch.put(&engine::meta_key(REMOVALS_KEY), &(self.removals + 1).to_le_bytes());
             write_out(engine, &mut self.pages, &mut self.batch)?;
             engine.flush()?;
+            self.removals += 1;
             self.dropped.truncate(left);
             self.dropped_bytes = mean_bytes * left as u64;
             engine.relieve(bytes_at_once)?;
         }
-        if !self.dropped.is_empty() {
-            return Ok(());
-        }
+        let Some(engine) = self.engine.as_deref_mut().filter(|_| self.dropped.is_empty()) else { return Ok(()) };
         engine.tidy()?;
         inner.size_on_disk.store(engine.size_on_disk()?, Ordering::Relaxed);
         Ok(())

@@ -1,13 +1,13 @@
 //! Takes records from the heap and puts them into volumes. Part of a round, and done while the engine is opened.
 
-use super::Writer;
+use super::{Inner, Writer};
 use crate::raft::shelving::{self, heap_bytes, volume_bytes};
 use crate::state::Volume;
 
 impl Writer {
     /// Takes records from the heap that the engine holds durably, and what is left out of volumes that are mostly garbage.
-    pub(super) fn put_away(&mut self, durable: i64) {
-        let store = &self.replica.store;
+    pub(super) fn put_away(&mut self, inner: &Inner, durable: i64) {
+        let store = self.replica.store.clone();
         let is_due = |volume: &mut Volume| {
             store.history_heap_bytes() >= heap_bytes() + volume_bytes() || volume.last() < store.compact_revision()
         };
@@ -15,6 +15,8 @@ impl Writer {
             store.settle(volume, self.replacements);
         }
         loop {
+            // Garbage collection frees no disk space while the image retains the old files.
+            self.maintain_image(inner);
             let replacements = store.replacements();
             // Without a disk all history stays on the heap, as small as it can be.
             let shelf = self.shelf.as_ref().filter(|_| self.waiting.is_empty());

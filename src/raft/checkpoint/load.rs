@@ -50,7 +50,7 @@ pub fn load(engine: &dyn Engine, shelf: Option<&Arc<Shelf>>) -> io::Result<Optio
     }
     loading.add()?;
     loading.close()?;
-    Ok(Some(LoadedState { store: loading.restore.finish(), applied_state }))
+    Ok(Some(LoadedState { store: loading.restore.finish()?, applied_state }))
 }
 
 /// Reads the engine here, while another thread makes a state of it.
@@ -234,7 +234,7 @@ impl Loading<'_> {
     fn close(&mut self) -> io::Result<()> {
         let Some(open) = self.open.take() else { return Ok(()) };
         if let Some((volume, items)) = open.volume.as_ref().and_then(|volume| Some((volume, open.items(volume)?)))
-            && self.restore.push_volume(volume, &items)
+            && self.restore.push_volume(volume, &items)?
         {
             return Ok(());
         }

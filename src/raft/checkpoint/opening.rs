@@ -6,9 +6,11 @@ use std::sync::mpsc::sync_channel;
 use std::thread;
 use std::time::Duration;
 
-use super::{APPLIED_STATE_KEY, INTERVAL, Inner, Reopen, Writer};
+use super::{APPLIED_STATE_KEY, INTERVAL, Inner, META_KEY, Reopen, Writer, read_removals};
 use crate::mutants::{Mutant, planted};
 use crate::raft::applied_state::AppliedState;
+use crate::raft::types::LogId;
+use crate::state::Meta;
 use crate::storage::engine::{self, Engine};
 
 /// How often it is looked what there is to do while the engine is being opened.
@@ -34,15 +36,49 @@ impl Writer {
         let engine = self.open_apart(inner, reopen)?;
         let applied_state = engine.get(&engine::meta_key(APPLIED_STATE_KEY))?;
         let applied_state = applied_state.and_then(|bytes| AppliedState::decode(&bytes).ok());
-        let index = applied_state.map(|applied_state| applied_state.log_id.map_or(0, |id| id.index));
-        // It was taken on trust where a state awoke.
+        let log_id = applied_state.map(|applied_state| applied_state.log_id);
+        let index = log_id.map(|id| id.map_or(0, |id| id.index));
+        // A start from an index image has not looked at the engine.
         if index.is_none_or(|index| index < inner.index.load(Ordering::Acquire)) {
             inner.index.store(0, Ordering::Release);
             inner.revision.store(0, Ordering::Release);
             (self.written, self.rebuild) = (0, true);
         }
-        self.catch_up(inner, &*engine, index.unwrap_or(0))?;
-        self.engine = Some(engine);
+        let removals = read_removals(&*engine)?;
+        if removals < self.removals && !self.rebuild {
+            tracing::info!("the checkpoint may hold compacted versions that the index image lacks; rebuilding it");
+            self.rebuild = true;
+        }
+        self.removals = self.removals.max(removals);
+        if let Some(log_id) = log_id.flatten() {
+            self.catch_up(inner, &*engine, log_id)?;
+        }
+        (self.engine, self.ahead_max) = (Some(engine), None);
+        Ok(())
+    }
+
+    /// Continues after `log_id` if the engine is ahead of the image from which the member started.
+    /// Writing those revisions again could restore a put whose deletion has been compacted. The
+    /// engine is rebuilt if its last entry is not one that the state has applied from this WAL.
+    fn catch_up(&mut self, inner: &Inner, engine: &dyn Engine, log_id: LogId) -> Result<(), engine::Error> {
+        let index = log_id.index;
+        let is_ahead = !self.rebuild && index > inner.index.load(Ordering::Acquire);
+        let Some(ahead_max) = self.ahead_max.filter(|_| is_ahead) else { return Ok(()) };
+        let applied = self.replica.applied_state.lock().log_id.map_or(0, |id| id.index);
+        // An image outlives a start, so `ahead_max` may be from a WAL that has diverged since.
+        let is_in_log = self.images.log.upgrade().is_some_and(|log| {
+            let entries = log.read(index, index + 1, 1);
+            entries.is_ok_and(|entries| entries.first().is_some_and(|entry| entry.term == log_id.leader_id.term))
+        });
+        let meta = engine.get(&engine::meta_key(META_KEY))?.and_then(|bytes| Meta::decode(&bytes).ok());
+        match meta.filter(|_| is_in_log && index <= ahead_max.min(applied)) {
+            Some(meta) => {
+                self.written = meta.revision;
+                inner.revision.store(meta.revision, Ordering::Release);
+                inner.index.store(index, Ordering::Release);
+            }
+            None => self.rebuild = true,
+        }
         Ok(())
     }
 
@@ -73,14 +109,14 @@ impl Writer {
                     self.opening = Some(opened);
                     return Err(engine::Error::Ending);
                 }
-                Err(_) => self.put_away(self.replica.store.revision()),
+                Err(_) => self.put_away(inner, self.replica.store.revision()),
             }
         }
     }
 
     /// Closes the engine and opens it again.
     pub(super) fn recount(&mut self, inner: &Inner) -> Result<u64, engine::Error> {
-        if self.is_outdated(inner) {
+        if self.rebuild || self.is_outdated(inner) {
             return Ok(0);
         }
         let Some(engine) = self.engine.as_deref_mut() else { return Ok(0) };
@@ -88,12 +124,8 @@ impl Writer {
         engine.flush()?;
         let bytes = engine.size_on_disk()?;
         drop(self.engine.take());
-        let was_rebuilt = std::mem::take(&mut self.rebuild);
-        let opened = self.open(inner);
-        let is_empty = self.rebuild;
-        self.rebuild |= was_rebuilt;
-        opened?;
-        if is_empty && !was_rebuilt {
+        self.open(inner)?;
+        if self.rebuild {
             let reason = "it was damaged, and is rebuilt".to_owned();
             return Err(engine::Error::Corrupt { path: "checkpoint".into(), reason });
         }

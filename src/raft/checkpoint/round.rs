@@ -6,7 +6,9 @@ use bytes::Bytes;
 
 use super::page::{self, DirtyPages};
 use super::rebuild::rebuild;
-use super::{APPLIED_STATE_KEY, CHUNK_BYTES, Inner, KEY_UNKNOWN, META_KEY, Writer, held_bytes_max, write_out};
+use super::{
+    APPLIED_STATE_KEY, CHUNK_BYTES, Inner, KEY_UNKNOWN, META_KEY, REMOVALS_KEY, Writer, held_bytes_max, write_out,
+};
 use crate::mutants::{Mutant, planted};
 use crate::raft::applied_state::AppliedState;
 use crate::raft::shelving::{self, Meanwhile, volume_bytes};
@@ -69,7 +71,7 @@ impl Writer {
         if *inner.compacted.borrow() < goal.meta.compact_revision && !self.awaits_hash(inner) {
             self.compact(inner, goal.meta.compact_revision);
         }
-        self.put_away(goal.meta.revision);
+        self.put_away(inner, goal.meta.revision);
         self.put_left_away(goal.meta.revision);
         self.remove_dropped(inner)
     }
@@ -99,15 +101,22 @@ impl Writer {
             None => self.write_files(goal)?,
         }
         if let Some(view) = &goal.base {
-            let Some(engine) = self.engine.as_deref_mut() else { return Err(engine::Error::Failed) };
-            let mut meanwhile = Meanwhile::new(&self.replica.store, self.shelf.as_deref(), self.replacements);
-            rebuild(engine, &mut self.batch, view, &mut |bytes| meanwhile.note(bytes, &mut self.waiting))?;
+            let mut engine = self.engine.take().ok_or(engine::Error::Failed)?;
+            let (store, shelf) = (self.replica.store.clone(), self.shelf.clone());
+            let mut meanwhile = Meanwhile::new(&store, shelf.as_deref(), self.replacements);
+            let mut batch = std::mem::take(&mut self.batch);
+            let rebuilt = rebuild(&mut *engine, &mut batch, view, &mut |bytes| {
+                meanwhile.note(bytes, &mut self.waiting);
+                self.maintain_image(inner);
+            });
+            (self.engine, self.batch) = (Some(engine), batch);
+            rebuilt?;
             self.written = goal.meta.revision;
             // These are not in the view.
             self.dropped.clear();
             self.dropped_bytes = 0;
         }
-        if !self.write_backlog(goal.meta.revision)? {
+        if !self.write_backlog(inner, goal.meta.revision)? {
             return Ok(None);
         }
         let Some(engine) = self.engine.as_deref_mut() else { return Err(engine::Error::Failed) };
@@ -116,9 +125,12 @@ impl Writer {
             self.batch.put(&engine::meta_key(APPLIED_STATE_KEY), &goal.applied_state.encode());
         }
         self.batch.put(&engine::meta_key(META_KEY), &goal.meta.encode());
+        let removals = self.removals + u64::from(goal.base.is_some());
+        self.batch.put(&engine::meta_key(REMOVALS_KEY), &removals.to_le_bytes());
         engine.write(&self.batch)?;
         let started = inner.clock.now();
         engine.flush()?;
+        self.removals = removals;
         (inner.observe_flush)(inner.clock.now() - started);
         if planted(Mutant::AppliedStateApart) {
             self.batch.clear();
@@ -131,11 +143,13 @@ impl Writer {
     }
 
     /// Writes the revisions that the engine lacks up to one; `false` when the state was replaced meanwhile.
-    fn write_backlog(&mut self, up_to: i64) -> Result<bool, engine::Error> {
-        let Some(engine) = self.engine.as_deref_mut() else { return Err(engine::Error::Failed) };
-        let (store, shelf) = (&self.replica.store, self.shelf.as_deref());
-        let mut meanwhile = Meanwhile::new(store, shelf, self.replacements);
+    fn write_backlog(&mut self, inner: &Inner, up_to: i64) -> Result<bool, engine::Error> {
+        let (store, shelf) = (self.replica.store.clone(), self.shelf.clone());
+        let shelf = shelf.as_deref();
+        let mut meanwhile = Meanwhile::new(&store, shelf, self.replacements);
         while self.written < up_to {
+            self.maintain_image(inner);
+            let engine = self.engine.as_deref_mut().ok_or(engine::Error::Failed)?;
             // While the engine was opened, for instance: there may be gigabytes of these.
             let is_put_away = store.has_put_away(self.written);
             let mut batches = store.backlog(self.written, CHUNK_REVISIONS, CHUNK_BYTES);

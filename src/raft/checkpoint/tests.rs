@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc::sync_channel;
 use std::{io, thread};
 
-mod stills;
+mod images;
 
 use super::compaction::{DROPPED_AT_ONCE, HASH_PATIENCE};
 use super::*;
@@ -14,7 +14,6 @@ use crate::metrics::Metrics;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::applied_state::{AppliedState, LoadedState};
 use crate::raft::batch::Batcher;
-use crate::raft::hibernation;
 use crate::raft::meter::Meter;
 use crate::raft::shelving;
 use crate::raft::types::log_id;
@@ -22,7 +21,7 @@ use crate::state::{Command, SharedBatch, Use};
 use crate::storage::engine::{Error, Visitor};
 use crate::storage::fs::{RealDisk, SimDisk};
 use crate::storage::memory::MemoryEngine;
-use crate::storage::shelf::Left;
+use crate::storage::shelf::Blob;
 use crate::storage::sled::{SledConfig, SledEngine};
 use crate::watch::{self, Hub};
 
@@ -388,71 +387,10 @@ fn what_a_later_compaction_passes_stays_in_the_engine_until_that_knows_of_it() {
     assert!(holds(&disk, &copy(store), 10), "the next round drops the rest");
 }
 
-/// No state was left then, so that a restart right behind a compaction read the whole checkpoint.
-#[test]
-fn a_state_is_left_in_the_middle_of_a_compaction_and_the_next_process_ends_that() {
-    let disk = Arc::default();
-    let replica = replica(Store::new(), applied_state(10));
-    let (inner, mut writer) = checkpoint(&replica, &disk, None);
-    for number in 0..60 {
-        put(&replica.store, &format!("key-{}", number % 10), if number % 2 == 0 { 100 } else { 5_000 });
-    }
-    // Tombstones, with sub revisions.
-    let all = pb::DeleteRangeRequest { key: "key-3".into(), range_end: "key-8".into(), ..Default::default() };
-    replica.store.apply(&Command::DeleteRange(all));
-    put(&replica.store, "last", 1);
-    writer.round(&inner).unwrap();
-    compact(&replica.store, replica.store.revision());
-    inner.requests.lock().close = true;
-    writer.round(&inner).unwrap();
-    assert!(!holds(&disk, &copy(&replica.store), 10), "the engine has more");
-    assert!(writer.hibernate(&inner, &|| true).unwrap());
-
-    let hibernation::Awake { loaded, followed, .. } = hibernation::awake(writer.shelf.as_ref().unwrap()).unwrap();
-    let hibernation::Followed { durable, dropped, .. } = followed;
-    assert_eq!(dropped, writer.dropped);
-    let (seat, clock) = ((writer.engine.take(), writer.reopen.take().unwrap()), Clock::system());
-    let Checkpoint(inner) =
-        Checkpoint::new(seat.0, seat.1, None, durable, clock, Box::new(|_| ())).with_dropped(dropped);
-    let mut writer = inner.writer(self::replica(loaded.store, loaded.applied_state)).unwrap();
-    assert!(inner.is_due(&writer, 0) && !writer.rebuild);
-    writer.round(&inner).unwrap();
-    assert!(holds(&disk, &copy(&replica.store), 10));
-}
-
 #[test]
 fn an_end_has_half_a_second_more_for_each_million_keys_beyond_two_and_twenty_at_most() {
     let millis = [0, 2, 3, 10, 42, 1_000].map(|millions| more_time_to_end(millions * 1_000_000).as_millis());
     assert_eq!(millis, [0, 0, 500, 4_000, 20_000, 20_000]);
-}
-
-/// Raft's state machine goes on for a moment when Raft has ended.
-#[test]
-fn a_state_that_is_left_and_its_applied_index_are_of_one_instant() {
-    let disk = Arc::default();
-    let replica = replica(Store::new(), applied_state(10));
-    let (inner, mut writer) = checkpoint(&replica, &disk, None);
-    (0..100).for_each(|number| put(&replica.store, &format!("key-{number}"), 100));
-    writer.round(&inner).unwrap();
-    let before = replica.store.revision();
-    let applying = Mutex::new(None);
-    let is_time_left = || {
-        applying.lock().get_or_insert_with(|| {
-            let replica = replica.clone();
-            let apply = std::thread::spawn(move || {
-                let mut applied = replica.applied_state.lock();
-                put(&replica.store, "late", 1);
-                *applied = applied_state(11);
-            });
-            std::thread::sleep(Duration::from_millis(20));
-            apply
-        });
-        true
-    };
-    assert!(writer.hibernate(&inner, &is_time_left).unwrap());
-    applying.into_inner().unwrap().join().unwrap();
-    let left = hibernation::awake(writer.shelf.as_ref().unwrap()).unwrap().loaded;
-    assert_eq!((left.applied_state.log_id, left.store.revision()), (applied_state(10).log_id, before));
 }
 
 #[test]
@@ -513,7 +451,7 @@ fn while_the_engine_is_opened_records_leave_the_heap_and_an_end_does_not_wait() 
         checkpoint.0.requests.lock().close = true;
         assert!(matches!(round.join().unwrap(), Err(Error::Ending)));
     });
-    assert!(writer.hibernate(&checkpoint.0, &|| true).unwrap(), "the state is left all the same");
+    assert!(writer.write_last_image(&checkpoint.0), "the state is left all the same");
     drop(release);
 }
 
@@ -529,7 +467,7 @@ fn while_much_that_is_older_is_written_the_newest_leaves_the_heap() {
             writer.round(&inner).unwrap();
         }
         (0..1000).for_each(|number| put(store, &format!("old-{number}"), 100));
-        writer.put_away(store.revision());
+        writer.put_away(&inner, store.revision());
         let goal = writer.goal();
         (0..1000).for_each(|number| put(store, &format!("new-{number}"), 100));
         let before = store.history_heap_bytes();
@@ -584,13 +522,14 @@ fn no_engine_is_made_of_a_state_that_the_disk_has_damaged() {
     let replica = replica(copy(&old), applied_state(10));
     let (inner, mut writer) = checkpoint(&replica, &disk, None);
     let shelf = writer.shelf.clone().unwrap();
-    let left = shelf.leave(b"records").unwrap();
-    let damaged = shelf.take(Left { crc: left.crc ^ 1, ..left }).unwrap();
+    let put = shelf.put(b"records").unwrap();
+    let blob = shelf.name_of(&put).unwrap();
+    let damaged = shelf.take(Blob { crc: blob.crc ^ 1, ..blob }, false).unwrap();
     assert!(!inner.turn(&mut writer, Vec::new()));
     assert!(inner.is_distrusted.load(Ordering::Acquire), "the member ends");
     // Not even when it does.
     drop(damaged);
-    assert!(!inner.turn(&mut writer, Vec::new()) && !writer.hibernate(&inner, &|| true).unwrap());
+    assert!(!inner.turn(&mut writer, Vec::new()) && !writer.write_last_image(&inner));
     assert!(load(&*disk.lock(), None).unwrap().is_none());
 }
 
@@ -733,7 +672,7 @@ fn many_long_records_are_written_once_and_go_when_they_are_compacted() {
     }
     // What has left the heap before it was written is not passed over.
     (0..20).for_each(|number| put(store, &format!("long-{number}"), 3100));
-    writer.put_away(store.revision());
+    writer.put_away(&checkpoint.0, store.revision());
     assert!(store.has_put_away(writer.written));
     (0..20).for_each(|number| put(store, &format!("long-{number}"), 3200));
     writer.round(&checkpoint.0).unwrap();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::page::DirtyPages;
-use super::{INTERVAL, Inner, KEY_UNKNOWN, Requests, Seat, Writer};
+use super::{INTERVAL, Inner, KEY_UNKNOWN, Requests, Seat, Writer, read_removals};
 use crate::blocking::tidy;
 use crate::raft::replica::Replica;
 use crate::storage::engine::{self, WriteBatch};
@@ -33,7 +33,9 @@ const FIRST_GIVE_BACK_INTERVALS: u32 = 2;
 impl Inner {
     /// What the thread works with; `None` when it was taken before.
     pub(super) fn writer(&self, replica: Arc<Replica>) -> Option<Writer> {
-        let Seat { engine, reopen, shelf, dropped, stills } = self.seat.lock().take()?;
+        let Seat { engine, reopen, shelf, backend, images } = self.seat.lock().take()?;
+        // An engine that fails here is opened again, and its counter is read then.
+        let removals = engine.as_deref().and_then(|engine| read_removals(engine).ok()).unwrap_or(backend.removals);
         let written = self.revision.load(Ordering::Acquire);
         let compacted = replica.store.compact_revision();
         Some(Writer {
@@ -44,8 +46,10 @@ impl Inner {
             shelf,
             written,
             rebuild: written == 0,
-            dropped,
-            stills,
+            dropped: backend.dropped,
+            removals,
+            ahead_max: backend.ahead_max,
+            images,
             waiting: VecDeque::new(),
             batch: WriteBatch::default(),
             pages: DirtyPages::default(),
@@ -75,9 +79,11 @@ impl Inner {
     pub(super) async fn run(&self, writer: &mut Writer) {
         let mut pause = RETRY_INTERVAL;
         loop {
+            writer.maintain_image(self);
             let (close, flushed) = self.wait(writer).await;
-            // A state that is left as it is needs no last round.
-            let is_left = close && (self.requests.lock().is_abandoned || flushed.is_empty() && self.hibernate(writer));
+            // An image makes the last round unnecessary.
+            let is_left =
+                close && (self.requests.lock().is_abandoned || flushed.is_empty() && writer.write_last_image(self));
             let done = is_left || self.turn(writer, flushed);
             if close {
                 self.compacted.send_replace(i64::MAX);
@@ -105,7 +111,8 @@ impl Inner {
             if left.is_zero() {
                 return;
             }
-            match self.disturbed(left) {
+            writer.maintain_image(self);
+            match self.disturbed(left.min(INTERVAL)) {
                 ControlFlow::Break(Disturbance::Close) => return,
                 ControlFlow::Break(Disturbance::Hurry) => {
                     writer.compact_alone(self);
@@ -215,7 +222,7 @@ impl Inner {
                     if !rung.await {
                         intervals += 1;
                         self.give_back(writer);
-                        writer.keep_still(self);
+                        writer.maintain_image(self);
                         if intervals == TIDY_INTERVALS {
                             tidy();
                         }

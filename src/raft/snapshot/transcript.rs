@@ -134,15 +134,16 @@ mod tests {
 
     use super::*;
     use crate::proto::etcdserverpb as pb;
+    use crate::raft::shelving::keep_on;
     use crate::raft::snapshot::{self, StateView};
     use crate::raft::types::log_id;
-    use crate::state::{Command, Packing, Store};
+    use crate::state::{Command, Store};
     use crate::storage::fs::RealDisk;
 
     /// What the state in a file holds, and how many records the file has.
     fn see(path: &Path) -> (Store, usize) {
         let records = SnapshotReader::open(path).unwrap().records().unwrap().count();
-        (snapshot::load(&RealDisk, path, Box::new(Packing::in_memory)).unwrap().store, records)
+        (snapshot::load(&RealDisk, path, keep_on(None)).unwrap().store, records)
     }
 
     #[test]
@@ -174,7 +175,7 @@ mod tests {
             assert_eq!(transcript.keys(), 2);
             transcript.write(&disk, &to).unwrap();
             assert!(reached.get() > file.used_bytes() / 2);
-            let whole = snapshot::restore(&file, meta.clone(), Box::new(Packing::in_memory)).unwrap();
+            let whole = snapshot::restore(&file, meta.clone(), keep_on(None)).unwrap();
             let state = StateView { applied_state: applied_state.clone(), meta, view: whole.view() };
             state.write(&disk, &by_state).unwrap();
             assert!(

@@ -12,7 +12,7 @@ use crate::raft::snapshot::{Snapshot, SnapshotFile, StateView};
 use crate::raft::types::{Entry, Membership, Payload, Proposal, SnapshotMeta, StoredMembership, log_id};
 use crate::state::{LeaseChange, Packing};
 use crate::storage::fs::{Faults, Open};
-use crate::storage::shelf::{Left, Shelf};
+use crate::storage::shelf::{Blob, Shelf};
 
 /// Bytes sent at a time: no divisor of a page.
 const PIECE_BYTES: usize = 777;
@@ -393,8 +393,9 @@ fn no_snapshot_is_made_of_records_that_the_disk_has_damaged() {
         let store = Store::new();
         store.apply(&put("k", "v"));
         let mut keep = |packing: Packing| {
-            let left = shelf.leave(packing.as_bytes()).unwrap();
-            let bytes = shelf.take(Left { crc: left.crc ^ flipped, ..left }).unwrap();
+            let put = shelf.put(packing.as_bytes()).unwrap();
+            let blob = shelf.name_of(&put).unwrap();
+            let bytes = shelf.take(Blob { crc: blob.crc ^ flipped, ..blob }, false).unwrap();
             Some(packing.at(bytes))
         };
         assert!(store.put_all_away(1 << 10, &mut keep));

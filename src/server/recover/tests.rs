@@ -8,13 +8,14 @@ use super::*;
 use crate::config::logging::logged;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::batch::Batcher;
+use crate::raft::image::{self as index_image, Backend};
 use crate::raft::log_store::vote_for_itself;
 use crate::raft::meter::Meter;
 use crate::raft::replica::Replica;
 use crate::raft::snapshot::StateView;
 use crate::raft::types::{MemberInfo, Membership, StoredMembership, log_id};
 use crate::raft::{Identity, Node, Options, Parts};
-use crate::state::{Command, HashKv};
+use crate::state::{Command, HashKv, Packing};
 use crate::storage::engine::{WriteBatch, meta_key};
 use crate::storage::fs::{self, Faults, Open};
 use crate::storage::log::LogEntry;
@@ -366,7 +367,7 @@ async fn a_checkpoint_is_not_set_aside_for_what_the_machine_lacks() {
     }
     assert!(checkpoint.flush().await);
     checkpoint.close().await;
-    RealDisk.remove(&dir.state().join(HIBERNATED)).unwrap();
+    RealDisk.remove(&dir.state().join(IMAGE)).unwrap();
 
     let data_dir = DataDir::open(Arc::new(RealDisk), dir.0.path(), None).unwrap();
     let disk = SimDisk::new();
@@ -380,27 +381,25 @@ async fn a_checkpoint_is_not_set_aside_for_what_the_machine_lacks() {
     assert_eq!(hash(&dir.open().unwrap().store), hash(&store));
 }
 
-/// What a process that ended in good order left for the next one.
-const HIBERNATED: &str = "records/hibernated";
+const IMAGE: &str = "records/image";
 
 #[tokio::test]
 async fn a_member_that_ended_in_good_order_goes_on_with_the_state_that_it_had() {
     let dir = member().await;
     let checkpoint = dir.state().join("checkpoint");
     for index in [OLD, OLD + 1] {
-        assert!(RealDisk.exists(&dir.state().join(HIBERNATED)).unwrap());
+        assert!(RealDisk.exists(&dir.state().join(IMAGE)).unwrap());
         // The state comes from nowhere else; and a checkpoint that is gone, or older, is made anew.
         RealDisk.rename(&checkpoint, &dir.0.path().join(format!("gone-{index}"))).unwrap();
         let opened = dir.open().unwrap();
         assert_eq!(opened.applied_state.log_id, applied_state(index).log_id);
         assert_eq!(hash(&opened.store), hash(&store_at(index)));
-        assert!(!RealDisk.exists(&dir.state().join(HIBERNATED)).unwrap(), "it serves once");
         append(&opened.log, index + 1..=index + 1);
         put(&opened.store, index + 1);
         // The checkpoint has none of it yet.
         run_checkpoint(opened, applied_state(index + 1)).close().await;
         write_checkpoint(dir.open().unwrap(), applied_state(index + 1)).await;
-        RealDisk.remove(&dir.state().join(HIBERNATED)).unwrap();
+        RealDisk.remove(&dir.state().join(IMAGE)).unwrap();
         let opened = dir.open().unwrap();
         assert_eq!(hash(&opened.store), hash(&store_at(index + 1)), "the checkpoint has it, too");
         assert_eq!(dir.names("records"), [""; 0], "nothing is left of what nobody took");
@@ -434,9 +433,15 @@ async fn damage_in_a_long_log_refuses_a_start_unless_the_checkpoint_has_the_entr
             let (engine, metrics) = (engine_options(&data_dir), Arc::new(Metrics::new(&Config::for_test())));
             let again = engine.clone();
             let reopen: Reopen = Box::new(move |may_renew| durable::reopen(&again, may_renew));
-            open_on(Arc::new(RealDisk), &mut data_dir, options, &metrics, reopen, |span, snapshot_index, shelf| {
-                open_checkpoint(engine, span, snapshot_index, shelf)
-            })
+            open_on(
+                Arc::new(RealDisk),
+                &mut data_dir,
+                true,
+                options,
+                &metrics,
+                reopen,
+                |span, snapshot_index, shelf| open_checkpoint(engine, span, snapshot_index, shelf),
+            )
         };
         let mut opened = open().unwrap();
         let log = opened.log.clone();
@@ -463,7 +468,7 @@ async fn a_state_that_is_ahead_of_log_and_checkpoint_is_not_gone_on_with() {
     let mut opened = dir.open().unwrap();
     opened.store = Arc::new(store_at(OLD + 2));
     run_checkpoint(opened, applied_state(OLD + 2)).close().await;
-    assert!(RealDisk.exists(&dir.state().join(HIBERNATED)).unwrap());
+    assert!(RealDisk.exists(&dir.state().join(IMAGE)).unwrap());
     let opened = dir.open().unwrap();
     assert_eq!(opened.applied_state.log_id, applied_state(OLD).log_id);
     assert_eq!(hash(&opened.store), hash(&store_at(OLD)));
@@ -472,10 +477,10 @@ async fn a_state_that_is_ahead_of_log_and_checkpoint_is_not_gone_on_with() {
 #[tokio::test]
 async fn a_state_that_was_not_left_whole_is_taken_from_the_checkpoint() {
     let dir = member().await;
-    let left = fs::read(&RealDisk, &dir.state().join(HIBERNATED)).unwrap();
+    let left = fs::read(&RealDisk, &dir.state().join(IMAGE)).unwrap();
     let volume = dir.names("records").into_iter().find(|name| name.parse::<u64>().is_ok()).unwrap();
     for damage in 0..4 {
-        let file = RealDisk.open(&dir.state().join(HIBERNATED), Open::Create).unwrap();
+        let file = RealDisk.open(&dir.state().join(IMAGE), Open::Create).unwrap();
         match damage {
             0 => file.write_at(0, &left[..left.len() / 2]).unwrap(),
             1 => file.write_at(0, &[&left[..20], &[left[20] ^ 1], &left[21..]].concat()).unwrap(),
@@ -494,33 +499,34 @@ async fn a_state_that_was_not_left_whole_is_taken_from_the_checkpoint() {
     }
 }
 
-const STILL: &str = "records/still";
-
-/// Leaves a still of a state, of which the first half lies in files; these stay while the answer does, as they would after a kill.
-fn leave_still(opened: &Opened, index: u64) -> Store {
+/// Writes an image of a state, half of which is in a blob file already.
+fn write_image(opened: &Opened, index: u64) {
     let (shelf, store) = (opened.checkpoint.shelf().unwrap(), store_at(index));
-    let packing = store.pack_after(0, store.revision() / 2, 1 << 20);
-    let bytes = shelf.put(packing.as_bytes()).unwrap();
-    store.settle(packing.at(bytes), 0);
-    let mut still = store.still();
-    assert!(still.gather(&store, std::iter::empty(), 1 << 20));
-    let left = hibernation::leave_still(&shelf, &still, &applied_state(index), &Followed::default(), &|| true);
-    assert!(left.unwrap().is_some());
-    store
+    let mut flush = |packing: Packing| shelf.put(packing.as_bytes()).map(|bytes| packing.at(bytes));
+    store.settle(flush(store.pack_after(0, store.revision() / 2, 1 << 20)).unwrap(), 0);
+    let mut image = store.image();
+    image.gather(&store, std::iter::empty(), 1 << 20, &mut flush).unwrap();
+    index_image::write(&shelf, &image, &applied_state(index), &Backend::default(), &|| true).unwrap();
 }
 
 #[tokio::test]
-async fn a_member_that_was_killed_goes_on_with_its_still_once() {
+async fn an_image_serves_every_start_even_if_the_snapshot_is_newer() {
     let dir = member().await;
-    let _files = leave_still(&dir.open().unwrap(), OLD - 3);
-    for index in [OLD - 3, OLD] {
+    write_image(&dir.open().unwrap(), OLD - 3);
+    for start in 0..3 {
         let opened = dir.open().unwrap();
-        assert_eq!(opened.applied_state.log_id, applied_state(index).log_id);
-        assert_eq!(hash(&opened.store), hash(&store_at(index)));
+        assert_eq!(opened.applied_state.log_id, applied_state(OLD - 3).log_id);
+        assert_eq!(hash(&opened.store), hash(&store_at(OLD - 3)));
+        if start == 1 {
+            let store = store_at(OLD);
+            let view = StateView { applied_state: applied_state(OLD), meta: store.meta(), view: store.view() };
+            opened.snapshots.save(&view).unwrap();
+            purge(&opened.log, OLD - 3);
+        }
     }
 }
 
-/// With a still nobody saw that the log had lost its end, and the checkpoint came back in the place of what was written since.
+/// With an image nobody saw that the log had lost its end, and the checkpoint came back in the place of what was written since.
 #[tokio::test]
 async fn a_checkpoint_is_not_gone_on_with_where_the_log_has_gone_another_way() {
     let dir = member().await;
@@ -536,33 +542,27 @@ async fn a_checkpoint_is_not_gone_on_with_where_the_log_has_gone_another_way() {
 
 /// The others were removed behind the log's end, and came back with a checkpoint that was further.
 #[tokio::test]
-async fn the_last_member_of_a_cluster_does_not_go_on_with_a_still() {
+async fn the_last_member_of_a_cluster_does_not_start_from_an_image() {
     let dir = member().await;
-    let _files = leave_still(&dir.open().unwrap(), OLD - 3);
+    write_image(&dir.open().unwrap(), OLD - 3);
     let config = Config { data_dir: Some(dir.0.path().to_owned()), force_new_cluster: true, ..Config::for_test() };
     let opened = open(&config, None, &Arc::new(Metrics::new(&config)), &Clock::system()).unwrap();
     assert_eq!(opened.applied_state.log_id, applied_state(OLD).log_id);
 }
 
 #[tokio::test]
-async fn a_still_that_is_stale_or_damaged_is_not_gone_on_with() {
-    for case in ["purged", "overtaken", "ahead", "long log", "installed", "cut", "flipped", "file gone", "file cut"] {
+async fn an_invalid_or_corrupt_image_is_not_used() {
+    for case in ["purged", "ahead", "long log", "installed", "cut", "flipped", "file gone", "file cut"] {
         let dir = member().await;
         let opened = dir.open().unwrap();
-        let _files = leave_still(&opened, if case == "ahead" { OLD + 1 } else { OLD - 3 });
-        let (still, mut expected) = (dir.state().join(STILL), OLD);
+        write_image(&opened, if case == "ahead" { OLD + 1 } else { OLD - 3 });
+        let (image, mut expected) = (dir.state().join(IMAGE), OLD);
         let newest = dir.names("records").iter().filter_map(|name| name.parse::<u64>().ok()).max().unwrap();
         let volume = dir.state().join(format!("records/{newest}"));
-        let bytes = fs::read(&RealDisk, &still).unwrap();
+        let bytes = fs::read(&RealDisk, &image).unwrap();
         let open = |path: &Path| RealDisk.open(path, Open::Write).unwrap();
         match case {
             "purged" => purge(&opened.log, OLD - 2),
-            "overtaken" => {
-                let store = store_at(OLD);
-                let view = StateView { applied_state: applied_state(OLD), meta: store.meta(), view: store.view() };
-                opened.snapshots.save(&view).unwrap();
-                purge(&opened.log, OLD - 5);
-            }
             "long log" => {
                 let long = LogEntry { index: OLD + 1, term: 1, kind: BLANK, payload: vec![0; 5 << 20].into() };
                 opened.log.append(vec![long], Box::new(drop));
@@ -575,8 +575,8 @@ async fn a_still_that_is_stale_or_damaged_is_not_gone_on_with() {
                 opened.snapshots.install(&sent.meta, &sent.snapshot).unwrap();
                 expected = NEW;
             }
-            "cut" => open(&still).set_len(bytes.len() as u64 - 1).unwrap(),
-            "flipped" => open(&still).write_at(bytes.len() as u64 / 2, &[!bytes[bytes.len() / 2]]).unwrap(),
+            "cut" => open(&image).set_len(bytes.len() as u64 - 1).unwrap(),
+            "flipped" => open(&image).write_at(bytes.len() as u64 / 2, &[!bytes[bytes.len() / 2]]).unwrap(),
             "file gone" => RealDisk.remove(&volume).unwrap(),
             "file cut" => open(&volume).set_len(1).unwrap(),
             _ => {}
@@ -590,13 +590,12 @@ async fn a_still_that_is_stale_or_damaged_is_not_gone_on_with() {
 }
 
 #[test]
-fn after_a_power_cut_a_still_is_gone_on_with_if_its_files_are_whole() {
+fn after_a_power_cut_an_image_is_used_if_its_blob_files_are_intact() {
     for is_whole in [true, false] {
         let (disk, records) = (SimDisk::new(), Path::new("/data/member/state/records"));
         let opened = open_without_checkpoint(&disk).unwrap();
         append(&opened.log, 0..=OLD);
-        let files = leave_still(&opened, OLD);
-        disk.sync_dir(records).unwrap();
+        write_image(&opened, OLD);
         drop(opened);
         disk.crash(0.0, 1);
         if !is_whole {
@@ -605,7 +604,6 @@ fn after_a_power_cut_a_still_is_gone_on_with_if_its_files_are_whole() {
         let opened = open_without_checkpoint(&disk).unwrap();
         assert_eq!(opened.applied_state.log_id, applied_state(OLD).log_id.filter(|_| is_whole));
         assert_eq!(hash(&opened.store) == hash(&store_at(OLD)), is_whole);
-        drop(files);
     }
 }
 
@@ -616,7 +614,7 @@ fn open_without_checkpoint(disk: &SimDisk) -> Result<Opened, Error> {
     let reopen: Reopen = Box::new(|_| Err(engine::Error::NoRoom { path: "/data".into(), free: 0, needed: 1 }));
     let metrics = Arc::new(Metrics::new(&Config::for_test()));
     let options = LogOptions::in_memory(Clock::system());
-    let opened = open_on(disk, &mut data_dir, options, &metrics, reopen, |_, _, _| Ok((None, None)))?;
+    let opened = open_on(disk, &mut data_dir, true, options, &metrics, reopen, |_, _, _| Ok((None, None)))?;
     Ok(Opened { data_dir: Some(data_dir), ..opened })
 }
 
@@ -680,6 +678,7 @@ async fn a_damaged_snapshot_is_set_aside_when_the_rest_is_enough() {
     let checkpoint = dir.state().join("checkpoint");
     let gone = dir.0.path().join("gone");
     RealDisk.rename(&checkpoint, &gone).unwrap();
+    RealDisk.remove(&dir.state().join(IMAGE)).unwrap();
     let opened = dir.open().unwrap();
     assert_eq!((opened.applied_state.log_id, opened.recovered.last), (None, Some((OLD, 1))));
     drop(opened);

@@ -74,27 +74,28 @@ fn restored(store: &Store) -> Store {
 /// The same store in the next process, after this one has ended in good order.
 fn awoken(store: &Store) -> Store {
     assert!(store.put_all_away(200, &mut |packing| Some(packing.in_memory())));
-    of_still(&store.still())
+    from_image(&store.image())
 }
 
-/// The same after it was killed, when it had gone on behind a still.
+/// The same after it was killed, when it had gone on after an image.
 fn killed(store: &Store) -> Store {
-    let mut still = store.still();
+    let mut image = store.image();
     let waiting = Some(store.pack_after(0, store.revision() / 2, 100)).filter(|packing| !packing.is_empty());
     assert!(store.apply(&put("later", "")).0.response.is_ok());
-    assert!(still.gather(store, waiting.map(Packing::in_memory).iter(), 200));
-    of_still(&still)
+    let mut flush = |packing: Packing| Ok::<_, ()>(packing.in_memory());
+    image.gather(store, waiting.map(Packing::in_memory).iter(), 200, &mut flush).unwrap();
+    from_image(&image)
 }
 
-fn of_still(still: &Still) -> Store {
-    let found = still.volumes().iter().map(|volume| volume.block().unread().clone()).collect();
+fn from_image(image: &StoreImage) -> Store {
+    let found = image.volumes().iter().map(|volume| volume.block().unread().clone()).collect();
     let mut parts = std::collections::VecDeque::new();
-    let is_whole = still.write(still.meta().revision, &mut |part| {
+    let is_whole = image.write(image.meta().revision, &mut |part| {
         parts.push_back(part.to_vec());
         true
     });
     assert!(is_whole);
-    Store::awake(Meta::decode(&still.meta().encode()).unwrap(), found, &mut || parts.pop_front()).unwrap()
+    Store::from_image(Meta::decode(&image.meta().encode()).unwrap(), found, &mut || parts.pop_front()).unwrap()
 }
 
 /// `key=value@mod_revision` of each record, to compare with.

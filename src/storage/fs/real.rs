@@ -80,6 +80,11 @@ impl Disk for RealDisk {
         Ok(Arc::new(LongFile::new(file, pages)))
     }
 
+    fn create_new(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        let file = fs::OpenOptions::new().read(true).write(true).create_new(true).mode(FILE_MODE).open(path)?;
+        Ok(Arc::new(RealFile(file)))
+    }
+
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
         match fs::metadata(path) {
             Ok(metadata) => Ok(Some(if metadata.is_dir() { Kind::Dir } else { Kind::File })),

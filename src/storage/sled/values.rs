@@ -140,9 +140,12 @@ impl Values {
         let unused: Vec<u32> = match is_opening {
             false => self.shrunk.iter().copied().filter(|file| self.is_unused(*file)).collect(),
             true => {
-                let names = fs::read_dir(sled_dir.join(VALUES_DIR)).into_iter().flatten().flatten();
-                let found: Vec<u32> = names.filter_map(|name| name.file_name().to_str()?.parse().ok()).collect();
-                self.next = found.iter().copied().max().unwrap_or(0);
+                let found = list(sled_dir).unwrap_or_else(|error| {
+                    tracing::warn!(%error, "unused blob files of the checkpoint stay until it is opened again");
+                    Vec::new()
+                });
+                // The entries name every file in use, even if the listing failed.
+                self.next = found.iter().chain(self.files.keys()).copied().max().unwrap_or(0);
                 self.shrunk = self.files.keys().copied().collect();
                 found.into_iter().filter(|file| self.is_unused(*file)).collect()
             }
@@ -175,10 +178,34 @@ impl Values {
     }
 }
 
+/// The numbers of all files.
+fn list(sled_dir: &Path) -> Result<Vec<u32>, Error> {
+    let dir = sled_dir.join(VALUES_DIR);
+    let names = match fs::read_dir(&dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        names => names.and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(io("list", &dir))?,
+    };
+    Ok(names.iter().filter_map(|name| name.file_name().to_str()?.parse().ok()).collect())
+}
+
 /// A file's number, with the least and the greatest key whose entries may name it.
 type Sparse = (u32, Vec<u8>, Vec<u8>);
 
 /// Where a file is.
 pub fn path(sled_dir: &Path, file: u32) -> PathBuf {
     sled_dir.join(VALUES_DIR).join(file.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_listing_does_not_reuse_the_number_of_a_file_in_use() {
+        let (dir, mut values) = (tempfile::tempdir().unwrap(), Values::default());
+        values.count_in(b"key", &entry_of(&Stored { file: 7, at: 0, bytes: 1, crc: 0 }));
+        fs::write(dir.path().join(VALUES_DIR), "not a directory").unwrap();
+        values.remove_unused(dir.path(), true);
+        assert_eq!(values.begin(dir.path()).unwrap().0, 8);
+    }
 }

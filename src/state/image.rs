@@ -1,5 +1,6 @@
-//! A store that outlives its process: everything but the records is written in the form in which it is used, so that the next
-//! process reads neither them nor compares a key. What is written is a [`Still`], while the store itself may go on.
+//! The store's part of an index image: everything but the records, in the form in which it is
+//! used, so that loading it reads no record and compares no key. Called by `raft::image`, whose
+//! format number covers these bytes.
 //!
 //! ```text
 //! store := leases volume* history sizes index
@@ -22,8 +23,8 @@ use super::store::{Data, Sizes, Store};
 use super::volume::{Packing, Volume};
 use crate::proto::{Block, Record};
 
-/// A store as it was at one instant. While it lives the writer copies what it changes, as for a view.
-pub struct Still {
+/// A store at one instant. While it lives, the writer copies what it changes, as for a view.
+pub struct StoreImage {
     meta: Meta,
     /// The keys that are attached to leases, as they are written.
     attached: Vec<u8>,
@@ -32,44 +33,18 @@ pub struct Still {
     history: History,
     sizes: Sizes,
     index: KeyIndex,
-    replacements: u64,
     /// Where copies lie of records that the index has on the heap, by revision.
     copies: Vec<(Revision, Record)>,
 }
 
 impl Store {
-    /// Puts all records away that still lie on the heap, in volumes of about `volume_bytes`; `false` when `keep` gave none.
-    pub fn put_all_away(&self, volume_bytes: usize, keep: &mut dyn FnMut(Packing) -> Option<Volume>) -> bool {
-        let replacements = self.replacements();
-        let mut after = 0;
-        loop {
-            let packing = self.pack_after(after, i64::MAX, volume_bytes);
-            if packing.is_empty() {
-                break;
-            }
-            after = packing.last();
-            let Some(volume) = keep(packing) else { return false };
-            self.settle(volume, replacements);
-        }
-        for packing in self.pack_left(i64::MAX, volume_bytes) {
-            let Some(volume) = keep(packing) else { return false };
-            self.settle_left(volume, replacements);
-        }
-        true
-    }
-
-    /// The volumes in which all records lie.
-    pub fn volumes(&self) -> Vec<Volume> {
-        self.data.read().volumes.clone()
-    }
-
-    /// How many keys are attached to leases: [`Store::still`] copies them, and nothing else that takes long.
+    /// How many keys are attached to leases: [`Store::image`] copies them, and nothing else that takes long.
     pub fn attached_keys(&self) -> usize {
         self.leases.read().attached_keys()
     }
 
     /// The store as it is now. The caller sees to it that no command is applied during this call.
-    pub fn still(&self) -> Still {
+    pub fn image(&self) -> StoreImage {
         let meta = self.meta();
         let _no_writer = self.writer.lock();
         let mut attached = Vec::new();
@@ -81,20 +56,19 @@ impl Store {
         self.leases.read().write_to(&mut output);
         output.finish();
         let data = self.data.read();
-        Still {
+        StoreImage {
             meta,
             attached,
             volumes: data.volumes.clone(),
             history: data.history.without_batches(),
             sizes: data.sizes,
             index: data.index.clone(),
-            replacements: data.replacements,
             copies: Vec::new(),
         }
     }
 
     /// The store that was written; `None` when these are not the bytes of one. `found` are its volumes' bytes.
-    pub fn awake(meta: Meta, found: Vec<Bytes>, source: Source<'_>) -> Option<Self> {
+    pub fn from_image(meta: Meta, found: Vec<Bytes>, source: Source<'_>) -> Option<Self> {
         let blocks: Vec<Arc<Block>> = found.into_iter().map(Block::new).collect();
         let mut input = Input::new(source, &blocks);
         let leases = Leases::read_from(&meta.leases, &mut input)?;
@@ -119,31 +93,36 @@ impl Store {
     }
 }
 
-impl Still {
-    /// Copies the records that lie on the heap into volumes of its own, of about `volume_bytes`. Those of the oldest history lie in the
-    /// volumes that are `waiting` to be [settled](Store::settle) already. The store may have been written to since the still was taken, but
-    /// neither compacted physically nor put away; `false` when it was replaced.
-    pub fn gather<'a>(
+impl StoreImage {
+    /// Copies the records on the heap into volumes of about `volume_bytes`, which `flush` stores.
+    /// The oldest history is already in the volumes that are `waiting` to be
+    /// [settled](Store::settle). Since [`Store::image`], the store may have been written to, but
+    /// not compacted physically, flushed or replaced.
+    ///
+    /// # Errors
+    /// Those of `flush`.
+    pub fn gather<'a, E>(
         &mut self,
         store: &Store,
         waiting: impl Iterator<Item = &'a Volume>,
         volume_bytes: usize,
-    ) -> bool {
-        let mut waiting = waiting.cloned();
+        flush: &mut dyn FnMut(Packing) -> Result<Volume, E>,
+    ) -> Result<(), E> {
+        let mut waiting = waiting.cloned().map(Ok);
         let (mut after, up_to) = (0, self.meta.revision);
         loop {
             let packed = || Some(store.pack_after(after, up_to, volume_bytes)).filter(|packing| !packing.is_empty());
-            let Some(volume) = waiting.next().or_else(|| packed().map(Packing::in_memory)) else { break };
+            let Some(volume) = waiting.next().or_else(|| packed().map(&mut *flush)).transpose()? else { break };
             after = volume.last();
             self.history.settle(&volume);
             self.add(volume);
         }
         let is_left = |revision| self.copies.binary_search_by_key(&revision, |(copied, _)| *copied).is_err();
         for packing in pack_heap(&self.index, &is_left, volume_bytes) {
-            self.add(packing.in_memory());
+            self.add(flush(packing)?);
         }
         self.copies.sort_by_key(|(revision, _)| *revision);
-        store.replacements() == self.replacements
+        Ok(())
     }
 
     fn add(&mut self, volume: Volume) {
