@@ -19,6 +19,7 @@ mod head_timer;
 mod identify;
 pub mod inspect;
 mod leaderless;
+mod lineage;
 mod listen;
 mod load;
 pub mod migrate;
@@ -233,7 +234,9 @@ impl Error {
             self,
             Self::Log(log::Error::Damaged { .. })
                 | Self::DataDir(
-                    data_dir::Error::Refetching(_) | data_dir::Error::Encryption { source: cipher::Error::Damaged, .. }
+                    data_dir::Error::Refetching(_)
+                        | data_dir::Error::Unpaired(_)
+                        | data_dir::Error::Encryption { source: cipher::Error::Damaged, .. }
                 )
                 | Self::Recovery(_)
         )
@@ -351,12 +354,16 @@ impl Server {
         let clock = plumbing.clock.clone();
         let mut config = config;
         // Before anything is made for it: a first start that cannot be leaves no directory, and no certificates in it.
-        if !migrate::is_due(&config)? && !identify::check_first_start(&config)? && config.data_dir.is_some() {
+        let is_import_due = match migrate::is_due(&config) {
+            Err(error) if config.resync_from_peers && error.is_damage() => false,
+            is_due => is_due?,
+        };
+        if !is_import_due && !identify::check_first_start(&config)? && config.data_dir.is_some() {
             ports::check(&config)?;
         }
         // What is wrong there is wrong at once, and reading the data may take long.
         let transports = Transports::open(&config, &clock)?;
-        if config.data_dir.is_some() {
+        if is_import_due {
             let migrated = tokio::task::spawn_blocking(move || migrate::migrate(&config).map(|()| config));
             config = migrated.await.map_err(io::Error::other)??;
         }
@@ -367,6 +374,7 @@ impl Server {
         }
         let config = Arc::new(config);
         announce::starting(&config, is_initialized);
+        migrate::warn_of_unused_wal_disk(&config);
         let tokens = Tokens::open(&config, clock.clone())?;
         let metrics = Arc::new(Metrics::new(&config));
         set_limit(config.memory_limit_bytes);
@@ -381,6 +389,11 @@ impl Server {
             source: config.peer_source(),
             election_timeout: Duration::from_millis(config.election_timeout_ms),
         });
+        // Before anything is created: a member that its cluster turns away leaves no directory.
+        let first = match config.data_dir.is_some() && !is_initialized {
+            true => Some(identify::first_identity(&config, &dial).await?),
+            false => None,
+        };
         let opened = match (open().await.map_err(io::Error::other)?, &config.data_dir) {
             (Err(Error::StateLost { index, reason }), Some(dir)) => {
                 refetch::refetch(&config, dir, index, reason, &dial, &transports).await?;
@@ -403,7 +416,7 @@ impl Server {
             None => opened,
         };
         let identify::Identified { identity, initial_members } =
-            identify::identify(&config, &opened, plumbing.ids, &dial).await?;
+            identify::identify(&config, &opened, plumbing.ids, first, &dial).await?;
         announce::no_defragmentation(&config, &opened.store);
         let identity = Arc::new(identity);
         metrics.set_member_id(identity.member_id);

@@ -626,8 +626,8 @@ const OWN: &[Flag] = &[
         "migrate-from-etcd",
         "false",
         Kind::Bool(|d| &mut d.config.migrate_from_etcd),
-        "Where the data directory is an etcd member's, go on as that member, with all its data. etcd's files stay as they \
-         are. What etcdutl snapshot restore has made is taken without.",
+        "Where the data directory is an etcd member's, go on as that member, with all its data. etcd's data is kept, and \
+         the flag can stay set. What etcdutl snapshot restore has made is taken without.",
     ),
     Flag::own(
         "resync-from-peers",

@@ -9,6 +9,7 @@ use kelson::cipher::keepers::Keepers;
 use kelson::clock::Clock;
 use kelson::config::{LogOutput, Parsed};
 use kelson::rpc::access::token::Tokens;
+use kelson::storage::data_dir;
 use kelson::tls::Transports;
 use rustix::fs::{Access, access};
 
@@ -49,8 +50,13 @@ fn check(config: &Config) -> Result<(), String> {
     }
     Tokens::open(config, Clock::system()).map_err(|error| error.to_string())?;
     Keepers::read(&config.encryption).map_err(|error| error.to_string())?;
-    for (flag, path) in [("data-dir", &config.data_dir), ("wal-dir", &config.wal_dir)] {
+    // An existing member needs to write only inside `member/`.
+    let written = config.data_dir.as_ref().map(|dir| if has_data { dir.join("member") } else { dir.clone() });
+    for (flag, path) in [("data-dir", &written), ("wal-dir", &config.wal_dir)] {
         path.as_deref().map_or(Ok(()), |path| check_directory(flag, path))?;
+    }
+    if let Some(data_dir) = &config.data_dir {
+        data_dir::check_paths(data_dir, config.wal_dir.as_deref()).map_err(|error| error.to_string())?;
     }
     for output in &config.log.outputs {
         if let LogOutput::File(path) = output {

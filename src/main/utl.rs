@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use kelson::storage::data_dir::is_vacant;
 use kelson::storage::etcd_file::SnapshotReader;
 use kelson::storage::fs::RealDisk;
 
@@ -139,6 +140,7 @@ async fn show_status(given: Given) -> Result<(), ExitError> {
         return Err(ExitError::args("snapshot status requires exactly one argument"));
     };
     let file = String::from_utf8_lossy(file);
+    status::refuse_frozen(&file).map_err(ExitError::error)?;
     find(&file)?;
     check_format(&given)?;
     show(&given, &status::items(&RealDisk, Path::new(&*file)).map_err(ExitError::error)?)
@@ -147,6 +149,7 @@ async fn show_status(given: Given) -> Result<(), ExitError> {
 async fn hash_kv(given: Given) -> Result<(), ExitError> {
     check_format(&given)?;
     let file = String::from_utf8_lossy(&given.args[0]);
+    status::refuse_frozen(&file).map_err(ExitError::error)?;
     find(&file)?;
     show(&given, &hashkv::items(Arc::new(RealDisk), Path::new(&*file), given.int("rev")).map_err(ExitError::error)?)
 }
@@ -190,10 +193,11 @@ async fn restore_snapshot(given: Given) -> Result<(), ExitError> {
         "" => format!("{}.etcd", given.text("name")),
         directory => directory.to_owned(),
     };
-    if fs::read_dir(&directory).is_ok_and(|mut entries| entries.next().is_some()) {
+    if Path::new(&directory).is_dir() && !is_vacant(&RealDisk, Path::new(&directory)).unwrap_or(false) {
         return Err(ExitError::error(format!("data-dir \"{directory}\" not empty or could not be read")));
     }
     let file = String::from_utf8_lossy(file).into_owned();
+    status::refuse_frozen(&file).map_err(ExitError::error)?;
     fs::metadata(&file).map_err(|error| ExitError::error(format!("open {file}: {}", gos_words(&error))))?;
     let said = restore::FLAGS.iter().map(|flag| flag.name).filter(|name| {
         // Without a cluster etcd's is that of a member `default`, so that any other name is refused.

@@ -232,7 +232,7 @@ fn verify(disk: &dyn Disk, path: &Path) -> io::Result<SnapshotReader> {
 }
 
 /// How far the log is applied to a file, whose hash and records are not looked at.
-fn read_applied_state(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState> {
+pub(crate) fn read_applied_state(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState> {
     let reader = SnapshotReader::open_on(disk, path).map_err(io::Error::other)?;
     own_bucket(path, &reader).map(|(applied_state, _)| applied_state)
 }

@@ -5,8 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::Error;
 use super::recover::Opened;
 use crate::config::{ClusterState, Config, Url, ids};
@@ -30,36 +28,20 @@ pub struct Identified {
     pub initial_members: BTreeMap<u64, MemberInfo>,
 }
 
-/// The ids as they are kept, in hexadecimal, as etcd prints them.
-#[derive(Serialize, Deserialize)]
-struct Kept {
-    member_id: String,
-    cluster_id: String,
-}
-
 /// Writes the ids down, durably.
 ///
 /// # Errors
 /// The disk's.
 pub fn keep(data_dir: &DataDir, member_id: u64, cluster_id: u64) -> Result<(), Error> {
-    let kept = Kept { member_id: format!("{member_id:x}"), cluster_id: format!("{cluster_id:x}") };
-    let text = serde_json::to_vec_pretty(&kept).map_err(|error| Error::Recovery(error.to_string()))?;
-    Ok(data_dir.set_identity(&text)?)
+    Ok(data_dir.set_ids(member_id, cluster_id)?)
 }
 
 /// The ids of member and cluster that a directory holds, if it does.
 ///
 /// # Errors
-/// [`Error::Recovery`] when they cannot be read.
+/// [`Error::DataDir`] when they cannot be read.
 pub fn kept(data_dir: &DataDir) -> Result<Option<(u64, u64)>, Error> {
-    let Some(text) = data_dir.identity()? else { return Ok(None) };
-    let bad = |reason: String| {
-        let file = data_dir.root().join("member/identity");
-        Error::Recovery(format!("{}: {reason}; restore the file, or this member from a backup", file.display()))
-    };
-    let kept: Kept = serde_json::from_slice(&text).map_err(|error| bad(error.to_string()))?;
-    let id = |text: &str| u64::from_str_radix(text, 16).map_err(|error| bad(format!("{text}: {error}")));
-    Ok(Some((id(&kept.member_id)?, id(&kept.cluster_id)?)))
+    Ok(data_dir.ids()?)
 }
 
 /// Whether a member has been here before; if not, it must be one that may start for the first time, before anything is made
@@ -76,7 +58,7 @@ pub fn check_first_start(config: &Config) -> Result<bool, Error> {
 }
 
 /// Finds out who this member is, and sees to it that it stays so. `known` are its own id and its cluster's, where
-/// somebody else has kept them.
+/// somebody else has kept them. `first` is the result of [`first_identity`], if the caller has it.
 ///
 /// # Errors
 /// [`Error::Recovery`] when the member cannot join, was there before, or its data is another's.
@@ -84,6 +66,7 @@ pub async fn identify(
     config: &Config,
     opened: &Opened,
     known: Option<(u64, u64)>,
+    first: Option<Identity>,
     dial: &Arc<dyn Dial>,
 ) -> Result<Identified, Error> {
     let fresh = |identity| {
@@ -117,15 +100,26 @@ pub async fn identify(
             return Err(Error::Initial(config.initial_refusal.clone().unwrap_or_default()));
         }
         [] if opened.recovered.last.is_some() => Identity::new(config.member_id(), config.cluster_id()),
-        [] => match config.initial_cluster_state {
-            ClusterState::New => found(config, dial).await?,
-            ClusterState::Existing => join(config, dial).await?,
+        [] => match first {
+            Some(identity) => identity,
+            None => first_identity(config, dial).await?,
         },
     };
     if let Some(data_dir) = &opened.data_dir {
         keep(data_dir, identity.member_id, identity.cluster_id)?;
     }
     Ok(fresh(identity))
+}
+
+/// Decides the ids of a member without data, by asking the other members. Writes nothing.
+///
+/// # Errors
+/// [`Error::Recovery`] when the member cannot join, or has run before.
+pub async fn first_identity(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
+    match config.initial_cluster_state {
+        ClusterState::New => found(config, dial).await,
+        ClusterState::Existing => join(config, dial).await,
+    }
 }
 
 /// The members that `--initial-cluster` names.

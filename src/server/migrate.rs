@@ -8,9 +8,11 @@
 //! itself, in any order: those that have come to us speak only to each other, those that have not cannot either, and more than
 //! half of them have everything that was ever acknowledged.
 //!
-//! etcd's files are read and never written. Until the new member is whole, a start begins anew with them.
+//! etcd's files are never written. Until the new member is complete, a start begins again with them.
+//! Afterwards the data directory records them as imported and renames the database.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -24,8 +26,8 @@ use crate::raft::applied_state::AppliedState;
 use crate::raft::snapshot::StateView;
 use crate::raft::types::{self, LogId, MemberInfo, Membership, Payload, Proposal, StoredMembership, log_id};
 use crate::state::{Answers, Command, Store};
-use crate::storage::data_dir::{self, DataDir, ETCD_DB, ETCD_WAL};
-use crate::storage::etcd_file::{HashKv, Member, Meta, SnapshotReader};
+use crate::storage::data_dir::{self, Contents, DataDir, ETCD_DB, ETCD_WAL};
+use crate::storage::etcd_file::{Bucket, HashKv, Member, Meta, SnapshotReader};
 use crate::storage::etcd_wal::{self, ConfChange, Entry, Wal};
 use crate::storage::fs::{self, Disk, RealDisk};
 
@@ -34,9 +36,26 @@ mod request;
 /// Whether an etcd member is in the data directory, and none of ours.
 ///
 /// # Errors
-/// The disk's.
+/// The refusal of a directory that no member can start on; the disk's.
 pub fn is_due(config: &Config) -> Result<bool, Error> {
-    Ok(config.data_dir.as_ref().map_or(Ok(false), |dir| data_dir::holds_etcd(&RealDisk, dir))?)
+    let Some(data_dir) = &config.data_dir else { return Ok(false) };
+    Ok(data_dir::classify(&RealDisk, data_dir, config.wal_dir.as_deref())? == Contents::Etcd)
+}
+
+/// Warns if the operator gave `member/wal` a disk of its own, which kelson's WAL does not use.
+pub(super) fn warn_of_unused_wal_disk(config: &Config) {
+    let Some(data_dir) = config.data_dir.as_ref().filter(|_| config.wal_dir.is_none()) else { return };
+    let [wal, log, member] = [ETCD_WAL, "member/log", "member"].map(|name| data_dir.join(name));
+    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+    let is_apart = |path: &Path| path.is_symlink() || path.exists() && device(path) != device(&member);
+    if is_apart(&wal) && !is_apart(&log) {
+        tracing::warn!(
+            "member/wal is a link or a mount point, but kelson's WAL is in member/log: to use that disk, stop the \
+             member, move everything in {} into {wal}, and start with --wal-dir {wal}",
+            log.display(),
+            wal = wal.display()
+        );
+    }
 }
 
 /// Takes over the etcd member in the data directory, if there is one; blocks. One that runs, or could, is left alone unless
@@ -48,14 +67,11 @@ pub fn is_due(config: &Config) -> Result<bool, Error> {
 pub fn migrate(config: &Config) -> Result<(), Error> {
     let Some(data_dir) = &config.data_dir else { return Ok(()) };
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    if !data_dir::holds_etcd(&*disk, data_dir)? {
+    if !is_due(config)? {
         return Ok(());
     }
     let failed = |reason: String| Error::Migration { dir: data_dir.clone(), reason };
     let db = data_dir.join(ETCD_DB);
-    if let Some(reason) = find_unversioned(data_dir) {
-        return Err(Error::Recovery(reason));
-    }
     if !disk.exists(&db)? {
         return Err(failed(format!("{} is not there", db.display())));
     }
@@ -63,7 +79,8 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
     let Some(_lock) = disk.lock(&db)? else {
         return Err(Error::Recovery(format!("etcd is running on {}: stop it first", data_dir.display())));
     };
-    let found = Found::open(&*disk, data_dir, config.wal_dir.as_deref());
+    let wal_dir = etcd_wal_dir(&*disk, data_dir, config.wal_dir.as_deref())?;
+    let found = Found::open(&*disk, data_dir, &wal_dir);
     if !config.migrate_from_etcd && !found.as_ref().is_ok_and(Found::was_only_restored) {
         return Err(data_dir::Error::Etcd(data_dir.clone()).into());
     }
@@ -87,7 +104,7 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
     let behind = if was_only_restored { Behind::restored(behind.term) } else { behind };
     let uncommitted = behind.entries.len();
     restore::fill(&mut dir, disk, found.wal.member_id, &state, behind).map_err(failed)?;
-    dir.seal()?;
+    dir.end_import()?;
     tracing::info!(
         "local-member-id" = format!("{:x}", found.wal.member_id),
         members = state.applied_state.membership.nodes().count(),
@@ -98,7 +115,7 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
         "hash-of-database" = hash,
         "hash-revision" = revision,
         "compact-revision" = compact_revision,
-        "took over the data of an etcd member, whose files stay as they were; --migrate-from-etcd has no effect any more"
+        "took over the data of an etcd member, whose data is kept; --migrate-from-etcd has no effect any more"
     );
     Ok(())
 }
@@ -112,26 +129,25 @@ pub(super) fn expect_etcd(data_dir: &Path) -> Result<(), String> {
     if !data_dir.exists() {
         return Err(format!("there is no directory {shown}"));
     }
-    if !data_dir::holds_etcd(&RealDisk, data_dir).map_err(|error| error.to_string())? {
-        return Err(format!("{shown} is no data directory of a member"));
+    match data_dir::classify(&RealDisk, data_dir, None) {
+        Ok(Contents::Nothing) => Err(format!("{shown} is no data directory of a member")),
+        // Its WAL may be in a --wal-dir.
+        Ok(Contents::Etcd | Contents::Member) | Err(data_dir::Error::BareDatabase(_)) => Ok(()),
+        Err(error) => Err(error.to_string()),
     }
-    find_unversioned(data_dir).map_or(Ok(()), Err)
 }
 
-/// What to do about a directory of ours without the file that says so. A name of etcd's is there, which keeps etcd from starting.
-fn find_unversioned(data_dir: &Path) -> Option<String> {
-    let is_ours = data_dir.join("member/identity").exists() && !data_dir.join(ETCD_DB).exists();
-    // Its version is gone for as long as it is filled anew. Written by hand, that would make half a member pass for a whole one.
-    if is_ours && matches!(data_dir::is_restoring(&RealDisk, data_dir), Ok(true)) {
-        return Some(data_dir::Error::Restoring(data_dir.to_owned()).to_string());
+/// The directory of etcd's WAL: `--wal-dir` if that has one, else `member/wal`.
+fn etcd_wal_dir(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<PathBuf, data_dir::Error> {
+    let own = data_dir.join(ETCD_WAL);
+    let has_wal =
+        |dir: &&Path| disk.read_dir(dir).is_ok_and(|names| names.iter().any(|name| etcd_wal::is_segment(name)));
+    let Some(flagged) = wal_dir.filter(has_wal) else { return Ok(own) };
+    let restored = etcd_wal::tail(disk, &own).ok().filter(etcd_wal::Tail::is_only_restored);
+    match restored.is_some() && restored != etcd_wal::tail(disk, flagged).ok() {
+        true => Err(data_dir::Error::TwoWals { own, log_dir: flagged.to_owned() }),
+        false => Ok(flagged.to_owned()),
     }
-    is_ours.then(|| {
-        format!(
-            "{} is a kelson member's, and its file \"version\" is missing: copy that of another member, or write {} into it",
-            data_dir.display(),
-            data_dir::FORMAT
-        )
-    })
 }
 
 /// What an etcd member has.
@@ -153,7 +169,9 @@ pub(super) struct Look {
 
 /// Looks at an etcd member's data, which may be running, and changes nothing.
 pub(super) fn look(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Look, String> {
-    let found = Found::open(&RealDisk, data_dir, wal_dir)?;
+    let located =
+        data_dir::classify(&RealDisk, data_dir, wal_dir).and_then(|_| etcd_wal_dir(&RealDisk, data_dir, wal_dir));
+    let found = Found::open(&RealDisk, data_dir, &located.map_err(|error| error.to_string())?)?;
     let taken = Taken::read(&found)?;
     let Wal { member_id, cluster_id, after, ref entries, .. } = found.wal;
     let membership = StoredMembership::new(Some(taken.applied), taken.cluster.membership()?);
@@ -184,9 +202,8 @@ struct Found {
 }
 
 impl Found {
-    fn open(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, String> {
-        let wal_dir = wal_dir.map_or_else(|| data_dir.join(ETCD_WAL), Path::to_owned);
-        let found = Self::read(disk, data_dir.join(ETCD_DB), &wal_dir)?;
+    fn open(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<Self, String> {
+        let found = Self::read(disk, data_dir.join(ETCD_DB), wal_dir)?;
         let Wal { after, state, .. } = found.wal;
         if after == found.consistent_index {
             return Ok(found);
@@ -196,13 +213,23 @@ impl Found {
         if after > state.commit {
             return Err(format!("it ended while it received {}", sent.display()));
         }
-        Self::read(disk, sent, &wal_dir)
+        Self::read(disk, sent, wal_dir)
     }
 
     fn read(disk: &dyn Disk, db: PathBuf, wal_dir: &Path) -> Result<Self, String> {
         let file = SnapshotReader::open_on(disk, &db).map_err(|error| error.to_string())?;
         let meta = file.meta().map_err(|error| error.to_string())?;
         let wal = etcd_wal::read(disk, wal_dir, meta.consistent_index).map_err(|error| error.to_string())?;
+        // Only a restore puts keys into a database of term 1, and etcd leaves that term with its first entry.
+        let is_restored = meta.term == 1 && file.last_key(Bucket::Key).map_err(|error| error.to_string())?.is_some();
+        if is_restored && (wal.after != meta.consistent_index || !wal.entries.is_empty()) {
+            return Err(format!(
+                "{} was restored and etcd has applied nothing to it, but the WAL in {} has later entries. If that WAL \
+                 is from before the restore, do not start etcd on it: restore again, with an empty --wal-dir",
+                db.display(),
+                wal_dir.display()
+            ));
+        }
         let term = wal.term_before.unwrap_or(meta.term);
         let cluster = Cluster::read(disk, &file, &meta, fs::parent_of(&db), wal_dir)?;
         Ok(Self { db, file, consistent_index: meta.consistent_index, term, wal, cluster })
@@ -444,7 +471,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::storage::etcd_file::{Bucket, ConfState, SnapshotWriter};
+    use crate::storage::etcd_file::{ConfState, SnapshotWriter};
     use crate::storage::etcd_wal::{HardState, Snapshot};
 
     fn member(id: u64, url: &str, is_learner: bool) -> Member {

@@ -29,7 +29,7 @@ use crate::raft::image::Image;
 use crate::raft::log_store::LogStore;
 use crate::raft::snapshot::Snapshots;
 use crate::state::Store;
-use crate::storage::data_dir::{DataDir, ETCD_DB};
+use crate::storage::data_dir::DataDir;
 use crate::storage::durable;
 use crate::storage::engine::{self, Engine};
 use crate::storage::fs::{Disk, RealDisk, SimDisk, is_passing, of_log};
@@ -139,6 +139,7 @@ fn open_memory(
 fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) -> Result<Opened, Error> {
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
     let mut data_dir = data_dir.unlock(&config.encryption)?;
+    super::lineage::check(&data_dir)?;
     if data_dir.cipher().is_some_and(|cipher| cipher.current().is_some()) {
         warn_of_etcd(dir);
     }
@@ -169,9 +170,9 @@ fn open_shelf(disk: Arc<dyn Disk>, data_dir: &DataDir) -> io::Result<Shelf> {
 
 /// An etcd member that was taken over left its files, which are not ours to change.
 fn warn_of_etcd(dir: &Path) {
-    let left = dir.join(ETCD_DB);
-    if left.exists() {
-        tracing::warn!(file = %left.display(), "etcd's own files are here still, in clear: remove member/snap and the .wal files");
+    let left = dir.join("member/snap");
+    if left.read_dir().is_ok_and(|mut files| files.next().is_some()) {
+        tracing::warn!(file = %left.display(), "etcd's own files are here still, in clear: remove the files in member/snap and the .wal files");
     }
 }
 

@@ -26,11 +26,11 @@ use crate::raft::snapshot::{Content, Snapshots};
 use crate::raft::types::{Entry, LogId, MemberInfo, Membership, StoredMembership, log_id};
 use crate::state::meta::{AuthMeta, FORMAT, LeaseMeta, Meta, REVISION_MAX, RestoreError, UserMeta};
 use crate::state::{Revision, Store};
-use crate::storage::data_dir::{self, DataDir, LOST_AND_FOUND};
+use crate::storage::data_dir::{self, DataDir};
 use crate::storage::encrypted;
 use crate::storage::engine::RevisionKey;
 use crate::storage::etcd_file::{self, Bucket, SnapshotReader};
-use crate::storage::fs::{Disk, Kind, RealDisk};
+use crate::storage::fs::{Disk, RealDisk};
 use crate::storage::log::{self, INDEX_MAX, Log, LogOptions};
 
 /// The file to restore from, and how.
@@ -159,6 +159,7 @@ fn check_on<'a>(disk: &dyn Disk, config: &'a Config) -> Result<&'a PathBuf, Erro
     let Some(data_dir) = &config.data_dir else {
         return Err(Error::Config("a member in memory has no directory to restore into".to_owned()));
     };
+    data_dir::check_paths(data_dir, config.wal_dir.as_deref())?;
     refuse_occupied(disk, "--data-dir", data_dir)?;
     if let Some(wal_dir) = &config.wal_dir {
         refuse_occupied(disk, "--wal-dir", wal_dir)?;
@@ -173,6 +174,7 @@ fn restore_on(
     source: &Source,
     note: &dyn Fn(u64, u64),
 ) -> Result<Restored, Error> {
+    use data_dir::Error::{InUse, OrphanWal};
     let data_dir = check_on(&*disk, config)?;
     // Before the file is read, which may take long: nobody else is to fill these directories meanwhile.
     let is_made = data_dir::begin_restore(&*disk, data_dir)?;
@@ -184,7 +186,7 @@ fn restore_on(
             Ok(restored)
         }
         // What another process has open is not for this one to remove.
-        Err(error @ (Error::Incomplete { .. } | Error::DataDir(data_dir::Error::InUse { .. }))) => Err(error),
+        Err(error @ (Error::Incomplete { .. } | Error::DataDir(InUse { .. } | OrphanWal { .. }))) => Err(error),
         Err(error) => {
             data_dir::give_up_restore(&*disk, data_dir, config.wal_dir.as_deref(), is_made)?;
             Err(error)
@@ -233,15 +235,10 @@ fn make(
     Ok((dir, restored))
 }
 
-/// Refuses a directory in which there is anything but what a file system keeps in a new volume.
+/// Refuses the directory that `flag` names unless it is vacant; see [`data_dir::is_vacant`].
 pub(super) fn refuse_occupied(disk: &dyn Disk, flag: &'static str, dir: &Path) -> Result<(), Error> {
-    let at = |source| data_dir::Error::Io { what: "read", path: dir.to_owned(), source };
-    match disk.kind(dir).map_err(at)? {
-        None => Ok(()),
-        Some(Kind::File) => Err(data_dir::Error::NotADirectory(dir.to_owned()).into()),
-        Some(Kind::Dir) if disk.read_dir(dir).map_err(at)?.iter().all(|name| name == LOST_AND_FOUND) => Ok(()),
-        Some(Kind::Dir) => Err(Error::NotEmpty { flag, dir: dir.to_owned() }),
-    }
+    let is_vacant = if flag == "--wal-dir" { data_dir::is_vacant_for_wal } else { data_dir::is_vacant };
+    if is_vacant(disk, dir)? { Ok(()) } else { Err(Error::NotEmpty { flag, dir: dir.to_owned() }) }
 }
 
 /// The state in a snapshot file, which may be encrypted, and the log entry that it is said to end with.
@@ -257,6 +254,9 @@ fn with_file<T>(
     act: impl FnOnce(&SnapshotReader) -> Result<T, Error>,
 ) -> Result<T, Error> {
     let disk = encrypted::disk_for(&config.encryption).map_err(|error| Error::Config(error.to_string()))?;
+    if let Some(note) = data_dir::frozen_database_note(&RealDisk, &source.file) {
+        return Err(Error::Config(note));
+    }
     let is_absent = |error: &etcd_file::Error| match error {
         etcd_file::Error::Io { source, .. } => source.kind() == io::ErrorKind::NotFound,
         etcd_file::Error::Corrupt { .. } => false,

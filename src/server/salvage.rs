@@ -54,9 +54,10 @@ pub fn recover(config: &Config, from: &Path, from_wal_dir: Option<&Path>) -> Res
     if !DataDir::is_made(&*disk, from).map_err(text)? {
         return Err(format!("{} is no data directory of a kelson member", from.display()));
     }
-    let dir = DataDir::open_to_read(disk.clone(), from, from_wal_dir);
+    let dir = DataDir::open_to_salvage(disk.clone(), from, from_wal_dir);
     let dir = dir.and_then(|dir| dir.unlock_to_read(&config.encryption)).map_err(text)?;
     refuse_without_key(&dir)?;
+    super::lineage::check(&dir).map_err(text)?;
     let data_dir = config.data_dir.clone().unwrap_or_default();
     let is_made = data_dir::begin_restore(&*disk, &data_dir).map_err(text)?;
     let (state, recovered) = match read(config, &dir, &data_dir) {

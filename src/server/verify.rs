@@ -44,6 +44,7 @@ pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Re
     let dir = DataDir::open(std::sync::Arc::new(RealDisk), dir, wal_dir)
         .and_then(|dir| dir.unlock(&encryption.for_reading()));
     let dir = dir.map_err(|error| error.to_string())?;
+    super::lineage::check(&dir).map_err(|error| error.to_string())?;
     let mut findings = vec![Finding { what: "identity".to_owned(), found: identity(&dir) }];
     let (log, purged) = log(&dir);
     findings.push(Finding { what: "log".to_owned(), found: log });
@@ -141,8 +142,7 @@ mod tests {
         assert_eq!(look(empty), format!("{} is no data directory of a member", empty.display()));
         // What keeps etcd from starting in a directory of ours was taken for its data.
         std::fs::create_dir_all(empty.join("member/wal")).unwrap();
-        std::fs::write(empty.join("member/identity"), "{}").unwrap();
-        assert!(look(empty).contains("its file \"version\" is missing"), "{}", look(empty));
+        assert_eq!(look(empty), format!("{} is no data directory of a member", empty.display()));
         // `kelson migrate` fills it anew, and went on from half of that when the file was there.
         std::fs::write(empty.join("restoring"), "").unwrap();
         assert!(look(empty).contains("is not finished"), "{}", look(empty));

@@ -23,24 +23,27 @@ pub use self::members::encode as encode_members;
 use self::message::{CRC, ENTRY, METADATA, Metadata, Record, SNAPSHOT, STATE};
 pub use self::message::{ConfChange, ConfState, Entry, HardState, Snapshot};
 use self::segment::Segment;
+pub use self::tail::{Tail, tail};
 use super::etcd_file::{Error, io};
 use super::fs::{self, Disk};
 
 mod members;
 mod message;
 mod segment;
+mod tail;
 #[cfg(test)]
 mod tests;
 
 /// The name of a new log's only file.
 pub const FIRST_FILE: &str = "0000000000000000-0000000000000000.wal";
 /// A file that etcd takes for the last one of its log and cannot read.
-const GUARD_FILE: &str = "ffffffffffffffff-ffffffffffffffff.wal";
+pub const GUARD_FILE: &str = "ffffffffffffffff-ffffffffffffffff.wal";
 const GUARD_TEXT: &str = "\n\n\
     The data in this directory is kelson's, and this file keeps etcd from starting beside it with older data or none.\n\
     To go back to etcd with everything: `kelson snapshot export DIRECTORY --data-dir NEW_DIRECTORY`, then start etcd on\n\
     the new one.\n\
-    If there was an etcd here before, its files are as it left them: without this file it starts with what it had then.\n\n";
+    If there was an etcd here before, its data is kept: without this file it starts with what it had then. Leave the\n\
+    files in member/snap as they are, also an empty `db`.\n\n";
 
 /// Who a log belongs to, and what is in it.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -183,6 +186,11 @@ impl Reading<'_> {
         entries.push(Entry { data, ..entry });
         Ok(())
     }
+}
+
+/// Whether a name is that of a file of etcd's WAL. The guard file is none.
+pub fn is_segment(name: &str) -> bool {
+    parse_name(name).is_some()
 }
 
 /// Number and first index in a file's name; `None` if it is not one of etcd's.

@@ -119,7 +119,8 @@ pub trait Disk: Send + Sync + 'static {
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
     /// Makes every change of names directly in this directory durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// Takes an exclusive lock on a file, which is made if absent and keeps its content. `None` if another holds it.
+    /// Takes an exclusive lock on a directory, or on a file, which is made if absent and keeps its
+    /// content. `None` if another holds it.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>>;
 
     /// As [`Disk::lock`], for who only reads, where nothing may be written: on a file that is there, `NotFound` if it is not.

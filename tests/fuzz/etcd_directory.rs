@@ -118,7 +118,9 @@ impl Target for EtcdDirectory {
         let migrated = migrate::migrate(&config);
         assert_eq!(migrated.is_ok(), data_dir.join("version").exists());
         assert!(migrated.is_ok() || what != 0, "{migrated:?}");
-        for (dir, name, bytes) in [(snap, "db", database), (wal, FIRST_FILE, log)] {
+        let mut names = fs::read_dir(&snap).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let db = names.find(|name| name.ends_with(".snap.db")).unwrap_or_else(|| "db".to_owned());
+        for (dir, name, bytes) in [(snap, &*db, database), (wal, FIRST_FILE, log)] {
             assert!(fs::read(dir.join(name)).unwrap() == bytes, "etcd's files stay as they are");
         }
         fs::remove_dir_all(data_dir).unwrap();

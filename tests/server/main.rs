@@ -49,6 +49,7 @@ mod releases;
 mod requests;
 mod rot;
 mod round_trip;
+mod runbooks;
 mod snapshot;
 mod state;
 mod tls;

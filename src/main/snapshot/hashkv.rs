@@ -43,6 +43,7 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
         revision.parse().map_err(|_| CommandError::Usage(format!("--rev is a revision, not \"{revision}\"")))?;
     let format = given.value("write-out").unwrap_or("simple");
     output::write(format, &[]).map_err(CommandError::Usage)?;
+    super::status::refuse_frozen(file).map_err(CommandError::Failed)?;
     let disk = disk_for(&given.encryption()).map_err(CommandError::failed)?;
     output::write(format, &items(disk, Path::new(file), revision).map_err(CommandError::Failed)?)
         .map_err(CommandError::Usage)

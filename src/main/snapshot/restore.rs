@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use kelson::config::Parsed;
 use kelson::restore::{self, Restored, Source};
-use kelson::storage::fs::parent_of;
+use kelson::storage::data_dir::SCRATCH_PREFIX;
 use kelson::{Config, backup};
 
 use super::CommandError;
@@ -17,7 +17,7 @@ use crate::source::Progress;
 /// Before the flags.
 pub const HELP: &str =
     "Makes the data directory of a member of a new cluster from a snapshot file, kelson's or etcd's, with all
-keys, revisions, leases (their time begins anew) and alarms. The directory must be new or empty. Start the
+keys, revisions, leases (their time begins anew) and alarms. The directory must hold no member. Start the
 member on it with the same --name and --initial-* flags, if any were given here. For several members, restore
 each from the same file, with the same --initial-cluster and its own --name.
 
@@ -114,9 +114,11 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
         return Ok(describe(&restore(&config, &source)?));
     };
     restore::check(&config).map_err(CommandError::failed)?;
-    // Beside the new directory, where there has to be room for as much.
-    let beside = parent_of(config.data_dir.as_deref().unwrap_or(Path::new(".")));
-    let scratch = tempfile::Builder::new().prefix(".kelson-restore-").tempdir_in(beside);
+    // On the disk of the new directory, which must have room for as much anyway. Above a mount point
+    // the user may not be allowed to write.
+    let data_dir = config.data_dir.as_deref().unwrap_or(Path::new("."));
+    let beside = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+    let scratch = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(beside);
     let scratch =
         scratch.map_err(|error| CommandError::Failed(format!("cannot write in {}: {error}", beside.display())))?;
     source.file = scratch.path().join("snapshot.db");

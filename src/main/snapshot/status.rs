@@ -4,6 +4,7 @@ use std::path::Path;
 
 use kelson::config::number::byte_size;
 use kelson::proto::Fields;
+use kelson::storage::data_dir::frozen_database_note;
 use kelson::storage::encrypted::disk_for;
 use kelson::storage::engine::RevisionKey;
 use kelson::storage::etcd_file::{Bucket, Error, LiveKeys, SnapshotReader};
@@ -56,10 +57,19 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
     let file = given.file().map_err(CommandError::Usage)?;
     let format = given.value("write-out").unwrap_or("simple");
     output::write(format, &[]).map_err(CommandError::Usage)?;
+    refuse_frozen(file).map_err(CommandError::Failed)?;
     let disk = disk_for(&given.encryption()).map_err(CommandError::failed)?;
     let skips_hash = given.is_on("skip-hash-check").map_err(CommandError::Usage)?;
     let status = read(&*disk, Path::new(file), skips_hash).map_err(CommandError::failed)?;
     output::write(format, &status.items()).map_err(CommandError::Usage)
+}
+
+/// Refuses the `member/snap/db` of a kelson member, which does not hold the member's data.
+///
+/// # Errors
+/// The way to a current backup.
+pub fn refuse_frozen(file: &str) -> Result<(), String> {
+    frozen_database_note(&kelson::storage::fs::RealDisk, Path::new(file)).map_or(Ok(()), Err)
 }
 
 /// What is said of a file.

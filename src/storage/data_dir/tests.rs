@@ -1,7 +1,10 @@
 //! Opening a directory: new, cut off by a power loss, in use, or of somebody else.
 
+use std::time::Duration;
+
 use super::*;
 use crate::clock::Clock;
+use crate::config::Encryption;
 use crate::storage::fs::{Faults, RealDisk, SimDisk};
 use crate::storage::log::{Log, LogOptions};
 
@@ -20,6 +23,12 @@ fn put(disk: &SimDisk, path: &str, bytes: &[u8]) {
     disk.open(path, Open::Create).unwrap().write_at(0, bytes).unwrap();
 }
 
+/// Creates the WAL and seals the directory, as a first start does.
+fn found(dir: &mut DataDir) {
+    Log::open(dir.disk().clone(), dir.log_dir(), LogOptions::in_memory(Clock::system())).unwrap();
+    dir.seal().unwrap();
+}
+
 #[test]
 fn a_new_directory_is_private_durable_and_new_until_sealed() {
     let temporary = tempfile::tempdir().unwrap();
@@ -31,8 +40,10 @@ fn a_new_directory_is_private_durable_and_new_until_sealed() {
         let mode = rustix::fs::stat(made).unwrap().st_mode;
         assert_eq!(mode & 0o777, 0o700, "{}", made.display());
     }
-    dir.seal().unwrap();
-    assert_eq!(fs::read(&RealDisk, &path.join("version")).unwrap(), b"1\n");
+    found(&mut dir);
+    for version in ["version", "member/version"] {
+        assert_eq!(fs::read(&RealDisk, &path.join(version)).unwrap(), b"1\n");
+    }
     let refused = DataDir::open(Arc::new(RealDisk), &path, None).err().unwrap().to_string();
     assert!(refused.contains(&format!("{} is in use by another process (pid {})", path.display(), std::process::id())));
     drop(dir);
@@ -45,7 +56,7 @@ fn a_lock_that_this_process_lets_go_a_moment_later_is_waited_for() {
     let dir = DataDir::open(Arc::new(RealDisk), temporary.path(), None).unwrap();
     std::thread::scope(|scope| {
         let again = scope.spawn(|| DataDir::open(Arc::new(RealDisk), temporary.path(), None).map(drop));
-        std::thread::sleep(2 * OWN_LOCK_PAUSE);
+        std::thread::sleep(Duration::from_millis(100));
         drop(dir);
         again.join().unwrap().unwrap();
     });
@@ -53,7 +64,7 @@ fn a_lock_that_this_process_lets_go_a_moment_later_is_waited_for() {
 
 #[test]
 fn a_power_cut_while_it_is_made_leaves_one_that_opens() {
-    for boundary in 0..60 {
+    for boundary in 0..200 {
         for keep in [0.0, 0.5, 1.0] {
             let disk = SimDisk::new();
             disk.set_faults(Faults { power_off_after: Some(boundary), ..Faults::default() });
@@ -92,11 +103,11 @@ fn a_second_process_is_refused_for_the_log_directory_too() {
 
 #[test]
 fn an_etcd_directory_is_refused_with_the_way_out() {
-    for inside in ["/data/member/snap/db", "/data/member/wal/0.wal"] {
+    for inside in ["/data/member/snap/db".to_owned(), format!("/data/member/wal/{}", etcd_wal::FIRST_FILE)] {
         let disk = SimDisk::new();
-        put(&disk, inside, b"etcd");
+        put(&disk, &inside, b"etcd");
         let refused = refusal(&disk, None);
-        assert!(refused.contains("etcdctl snapshot save") && refused.contains("kelson snapshot restore"), "{refused}");
+        assert!(refused.contains("kelson snapshot restore"), "{refused}");
         assert!(!disk.exists(Path::new("/data/lock")).unwrap(), "nothing is written there");
     }
 }
@@ -104,11 +115,15 @@ fn an_etcd_directory_is_refused_with_the_way_out() {
 #[test]
 fn a_newer_or_unreadable_version_is_refused() {
     let disk = SimDisk::new();
-    put(&disk, "/data/version", b"2\n");
-    assert!(refusal(&disk, None).starts_with("/data has format 2, this version reads up to 1"));
+    found(&mut open(&disk));
+    for version in ["/data/version", "/data/member/version"] {
+        put(&disk, version, b"2\n");
+        assert!(refusal(&disk, None).starts_with("/data has format 2, this version reads up to 1"));
+        put(&disk, version, b"1\n");
+    }
     for bad in [&b""[..], b"0", b"one", b"\xff"] {
-        put(&disk, "/data/version", bad);
-        assert!(refusal(&disk, None).starts_with("/data/version does not hold a format number"));
+        put(&disk, "/data/member/version", bad);
+        assert!(refusal(&disk, None).starts_with("/data/member/version does not hold a format number"));
     }
 }
 
@@ -118,9 +133,8 @@ fn what_is_no_directory_or_cannot_be_written_is_named() {
     put(&disk, "/data", b"x");
     assert!(refusal(&disk, None).starts_with("/data is not a directory"));
     let disk = SimDisk::new();
-    drop(open(&disk));
     disk.set_faults(Faults { read_only: true, ..Faults::default() });
-    assert!(refusal(&disk, None).contains("/data/lock cannot be written"));
+    assert!(refusal(&disk, None).contains("/data/member cannot be written"));
     let temporary = tempfile::tempdir().unwrap();
     let file = temporary.path().join("file");
     RealDisk.open(&file, Open::Create).unwrap();
@@ -137,13 +151,19 @@ fn of_the_list_of_data_keys_either_copy_is_enough_and_the_other_is_made_anew() {
     std::fs::write(&key_file, "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n").unwrap();
     let encryption = Encryption { key_file: Some(key_file), ..Encryption::default() };
     let disk = SimDisk::new();
+    found(&mut open(&disk));
     let unlock = |fail_read_after| {
         let dir = open(&disk);
         disk.set_faults(Faults { fail_read_after, ..Faults::default() });
-        dir.unlock(&encryption).unwrap().cipher().unwrap().current_id()
+        let mut dir = dir.unlock(&encryption).unwrap();
+        dir.seal().unwrap();
+        dir.cipher().unwrap().current_id()
     };
+    let before = files(&disk);
+    drop(open(&disk).unlock(&encryption).unwrap());
+    assert_eq!(files(&disk), before, "a new key is written only when the start is certain");
     let id = unlock(None);
-    let copies = KEY_FILES.map(|name| Path::new("/data").join(name));
+    let copies = ["keys", "keys.copy"].map(|name| Path::new("/data/member").join(name));
     for damaged in &copies {
         disk.flip_bit(damaged, 20, 0).unwrap();
         assert_eq!(unlock(None), id);
@@ -157,7 +177,7 @@ fn of_the_list_of_data_keys_either_copy_is_enough_and_the_other_is_made_anew() {
 fn a_sealed_member_without_its_log_directory_is_refused() {
     let disk = SimDisk::new();
     let mut dir = DataDir::open(Arc::new(disk.clone()), Path::new("/data"), Some(Path::new("/wal"))).unwrap();
-    dir.seal().unwrap();
+    found(&mut dir);
     drop(dir);
     assert!(refusal(&disk, Some("/mistyped")).contains("log should be in /mistyped"));
     assert!(!disk.exists(Path::new("/mistyped")).unwrap());
@@ -185,4 +205,151 @@ fn a_restore_does_not_take_what_is_called_as_its_own_new_directory() {
     assert!(refused.contains("/data.new is in the way"), "{refused}");
     assert_eq!(disk.kind(Path::new("/data")).unwrap(), None);
     assert!(disk.exists(Path::new("/data.new/member")).unwrap());
+}
+
+/// Every name on the disk, with the content of each file.
+fn files(disk: &SimDisk) -> Vec<(PathBuf, Option<u32>)> {
+    let (mut found, mut dirs) = (Vec::new(), vec![PathBuf::from("/")]);
+    while let Some(dir) = dirs.pop() {
+        for path in disk.read_dir(&dir).unwrap().iter().map(|name| dir.join(name)) {
+            let is_dir = disk.kind(&path).unwrap() == Some(Kind::Dir);
+            found.push((path.clone(), (!is_dir).then(|| crc32c::crc32c(&fs::read(disk, &path).unwrap()))));
+            dirs.extend(is_dir.then_some(path));
+        }
+    }
+    found
+}
+
+const DATABASE: &[u8] = include_bytes!("../../../tests/fixtures/etcd-3.7.3.snapshot");
+const SNAPSHOT: &str = "/data/member/state/snapshot/0000000000000001.db";
+
+fn put_durably(disk: &SimDisk, path: &str, bytes: &[u8]) {
+    disk.create_dir_all(fs::parent_of(Path::new(path))).unwrap();
+    fs::replace(disk, Path::new(path), bytes).unwrap();
+}
+
+/// An etcd member whose WAL is in `/wal` and has a snapshot at entry 1.
+fn etcd_member() -> SimDisk {
+    let disk = SimDisk::new();
+    let state = etcd_wal::HardState { term: 2, vote: 1, commit: 1 };
+    let snapshot = etcd_wal::Snapshot { index: Some(1), term: Some(1), conf_state: None };
+    put_durably(&disk, &format!("/wal/{}", etcd_wal::FIRST_FILE), &etcd_wal::encode(1, 7, &[], state, &snapshot));
+    put_durably(&disk, "/data/member/snap/db", DATABASE);
+    disk
+}
+
+/// The same after an earlier release has imported it and its `member/` was moved.
+fn legacy_member() -> SimDisk {
+    let disk = etcd_member();
+    Log::open(Arc::new(disk.clone()), Path::new("/wal"), LogOptions::in_memory(Clock::system())).unwrap();
+    put_durably(&disk, "/data/member/identity", br#"{"member_id": "1", "cluster_id": "7"}"#);
+    put_durably(&disk, SNAPSHOT, b"state");
+    disk
+}
+
+fn start(disk: &SimDisk) -> Result<DataDir, Error> {
+    let mut dir = DataDir::open(Arc::new(disk.clone()), Path::new("/data"), Some(Path::new("/wal")))?;
+    assert!(!dir.is_new());
+    dir.seal().map(|()| dir)
+}
+
+/// Checks that the member is complete in the current layout, and that etcd's database is kept.
+fn expect_current_layout(disk: &SimDisk) {
+    let dir = start(disk).unwrap();
+    assert_eq!(dir.ids().unwrap(), Some((1, 7)));
+    assert!(dir.unrecorded_etcd().unwrap().is_none());
+    let read = |path: &str| fs::read(disk, Path::new(path)).unwrap();
+    assert_eq!((read(SNAPSHOT), read("/data/member/version")), (b"state".to_vec(), b"1\n".to_vec()));
+    assert!(read("/data/member/snap/0000000000000001.snap.db") == DATABASE && read("/data/member/snap/db").is_empty());
+    assert!(disk.read_dir(Path::new("/wal")).unwrap().iter().any(|name| name.starts_with("wal-of-")));
+}
+
+/// Cuts the power at every write boundary of `work`, and checks the disk after each cut.
+fn cut_everywhere(make: fn() -> SimDisk, work: fn(&SimDisk) -> Result<(), Error>, check: fn(&SimDisk)) {
+    for keep in [0.0, 0.5, 1.0] {
+        for boundary in 0.. {
+            let disk = make();
+            disk.set_faults(Faults { power_off_after: Some(boundary), ..Faults::default() });
+            let is_done = work(&disk).is_ok() && disk.sync_dir(Path::new("/")).is_ok();
+            disk.crash(keep, boundary);
+            check(&disk);
+            if is_done {
+                assert!(boundary > 20);
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn an_earlier_layout_is_brought_forward_through_any_power_cut() {
+    cut_everywhere(legacy_member, |disk| start(disk).map(drop), expect_current_layout);
+}
+
+#[test]
+fn an_import_is_complete_or_starts_again_after_any_power_cut() {
+    fn import(disk: &SimDisk) -> Result<(), Error> {
+        let mut dir = DataDir::open_beside_etcd(Arc::new(disk.clone()), Path::new("/data"), Some(Path::new("/wal")))?;
+        dir.set_ids(1, 7)?;
+        let log = Log::open(dir.disk().clone(), dir.log_dir(), LogOptions::in_memory(Clock::system()));
+        log.map(drop).map_err(io::Error::other).map_err(at("open", dir.log_dir()))?;
+        create(disk, &dir.snapshot_dir())?;
+        fs::replace(disk, Path::new(SNAPSHOT), b"state").map_err(at("write", Path::new(SNAPSHOT)))?;
+        dir.end_import()
+    }
+    cut_everywhere(etcd_member, import, |disk| {
+        if classify(disk, Path::new("/data"), Some(Path::new("/wal"))).unwrap() == Contents::Etcd {
+            import(disk).unwrap();
+        }
+        expect_current_layout(disk);
+    });
+}
+
+#[test]
+fn a_full_disk_postpones_the_new_layout_and_not_the_start() {
+    let disk = legacy_member();
+    disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes()), ..Faults::default() });
+    for _ in 0..2 {
+        start(&disk).unwrap();
+        assert!(!disk.exists(Path::new("/data/member/version")).unwrap());
+    }
+    disk.set_faults(Faults::default());
+    expect_current_layout(&disk);
+}
+
+#[test]
+fn opening_writes_nothing_and_reading_works_on_a_read_only_disk() {
+    let disk = legacy_member();
+    let (data, wal) = (Path::new("/data"), Some(Path::new("/wal")));
+    for _ in 0..2 {
+        let before = files(&disk);
+        drop(DataDir::open(Arc::new(disk.clone()), data, wal).unwrap());
+        disk.set_faults(Faults { read_only: true, ..Faults::default() });
+        drop(DataDir::open_to_read(Arc::new(disk.clone()), data, wal).unwrap());
+        assert_eq!(files(&disk), before);
+        disk.set_faults(Faults::default());
+        start(&disk).unwrap();
+    }
+}
+
+#[test]
+fn this_release_and_an_earlier_one_lock_each_other_out() {
+    let disk = legacy_member();
+    for lock in ["/data/lock", "/wal/lock"].map(Path::new) {
+        let earlier = disk.lock(lock).unwrap();
+        assert!(matches!(start(&disk), Err(Error::InUse { .. })));
+        drop(earlier);
+    }
+    let disk = legacy_member();
+    let _running = start(&disk).unwrap();
+    assert!(["/data/lock", "/wal/lock"].iter().all(|lock| disk.lock(Path::new(lock)).unwrap().is_none()));
+}
+
+#[test]
+fn a_truncated_resync_marker_removes_nothing() {
+    let disk = legacy_member();
+    let dir = start(&disk).unwrap();
+    put(&disk, "/data/member/refetching", b"");
+    assert_eq!(dir.begin_refetch().unwrap(), "damaged-1");
+    assert!(disk.exists(Path::new("/data/member/state/damaged-1/snapshot/0000000000000001.db")).unwrap());
 }

@@ -144,8 +144,12 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
-        let file =
-            fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(FILE_MODE).open(path)?;
+        let file = match path.is_dir() {
+            true => fs::File::open(path)?,
+            false => {
+                fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(FILE_MODE).open(path)?
+            }
+        };
         take_lock(file, FlockOperation::NonBlockingLockExclusive)
     }
 

@@ -1,0 +1,256 @@
+//! Why a data directory cannot be used. Each message names the cause and the next step.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::{ETCD_DB, FORMAT};
+use crate::cipher;
+
+/// Why a directory cannot be used. Each text says what to do.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The path names something else.
+    #[error("{} is not a directory: choose another --data-dir", .0.display())]
+    NotADirectory(PathBuf),
+    /// No permission, or a file system mounted read-only.
+    #[error(
+        "{} cannot be written ({source}): check its owner and permissions, and that its file system is not mounted \
+         read-only",
+        .dir.display()
+    )]
+    NotWritable {
+        /// The directory.
+        dir: PathBuf,
+        /// The disk's answer.
+        source: io::Error,
+    },
+    /// Another process has it open.
+    #[error(
+        "{} is in use by another process{}: stop that one, or choose another directory",
+        .dir.display(), .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
+    )]
+    InUse {
+        /// The directory.
+        dir: PathBuf,
+        /// Of the other process, if it said so.
+        pid: Option<u32>,
+    },
+    /// An etcd member lives there.
+    #[error(
+        "{dir} is the data directory of an etcd member. To go on with its data, as the same member of the same cluster, \
+         stop etcd and start kelson with --migrate-from-etcd (or KELSON_MIGRATE_FROM_ETCD=true); etcd's data is \
+         kept. For a new cluster: `etcdctl snapshot save FILE`, then `kelson snapshot restore FILE --data-dir \
+         NEW_DIRECTORY`",
+        dir = .0.display()
+    )]
+    Etcd(PathBuf),
+    /// A restore has begun and not ended there.
+    #[error(
+        "{} is not finished: `kelson migrate` is filling it, and ends that with --finish, or `kelson snapshot restore` was cut \
+         off: then remove the directory and restore again",
+        .0.display()
+    )]
+    Restoring(PathBuf),
+    /// What was damaged is set aside, and what replaces it is not all there.
+    #[error(
+        "the data in {} was damaged, and is only partly replaced by that of the other members: start with \
+         --resync-from-peers once more",
+        .0.display()
+    )]
+    Refetching(PathBuf),
+    /// A later version wrote it.
+    #[error(
+        "{} has format {found}, this version reads up to {FORMAT}: start the version that wrote it, or save a \
+         snapshot with that one and restore it with `kelson snapshot restore`",
+        .dir.display()
+    )]
+    Newer {
+        /// The directory.
+        dir: PathBuf,
+        /// Its format.
+        found: u32,
+    },
+    /// The version file holds no number.
+    #[error(
+        "{} does not hold a format number: if the rest of the directory is intact, write \"{FORMAT}\" into it; else \
+         restore a snapshot into a new directory",
+        .0.display()
+    )]
+    BadVersion(PathBuf),
+    /// The member exists, its WAL directory does not.
+    #[error(
+        "{data_dir} has a member whose log should be in {log_dir}, where there is no directory: check --wal-dir, or \
+         that its file system is mounted. If the WAL is lost, `kelson recover` saves what the state holds",
+        data_dir = .data_dir.display(), log_dir = .log_dir.display()
+    )]
+    NoLog {
+        /// The data directory.
+        data_dir: PathBuf,
+        /// Where the WAL was looked for.
+        log_dir: PathBuf,
+    },
+    /// The member exists, and its WAL directory has no segment.
+    #[error(
+        "there is no log in {}, but the data directory says that there was one: check --wal-dir, or that its file \
+         system is mounted. If the WAL is lost, `kelson recover` saves what the state holds",
+        .0.display()
+    )]
+    EmptyLog(PathBuf),
+    /// `--wal-dir` names the data directory.
+    #[error(
+        "--wal-dir and --data-dir are the same directory, {}: give the WAL a directory of its own, or omit --wal-dir",
+        .0.display()
+    )]
+    SameDirectory(PathBuf),
+    /// `--wal-dir` has no WAL, and `member/log` has one.
+    #[error(
+        "this member's WAL is in {own}, not in --wal-dir {log_dir} (member/wal is etcd's): move everything in {own} \
+         into {log_dir}, or omit --wal-dir",
+        own = .own.display(), log_dir = .log_dir.display()
+    )]
+    WalElsewhere {
+        /// `member/log`.
+        own: PathBuf,
+        /// The value of `--wal-dir`.
+        log_dir: PathBuf,
+    },
+    /// `--wal-dir` and the member each have a WAL, and the two are unrelated.
+    #[error(
+        "--wal-dir {log_dir} holds another WAL than the one in {own}, as after a restore without --wal-dir. To serve \
+         the restored data, empty {log_dir} and move everything in {own} into it, or omit --wal-dir",
+        own = .own.display(), log_dir = .log_dir.display()
+    )]
+    TwoWals {
+        /// `member/log`, or etcd's `member/wal`.
+        own: PathBuf,
+        /// The value of `--wal-dir`.
+        log_dir: PathBuf,
+    },
+    /// The WAL directory holds a WAL of kelson, and `member/` has no member of kelson.
+    #[error(
+        "{log_dir} holds the WAL of a member that is not in {member}: check --data-dir, or that its file system is \
+         mounted. If that member was removed, or replaced by a restore, move its files out of {log_dir}",
+        member = .member.display(), log_dir = .log_dir.display()
+    )]
+    OrphanWal {
+        /// `member/`.
+        member: PathBuf,
+        /// The WAL directory.
+        log_dir: PathBuf,
+    },
+    /// The WAL or the state belongs to another incarnation than `member/`.
+    #[error(
+        "{dir} belongs to another member than {member}, or to this one before or after a restore: put this member's \
+         own directory there, or check --wal-dir and --data-dir",
+        dir = .dir.display(), member = .member.display()
+    )]
+    Foreign {
+        /// `member/`.
+        member: PathBuf,
+        /// The WAL directory or the state directory.
+        dir: PathBuf,
+    },
+    /// Only one of `member/` and the WAL directory names an incarnation.
+    #[error(
+        "{file} is missing, so the WAL may be another member's or from before a restore: check --wal-dir, and move \
+         every file when you move the WAL. If you are sure that it is this member's WAL, create that file, empty",
+        file = .0.display()
+    )]
+    Unpaired(PathBuf),
+    /// One member's files were copied over another's.
+    #[error(
+        "{} holds files of two members, because one was copied over the other: move member/ and the WAL away, then \
+         copy or restore again",
+        .0.display()
+    )]
+    Mixed(PathBuf),
+    /// etcd's files are not the ones that kelson imported.
+    #[error(
+        "{dir} holds two different stores, kelson's and etcd's: {reason}. Choose one. To keep etcd's data, move \
+         member/state and the *.log files of {log} elsewhere, remove every ffffffffffffffff-ffffffffffffffff.wal, and \
+         start with --migrate-from-etcd. To keep kelson's data, move the files in member/snap and all *.wal files \
+         elsewhere",
+        dir = .data_dir.display(), log = .log_dir.display()
+    )]
+    TwoStores {
+        /// The data directory.
+        data_dir: PathBuf,
+        /// The directory of kelson's WAL.
+        log_dir: PathBuf,
+        /// How etcd's files differ.
+        reason: String,
+    },
+    /// etcd's files carry kelson's guard, and kelson's data is gone.
+    #[error(
+        "kelson has served here since etcd last did, but its WAL and state are missing from {member}: put them back. To \
+         go on with etcd's older data instead, remove {guard}",
+        member = .member.display(), guard = .guard.display()
+    )]
+    Superseded {
+        /// `member/`.
+        member: PathBuf,
+        /// The guard file.
+        guard: PathBuf,
+    },
+    /// The two directories that make up an etcd member were removed.
+    #[error(
+        "member/snap and member/wal were removed from {dir}, which empties etcd, but kelson's data is still there. To \
+         start empty, remove {dir}/member. To keep the data, create the directory {dir}/member/snap",
+        dir = .0.display()
+    )]
+    HalfRemoved(PathBuf),
+    /// `member/snap/db` is all there is.
+    #[error(
+        "{db} is a snapshot or a database without a WAL: check --wal-dir, or move the file elsewhere and run `kelson \
+         snapshot restore FILE --data-dir {dir}`, with --skip-hash-check if it is a copy of a database",
+        db = .0.join(ETCD_DB).display(), dir = .0.display()
+    )]
+    BareDatabase(PathBuf),
+    /// No copy of the identity can be read, or the copies differ.
+    #[error(
+        "{file} is corrupt or differs from its copy: if one of the two is intact, remove the other. Otherwise restore \
+         this member from a backup, or use `kelson recover`",
+        file = .0.display()
+    )]
+    BadIdentity(PathBuf),
+    /// The directory was to hold a member of kelson, or of etcd for an import, and does not.
+    #[error("{} is no data directory of a member", .0.display())]
+    NoMember(PathBuf),
+    /// The keys are not there with which the member's files are encrypted.
+    #[error("{}: {source}", .data_dir.display())]
+    Encryption {
+        /// The member's directory.
+        data_dir: PathBuf,
+        /// Which key, and why.
+        source: cipher::Error,
+    },
+    /// The disk refused otherwise.
+    #[error("cannot {what} {}: {source}", .path.display())]
+    Io {
+        /// What was tried.
+        what: &'static str,
+        /// On which file or directory.
+        path: PathBuf,
+        /// The disk's answer.
+        source: io::Error,
+    },
+}
+
+impl Error {
+    /// Whether a write failed for lack of space.
+    pub(super) fn is_disk_full(&self) -> bool {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
+    }
+}
+
+/// Adds the operation and the path to an error of the disk.
+pub(super) fn at<'a>(what: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {
+    move |source| match source.kind() {
+        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
+            Error::NotWritable { dir: path.to_owned(), source }
+        }
+        io::ErrorKind::NotADirectory => Error::NotADirectory(path.to_owned()),
+        _ => Error::Io { what, path: path.to_owned(), source },
+    }
+}

@@ -1,0 +1,267 @@
+//! etcd's files in a data directory: finding them, recording which were imported, and renaming
+//! the imported database so that no backup job takes it for current.
+//!
+//! ```text
+//! member/imported := {"format": 1,
+//!                     "wals": [{"file": newest file, "end": offset after its last record,
+//!                               "crc": CRC-32C of the 4 KiB before and after that offset}],
+//!                     "database": {"bytes", "crc": of its first 64 KiB, "index", "last_key"} or null}
+//! ```
+//!
+//! Each record of etcd's WAL carries a checksum of all records before it, and etcd appends whenever
+//! it starts a term or accepts a write. So the bytes around the end identify the whole WAL.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::error::at;
+use super::{ETCD_DB, ETCD_SNAP, Error, IDENTITY, IMPORTED, Paths, kind, list, set_marker};
+use crate::storage::etcd_file::{Bucket, SnapshotReader};
+use crate::storage::etcd_wal::{self, Tail};
+use crate::storage::fs::{self, Disk, Open};
+
+const RECORD_FORMAT: u32 = 1;
+/// Bytes on each side of the end of a WAL that its fingerprint covers.
+const WAL_WINDOW_BYTES: u64 = 4096;
+/// Bytes at the start of a database that its fingerprint covers: bbolt's meta pages, which change
+/// with every commit.
+const DATABASE_HEAD_BYTES: usize = 64 << 10;
+/// How many superseded databases are kept in `member/snap`.
+const SUPERSEDED_MAX: u32 = 100;
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    format: u32,
+    wals: Vec<WalPrint>,
+    /// `None` once a database named `db` can only be a new restore; see [`freeze`].
+    database: Option<DatabasePrint>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct WalPrint {
+    file: String,
+    end: u64,
+    crc: u32,
+}
+
+#[derive(Serialize, Deserialize, PartialEq, Eq)]
+struct DatabasePrint {
+    bytes: u64,
+    crc: u32,
+    index: u64,
+    last_key: Vec<u8>,
+}
+
+/// Which of etcd's files exist.
+pub(super) struct Present {
+    /// The newest file of each WAL, that of `--wal-dir` first.
+    pub wals: Vec<PathBuf>,
+    /// A guard file, if there is any.
+    pub guard: Option<PathBuf>,
+    /// `member/snap/db`, unless it is missing or holds nothing.
+    database: Option<DatabasePrint>,
+}
+
+/// How etcd's files compare with the import record.
+pub(super) enum Comparison {
+    /// They are the imported ones, or they are gone.
+    Imported,
+    /// They differ, as the text says.
+    Changed(String),
+    /// There is no readable record.
+    Unrecorded,
+}
+
+impl Present {
+    pub(super) fn find(disk: &dyn Disk, paths: &Paths) -> Result<Self, Error> {
+        let (mut wals, mut guard) = (Vec::new(), None);
+        for dir in paths.etcd_wal_dirs() {
+            let names = list(disk, &dir)?;
+            wals.extend(names.iter().rfind(|name| etcd_wal::is_segment(name)).map(|name| dir.join(name)));
+            if names.iter().any(|name| name == etcd_wal::GUARD_FILE) {
+                guard = guard.or(Some(dir.join(etcd_wal::GUARD_FILE)));
+            }
+        }
+        Ok(Self { wals, guard, database: database_print(disk, &paths.root.join(ETCD_DB))? })
+    }
+
+    pub(super) fn has_database(&self) -> bool {
+        self.database.is_some()
+    }
+
+    pub(super) fn compare(&self, disk: &dyn Disk, paths: &Paths) -> Result<Comparison, Error> {
+        if self.wals.is_empty() && self.database.is_none() {
+            return Ok(Comparison::Imported);
+        }
+        let Some(record) = read_record(disk, paths)? else { return Ok(Comparison::Unrecorded) };
+        for newest in &self.wals {
+            let mut is_imported = false;
+            for print in record.wals.iter().filter(|print| newest.ends_with(&print.file)) {
+                is_imported |= wal_crc(disk, newest, print.end)? == print.crc;
+            }
+            if !is_imported {
+                let cause = "is not what kelson imported, so etcd ran again or a restore was copied in";
+                return Ok(Comparison::Changed(format!("{} {cause}", newest.display())));
+            }
+        }
+        Ok(match self.database.is_some() && self.database != record.database {
+            true => Comparison::Changed(format!("{ETCD_DB} was written after kelson's import")),
+            false => Comparison::Imported,
+        })
+    }
+}
+
+/// What etcd's files say about themselves, to be compared with kelson's state.
+pub struct EtcdFiles {
+    /// The end of each WAL.
+    pub wals: Vec<Tail>,
+    /// The database, if it is still named `db`.
+    pub database: Option<PathBuf>,
+    /// Whether a guard file keeps etcd from starting on these WALs.
+    pub is_guarded: bool,
+    /// Whether there is a guard file at all; earlier releases wrote none into some `--wal-dir`s.
+    pub has_any_guard: bool,
+}
+
+impl EtcdFiles {
+    pub(super) fn read(disk: &dyn Disk, paths: &Paths) -> Result<Self, Error> {
+        let present = Present::find(disk, paths)?;
+        let (mut wals, mut is_guarded) = (Vec::new(), true);
+        for dir in present.wals.iter().map(|newest| fs::parent_of(newest)) {
+            wals.push(etcd_wal::tail(disk, dir).map_err(|error| Error::TwoStores {
+                data_dir: paths.root.clone(),
+                log_dir: paths.log.clone(),
+                reason: format!("etcd's WAL cannot be compared with kelson's data ({error})"),
+            })?);
+            is_guarded &= kind(disk, &dir.join(etcd_wal::GUARD_FILE))?.is_some();
+        }
+        let database = present.has_database().then(|| paths.root.join(ETCD_DB));
+        Ok(Self { wals, database, is_guarded, has_any_guard: present.guard.is_some() })
+    }
+}
+
+/// Records durably that etcd's files, as they are now, are the imported ones.
+pub(super) fn record(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
+    let present = Present::find(disk, paths)?;
+    let mut wals = Vec::new();
+    for newest in &present.wals {
+        let Tail { file, end, .. } = tail(disk, newest)?;
+        wals.push(WalPrint { file, end, crc: wal_crc(disk, newest, end)? });
+    }
+    write_record(disk, paths, &Record { format: RECORD_FORMAT, wals, database: present.database })
+}
+
+/// Renames the imported `member/snap/db` to `<index>.snap.db`, where the index is that of etcd's
+/// newest snapshot, or 0.
+///
+/// etcd still starts once the guard file is removed. Without a snapshot it replays its whole WAL.
+/// With one it recovers from that file, as after a crash while it installed a leader's snapshot,
+/// but only if `db` exists; so an empty file takes that name.
+pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
+    let (snap, db) = (paths.root.join(ETCD_SNAP), paths.root.join(ETCD_DB));
+    let present = Present::find(disk, paths)?;
+    let mut record = read_record(disk, paths)?;
+    if let Some(database) = &present.database {
+        let Some(record) = record.as_mut().filter(|record| record.database == present.database) else { return Ok(()) };
+        let tail = present.wals.first().map(|newest| tail(disk, newest)).transpose()?;
+        let index = tail.as_ref().map_or(0, |tail| tail.snapshot_index);
+        let frozen = snap.join(format!("{index:016x}.snap.db"));
+        if database.index < index && kind(disk, &frozen)?.is_some() {
+            // etcd stopped before a leader's database had replaced its own.
+            keep_superseded(disk, &db)?;
+        } else {
+            if kind(disk, &frozen)?.is_some() {
+                keep_superseded(disk, &frozen)?;
+            }
+            disk.rename(&db, &frozen).map_err(at("rename", &db))?;
+        }
+        disk.sync_dir(&snap).map_err(at("sync", &snap))?;
+        tracing::info!(file = %frozen.display(), "renamed member/snap/db, which is no longer written and is no backup");
+        // Restoring the same snapshot again gives the same files, and must not be ignored.
+        if tail.is_some_and(|tail| tail.is_only_restored()) {
+            record.database = None;
+            write_record(disk, paths, record)?;
+        }
+    }
+    // An etcd that the guard file turned away has left a database without data, which its tools
+    // would restore as an empty cluster.
+    let has_snapshot = |name: &String| name.ends_with(".snap.db") && !name.starts_with("0000000000000000");
+    if !list(disk, &snap)?.iter().any(has_snapshot) {
+        return set_marker(disk, &db, false);
+    }
+    if !disk.open(&db, Open::Read).and_then(|file| file.is_empty()).unwrap_or(false) {
+        fs::replace(disk, &db, &[]).map_err(at("write", &db))?;
+    }
+    Ok(())
+}
+
+fn keep_superseded(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
+    for number in 1..=SUPERSEDED_MAX {
+        let free = path.with_file_name(format!("superseded-{number}.db"));
+        if kind(disk, &free)?.is_none() {
+            return disk.rename(path, &free).map_err(at("rename", path));
+        }
+    }
+    Err(at("rename", path)(io::Error::other("remove the files superseded-*.db beside it")))
+}
+
+/// Explains that `file` is no backup, if it is the `member/snap/db` of a kelson member.
+pub fn frozen_database_note(disk: &dyn Disk, file: &Path) -> Option<String> {
+    let file = std::path::absolute(file).ok()?;
+    let member = file.parent()?.parent()?;
+    (file.ends_with("snap/db") && disk.exists(&member.join(IDENTITY[0])).ok()?).then(|| {
+        format!(
+            "{} is a kelson member, which does not write snap/db: take a backup with `kelson snapshot save`, or read \
+             the stopped member with `kelson export etcd-data-dir`",
+            member.display()
+        )
+    })
+}
+
+fn tail(disk: &dyn Disk, newest: &Path) -> Result<Tail, Error> {
+    etcd_wal::tail(disk, fs::parent_of(newest)).map_err(|error| at("read", newest)(io::Error::other(error)))
+}
+
+/// The record; `None` if it is missing or corrupt.
+fn read_record(disk: &dyn Disk, paths: &Paths) -> Result<Option<Record>, Error> {
+    let path = paths.member.join(IMPORTED);
+    if kind(disk, &path)?.is_none() {
+        return Ok(None);
+    }
+    let text = fs::read(disk, &path).map_err(at("read", &path))?;
+    Ok(serde_json::from_slice::<Record>(&text).ok().filter(|record| record.format == RECORD_FORMAT))
+}
+
+fn write_record(disk: &dyn Disk, paths: &Paths, record: &Record) -> Result<(), Error> {
+    let path = paths.member.join(IMPORTED);
+    let text = serde_json::to_vec(record).expect("numbers, strings and lists of them have JSON");
+    fs::replace(disk, &path, &text).map_err(at("write", &path))
+}
+
+/// Bytes beyond the end of the file count as zeroes, because etcd preallocates.
+fn wal_crc(disk: &dyn Disk, path: &Path, end: u64) -> Result<u32, Error> {
+    let mut window = vec![0; 2 * WAL_WINDOW_BYTES as usize];
+    let file = disk.open(path, Open::Read).map_err(at("open", path))?;
+    file.read_at(end.saturating_sub(WAL_WINDOW_BYTES), &mut window).map_err(at("read", path))?;
+    Ok(crc32c::crc32c(&window))
+}
+
+/// `None` if the file is missing, empty, or a database to which nothing was ever applied.
+fn database_print(disk: &dyn Disk, path: &Path) -> Result<Option<DatabasePrint>, Error> {
+    if kind(disk, path)?.is_none() {
+        return Ok(None);
+    }
+    let file = disk.open(path, Open::Read).map_err(at("open", path))?;
+    let mut head = vec![0; DATABASE_HEAD_BYTES];
+    let bytes = file.read_at(0, &mut head).and_then(|_| file.len()).map_err(at("read", path))?;
+    let position = SnapshotReader::open_on(disk, path)
+        .and_then(|reader| Ok((reader.meta()?.consistent_index, reader.last_key(Bucket::Key)?.unwrap_or_default())));
+    if bytes == 0 || position.as_ref().is_ok_and(|(index, last_key)| *index == 0 && last_key.is_empty()) {
+        return Ok(None);
+    }
+    // A corrupt database still counts as one.
+    let (index, last_key) = position.unwrap_or_default();
+    Ok(Some(DatabasePrint { bytes, crc: crc32c::crc32c(&head), index, last_key }))
+}

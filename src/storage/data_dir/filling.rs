@@ -1,0 +1,193 @@
+//! Filling a directory with data from elsewhere: a restore, `kelson migrate`, or an import from
+//! etcd. A marker is durable before the first byte and is removed after the last, so no member
+//! starts on half of the data.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::error::at;
+use super::{
+    DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, MEMBER, Paths, RESTORING, UNSTARTED, VERSION, create, etcd_files,
+    kind, list, locks, pairing, remove_all, set_marker, unless_denied, wal_file,
+};
+use crate::storage::fs::{self, Disk, Kind};
+
+/// Prefix of the temporary directory that a restore from backups creates in its target.
+pub const SCRATCH_PREFIX: &str = ".kelson-restore-";
+/// What may be left beside `member/` after that was removed.
+const LEFTOVERS: [&str; 6] = [LOST_AND_FOUND, LOCK, VERSION, "version.new", RESTORING, "fixtures"];
+/// The files of an earlier member that an import removes. The keys stay, because the earlier
+/// member's data may have been moved elsewhere and cannot be read without them.
+const REPLACED_BY_IMPORT: [&str; 11] = [
+    VERSION,
+    "identity",
+    "identity.copy",
+    "imported",
+    "restored",
+    UNSTARTED,
+    "refetching",
+    "alone",
+    "nospace",
+    "rolled-back",
+    "origin",
+];
+/// How deep empty directories, such as mount points, may nest in a vacant directory.
+const VACANT_DEPTH_MAX: u32 = 3;
+
+/// Whether a data directory may be filled: it is missing, a fresh volume, or what is left after
+/// `member/` was removed or emptied.
+pub fn is_vacant(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
+    for name in list(disk, data_dir)? {
+        let is_leftover = LEFTOVERS.contains(&name.as_str()) || name.starts_with(SCRATCH_PREFIX);
+        if !is_leftover && !is_empty_tree(disk, &data_dir.join(name), VACANT_DEPTH_MAX)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// As [`is_vacant`], for a `--wal-dir`.
+pub fn is_vacant_for_wal(disk: &dyn Disk, wal_dir: &Path) -> Result<bool, Error> {
+    Ok(list(disk, wal_dir)?.iter().all(|name| name == LOST_AND_FOUND || name == LOCK))
+}
+
+/// Whether `path` is a directory with nothing below it but directories.
+fn is_empty_tree(disk: &dyn Disk, path: &Path, depth: u32) -> Result<bool, Error> {
+    if depth == 0 || kind(disk, path)? != Some(Kind::Dir) {
+        return Ok(false);
+    }
+    for name in list(disk, path)?.iter().filter(|name| *name != LOST_AND_FOUND) {
+        if !is_empty_tree(disk, &path.join(name), depth - 1)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Marks a vacant directory as being filled, durably, and creates it if needed. Returns whether it
+/// was created.
+pub fn begin_restore(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
+    let is_made = kind(disk, data_dir)?.is_none();
+    if is_made {
+        // A new directory appears with its marker. A trailing slash would put `.new` inside it.
+        let mut beside = data_dir.components().collect::<PathBuf>().into_os_string();
+        beside.push(".new");
+        let beside = Path::new(&beside);
+        // An interrupted attempt leaves the marker at most; anything else is the operator's.
+        if list(disk, beside)?.iter().any(|name| name != RESTORING) {
+            let reason = io::Error::other(format!("{} is in the way: move it away", beside.display()));
+            return Err(at("make", data_dir)(reason));
+        }
+        create(disk, beside)?;
+        set_marker(disk, &beside.join(RESTORING), true)?;
+        disk.rename(beside, data_dir).map_err(at("rename", beside))?;
+        let parent = fs::parent_of(data_dir);
+        disk.sync_dir(parent).map_err(at("sync", parent))?;
+    }
+    unless_denied(set_marker(disk, &data_dir.join(RESTORING), true))?;
+    let member = data_dir.join(MEMBER);
+    create(disk, &member)?;
+    set_marker(disk, &member.join(RESTORING), true)?;
+    Ok(is_made)
+}
+
+/// Undoes [`begin_restore`] and removes what was written since. The directory must be closed.
+pub fn give_up_restore(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>, is_made: bool) -> Result<(), Error> {
+    let paths = Paths::new(data_dir, wal_dir);
+    let is_wal = |name: &str| name == LOCK || pairing::is_label(name) || wal_file(name).is_some();
+    remove_where(disk, &paths.log, is_wal)?;
+    empty_dir(disk, &paths.member).map_err(at("empty", &paths.member))?;
+    for name in [LOCK, VERSION] {
+        unless_denied(set_marker(disk, &data_dir.join(name), false))?;
+    }
+    // The markers go last, so that what is left never passes for a member.
+    set_marker(disk, &paths.member.join(RESTORING), false)?;
+    remove_dir_unless_mounted(disk, &paths.member).map_err(at("remove", &paths.member))?;
+    unless_denied(set_marker(disk, &data_dir.join(RESTORING), false))?;
+    if is_made { remove_all(disk, data_dir).map_err(at("remove", data_dir)) } else { Ok(()) }
+}
+
+impl DataDir {
+    pub(super) fn prepare_restore(&mut self) -> Result<(), Error> {
+        // An earlier release has marked only the data directory.
+        self.set_marker(RESTORING, true)?;
+        if self.is_new { self.prepare() } else { self.locks.create_files(&*self.disk, &self.paths) }
+    }
+
+    /// Ends a restore: a member may start here from now on.
+    pub fn end_restore(&mut self) -> Result<(), Error> {
+        self.seal()?;
+        self.set_marker(UNSTARTED, true)?;
+        // After a restore by root, the service could not write its pid into root's file.
+        for dir in locks::file_dirs(&self.paths) {
+            unless_denied(set_marker(&*self.disk, &dir.join(LOCK), false))?;
+        }
+        unless_denied(set_marker(&*self.disk, &self.paths.root.join(RESTORING), false))?;
+        self.set_marker(RESTORING, false)
+    }
+
+    /// Removes the WAL and state of a directory that is being filled, durably. Both must be closed.
+    pub fn empty(&mut self) -> Result<(), Error> {
+        let [restoring, importing] =
+            [RESTORING, IMPORTING].map(|name| kind(&*self.disk, &self.paths.member.join(name)));
+        assert!(restoring?.or(importing?).is_some(), "{} holds a member that has served", self.root().display());
+        self.set_marker(VERSION, false)?;
+        self.remove_outer_version()?;
+        self.is_new = true;
+        remove_where(&*self.disk, &self.paths.log, |name| wal_file(name).is_some())?;
+        remove_where(&*self.disk, &self.paths.state, |name| !pairing::is_label(name))
+    }
+
+    pub(super) fn prepare_import(&mut self) -> Result<(), Error> {
+        self.set_marker(IMPORTING, true)?;
+        self.empty()?;
+        let (disk, Paths { member, log, state, .. }) = (&*self.disk, &self.paths);
+        remove_where(disk, member, |name| REPLACED_BY_IMPORT.contains(&name))?;
+        // A new incarnation, so that the earlier member's WAL cannot come back.
+        for dir in [log, state, member] {
+            remove_where(disk, dir, pairing::is_label)?;
+        }
+        self.prepare()
+    }
+
+    /// Ends an import: records etcd's files as imported, and commits the member.
+    pub fn end_import(&mut self) -> Result<(), Error> {
+        etcd_files::record(&*self.disk, &self.paths)?;
+        self.has_unrecorded_etcd = false;
+        self.write_layout()?;
+        self.set_marker(IMPORTING, false)?;
+        self.is_new = false;
+        self.seal()
+    }
+}
+
+/// Removes the entries of `dir` that `is_removed` selects, durably.
+fn remove_where(disk: &dyn Disk, dir: &Path, is_removed: impl Fn(&str) -> bool) -> Result<(), Error> {
+    let mut names = list(disk, dir)?;
+    names.retain(|name| name != LOST_AND_FOUND && is_removed(name));
+    for path in names.iter().map(|name| dir.join(name)) {
+        remove_all(disk, &path).map_err(at("remove", &path))?;
+    }
+    if names.is_empty() { Ok(()) } else { disk.sync_dir(dir).map_err(at("sync", dir)) }
+}
+
+/// Removes everything in `dir` but the marker and mount points, durably.
+fn empty_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    for name in disk.read_dir(dir)?.iter().filter(|name| *name != RESTORING && *name != LOST_AND_FOUND) {
+        let path = dir.join(name);
+        if disk.kind(&path)? == Some(Kind::Dir) {
+            empty_dir(disk, &path)?;
+            remove_dir_unless_mounted(disk, &path)?;
+        } else {
+            disk.remove(&path)?;
+        }
+    }
+    disk.sync_dir(dir)
+}
+
+/// Removes an emptied directory, unless it is a mount point, a symbolic link or not ours to remove.
+fn remove_dir_unless_mounted(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    use io::ErrorKind::{DirectoryNotEmpty, NotADirectory, PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
+    let stays = [DirectoryNotEmpty, NotADirectory, PermissionDenied, ReadOnlyFilesystem, ResourceBusy];
+    disk.remove_dir(dir).or_else(|error| if stays.contains(&error.kind()) { Ok(()) } else { Err(error) })
+}

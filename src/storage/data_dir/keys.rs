@@ -1,0 +1,154 @@
+//! The list of wrapped data keys, which is kept twice because nothing can be read without it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::error::at;
+use super::{DataDir, Error, kind};
+use crate::cipher::{self, Cipher};
+use crate::config::Encryption;
+use crate::storage::fs::{self, Disk};
+
+/// The two copies, below `member/`.
+const KEY_FILES: [&str; 2] = ["keys", "keys.copy"];
+/// Appended to the names of corrupt copies.
+const KEYS_ASIDE: &str = ".damaged";
+
+/// Holds back a changed key list until the start is certain. Clones share it.
+#[derive(Clone)]
+pub(super) struct DeferredKeys(Arc<Mutex<Deferred>>);
+
+struct Deferred {
+    is_on: bool,
+    list: Option<Vec<u8>>,
+}
+
+impl DeferredKeys {
+    pub(super) fn new(is_on: bool) -> Self {
+        Self(Arc::new(Mutex::new(Deferred { is_on, list: None })))
+    }
+}
+
+impl DataDir {
+    /// Loads the keys with which the member's files are encrypted, or are to be from now on.
+    /// Blocks, because it may call a KMS.
+    ///
+    /// After [`DataDir::open`] on an existing member, a new data key is durable only once
+    /// [`DataDir::seal`] has returned. No WAL segment or checkpoint may be written before that.
+    ///
+    /// # Errors
+    /// [`Error::Encryption`], which names the key that is missing.
+    pub fn unlock(self, encryption: &Encryption) -> Result<Self, Error> {
+        let list = self.key_list()?;
+        let (disk, paths) = (self.disk.clone(), self.key_files());
+        let (workplace, deferred) = (self.workplace.clone(), self.deferred_keys.clone());
+        let keep = move |list: &[u8]| {
+            let _present = workplace.enter()?;
+            let mut deferred = deferred.0.lock();
+            if deferred.is_on {
+                deferred.list = Some(list.to_vec());
+                return Ok(());
+            }
+            write_list(&*disk, &paths, list)
+        };
+        self.unlock_with(encryption, list.as_deref(), Box::new(keep))
+    }
+
+    /// Writes the list that [`DataDir::unlock`] held back, and repairs a missing or corrupt copy.
+    pub(super) fn write_deferred_keys(&self) -> Result<(), Error> {
+        let (paths, mut deferred) = (self.key_files(), self.deferred_keys.0.lock());
+        if let Some(list) = &deferred.list {
+            write_list(&*self.disk, &paths, list).map_err(at("write", &paths[0]))?;
+        }
+        *deferred = Deferred { is_on: false, list: None };
+        self.restore_key_copies()
+    }
+
+    fn key_files(&self) -> [PathBuf; 2] {
+        KEY_FILES.map(|name| self.paths.member.join(name))
+    }
+
+    /// Writes the list of data keys to where it is damaged, behind or missing: one day the other copy may be.
+    fn restore_key_copies(&self) -> Result<(), Error> {
+        let Some(list) = self.key_list()?.filter(|list| cipher::is_list(list)) else { return Ok(()) };
+        for path in self.key_files() {
+            if fs::read(&*self.disk, &path).is_ok_and(|copy| copy == list) {
+                continue;
+            }
+            match fs::replace(&*self.disk, &path, &list) {
+                Ok(()) => tracing::info!(path = %path.display(), "the list of data keys is there twice again"),
+                // On a full disk, say; the next start tries again.
+                Err(error) => {
+                    tracing::warn!(path = %path.display(), %error, "the list of data keys is there only once");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// As [`DataDir::unlock`], for who only reads what is left of a damaged member. Nothing is written, and a damaged list of keys
+    /// is as none: snapshots have their key with them.
+    ///
+    /// # Errors
+    /// As [`DataDir::unlock`].
+    pub fn unlock_to_read(self, encryption: &Encryption) -> Result<Self, Error> {
+        let list = self.key_list()?.filter(|list| cipher::is_list(list));
+        self.unlock_with(encryption, list.as_deref(), Box::new(|_| Ok(())))
+    }
+
+    /// Renames the lists of data keys if both are damaged, so that there may be a new one: what they have encrypted is lost here.
+    pub fn set_damaged_keys_aside(&self) -> Result<(), Error> {
+        if self.key_list()?.is_none_or(|list| cipher::is_list(&list)) {
+            return Ok(());
+        }
+        for path in self.key_files() {
+            if kind(&*self.disk, &path)?.is_some() {
+                let mut aside = path.clone().into_os_string();
+                aside.push(KEYS_ASIDE);
+                self.disk.rename(&path, Path::new(&aside)).map_err(at("rename", &path))?;
+            }
+        }
+        self.disk.sync_dir(&self.paths.member).map_err(at("sync", &self.paths.member))
+    }
+
+    /// The list of data keys, from the copy that is whole; if none is, a damaged one.
+    fn key_list(&self) -> Result<Option<Vec<u8>>, Error> {
+        let is_whole = |list: Option<&[u8]>| list.is_some_and(cipher::is_list);
+        let (mut list, mut unreadable): (Option<Vec<u8>>, _) = (None, None);
+        for path in self.key_files() {
+            if is_whole(list.as_deref()) || kind(&*self.disk, &path)?.is_none() {
+                continue;
+            }
+            match fs::read(&*self.disk, &path) {
+                Ok(found) => list = Some(found),
+                Err(error) => unreadable = Some(at("read", &path)(error)),
+            }
+        }
+        match unreadable {
+            Some(error) if !is_whole(list.as_deref()) => Err(error),
+            Some(_) | None => Ok(list),
+        }
+    }
+
+    fn unlock_with(mut self, encryption: &Encryption, list: Option<&[u8]>, keep: cipher::Keep) -> Result<Self, Error> {
+        let opened = Cipher::open(encryption, list, keep);
+        self.cipher = opened.map_err(|source| Error::Encryption { data_dir: self.paths.root.clone(), source })?;
+        Ok(self)
+    }
+}
+
+/// Replaces both copies durably; an empty list removes them.
+fn write_list(disk: &dyn Disk, paths: &[PathBuf], list: &[u8]) -> io::Result<()> {
+    for path in paths {
+        if !list.is_empty() {
+            fs::replace(disk, path, list)?;
+        } else if disk.exists(path)? {
+            disk.remove(path)?;
+            disk.sync_dir(fs::parent_of(path))?;
+        }
+    }
+    Ok(())
+}

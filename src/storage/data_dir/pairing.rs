@@ -1,0 +1,125 @@
+//! Labels that tie `member/`, its WAL directory and its state directory to one incarnation.
+//!
+//! Founding, restoring or importing a member draws a random incarnation id. Member and cluster ids
+//! cannot serve, because a restore with the same flags repeats them.
+//!
+//! ```text
+//! member/incarnation-ID            ID: 16 hex digits
+//! member/incarnation-ID.pending    the same, while the WAL directory may still lack its label
+//! member/state/state-of-ID
+//! <WAL directory>/wal-of-ID
+//! ```
+//!
+//! A label is an empty file. So it cannot be truncated, needs no data block on a full disk, and
+//! copying one member over another leaves two labels instead of replacing one.
+
+use std::io;
+use std::path::Path;
+
+use super::error::at;
+use super::{Error, Paths, create, list, set_marker};
+use crate::storage::fs::Disk;
+
+const MEMBER: &str = "incarnation-";
+const WAL: &str = "wal-of-";
+const STATE: &str = "state-of-";
+const PENDING: &str = ".pending";
+
+/// The incarnations that the three directories name.
+pub(super) struct Labels {
+    member: Vec<u64>,
+    pending: Vec<u64>,
+    wal: Vec<u64>,
+    state: Vec<u64>,
+}
+
+impl Labels {
+    /// Reads them from the names in `member/`, the WAL directory and the state directory.
+    pub(super) fn of(member: &[String], wal: &[String], state: &[String]) -> Self {
+        Self {
+            member: ids(member, MEMBER, ""),
+            pending: ids(member, MEMBER, PENDING),
+            wal: ids(wal, WAL, ""),
+            state: ids(state, STATE, ""),
+        }
+    }
+
+    /// The member's incarnation; `None` in the layout of earlier releases. The state's label stands
+    /// in for a lost one.
+    pub(super) fn incarnation(&self) -> Option<u64> {
+        self.member.iter().chain(&self.pending).chain(&self.state).next().copied()
+    }
+
+    /// Whether the WAL directory and the state directory both carry the member's label.
+    pub(super) fn is_complete(&self) -> bool {
+        self.incarnation().is_some_and(|id| self.wal == [id] && self.state == [id])
+    }
+
+    /// Checks that everything inside `member/` is of one incarnation.
+    pub(super) fn check_member(&self, paths: &Paths) -> Result<(), Error> {
+        if self.member.len() + self.pending.len() > 1 || self.state.len() > 1 {
+            return Err(Error::Mixed(paths.member.clone()));
+        }
+        match self.state.first() {
+            Some(&id) if Some(id) != self.incarnation() => {
+                Err(Error::Foreign { member: paths.member.clone(), dir: paths.state.clone() })
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Checks that the WAL is the member's. Returns `false` if no label says so, as in the layout
+    /// of earlier releases.
+    pub(super) fn check_wal(&self, paths: &Paths) -> Result<bool, Error> {
+        match (self.incarnation(), &self.wal[..]) {
+            (_, [_, _, ..]) => Err(Error::Mixed(paths.log.clone())),
+            (Some(id), [wal]) if id == *wal => Ok(true),
+            (Some(_), [_]) => Err(Error::Foreign { member: paths.member.clone(), dir: paths.log.clone() }),
+            (Some(id), []) if self.pending.is_empty() => Err(Error::Unpaired(paths.log.join(name(WAL, id, "")))),
+            (None, [id]) => Err(Error::Unpaired(paths.member.join(name(MEMBER, *id, "")))),
+            (_, []) => Ok(false),
+        }
+    }
+}
+
+/// Gives all three directories the member's label, durably, and draws an incarnation if it has
+/// none. The caller has checked that the WAL directory holds the member's WAL or none.
+pub(super) fn pair(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
+    let labels = Labels::of(&list(disk, &paths.member)?, &list(disk, &paths.log)?, &list(disk, &paths.state)?);
+    let drawn = || getrandom::u64().map_err(|error| at("label", &paths.member)(io::Error::other(error.to_string())));
+    let id = labels.incarnation().map_or_else(drawn, Ok)?;
+    let [pending, done] = [PENDING, ""].map(|suffix| paths.member.join(name(MEMBER, id, suffix)));
+    if labels.member.is_empty() {
+        set_marker(disk, &pending, true)?;
+    }
+    for &stale in labels.wal.iter().filter(|&&other| other != id) {
+        set_marker(disk, &paths.log.join(name(WAL, stale, "")), false)?;
+    }
+    label(disk, &paths.log, WAL, id)?;
+    label(disk, &paths.state, STATE, id)?;
+    if labels.member.is_empty() {
+        // A killed process may have left a label that is not durable.
+        disk.sync_dir(&paths.log).map_err(at("sync", &paths.log))?;
+        disk.rename(&pending, &done).and_then(|()| disk.sync_dir(&paths.member)).map_err(at("write", &done))?;
+    }
+    Ok(())
+}
+
+fn label(disk: &dyn Disk, dir: &Path, prefix: &str, id: u64) -> Result<(), Error> {
+    create(disk, dir)?;
+    set_marker(disk, &dir.join(name(prefix, id, "")), true)
+}
+
+/// Whether a file name is that of a label.
+pub(super) fn is_label(name: &str) -> bool {
+    [MEMBER, WAL, STATE].iter().any(|prefix| name.starts_with(prefix))
+}
+
+fn name(prefix: &str, id: u64, suffix: &str) -> String {
+    format!("{prefix}{id:016x}{suffix}")
+}
+
+fn ids(names: &[String], prefix: &str, suffix: &str) -> Vec<u64> {
+    let digits = names.iter().filter_map(|name| name.strip_prefix(prefix)?.strip_suffix(suffix));
+    digits.filter(|digits| digits.len() == 16).filter_map(|digits| u64::from_str_radix(digits, 16).ok()).collect()
+}

@@ -1,0 +1,332 @@
+//! Decides what a data directory holds. Every way of opening one goes through here, and nothing
+//! here writes.
+//!
+//! The decision rests on the data that is present, never on one small file: a member is a member
+//! as long as any of its WAL, state, identity or `version` is left.
+
+use std::path::Path;
+
+use super::error::at;
+use super::etcd_files::{Comparison, Present};
+use super::pairing::{self, Labels};
+use super::{
+    ETCD_DB, ETCD_SNAP, ETCD_WAL, Error, FORMAT, IDENTITY, IMPORTING, LOST_AND_FOUND, Paths, REFETCHING, RESTORED,
+    RESTORING, UNSTARTED, VERSION, check_paths, checkpoint_of, identity, is_same_dir, is_segment, kind, list, log_of,
+    snapshot_of,
+};
+use crate::mutants::{Mutant, planted};
+use crate::storage::fs::{self, Disk, Kind, Open};
+
+/// Bytes at the start of a segment that hold its number and its random epoch.
+const SEGMENT_ID_BYTES: usize = 40;
+
+/// What a data directory holds, together with its WAL directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Contents {
+    /// No data: a start founds a member.
+    Nothing,
+    /// An etcd member that has yet to be imported.
+    Etcd,
+    /// A kelson member.
+    Member,
+}
+
+/// Why a directory is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Start,
+    Restore,
+    Import,
+    Resync,
+    Read,
+    Salvage,
+}
+
+impl Purpose {
+    pub(super) fn is_read_only(self) -> bool {
+        matches!(self, Self::Read | Self::Salvage)
+    }
+}
+
+/// Classifies a directory as a start does, without locking it.
+///
+/// # Errors
+/// The refusal of a start.
+pub fn classify(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Contents, Error> {
+    check_paths(data_dir, wal_dir)?;
+    Survey::of(disk, &Paths::new(data_dir, wal_dir))?.classify(Purpose::Start)
+}
+
+/// Whether [`super::begin_restore`] has marked a directory and the restore has not ended.
+pub fn is_restoring(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
+    Survey::of(disk, &Paths::new(data_dir, None))?.is_restoring()
+}
+
+/// The names in a member's directories at one moment.
+pub(super) struct Survey<'a> {
+    disk: &'a dyn Disk,
+    paths: &'a Paths,
+    member: Vec<String>,
+    log: Vec<String>,
+    /// The names in `member/log`, if `--wal-dir` names another directory.
+    unused_log: Vec<String>,
+    has_state_dir: bool,
+    /// Whether the state directory holds any file but its label.
+    has_state: bool,
+    has_outer_version: bool,
+    labels: Labels,
+    etcd: Present,
+    comparison: Comparison,
+}
+
+impl<'a> Survey<'a> {
+    pub(super) fn of(disk: &'a dyn Disk, paths: &'a Paths) -> Result<Self, Error> {
+        if kind(disk, &paths.root)? == Some(Kind::File) {
+            return Err(Error::NotADirectory(paths.root.clone()));
+        }
+        let (member, log, state) = (list(disk, &paths.member)?, list(disk, &paths.log)?, list(disk, &paths.state)?);
+        let usual_log = log_of(&paths.root, None);
+        let unused_log = if is_same_dir(&usual_log, &paths.log) { Vec::new() } else { list(disk, &usual_log)? };
+        let mut has_state = false;
+        for name in state.iter().filter(|name| !pairing::is_label(name) && *name != LOST_AND_FOUND) {
+            let path = paths.state.join(name);
+            has_state = has_state || kind(disk, &path)? == Some(Kind::File) || !list(disk, &path)?.is_empty();
+        }
+        let etcd = Present::find(disk, paths)?;
+        Ok(Self {
+            disk,
+            paths,
+            labels: Labels::of(&member, &log, &state),
+            has_state_dir: kind(disk, &paths.state)?.is_some(),
+            has_outer_version: kind(disk, &paths.root.join(VERSION))?.is_some(),
+            comparison: etcd.compare(disk, paths)?,
+            member,
+            log,
+            unused_log,
+            has_state,
+            etcd,
+        })
+    }
+
+    /// Checks that the directory may be opened for a purpose. Returns whether its member is new.
+    pub(super) fn admit(&self, purpose: Purpose) -> Result<bool, Error> {
+        let root = || self.paths.root.clone();
+        if purpose == Purpose::Restore {
+            return self.admit_restore();
+        }
+        match (self.classify(purpose)?, purpose) {
+            (Contents::Nothing, Purpose::Start) | (Contents::Etcd, Purpose::Import) => Ok(true),
+            (Contents::Nothing, _) | (Contents::Member, Purpose::Import) => Err(Error::NoMember(root())),
+            (Contents::Etcd, _) => Err(Error::Etcd(root())),
+            (Contents::Member, _) => Ok(false),
+        }
+    }
+
+    /// `kelson migrate` reopens its directory, and goes on if the first snapshot is complete there.
+    fn admit_restore(&self) -> Result<bool, Error> {
+        let is_legacy = self.labels.incarnation().is_none() && self.has_state_dir;
+        let is_filled = match self.has_wal() {
+            true => self.has(VERSION) || is_legacy && self.has_outer_version,
+            false => self.has_outer_version && (self.has(VERSION) || is_legacy),
+        };
+        if is_filled || self.has_wal() && self.has_state_dir {
+            self.check_wal(Purpose::Restore)?;
+        } else if self.has_wal() {
+            return Err(self.orphan_wal());
+        }
+        Ok(!is_filled)
+    }
+
+    fn classify(&self, purpose: Purpose) -> Result<Contents, Error> {
+        let Paths { root, member, .. } = self.paths;
+        if self.is_restoring()?
+            && !(purpose == Purpose::Salvage && self.has_state)
+            && !planted(Mutant::HalfRestoredStarts)
+        {
+            return Err(Error::Restoring(root.clone()));
+        }
+        if self.is_importing() {
+            return Ok(Contents::Etcd);
+        }
+        // Without WAL and state, the small files of a member guard no data.
+        let has_data = self.has_state || self.has_wal() && self.has_member() || has_segment(&self.unused_log);
+        if !has_data && !self.etcd.wals.is_empty() {
+            return match &self.etcd.guard {
+                _ if self.has_wal() => Err(self.orphan_wal()),
+                Some(guard) => Err(Error::Superseded { member: member.clone(), guard: guard.clone() }),
+                None => Ok(Contents::Etcd),
+            };
+        }
+        if self.has_member() || has_data || self.has_wal() && self.has_state_dir {
+            self.check_member(purpose)?;
+            return Ok(Contents::Member);
+        }
+        if self.has_wal() {
+            return Err(self.orphan_wal());
+        }
+        if self.etcd.has_database() {
+            return Err(Error::BareDatabase(root.clone()));
+        }
+        // The imported database, after its WAL and kelson's data were removed.
+        let snap = root.join(ETCD_SNAP);
+        if let Some(name) = list(self.disk, &snap)?.iter().find(|name| name.ends_with(".snap.db")) {
+            return Err(Error::Superseded { member: member.clone(), guard: snap.join(name) });
+        }
+        self.labels.check_member(self.paths)?;
+        Ok(Contents::Nothing)
+    }
+
+    /// Whether a kelson member was created here, however much of it is left.
+    pub(super) fn has_member(&self) -> bool {
+        let is_legacy = self.labels.incarnation().is_none() && self.has_outer_version && self.has_state_dir;
+        let has_own_wal = has_segment(if self.paths.has_wal_dir { &self.unused_log } else { &self.log });
+        let has_small_file = self.has(VERSION) || IDENTITY.iter().any(|name| self.has(name));
+        !self.is_importing() && (has_small_file || self.has_state || has_own_wal || is_legacy)
+    }
+
+    /// Whether WAL and state are the leftovers of an interrupted import. An earlier release that
+    /// imports ignores the marker, but removes the labels, and has served once it writes a guard.
+    fn is_importing(&self) -> bool {
+        let is_untouched = self.labels.is_complete() || !self.has_state && !self.has_wal();
+        self.has(IMPORTING) && is_untouched && self.etcd.guard.is_none()
+    }
+
+    /// The marker beside `member/` is stale once another member was moved in.
+    fn is_restoring(&self) -> Result<bool, Error> {
+        let is_replaced = self.labels.incarnation().is_some() && self.has(VERSION) || !self.etcd.wals.is_empty();
+        Ok(self.has(RESTORING) || !is_replaced && kind(self.disk, &self.paths.root.join(RESTORING))?.is_some())
+    }
+
+    pub(super) fn has_unrecorded_etcd(&self) -> bool {
+        matches!(self.comparison, Comparison::Unrecorded)
+    }
+
+    fn check_member(&self, purpose: Purpose) -> Result<(), Error> {
+        let root = &self.paths.root;
+        match self.check_version() {
+            Err(Error::BadVersion(_)) if purpose == Purpose::Salvage => {}
+            checked => checked?,
+        }
+        self.labels.check_member(self.paths)?;
+        if !self.has_wal() {
+            // A missing --wal-dir also hides etcd's WAL, and is the cause to name.
+            self.check_wal(purpose)?;
+        }
+        self.check_etcd()?;
+        if self.has(UNSTARTED) && self.has(RESTORED) && self.has_state_of_a_start()? {
+            return Err(Error::Mixed(self.paths.member.clone()));
+        }
+        if purpose != Purpose::Salvage {
+            identity::read(self.disk, self.paths)?;
+            let is_gone = |name| Ok::<_, Error>(kind(self.disk, &root.join(name))?.is_none());
+            if self.has(VERSION) && is_gone(ETCD_SNAP)? && is_gone(ETCD_WAL)? {
+                return Err(Error::HalfRemoved(root.clone()));
+            }
+        }
+        match purpose {
+            Purpose::Resync | Purpose::Salvage => self.check_wal(purpose),
+            _ if self.has(REFETCHING) => Err(Error::Refetching(root.clone())),
+            _ => self.check_wal(purpose),
+        }
+    }
+
+    /// Whether the state has more than the one snapshot that a restore writes.
+    fn has_state_of_a_start(&self) -> Result<bool, Error> {
+        let snapshots = list(self.disk, &snapshot_of(&self.paths.root))?;
+        let has_checkpoint = !list(self.disk, &checkpoint_of(&self.paths.root))?.is_empty();
+        Ok(has_checkpoint || snapshots.iter().filter(|name| name.ends_with(".db")).count() > 1)
+    }
+
+    fn check_version(&self) -> Result<(), Error> {
+        let Paths { root, member, .. } = self.paths;
+        if self.has(VERSION) {
+            check_version_file(self.disk, root, &member.join(VERSION))?;
+        }
+        // The outer file may be stale or belong to root, so only a newer format counts there.
+        match check_version_file(self.disk, root, &root.join(VERSION)) {
+            Err(error @ Error::Newer { .. }) => Err(error),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    fn check_etcd(&self) -> Result<(), Error> {
+        let reason = match &self.comparison {
+            Comparison::Changed(reason) => reason.clone(),
+            // With `version` inside `member/`, an import has been recorded and its database renamed.
+            Comparison::Unrecorded if self.etcd.has_database() && (self.has(VERSION) || self.etcd.wals.is_empty()) => {
+                format!("nothing shows that kelson imported {ETCD_DB}, so a restore was copied in or etcd ran here")
+            }
+            Comparison::Unrecorded | Comparison::Imported => return Ok(()),
+        };
+        Err(Error::TwoStores { data_dir: self.paths.root.clone(), log_dir: self.paths.log.clone(), reason })
+    }
+
+    fn check_wal(&self, purpose: Purpose) -> Result<(), Error> {
+        let Paths { root, log, has_wal_dir, .. } = self.paths;
+        let (own, log_dir) = (log_of(root, None), log.clone());
+        let has_unused_wal = has_segment(&self.unused_log);
+        if !self.has_wal() {
+            return match kind(self.disk, log)? {
+                _ if has_unused_wal => Err(Error::WalElsewhere { own, log_dir }),
+                _ if purpose == Purpose::Salvage || self.has(REFETCHING) => Ok(()),
+                Some(_) => Err(Error::EmptyLog(log_dir)),
+                None => Err(Error::NoLog { data_dir: root.clone(), log_dir }),
+            };
+        }
+        match self.labels.check_wal(self.paths) {
+            Ok(true) => Ok(()),
+            Ok(false) if !has_unused_wal || self.wals_share_a_segment()? => Ok(()),
+            Ok(false) | Err(_) if has_unused_wal => Err(Error::TwoWals { own, log_dir }),
+            // A resync quarantines the WAL without reading it.
+            Err(Error::Unpaired(_)) if purpose == Purpose::Resync && !has_wal_dir => Ok(()),
+            checked => checked.map(drop),
+        }
+    }
+
+    /// Whether `member/log` is a copy that was left behind when the WAL moved to `--wal-dir`.
+    fn wals_share_a_segment(&self) -> Result<bool, Error> {
+        let id = |dir: &Path, name: &str| {
+            let (path, mut id) = (dir.join(name), [0; SEGMENT_ID_BYTES]);
+            let read = self.disk.open(&path, Open::Read).and_then(|file| file.read_at(0, &mut id));
+            read.map(|_| id).map_err(at("read", &path))
+        };
+        for name in self.log.iter().filter(|name| is_segment(name) && self.unused_log.contains(name)) {
+            if id(&self.paths.log, name)? == id(&log_of(&self.paths.root, None), name)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Fails if the WAL cannot be opened for writing, which changes nothing.
+    pub(super) fn check_writable(&self) -> Result<(), Error> {
+        let Some(name) = self.log.iter().rfind(|name| is_segment(name)) else { return Ok(()) };
+        let path = self.paths.log.join(name);
+        self.disk.open(&path, Open::Write).map(drop).map_err(at("open", &path))
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.member.iter().any(|found| found == name)
+    }
+
+    fn has_wal(&self) -> bool {
+        has_segment(&self.log)
+    }
+
+    fn orphan_wal(&self) -> Error {
+        Error::OrphanWal { member: self.paths.member.clone(), log_dir: self.paths.log.clone() }
+    }
+}
+
+fn has_segment(names: &[String]) -> bool {
+    names.iter().any(|name| is_segment(name))
+}
+
+fn check_version_file(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<(), Error> {
+    let bytes = fs::read(disk, path).map_err(at("read", path))?;
+    match std::str::from_utf8(&bytes).ok().and_then(|text| text.trim().parse().ok()) {
+        Some(found) if found > FORMAT => Err(Error::Newer { dir: data_dir.to_owned(), found }),
+        Some(found) if found > 0 => Ok(()),
+        _ => Err(Error::BadVersion(path.to_owned())),
+    }
+}

@@ -1,0 +1,353 @@
+//! What operators do to a data directory: move, remove and swap `member/`, restore into it, give
+//! the WAL a disk, and go between etcd and kelson. After each step a start serves the right data,
+//! or refuses with the cause and changes nothing.
+//!
+//! `tests/fixtures/layouts.py` recorded the directories of etcd and of the earlier release.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use kelson::{Config, Server};
+
+use crate::common::Member;
+use crate::stores::{self, KELSON, Scratch, peers, refusal, text};
+
+const GUARD: &str = "ffffffffffffffff-ffffffffffffffff.wal";
+const TWO_STORES: &str = "holds two different stores";
+/// Files above this size are compared by their length and modification time.
+const COMPARED_BYTES_MAX: u64 = 1 << 20;
+
+/// A scratch directory, and the `--data-dir` and `--wal-dir` of the member in it.
+struct Site {
+    scratch: Scratch,
+    data: &'static str,
+    wal: Option<&'static str>,
+}
+
+impl Site {
+    fn new() -> Self {
+        Self { scratch: Scratch::new(), data: "d", wal: None }
+    }
+
+    /// With a recorded directory as `d`.
+    fn of(fixture: &str) -> Self {
+        let site = Self::new();
+        site.unpack(fixture);
+        site.sh(&format!("mv {fixture} d"));
+        site
+    }
+
+    fn unpack(&self, fixture: &str) {
+        self.sh(&format!("tar -xzf {}/tests/fixtures/layouts.tar.gz {fixture}", env!("CARGO_MANIFEST_DIR")));
+    }
+
+    /// Runs shell commands in the scratch directory, with the binary as `$K`.
+    #[track_caller]
+    fn sh(&self, commands: &str) {
+        let mut shell = Command::new("sh");
+        let output =
+            shell.args(["-ec", commands]).env("K", KELSON).current_dir(self.scratch.0.path()).output().unwrap();
+        assert!(output.status.success(), "{commands}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.scratch.0.path().join(name)
+    }
+
+    /// `--migrate-from-etcd` is always set, as in the kubeadm manifest.
+    fn config(&self) -> Config {
+        let (data_dir, wal_dir) = (Some(self.path(self.data)), self.wal.map(|wal| self.path(wal)));
+        Config { data_dir, wal_dir, migrate_from_etcd: true, ..Config::for_test() }
+    }
+
+    /// Starts the member, checks the value of `k`, sets it to `next`, and stops.
+    async fn serves(&self, expected: Option<&str>, next: &str) {
+        let member = Member::start_with(self.config()).await;
+        assert_eq!(member.get("k").await.as_deref(), expected);
+        member.put("k", next).await;
+        member.shutdown().await;
+    }
+
+    /// Founds a member, saves `s.db` with `k` = `old`, and stops with `k` = `new`.
+    async fn with_snapshot(self) -> Self {
+        let server = Server::start(self.config()).await.unwrap();
+        server.client().put("k", "old").await.unwrap();
+        text(KELSON, &["snapshot", "save", &self.scratch.path("s.db"), "--endpoints", &server.client_endpoint()]);
+        server.client().put("k", "new").await.unwrap();
+        server.shutdown().await;
+        self
+    }
+
+    async fn refuses(&self, cause: &str) {
+        let before = files(self.scratch.0.path());
+        let said = Server::start(self.config()).await.err().expect("the start is refused").to_string();
+        assert!(said.contains(cause), "{said}");
+        assert_eq!(files(self.scratch.0.path()), before, "{said}");
+    }
+}
+
+/// Every name below `dir`, with its modification time, length and content.
+fn files(dir: &Path) -> BTreeMap<PathBuf, (i64, u64, u32)> {
+    let mut found = BTreeMap::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        let about = path.metadata().unwrap();
+        let is_read = about.is_file() && about.len() <= COMPARED_BYTES_MAX;
+        let crc = if is_read { crc32c::crc32c(&fs::read(&path).unwrap()) } else { 0 };
+        if about.is_dir() {
+            found.append(&mut files(&path));
+        }
+        found.insert(path, (about.mtime_nsec(), about.len(), crc));
+    }
+    found
+}
+
+/// A restore by kelson, and one that leaves the files that etcd's `etcdutl` leaves.
+const RESTORES: [&str; 2] = ["$K snapshot restore s.db", "$K export etcd-data-dir s.db"];
+
+#[tokio::test]
+async fn a_moved_member_directory_keeps_every_write() {
+    for fixture in ["imported", "release-imported", "release-founded"] {
+        let mut site = Site::of(fixture);
+        site.sh("mkdir e; mv d/member e/");
+        site.data = "e";
+        site.serves(Some("kelson"), "moved").await;
+        site.sh("mv e/member d/");
+        site.data = "d";
+        site.serves(Some("moved"), "back").await;
+    }
+}
+
+#[tokio::test]
+async fn removing_or_swapping_the_member_directory_works_as_with_etcd() {
+    let site = Site::new().with_snapshot().await;
+    for restore in RESTORES {
+        site.sh(&format!("rm -rf d/member r; {restore} --data-dir r; mv r/member d/"));
+        site.serves(Some("old"), "new").await;
+        site.sh(&format!(
+            "rm -rf d/member; mkdir -p d/fixtures/peer; : > d/fixtures/peer/key.pem; {restore} --data-dir d"
+        ));
+        site.serves(Some("old"), "new").await;
+    }
+    site.sh("rm -rf d/member");
+    site.serves(None, "founded").await;
+    site.sh("rm -rf d/member/snap d/member/wal");
+    site.refuses("To start empty, remove").await;
+    site.sh("mkdir d/member/snap");
+    site.serves(Some("founded"), "kept").await;
+}
+
+#[tokio::test]
+async fn every_command_that_fills_a_directory_accepts_a_fresh_volume() {
+    let site = Site::new().with_snapshot().await;
+    site.sh("mv d source; ln -s $K etcdutl");
+    let others = ["./etcdutl snapshot restore s.db", "$K recover source", "$K export etcd-data-dir source"];
+    for (fill, value) in RESTORES.iter().chain(&others).zip(["old", "old", "old", "new", "new"]) {
+        site.sh(&format!("rm -rf d; mkdir -p d/lost+found d/member/lost+found d/member/wal; {fill} --data-dir d"));
+        site.serves(Some(value), "next").await;
+        site.sh(&format!("test -d d/member/lost+found; if {fill} --data-dir d; then exit 1; fi"));
+    }
+    site.sh("rm -rf d; mkdir -p d/member/lost+found d/fixtures; : > d/fixtures/key.pem; echo bad > bad.db");
+    site.sh("if $K snapshot restore bad.db --data-dir d; then exit 1; fi; test -f d/fixtures/key.pem");
+    site.serves(None, "founded").await;
+}
+
+#[tokio::test]
+async fn a_restore_copied_into_a_member_is_not_ignored() {
+    let site = Site::new().with_snapshot().await;
+    site.sh("mv d founded; $K export etcd-data-dir s.db --data-dir r; $K snapshot restore s.db --data-dir own");
+    site.unpack("release-founded release-imported imported");
+    for member in ["founded", "release-founded", "release-imported", "imported"] {
+        site.sh(&format!("rm -rf d; cp -a {member} d; rm -rf d/member/snap d/member/wal; cp -r r/member/* d/member/"));
+        site.refuses(TWO_STORES).await;
+        site.sh(&format!("rm -rf d; cp -a {member} d; cp -r r/member/* d/member/"));
+        site.refuses(TWO_STORES).await;
+    }
+    site.sh("rm -rf d; cp -a founded d; cp -r own/member/* d/member/");
+    site.refuses("files of two members").await;
+
+    // The same snapshot again: the files equal the imported ones.
+    site.sh("rm -rf d; cp -a r d");
+    site.serves(Some("old"), "new").await;
+    site.sh("cp -r r/member/* d/member/");
+    site.refuses(TWO_STORES).await;
+}
+
+#[tokio::test]
+async fn when_etcd_ran_again_the_operator_chooses_a_side() {
+    for fixture in ["imported", "release-imported"] {
+        let mut site = Site::of(fixture);
+        site.unpack("etcd-later");
+        site.sh(&format!("rm d/member/wal/{GUARD}; cp -r etcd-later/member/* d/member/; cp -a d e"));
+        site.refuses(TWO_STORES).await;
+        assert!(refusal(&["verify", &site.scratch.path("d")]).contains(TWO_STORES));
+        site.sh("mkdir away; mv d/member/snap/* d/member/wal/*.wal away/");
+        site.serves(Some("kelson"), "next").await;
+        site.data = "e";
+        site.sh("mv e/member/state e/member/log/*.log away/");
+        site.serves(Some("etcd later"), "next").await;
+        site.serves(Some("next"), "last").await;
+    }
+}
+
+#[tokio::test]
+async fn an_import_by_the_earlier_release_is_compared_with_etcds_wal() {
+    Site::of("release-both-ran").refuses("etcd has since written").await;
+    let inner = |fixture| Site { wal: Some("d/wal"), ..Site::of(fixture) };
+    inner("release-inner-wal-etcd-ran").refuses("etcd has since written").await;
+    let site = inner("release-inner-wal");
+    site.serves(Some("kelson"), "next").await;
+    assert!(site.path("d/wal").join(GUARD).exists());
+}
+
+#[tokio::test]
+async fn no_small_file_decides_between_the_data_and_its_loss() {
+    let site = Site::of("imported");
+    site.sh("mv d intact");
+    let small = files(&site.path("intact")).into_keys().filter(|path| path.is_file());
+    let small: Vec<_> = small.map(|path| path.strip_prefix(site.path("intact")).unwrap().to_owned()).collect();
+    let is_data = |path: &&PathBuf| {
+        let is_state = path.starts_with("member/state") && !path.to_str().unwrap().contains("state-of-");
+        is_state || path.extension().is_some_and(|extension| extension == "log" || extension == "tmp")
+    };
+    let mut refused = Vec::new();
+    for name in small.iter().filter(|path| !is_data(path)).map(|path| path.display().to_string()) {
+        let is_empty = site.path("intact").join(&name).metadata().unwrap().len() == 0;
+        for action in ["rm", ": >"].iter().take(if is_empty { 1 } else { 2 }) {
+            site.sh(&format!("rm -rf d; cp -a intact d; {action} d/{name}"));
+            let before = files(&site.path("d"));
+            match Server::start(site.config()).await {
+                Ok(server) => {
+                    let found = server.client().get("k").await.unwrap();
+                    assert_eq!(found.unwrap().value, "kelson", "{action} {name}");
+                    server.shutdown().await;
+                }
+                Err(error) => {
+                    assert_eq!(files(&site.path("d")), before, "{action} {name}: {error}");
+                    refused.push(format!("{action} {}", name.split('-').next().unwrap()));
+                }
+            }
+        }
+    }
+    assert_eq!(refused, ["rm member/log/wal", ": > member/version", ": > member/wal/0000000000000000"]);
+}
+
+#[tokio::test]
+async fn etcds_old_files_never_stand_in_for_lost_data() {
+    for fixture in ["imported", "release-imported"] {
+        let site = Site::of(fixture);
+        site.sh("rm -rf d/member/log d/member/state d/member/identity* d/member/version d/version");
+        site.refuses("kelson has served here since").await;
+    }
+}
+
+#[tokio::test]
+async fn a_wal_from_before_a_restore_is_never_replayed_or_deleted() {
+    let site = Site { wal: Some("w"), ..Site::new() }.with_snapshot().await;
+    site.sh("rm -rf d");
+    site.refuses("holds the WAL of a member that is not in").await;
+    for (restore, causes) in RESTORES.iter().zip([
+        ["holds another WAL than", "belongs to another member"],
+        ["holds the WAL of a member that is not in", "holds the WAL of a member that is not in"],
+    ]) {
+        site.sh(&format!("rm -rf d; {restore} --data-dir d"));
+        site.refuses(causes[0]).await;
+        site.sh(&format!("rm -rf d w2; {restore} --data-dir d --wal-dir w2"));
+        site.refuses(causes[1]).await;
+    }
+
+    // The earlier release labelled no WAL, and neither does etcd.
+    site.unpack("release-founded etcd");
+    site.sh(
+        "rm -rf w; mv release-founded/member/log w; rm -rf d w2; $K snapshot restore s.db --data-dir d --wal-dir w2",
+    );
+    site.refuses("is missing, so the WAL may be another member's").await;
+    site.sh("rm -rf w d; mv etcd/member/wal w; $K export etcd-data-dir s.db --data-dir d");
+    site.refuses("holds another WAL than").await;
+    site.sh("rm -rf d/member/wal");
+    site.refuses("If that WAL is from before the restore").await;
+}
+
+#[tokio::test]
+async fn the_state_of_another_member_is_refused() {
+    let site = Site::new().with_snapshot().await;
+    site.sh("$K snapshot restore s.db --data-dir r; rm -rf d/member/state; mv r/member/state d/member/");
+    site.refuses("state belongs to another member").await;
+}
+
+#[tokio::test]
+async fn the_wal_can_be_given_a_disk() {
+    let mut site = Site::new();
+    site.sh("mkdir -p d/member/wal/lost+found");
+    site.serves(None, "first").await;
+    site.wal = Some("d");
+    site.refuses("are the same directory").await;
+    let data = site.scratch.path("d");
+    assert!(refusal(&["check-config", "--data-dir", &data, "--wal-dir", &format!("{data}/")]).contains("the same"));
+    site.wal = Some("fast");
+    site.sh("mv d/member/wal fast");
+    site.refuses("move everything in").await;
+    site.sh("mv d/member/log/* fast/");
+    site.serves(Some("first"), "second").await;
+    site.wal = None;
+    site.refuses("check --wal-dir").await;
+}
+
+#[tokio::test]
+async fn a_snapshot_put_in_as_the_database_is_refused_with_the_restore_command() {
+    let site = Site::new().with_snapshot().await;
+    site.sh("cp s.db d/member/snap/db");
+    site.refuses(TWO_STORES).await;
+    site.sh("rm -rf d; mkdir -p d/member/snap; cp s.db d/member/snap/db");
+    site.refuses("run `kelson snapshot restore FILE").await;
+}
+
+#[tokio::test]
+async fn the_imported_database_does_not_pass_for_a_backup() {
+    for fixture in ["etcd", "release-imported"] {
+        let site = Site::of(fixture);
+        Server::start(site.config()).await.unwrap().shutdown().await;
+        site.sh("test ! -s d/member/snap/db; test -s d/member/snap/*.snap.db");
+        let (db, to) = (site.scratch.path("d/member/snap/db"), site.scratch.path("r"));
+        for command in
+            [&["status", &db][..], &["hashkv", &db], &["restore", &db, "--skip-hash-check", "--data-dir", &to]]
+        {
+            assert!(refusal(&[&["snapshot"], command].concat()).contains("kelson snapshot save"), "{command:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn etcd_goes_on_with_its_own_data_once_the_guard_is_removed() {
+    let Some(peers) = peers() else { return };
+    let etcd = peers.join("etcd");
+    // With a snapshot etcd recovers from the renamed database; without one it replays its WAL.
+    for flags in [&[][..], &["--snapshot-count=2"]] {
+        let site = Site::new();
+        let data = site.scratch.path("d");
+        let member = stores::Member::start_with(&etcd, &data, None, None, flags).await;
+        member.client().await.fill().await;
+        member.client().await.put("k", b"etcd", 0).await;
+        let before = member.client().await.see().await;
+        member.stop();
+        site.serves(Some("etcd"), "kelson").await;
+
+        let urls = [crate::port::free_url(), crate::port::free_url()];
+        let listen =
+            ["--listen-client-urls", &urls[0], "--advertise-client-urls", &urls[0], "--listen-peer-urls", &urls[1]];
+        let turned_away = stores::run(&etcd, &[&["--data-dir", &data][..], &listen].concat());
+        assert!(String::from_utf8_lossy(&turned_away.stderr).contains(GUARD));
+        site.serves(Some("kelson"), "kelson").await;
+
+        site.sh(&format!("test ! -s d/member/snap/db; rm d/member/wal/{GUARD}"));
+        let member = stores::Member::start(&etcd, &data, None).await;
+        assert_eq!(member.client().await.see().await, before);
+        member.client().await.put("k", b"etcd later", 0).await;
+        member.stop();
+        site.refuses(TWO_STORES).await;
+        site.sh("mkdir away; mv d/member/state d/member/log/*.log away/");
+        site.serves(Some("etcd later"), "last").await;
+    }
+}
