@@ -150,6 +150,9 @@ impl Lessor {
         let now = self.now();
         let mut clocks = self.clocks.lock();
         match change {
+            LeaseChange::Granted { id, ttl } if clocks.leading && planted(Mutant::LeaseExpiresEarly) => {
+                clocks.start(id, seconds(ttl), now.saturating_sub(Duration::from_secs(1)));
+            }
             LeaseChange::Granted { id, ttl } if clocks.leading => clocks.start(id, seconds(ttl), now),
             LeaseChange::Granted { .. } => {}
             LeaseChange::Revoked { id } => clocks.stop(id),

@@ -76,6 +76,8 @@ mutants! {
     BatchTwice = "batch-twice",
     /// The end of a lease leaves one of its keys.
     LeaseLeavesKey = "lease-leaves-key",
+    /// A lease that is never renewed expires one second before its TTL.
+    LeaseExpiresEarly = "lease-expires-early",
     /// A keep-alive is answered and forgotten.
     RenewForgotten = "renew-forgotten",
     /// A leader says by its own clock alone that a lease is gone.

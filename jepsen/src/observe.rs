@@ -19,7 +19,8 @@ pub async fn observe(
     clock: impl Fn() -> u64,
 ) -> Result<Observation, Error> {
     let head = client.head().await?;
-    let mut seen = Observation { head, compacted: compacted.max(ledger.compacted()), ..Observation::default() };
+    let (head_time, compacted) = (Some(clock()), compacted.max(ledger.compacted()));
+    let mut seen = Observation { head, head_time, compacted, ..Observation::default() };
     seen.compaction_holds = compaction_holds(client, seen.compacted).await?;
     loop {
         match client.events(seen.compacted.max(FIRST_REVISION) + 1, head).await? {

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use serde::Serialize;
 
 use super::order::{self, Placed};
+use super::visible::Visible;
 use super::{Kind, Violation};
 use crate::client::{Event, Hash};
 use crate::history::{Action, Key, Kv, Operation, Outcome, Value};
@@ -24,6 +25,8 @@ pub struct Observation {
     pub time: u64,
     /// The current revision.
     pub head: i64,
+    /// When `head` was read, if that was before `time`.
+    pub head_time: Option<u64>,
     /// Changes up to and including this revision cannot be read any more, 0 = none.
     pub compacted: i64,
     /// Whether a read just below the newest acknowledged compaction was refused.
@@ -145,9 +148,11 @@ impl Ledger {
         }
         let revisions = by_revision(&seen.events);
         self.check_old_log(seen, &revisions, &mut replay.violations);
+        let responses = operations.iter().filter_map(|operation| Some((operation.answer()?.revision, operation.end)));
+        let (visible, head_time) = (Visible::new(responses), seen.head_time.unwrap_or(seen.time));
         for revision in self.head + 1..=seen.head {
             match revisions.get(&revision) {
-                Some(events) => self.replay_revision(&mut replay, revision, events, seen.time),
+                Some(events) => self.replay_revision(&mut replay, revision, events, visible.by(revision, head_time)),
                 None if revision > seen.compacted => {
                     replay.report(Kind::Hole, format!("nothing changed at revision {revision}"));
                 }
@@ -232,12 +237,12 @@ impl Ledger {
         }
     }
 
-    /// Finds the operation behind one new revision, compares effects and applies them.
+    /// Finds the operation behind one new revision, compares effects and applies them. `now` is the
+    /// earliest time by which the revision is known to have existed.
     fn replay_revision(&mut self, replay: &mut Replay<'_>, revision: i64, events: &[Event], now: u64) {
         let owner = match self.owner(replay, revision, events, now) {
             Ok(owner) => owner,
-            Err(text) => {
-                let kind = if is_part(&text) { Kind::HalfTransaction } else { Kind::Unexplained };
+            Err(Violation { kind, text }) => {
                 replay.report(kind, text);
                 self.apply(replay, revision, events);
                 return;
@@ -281,17 +286,24 @@ impl Ledger {
     }
 
     /// The operation whose effect these events are: `Ok(None)` is a lease that ran out.
-    fn owner(&self, replay: &Replay<'_>, revision: i64, events: &[Event], now: u64) -> Result<Option<usize>, String> {
+    fn owner(
+        &self,
+        replay: &Replay<'_>,
+        revision: i64,
+        events: &[Event],
+        now: u64,
+    ) -> Result<Option<usize>, Violation> {
+        let unexplained = |text: String| Violation::new(Kind::Unexplained, text);
         if let Some(put) = events.iter().find(|event| !event.deleted) {
             let Some(value) = put.kv.value else {
-                return Err(format!("revision {revision}: {} has a value that nobody wrote", put.kv.key));
+                return Err(unexplained(format!("revision {revision}: {} has a value that nobody wrote", put.kv.key)));
             };
             let index = replay.by_id.get(&value.operation).copied();
             return index.map(Some).ok_or_else(|| {
-                format!(
+                unexplained(format!(
                     "revision {revision}: {} was written by operation {}, which is long over",
                     put.kv.key, value.operation
-                )
+                ))
             });
         }
         if let Some(&index) = replay.by_revision.get(&revision) {
@@ -306,8 +318,8 @@ impl Ledger {
         };
         let candidates: Vec<usize> = (0..replay.operations.len()).filter(open).collect();
         let lease = events.first().and_then(|event| self.state.get(&event.kv.key)).map_or(0, |kv| kv.lease);
-        let may_have_run_out =
-            self.leases.get(&lease).is_some_and(|facts| expired(facts, now)) && self.lease_effect(lease) == actual;
+        let ended = self.leases.get(&lease).filter(|_| self.lease_effect(lease) == actual);
+        let may_have_run_out = ended.is_some_and(|facts| expired(facts, now));
         // A request without an answer may have found the lease gone already.
         let came_too_late = |operation: &Operation| {
             let has_seen_it = |other: &Operation| other.answer().is_some_and(|answer| answer.revision >= revision);
@@ -324,16 +336,26 @@ impl Ledger {
             return Ok(None);
         }
         let keys: Vec<&str> = events.iter().map(|event| event.kv.key.as_str()).collect();
+        if let Some(facts) = ended {
+            let age = now.saturating_sub(facts.granted_after) as f64 / SECOND as f64;
+            let (keys, ttl) = (keys.join(", "), facts.ttl);
+            let text =
+                format!("revision {revision} deleted {keys} when lease {lease} of {ttl} s was at most {age:.3} s old");
+            return Err(Violation::new(Kind::EarlyExpiry, text));
+        }
         match candidates.iter().find(|&&index| {
             let effect = self.effect(&replay.operations[index].action);
             keys.iter().any(|key| effect.contains_key(*key))
         }) {
-            Some(&index) => Err(format!(
-                "{PART} operation {}: only {} went at revision {revision}",
-                replay.operations[index].id,
-                keys.join(", ")
+            Some(&index) => Err(Violation::new(
+                Kind::HalfTransaction,
+                format!(
+                    "a part of operation {}: only {} went at revision {revision}",
+                    replay.operations[index].id,
+                    keys.join(", ")
+                ),
             )),
-            None => Err(format!("revision {revision}: nobody deleted {}", keys.join(", "))),
+            None => Err(unexplained(format!("revision {revision}: nobody deleted {}", keys.join(", ")))),
         }
     }
 
@@ -584,13 +606,6 @@ impl<'a> Replay<'a> {
         };
         self.operations.iter().enumerate().filter_map(place).collect()
     }
-}
-
-/// Marks the text of an owner search that found a part of an effect.
-const PART: &str = "a part of";
-
-fn is_part(text: &str) -> bool {
-    text.starts_with(PART)
 }
 
 /// Whether an acknowledged operation has a revision of its own. A revocation's is found by its keys.

@@ -2,11 +2,12 @@
 //! what is left of a TTL only falls between two keep-alives.
 //!
 //! Times are the clients': a lease lives at least from the sending of its last answered renewal for its TTL, and what a
-//! watch shows happened before it arrived.
+//! watch shows happened before it arrived, and before any response at its revision or a later one.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::finding::Finding;
+use super::visible::Visible;
 use crate::history::files::Fault;
 use crate::history::op::{Op, Reply, Request};
 use crate::history::stream::Log;
@@ -148,6 +149,7 @@ impl Run<'_> {
     fn check_ends(&mut self) {
         let owned = self.owned();
         let open: Vec<&Op> = self.ops.iter().filter(|op| op.is_unknown() && op.request.may_write()).collect();
+        let visible = Visible::new(self.ops.iter().filter_map(|op| Some((op.reply()?.rev, op.end))));
         for entry in self.log.entries.values().filter(|entry| entry.events.iter().all(|event| event.deleted)) {
             if owned.contains(&entry.rev) {
                 continue;
@@ -156,9 +158,10 @@ impl Run<'_> {
             let Some(id) = entry.events.first().map(|event| lease(&event.kv.key)).filter(|id| *id != 0) else {
                 continue;
             };
+            let went = visible.by(entry.rev, entry.t);
             // A deletion without an outcome may have been this one.
             let deletes = |op: &&Op| entry.events.iter().any(|event| may_delete(&op.request, &event.kv.key));
-            let maybe = open.iter().any(|op| op.start <= entry.t && deletes(op));
+            let maybe = open.iter().any(|op| op.start <= went && deletes(op));
             if let Some(life) = self.lives.get_mut(&id).filter(|_| !maybe) {
                 life.is_gone_by(entry.t);
             }
@@ -175,14 +178,14 @@ impl Run<'_> {
                 );
                 self.finding.wrong("revoke-in-parts", text, granted);
             }
-            if life.revoked_before(entry.t) || maybe {
+            if life.revoked_before(went) || maybe {
                 continue;
             }
             let seconds = |from: u64, to: u64| to.saturating_sub(from) as f64 / SECOND as f64;
             let earliest = life.earliest_end();
-            if entry.t < earliest {
+            if went < earliest {
                 let text =
-                    format!("lease {id} ended at revision {}, {:.3} s early", entry.rev, seconds(entry.t, earliest));
+                    format!("lease {id} ended at revision {}, {:.3} s early", entry.rev, seconds(went, earliest));
                 self.finding.wrong("early-end", text, granted);
             }
             if let Some(latest) = life.latest_end()
@@ -361,6 +364,25 @@ mod tests {
         };
         assert!(is_early("other", 2) && is_early("k", 4));
         assert!(!is_early("k", 2), "it may have been this one");
+    }
+
+    #[test]
+    fn an_early_expiry_is_found_although_the_watch_reports_it_late() {
+        let op = |id: u64, second: u64, request: Request, rev: i64| {
+            let (start, outcome) = (second * SECOND, Outcome::Ok { out: Reply { rev, ttl: 5, ..Reply::default() } });
+            Op { id, process: 1, node: 0, start, end: start + 1, request, outcome }
+        };
+        let kv = Kv { key: "k".into(), create_revision: 2, mod_revision: 2, version: 1, lease: 7, ..Kv::default() };
+        let gone = Kv { key: "k".into(), mod_revision: 3, ..Kv::default() };
+        let events = [(2, Event { kv, ..Event::default() }), (3, Event { kv: gone, deleted: true, prev: None })];
+        let entries = events.map(|(rev, event)| (rev, Entry { node: 0, rev, t: 6 * SECOND, events: vec![event] }));
+        let log = Log { entries: entries.into(), base: 1 };
+        let is_early = |second, rev| {
+            let ops = [op(1, 0, Request::Grant(7, 5), 1), op(2, second, Request::list("other"), rev)];
+            check(&ops, &log, &[]).has("early-end")
+        };
+        assert!(is_early(3, 3));
+        assert!(!is_early(3, 2) && !is_early(5, 3));
     }
 
     #[test]

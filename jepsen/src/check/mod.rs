@@ -22,6 +22,7 @@ pub mod search;
 pub mod served;
 pub mod set;
 pub mod totals;
+pub mod visible;
 pub mod watch;
 pub mod wr;
 
@@ -59,6 +60,8 @@ pub enum Kind {
     StateDiffers,
     /// A lease is missing, came back, has other keys or another TTL.
     Lease,
+    /// The keys of a lease were deleted before its TTL had passed, and no request explains it.
+    EarlyExpiry,
     /// A compaction was forgotten, or nobody asked for it.
     Compaction,
     /// `HashKV` of one revision changed.

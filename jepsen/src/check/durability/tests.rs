@@ -115,6 +115,7 @@ impl Server {
         Observation {
             time: self.next * 10,
             head: self.revision,
+            head_time: None,
             compacted: self.compacted,
             compaction_holds: true,
             events: self.events.iter().filter(|event| event.kv.mod_revision > self.compacted).cloned().collect(),
@@ -406,7 +407,27 @@ fn a_lease_may_run_out_but_not_early() {
     assert_eq!(Ledger::new().judge(&server.operations, &seen), []);
     seen.time = SECOND;
     let found = kinds(Ledger::new().judge(&server.operations, &seen));
-    assert_eq!(found, [Kind::Unexplained, Kind::Lease]);
+    assert_eq!(found, [Kind::Lease, Kind::EarlyExpiry]);
+}
+
+#[test]
+fn an_early_expiry_is_found_although_the_ttl_has_passed_at_the_observation() {
+    let mut server = Server::new();
+    server.grant(5, 2);
+    server.put_leased("x", 5);
+    server.leases.clear();
+    server.change(BTreeMap::from([("x".into(), None)]), 0);
+    let judged = |server: &Server, head_time| {
+        let seen = Observation { time: 9 * SECOND, head_time: Some(head_time), ..server.observe() };
+        kinds(Ledger::new().judge(&server.operations, &seen))
+    };
+    assert_eq!(judged(&server, SECOND), [Kind::EarlyExpiry], "the observation took long");
+    for (acknowledged, expected) in [(SECOND, &[Kind::EarlyExpiry][..]), (3 * SECOND, &[])] {
+        let mut server = server.clone();
+        server.next = acknowledged / 10;
+        server.put("later");
+        assert_eq!(judged(&server, 8 * SECOND), expected);
+    }
 }
 
 #[test]
@@ -416,6 +437,7 @@ fn a_lease_may_have_run_out_before_a_revocation_without_an_answer() {
     server.put_leased("x", 5);
     server.leases.clear();
     server.change(BTreeMap::from([("x".into(), None)]), 0);
+    server.next = 3 * SECOND / 10;
     server.put("later");
     server.revoke(5);
     let judged_at = |server: &Server, time| {

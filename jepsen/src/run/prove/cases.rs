@@ -103,6 +103,7 @@ fn mutants() -> Vec<Case> {
             &["durability/half_transaction", "durability/unexplained", "durability/wrong_revision"],
         ),
         mutant("hash-of-later", &plans::KILL, &["durability/hash_changed"]),
+        mutant("lease-expires-early", &plans::KILL, &["durability/early_expiry"]),
         mutant("read-without-index", &plans::REGISTER, &["revisions", "search"]),
         mutant("header-off-by-one", &plans::REGISTER, &["revisions"]),
         mutant("compare-before-propose", &plans::APPEND, &["revisions", "append"]),
