@@ -6,6 +6,7 @@ mod answer;
 mod audit;
 mod authority;
 mod backlog;
+mod cluster_guards;
 mod discover;
 mod dispatch;
 mod events;
@@ -347,10 +348,20 @@ impl Server {
         config: Config,
         plumbing: Plumbing,
     ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
-        Box::pin(Self::open(config, plumbing))
+        Self::start_repairing(config, plumbing, true)
     }
 
-    async fn open(config: Config, plumbing: Plumbing) -> Result<Self, Error> {
+    /// `may_restart`: a rollback that is detected during this start is repaired by one more start,
+    /// if `--resync-from-peers` is set.
+    fn start_repairing(
+        config: Config,
+        plumbing: Plumbing,
+        may_restart: bool,
+    ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
+        Box::pin(Self::open(config, plumbing, may_restart))
+    }
+
+    async fn open(config: Config, plumbing: Plumbing, may_restart: bool) -> Result<Self, Error> {
         let clock = plumbing.clock.clone();
         let mut config = config;
         // Before anything is made for it: a first start that cannot be leaves no directory, and no certificates in it.
@@ -382,7 +393,10 @@ impl Server {
         let open = || {
             let (config, metrics, clock) = (config.clone(), metrics.clone(), clock.clone());
             let disk = plumbing.disk.clone();
-            tokio::task::spawn_blocking(move || recover::open(&config, disk.as_ref(), &metrics, &clock))
+            tokio::task::spawn_blocking(move || {
+                config.data_dir.as_deref().map_or(Ok(()), cluster_guards::refuse_rolled_back)?;
+                recover::open(&config, disk.as_ref(), &metrics, &clock)
+            })
         };
         let dial: Arc<dyn Dial> = Arc::new(PeerDial {
             tls: transports.dialer.clone(),
@@ -418,7 +432,7 @@ impl Server {
         let identify::Identified { identity, initial_members } =
             identify::identify(&config, &opened, plumbing.ids, first, &dial).await?;
         announce::no_defragmentation(&config, &opened.store);
-        let identity = Arc::new(identity);
+        let identity = Arc::new(cluster_guards::attach(identity, &opened).await?);
         metrics.set_member_id(identity.member_id);
         let hub = {
             let identity = identity.clone();
@@ -443,7 +457,7 @@ impl Server {
             snapshots: opened.snapshots,
             room: opened.room,
             dial,
-            links: plumbing.links,
+            links: plumbing.links.clone(),
             on_lease: {
                 let lessor = lessor.clone();
                 Box::new(move |change| lessor.on_change(change))
@@ -484,6 +498,12 @@ impl Server {
         };
         footprint::show(&metrics, &server.node, &server.hub, server.assembly.intake(), server.places.clients.clone());
         if let Err(error) = server.take_part(&transports, &metrics, &itself, is_new).await {
+            if may_restart && config.resync_from_peers && config.data_dir.is_some() && server.node.is_rolled_back() {
+                tracing::error!(%error, "repairing this member, because --resync-from-peers is set");
+                server.stop_within(Duration::ZERO).await;
+                let plumbing = Plumbing { links: plumbing.links, clock, ..Plumbing::default() };
+                return Self::start_repairing(Config::clone(&config), plumbing, false).await;
+            }
             if matches!(error, Error::Corrupt(_)) {
                 // It may lead by now, which is for others to do, and whoever starts it again finds its files closed.
                 server.shutdown().await;
@@ -524,7 +544,7 @@ impl Server {
             reason = self.node.failed() => {
                 return Err(if self.was_removed() {
                     Error::Removed(reason)
-                } else if self.node.has_another_past() {
+                } else if self.node.has_another_past() || self.node.is_rolled_back() {
                     Error::Recovery(reason)
                 } else {
                     raft::Error::Fatal(reason).into()

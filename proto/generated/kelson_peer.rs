@@ -141,7 +141,7 @@ pub struct BarrierResponse {
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfirmRequest {
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
@@ -149,8 +149,23 @@ pub struct ConfirmRequest {
     pub shown: ::core::option::Option<u64>,
     #[prost(fixed64, repeated, tag = "3")]
     pub others: ::prost::alloc::vec::Vec<u64>,
+    #[prost(message, repeated, tag = "4")]
+    pub acknowledgements: ::prost::alloc::vec::Vec<Acknowledgement>,
+    #[prost(bool, tag = "5")]
+    pub is_rolled_back: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Acknowledgement {
+    #[prost(fixed64, tag = "1")]
+    pub member_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    #[prost(message, optional, tag = "3")]
+    pub matching: ::core::option::Option<LogId>,
+    #[prost(message, optional, tag = "4")]
+    pub committed: ::core::option::Option<LogId>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfirmResponse {
     #[prost(message, optional, tag = "1")]
     pub vote: ::core::option::Option<Ballot>,
@@ -160,6 +175,10 @@ pub struct ConfirmResponse {
     pub own: u64,
     #[prost(uint32, tag = "4")]
     pub entry_format: u32,
+    #[prost(message, repeated, tag = "5")]
+    pub acknowledgements: ::prost::alloc::vec::Vec<Acknowledgement>,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub origin: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadIndexRequest {

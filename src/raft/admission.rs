@@ -45,7 +45,8 @@ const ASK_INTERVAL: Duration = Duration::from_secs(1);
 const LISTED_MAX: usize = 64;
 
 impl Node {
-    /// Whether a message is for this member, of this cluster, and from the member that it names.
+    /// Whether a message is for this member, of this cluster, and from the member that it names;
+    /// and whether the two members may take part in Raft together.
     ///
     /// # Errors
     /// [`Rejection`].
@@ -54,15 +55,24 @@ impl Node {
         if planted(Mutant::StrangerBelieved) {
             return Ok(());
         }
+        if self.authenticate(envelope).await?.has_other_origin() {
+            return Err(Rejection::Origin);
+        }
+        self.detect_own_rollback();
+        if self.is_rolled_back() { Err(Rejection::RolledBack) } else { Ok(()) }
+    }
+
+    /// The sender of a message, if the message is its own.
+    async fn authenticate(&self, envelope: &Envelope) -> Result<Arc<Peer>, Rejection> {
         let sender = match self.peers.get(envelope.from) {
-            Some(known) if known.has_proven(envelope.secret) => return Ok(()),
+            Some(known) if known.has_proven(envelope.secret) => return Ok(known),
             Some(known) => Some(known),
             None => self.find_member(envelope.from).await,
         };
         let stranger = Rejection::Stranger(envelope.from);
         let sender = sender.ok_or_else(|| stranger.clone())?;
         match sender.prove(envelope.secret).await {
-            Ok(true) => return Ok(()),
+            Ok(true) => return Ok(sender),
             Ok(false) => {}
             Err(failure) => {
                 tracing::debug!(%failure, "a member does not say whether a message is its own");

@@ -82,7 +82,7 @@ impl Node {
     }
 
     /// Lets whoever waits for [`Node::failed`] know; the first reason stays.
-    fn end_with(&self, reason: String) {
+    pub(super) fn end_with(&self, reason: String) {
         self.ended.send_if_modified(|ended| {
             let is_news = ended.is_none();
             ended.get_or_insert(reason);
@@ -95,9 +95,10 @@ impl Node {
         self.ended.borrow().as_deref() == Some(REMOVED)
     }
 
-    /// Whether [`Node::failed`] has come because either this member or the others were restored without each other.
+    /// Whether [`Node::failed`] has come because either this member or the others were restored without each other, or from
+    /// different snapshots.
     pub fn has_another_past(&self) -> bool {
-        self.identity.amnesia.noted().is_some() || self.past.parted().is_some()
+        self.identity.amnesia.noted().is_some() || self.past.parted().is_some() || self.origin_failure().is_some()
     }
 
     /// Why this member cannot go on. Looked at here, and not by whoever waits for it: the metrics change with every entry, and
@@ -124,6 +125,9 @@ impl Node {
                  and start it without data and with --initial-cluster-state=existing; to go on with what this one has, stop the \
                  others and start it with --force-new-cluster"
             ));
+        }
+        if let Some(reason) = self.origin_failure() {
+            return Some(reason);
         }
         if self.checkpoint.is_distrusted() {
             return Some("the disk has damaged the state, which the next start takes from snapshot and log".to_owned());
@@ -155,7 +159,7 @@ impl Node {
             }
             if self.leadership().leader.is_none() && !self.peers.have_expelled() {
                 // A member that has no leader itself says so after that time.
-                self.peers.ask_for_belonging(self.leader_deadline() * 2).await;
+                tokio::join!(self.peers.ask_for_belonging(self.leader_deadline() * 2), self.shake_hands());
             }
         }
     }
@@ -183,6 +187,7 @@ impl Node {
         }
         self.peers.update(roster.membership.membership(), |id| self.is_removed(id));
         self.log_store.note_voters(server.membership_config.membership());
+        self.track_acks(server.membership_config.membership());
         // Raft wakes fifty times a second to tell others who leads, and to stand when nobody does. Whoever leads a cluster of
         // one need do neither, until the membership names somebody else, which its metrics say before anybody is added.
         // Nor need a follower who has just heard of his leader.

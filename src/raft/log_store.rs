@@ -137,6 +137,45 @@ impl LogStore {
         self.cache.lock().last.map_or(0, |last| last.index)
     }
 
+    /// Id of the last entry, purged or not.
+    pub fn last(&self) -> Option<LogId> {
+        self.cache.lock().last
+    }
+
+    /// Truncates an uncommitted tail that conflicts with `applied`, the last entry of the state.
+    ///
+    /// A snapshot that was fetched from another member can end where this log has an entry of
+    /// another term. That entry and all after it can never be committed (Raft thesis, §3.5). The
+    /// entries before it are covered by the snapshot, and openraft purges them.
+    ///
+    /// # Errors
+    /// The disk's; the log says that its conflicting entry is committed.
+    pub async fn drop_tail_overruled_by(&self, applied: LogId) -> io::Result<()> {
+        let index = applied.index;
+        if index == 0 || index > self.last_index() || self.purged().is_some_and(|purged| purged.index >= index) {
+            return Ok(());
+        }
+        let ids = async |from| Ok::<_, io::Error>(self.read(from, from + 1).await?.first().map(|entry| entry.log_id));
+        let Some(own) = ids(index).await?.filter(|own| own.index == index && *own != applied) else { return Ok(()) };
+        if self.committed().is_some_and(|committed| committed.index >= index) {
+            let (ours, theirs) = (own.leader_id.term, applied.leader_id.term);
+            return Err(invalid(format!(
+                "the WAL has committed entry {index} in term {ours}, the state has applied it in term {theirs}: they are not \
+                 of the same cluster history. Restore this member from a backup, or replace it"
+            )));
+        }
+        let before = match self.purged().filter(|purged| purged.index == index - 1) {
+            Some(purged) => Some(purged),
+            None => ids(index - 1).await?,
+        };
+        tracing::warn!(
+            from = index,
+            to = self.last_index(),
+            "dropping uncommitted log entries that a snapshot overrules"
+        );
+        self.clone().truncate_after(before).await
+    }
+
     /// The newest vote this member has given or seen: never older than any vote that it has let a peer know of.
     pub fn vote(&self) -> Option<Vote> {
         self.cache.lock().vote

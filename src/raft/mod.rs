@@ -2,6 +2,7 @@
 //!
 //! [`Node`] is all that the layers above see: propose, read barrier, status. openraft stays inside this module.
 
+pub mod acks;
 pub mod addresses;
 pub mod admission;
 pub mod alone;
@@ -20,18 +21,21 @@ mod entry_format;
 pub mod error;
 pub mod fetch;
 mod forward;
+mod handshake;
 pub mod haste;
 pub mod image;
 mod leadership;
 pub mod line;
 pub mod log_store;
 mod lull;
+pub mod member_files;
 pub mod membership;
 pub mod meter;
 pub mod network;
 mod notices;
 #[cfg(feature = "simulation")]
 pub mod observe;
+pub mod origin;
 pub mod past;
 pub mod peers;
 mod proof;
@@ -43,6 +47,7 @@ mod renewal;
 pub mod replica;
 mod residence;
 mod retention;
+mod rollback;
 mod scrub;
 pub mod serve;
 pub mod shelving;
@@ -56,8 +61,8 @@ pub mod wire;
 pub mod wires;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::SnapshotPolicy;
@@ -87,8 +92,10 @@ use apply::StateMachine;
 use batch::Batcher;
 use checkpoint::Checkpoint;
 use log_store::LogStore;
+use member_files::MemberFiles;
 use meter::Meter;
 use network::Network;
+use origin::Origin;
 use past::Past;
 use peers::{Dial, Links, Peers};
 use quota::Quota;
@@ -162,12 +169,23 @@ pub struct Identity {
     /// Whether others may remember what it has forgotten.
     pub amnesia: Amnesia,
     term: AtomicU64,
+    /// Set if the cluster was restored from a snapshot.
+    origin: OnceLock<Origin>,
+    /// `None` without a data directory.
+    files: Option<MemberFiles>,
 }
 
 impl Identity {
     /// In term 0, until Raft has started.
     pub fn new(member_id: u64, cluster_id: u64) -> Self {
-        Self { member_id, cluster_id, amnesia: Amnesia::default(), term: AtomicU64::new(0) }
+        let (amnesia, term) = (Amnesia::default(), AtomicU64::new(0));
+        Self { member_id, cluster_id, amnesia, term, origin: OnceLock::new(), files: None }
+    }
+
+    /// The same, for a member with a data directory, and with the origin that it found there.
+    #[must_use]
+    pub fn with_files(self, files: MemberFiles, origin: Option<Origin>) -> Self {
+        Self { files: Some(files), origin: origin.map_or_else(OnceLock::new, OnceLock::from), ..self }
     }
 
     /// The same, of a member that was restored from a snapshot and has not taken part in its cluster since.
@@ -293,6 +311,8 @@ pub struct Node {
     changing: tokio::sync::Mutex<()>,
     /// When others may be asked again who is in the cluster; held while they are.
     next_ask: tokio::sync::Mutex<Duration>,
+    /// Set once the handshakes of the start are over. Votes wait for it.
+    has_shaken_hands: channel::Sender<bool>,
     /// Why this member cannot go on.
     ended: channel::Sender<Option<String>>,
     tasks: parking_lot::Mutex<Vec<JoinHandle<()>>>,
@@ -316,6 +336,9 @@ impl Node {
         let heartbeat_interval = Duration::from_millis(options.heartbeat_interval_ms);
         let peers = Arc::new(Peers::new(identity, parts.dial, parts.links, metrics, clock.clone(), heartbeat_interval));
         let log_store = log_store.timed_by(peers.own_disk(), clock.clone());
+        if let Some(applied) = applied_state.log_id.filter(|_| applied_state.membership.nodes().nth(1).is_some()) {
+            log_store.drop_tail_overruled_by(applied).await.map_err(|error| fatal(&error))?;
+        }
         peers.update(applied_state.membership.membership(), |_| false);
         if applied_state.membership.nodes().next().is_none() {
             // They speak to this member before it has a membership.
@@ -372,6 +395,7 @@ impl Node {
             led_from: AtomicU64::new(0),
             changing: tokio::sync::Mutex::new(()),
             next_ask: tokio::sync::Mutex::default(),
+            has_shaken_hands: channel::Sender::new(false),
             ended: channel::channel(None).0,
             tasks: parking_lot::Mutex::new(Vec::new()),
             options,
@@ -408,6 +432,9 @@ impl Node {
         let probes = tokio::spawn(self.clone().run_probes());
         let compactions = tokio::spawn(self.clone().run_compactions());
         let alarms = tokio::spawn(self.clone().run_quota());
+        let handshakes = tokio::spawn(self.clone().run_handshakes());
+        let ack_reports = tokio::spawn(self.clone().run_ack_reports());
+        let rollbacks = tokio::spawn(self.clone().run_rollbacks());
         self.tasks.lock().extend([
             begin,
             proposer,
@@ -423,6 +450,9 @@ impl Node {
             probes,
             compactions,
             alarms,
+            handshakes,
+            ack_reports,
+            rollbacks,
         ]);
     }
 

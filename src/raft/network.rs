@@ -66,13 +66,59 @@ type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 pub struct Network(pub Arc<Peers>, pub LogStore);
 
 /// openraft's way to one other member; it makes several for one.
-pub struct Connection(Arc<Peer>, LogStore);
+///
+/// The last field is this member's term when it was made.
+pub struct Connection(Arc<Peer>, LogStore, u64);
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: u64, node: &MemberInfo) -> Connection {
-        Connection(self.0.peer(target, node), self.1.clone())
+        Connection(self.0.peer(target, node), self.1.clone(), term_of(&self.1))
+    }
+}
+
+fn term_of(log_store: &LogStore) -> u64 {
+    log_store.vote().map_or(0, |vote| vote.leader_id.term)
+}
+
+/// Ends openraft's requests once this member has left `term`.
+///
+/// A deposed leader's stream must not be polled: openraft would take the next leader's entries for
+/// its own, and compute a reversed range if they end at a lower index.
+fn within_term<S: Stream + Unpin>(mut input: S, log_store: LogStore, term: u64) -> impl Stream<Item = S::Item> + Unpin {
+    stream::poll_fn(move |context| match term_of(&log_store) > term {
+        true => Poll::Ready(None),
+        false => input.poll_next_unpin(context),
+    })
+}
+
+/// What a follower had acknowledged when a request, or a stream of them, began. A conflict is
+/// judged by that, because a later acknowledgement may overtake the response.
+#[derive(Clone, Copy)]
+struct Acknowledged {
+    term: u64,
+    matching: Option<LogId>,
+}
+
+impl Acknowledged {
+    fn by(peer: &Peer, vote: &Vote) -> Self {
+        let term = vote.leader_id.term;
+        Self { term, matching: peer.acks.matching(peer.id, term) }
+    }
+
+    /// Records an acknowledgement. A conflict at an acknowledged entry is a
+    /// [rollback](super::rollback), which openraft would retry without a pause, so it becomes an error.
+    fn check(self, peer: &Peer, result: StreamAppendResult<TypeConfig>) -> Rpc<StreamAppendResult<TypeConfig>> {
+        match result {
+            Ok(matching) => peer.acks.record(peer.id, self.term, matching),
+            Err(StreamAppendError::Conflict(at)) if Some(at) <= self.matching => {
+                peer.acks.note_rolled_back(peer.id);
+                return Err(RPCError::Unreachable(unreachable(&"it has lost entries that it acknowledged")));
+            }
+            Err(_) => {}
+        }
+        Ok(result)
     }
 }
 
@@ -192,7 +238,7 @@ impl UnderWay {
 /// Sends a request without entries. openraft gives up a heartbeat when the next one is due. A member on another site, or a busy one, may
 /// answer each of them later than that, and still follow. So an answer counts for whichever heartbeat waits when it comes.
 async fn heartbeat(peer: &Arc<Peer>, request: AppendEntriesRequest<TypeConfig>) -> Rpc<StreamAppendResult<TypeConfig>> {
-    let (vote, started) = (request.vote, peer.now());
+    let (vote, started, acknowledged) = (request.vote, peer.now(), Acknowledged::by(peer, &request.vote));
     let request = wire::append(peer.envelope(), request);
     let last = wire::last(&request);
     peer.beats(started);
@@ -200,7 +246,7 @@ async fn heartbeat(peer: &Arc<Peer>, request: AppendEntriesRequest<TypeConfig>) 
     let asked = tokio::spawn(async move {
         let answer = asking.control(asking.patience(), &request).await.map_err(failed)?;
         asking.went_round(started);
-        let result = to_appended(&asking, answer, last)?;
+        let result = acknowledged.check(&asking, to_appended(&asking, answer, last)?)?;
         // One that has lain here while this process slept says nothing of now.
         if let Ok(matching) = result
             && asking.now().saturating_sub(started) < asking.patience()
@@ -305,6 +351,7 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
+    let acknowledged = Acknowledged::by(&peer, &first.vote);
     // That was about another stream.
     peer.is_left_behind.store(false, Ordering::Relaxed);
     let (under_way, feed) = (Arc::new(UnderWay::default()), Arc::new(peer.quickest.feed(peer.id)));
@@ -338,7 +385,7 @@ where
         })
     };
     let answers = peer.append(APPEND_DEADLINE, requests).await.map_err(failed)?;
-    let progress = Progress { answers, peer, under_way, feed, log_store, told: None };
+    let progress = Progress { answers, peer, under_way, feed, log_store, acknowledged, told: None };
     let results = stream::unfold(Some(progress), |progress| async {
         let mut progress = progress?;
         let result = progress.next().await?;
@@ -355,6 +402,7 @@ struct Progress {
     under_way: Arc<UnderWay>,
     feed: Arc<Feed>,
     log_store: LogStore,
+    acknowledged: Acknowledged,
     /// When Raft was last told.
     told: Option<Duration>,
 }
@@ -367,6 +415,7 @@ impl Progress {
     async fn next(&mut self) -> Option<Rpc<StreamAppendResult<TypeConfig>>> {
         loop {
             let result = next_answer(&mut self.answers, &self.peer, &self.under_way).await?;
+            let result = result.and_then(|result| self.acknowledged.check(&self.peer, result));
             let Ok(Ok(matching)) = result else { return Some(result) };
             self.log_store.note_answer(matching);
             let (now, committed) = (self.peer.now(), self.log_store.committed());
@@ -439,13 +488,14 @@ impl RaftNetworkV2<TypeConfig> for Connection {
 
     fn stream_append<'s, S>(
         &'s mut self,
-        mut input: S,
+        input: S,
         _option: RPCOption,
     ) -> futures_util::future::BoxFuture<'s, Rpc<Appended<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let (peer, log_store) = (self.0.clone(), self.1.clone());
+        let mut input = within_term(input, log_store.clone(), self.2);
         Box::pin(async move {
             let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
             if !first.entries.is_empty() {
@@ -511,6 +561,9 @@ impl Connection {
         pre_vote: bool,
         deadline: Duration,
     ) -> Rpc<VoteResponse<TypeConfig>> {
+        if self.0.acks.own_loss().is_some() {
+            return Err(RPCError::Unreachable(unreachable(&"a rolled-back member does not campaign")));
+        }
         let request = wire::vote_request(self.0.envelope(), request, pre_vote);
         let answer = self.0.control(deadline, &request).await.map_err(failed)?;
         self.0.check_term(answer.vote.as_ref()).map_err(malformed)?;
@@ -553,8 +606,12 @@ impl Connection {
         // Ends with the stream, whichever way that ended; an unreadable file cut the stream short.
         reading.await.map_err(io::Error::other).and_then(|read| read).map_err(unreadable)?;
         let answer = answer.map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))?;
+        let own = vote;
         let vote = self.0.check_term(answer.vote.as_ref()).and_then(|()| wire::to_vote(answer.vote));
         let vote = vote.map_err(|error| StreamingError::Network(NetworkError::new(&AnyError::new(&error))))?;
+        if vote == own {
+            self.0.acks.record(self.0.id, own.leader_id.term, snapshot.meta.last_log_id);
+        }
         transfer.succeeded(self.0.now().saturating_sub(started).as_secs_f64());
         tracing::info!(to = format!("{:x}", self.0.id), bytes, "snapshot sent");
         Ok(SnapshotResponse::new(vote))
@@ -643,7 +700,10 @@ fn throttled(
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use http::{HeaderMap, HeaderValue};
+    use openraft::storage::RaftLogStorage as _;
     use tokio::io::{DuplexStream, duplex};
     use tokio_stream::wrappers::WatchStream;
 
@@ -652,8 +712,10 @@ mod tests {
     use crate::config::{Config, Url};
     use crate::metrics::Metrics;
     use crate::raft::Identity;
-    use crate::raft::peers::{Dial, Dialled, Io};
+    use crate::raft::peers::{Dial, Dialled, Io, Tcp};
     use crate::raft::types::log_id;
+    use crate::storage::fs::{Disk as _, SimDisk};
+    use crate::storage::log::{Log, LogOptions};
 
     /// Answers each request when the next one has come.
     async fn answer_late(far: DuplexStream, asked: mpsc::Sender<()>) {
@@ -704,6 +766,42 @@ mod tests {
             Some(()) = requests.recv() => {}
         }
         assert!(matches!(beat().await, Ok(Ok(None))));
+    }
+
+    /// A follower of an older release reports its rollback only by a conflict.
+    #[tokio::test]
+    async fn a_conflict_is_a_rollback_only_at_an_entry_acknowledged_before_the_request() {
+        let (identity, metrics) = (Arc::new(Identity::new(1, 1)), Arc::new(Metrics::new(&Config::for_test())));
+        let peers = Peers::new(identity, Arc::new(Tcp), None, metrics, Clock::system(), Duration::from_secs(60));
+        let peer = peers.peer(2, &MemberInfo::default());
+        peers.acks().track([2].into());
+        let begin = |term| Acknowledged::by(&peer, &Vote::new_committed(term, 1));
+        let conflict = |index| Err(StreamAppendError::Conflict(log_id(3, index)));
+        let overtaken = begin(3);
+        assert!(begin(3).check(&peer, Ok(Some(log_id(3, 9)))).is_ok());
+        assert!(overtaken.check(&peer, conflict(5)).is_ok());
+        assert!(begin(3).check(&peer, conflict(10)).is_ok());
+        assert!(begin(5).check(&peer, conflict(9)).is_ok(), "the leader of term 4 may have truncated it");
+        assert!(peers.acks().rolled_back().is_empty());
+        assert!(matches!(begin(3).check(&peer, conflict(9)), Err(RPCError::Unreachable(_))));
+        assert_eq!(peers.acks().rolled_back(), [2]);
+    }
+
+    /// openraft panicked with "read_log_entries received reversed range" when it was polled.
+    #[tokio::test]
+    async fn a_deposed_leader_does_not_poll_its_replication_stream() {
+        let disk = Arc::new(SimDisk::new());
+        disk.create_dir_all(Path::new("/log")).unwrap();
+        let (log, recovered) = Log::open(disk, Path::new("/log"), LogOptions::in_memory(Clock::system())).unwrap();
+        let mut log_store = LogStore::new(Arc::new(log), &recovered).unwrap();
+        log_store.save_vote(&Vote::new_committed(4, 1)).await.unwrap();
+        let (identity, metrics) = (Arc::new(Identity::new(1, 1)), Arc::new(Metrics::new(&Config::for_test())));
+        let peers = Peers::new(identity, Arc::new(Tcp), None, metrics, Clock::system(), Duration::from_secs(60));
+        let mut connection = Network(Arc::new(peers), log_store.clone()).new_client(2, &MemberInfo::default()).await;
+        log_store.save_vote(&Vote::new_committed(5, 3)).await.unwrap();
+        let input = stream::poll_fn(|_| -> Poll<Option<AppendEntriesRequest<TypeConfig>>> { panic!("it is polled") });
+        let mut responses = connection.stream_append(input, RPCOption::new(Duration::from_secs(60))).await.unwrap();
+        assert!(responses.next().await.is_none());
     }
 
     /// Whoever was to get one by a slow way was cut off after half an hour, each time.

@@ -18,6 +18,7 @@ use tokio::sync::watch as channel;
 use tonic::Code;
 
 use super::Identity;
+use super::acks::Acks;
 pub use super::dial::{Dial, Dialled, Tcp, answer_deadline, connect, connect_from, connect_tcp, first_answer_deadline};
 pub use super::line::{CallError, MESSAGE_BYTES_MAX};
 use super::quickest::{Feed, Quickest};
@@ -81,6 +82,7 @@ pub struct Peers {
     /// Told of each member that becomes known.
     newcomers: channel::Sender<()>,
     quickest: Arc<Quickest>,
+    acks: Arc<Acks>,
     // Guards the list, which changes with the membership; read once a call.
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
 }
@@ -106,8 +108,14 @@ impl Peers {
             expelled: AtomicBool::new(false),
             newcomers: channel::Sender::new(()),
             quickest: Arc::default(),
+            acks: Arc::default(),
             peers: RwLock::default(),
         }
+    }
+
+    /// What each member has acknowledged.
+    pub fn acks(&self) -> &Acks {
+        &self.acks
     }
 
     /// How members are reached.
@@ -288,6 +296,7 @@ impl Peers {
                 peer.is_introduced.store(is_introduced, Ordering::Release);
                 is_member || is_introduced || Arc::strong_count(peer) > 1
             });
+            self.acks.retain(|id| !is_removed(id));
         }
     }
 }

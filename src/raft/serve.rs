@@ -67,6 +67,12 @@ pub enum Rejection {
     /// It leads a cluster that was restored without this member, or the other way round.
     #[error(transparent)]
     Parted(#[from] Parted),
+    /// It was restored from another snapshot than this member.
+    #[error("the two members were not restored from the same snapshot")]
+    Origin,
+    /// This member, or the sender of a vote request, has lost something that it acknowledged.
+    #[error("a rolled-back member takes no part in Raft")]
+    RolledBack,
     /// No sense can be made of it.
     #[error(transparent)]
     Malformed(#[from] Malformed),
@@ -113,8 +119,11 @@ impl Node {
         &self,
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
     ) -> BoxStream<'static, Result<peer::AppendResponse, Error>> {
-        let (identity, past) = (self.identity.clone(), self.past.clone());
+        let (identity, past, peers) = (self.identity.clone(), self.past.clone(), self.peers.clone());
         let to_append = move |request: peer::AppendRequest| {
+            if peers.acks().own_loss().is_some() {
+                return Err(Rejection::RolledBack);
+            }
             identity.check_term(request.vote.as_ref())?;
             let request = wire::to_append(request)?;
             past.check_append(&request)?;
@@ -205,8 +214,15 @@ impl Node {
     /// Malformed; this member stops.
     pub async fn vote(&self, request: peer::VoteRequest) -> Result<peer::VoteResponse, RequestError> {
         self.identity.check_term(request.vote.as_ref())?;
-        let pre_vote = request.pre_vote;
+        let (pre_vote, from) = (request.pre_vote, request.envelope.map_or(0, |envelope| envelope.from));
         let request = wire::to_vote_request(request)?;
+        // Any member that is up may know that this one was rolled back.
+        self.has_shaken_hands.subscribe().wait_for(|is_done| *is_done).await.map_err(|_| Error::Stopped)?;
+        // Raft compares the candidate's log with this member's only, which may lag as well.
+        let lacks_committed = request.last_log_id < self.peers.acks().of(from).committed;
+        if self.is_rolled_back() || lacks_committed {
+            return Err(Rejection::RolledBack.into());
+        }
         let voted = if pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
         Ok(wire::vote_response(&voted.map_err(|error| Error::Fatal(error.to_string()))?))
     }
@@ -321,6 +337,13 @@ impl Node {
                     Error::Fatal(format!("snapshot: {error}"))
                 })?;
             }
+            // The leader takes the response as an acknowledgement of the snapshot's last entry. If the
+            // log has that entry, this waits until it is durable. If the log conflicts there, this
+            // truncates it from there on; openraft's install would truncate acknowledged entries too,
+            // before the snapshot is durable.
+            let prev_log_id = snapshot.meta.last_log_id;
+            let probe = AppendEntriesRequest { vote, prev_log_id, leader_commit: None, entries: Vec::new() };
+            raft.append_entries(probe).await.map_err(|error| Error::Fatal(error.to_string()))?;
             let installed = raft.install_full_snapshot(vote, snapshot).await;
             Ok(installed.map_err(|error| Error::Fatal(error.to_string()))?.vote)
         }
@@ -337,9 +360,11 @@ impl Node {
 
     /// Says whom it has voted for, which entries it reads, and which secret it has shown to the member that asks, if that is one of these.
     pub fn confirm_for_peer(&self, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
-        let vouched = request
-            .shown
-            .map(|_| vouch(self.peers.secret_for(request.envelope.map_or(0, |envelope| envelope.from)), request));
+        let vouched = request.shown.map(|_| peer::ConfirmResponse {
+            acknowledgements: self.report_acks(),
+            origin: self.identity.origin.get().map(|origin| origin.to_wire()).unwrap_or_default(),
+            ..vouch(self.peers.secret_for(request.envelope.map_or(0, |envelope| envelope.from)), request)
+        });
         peer::ConfirmResponse { vote: self.newest_vote(), entry_format: ENTRY_FORMAT, ..vouched.unwrap_or_default() }
     }
 

@@ -220,11 +220,14 @@ fn refusal(refused: &Rejection) -> Status {
     match refused {
         Rejection::Removed => Status::permission_denied(refused.to_string()),
         Rejection::Stranger(_) => Status::unauthenticated(refused.to_string()),
+        Rejection::RolledBack => Status::data_loss(refused.to_string()),
         Rejection::Malformed(_) => Status::invalid_argument(refused.to_string()),
         Rejection::Room { .. } => Status::resource_exhausted(refused.to_string()),
-        Rejection::Cluster | Rejection::Member { .. } | Rejection::Group(_) | Rejection::Parted(_) => {
-            Status::failed_precondition(refused.to_string())
-        }
+        Rejection::Cluster
+        | Rejection::Member { .. }
+        | Rejection::Group(_)
+        | Rejection::Parted(_)
+        | Rejection::Origin => Status::failed_precondition(refused.to_string()),
     }
 }
 
@@ -313,6 +316,7 @@ impl peer_server::Peer for Peer {
             self.node.check_envelope(request.envelope.as_ref()).map_err(|refused| refusal(&refused))?;
         } else {
             self.admit(request.envelope.as_ref(), request).await?;
+            self.node.hear_of_acks(request);
         }
         Ok(Response::new(self.node.confirm_for_peer(request)))
     }

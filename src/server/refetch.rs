@@ -11,6 +11,7 @@ use crate::clock::Clock;
 use crate::config::Config;
 use crate::raft::fetch::Fetcher;
 use crate::raft::log_store;
+use crate::raft::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
 use crate::raft::peers::Dial;
 use crate::raft::snapshot::Snapshots;
 use crate::storage::data_dir::DataDir;
@@ -21,6 +22,8 @@ use crate::tls::Transports;
 /// How often all members are asked, and the pause between.
 const ROUNDS: u32 = 60;
 const PAUSE: Duration = Duration::from_secs(1);
+/// Checked before the directory is opened, so that the refusal changes nothing.
+const NO_OTHERS: &str = "--initial-cluster names no other member";
 
 /// Gets the state up to entry `index` from another member that `--initial-cluster` names.
 ///
@@ -34,6 +37,9 @@ pub async fn refetch(
     dial: &Arc<dyn Dial>,
     transports: &Transports,
 ) -> Result<(), Error> {
+    if identify::others(config).next().is_none() {
+        return Err(Error::Recovery(format!("{reason}; no other member has sent its state ({NO_OTHERS})")));
+    }
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
     let Some((member_id, cluster_id)) = identify::kept(&data_dir)? else { return Err(Error::Recovery(reason)) };
     let fetcher = Arc::new(Fetcher::new(member_id, cluster_id, dial.clone()));
@@ -60,12 +66,21 @@ pub async fn refetch_all(
     dial: &Arc<dyn Dial>,
     transports: &Transports,
 ) -> Result<(), Error> {
+    if identify::others(config).next().is_none() {
+        return Err(without_quorum(&reason, NO_OTHERS));
+    }
     let data_dir = DataDir::open_damaged(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
     data_dir.set_damaged_keys_aside()?;
     let data_dir = data_dir.unlock(&config.encryption)?;
     let Some((member_id, cluster_id)) = identify::kept(&data_dir)? else { return Err(Error::Recovery(reason)) };
     let fetcher = Arc::new(Fetcher::new(member_id, cluster_id, dial.clone()));
     vouch::during(config, transports, &fetcher, replace_all(config, &data_dir, member_id, reason, &fetcher)).await
+}
+
+fn without_quorum(reason: &str, why: &str) -> Error {
+    Error::Recovery(format!(
+        "{reason}. --resync-from-peers needs more than half of the members of the cluster without this one: {why}"
+    ))
 }
 
 /// Puts what the others have in the place of log and state.
@@ -76,11 +91,7 @@ async fn replace_all(
     reason: String,
     fetcher: &Fetcher,
 ) -> Result<(), Error> {
-    let failed = |why: String| {
-        Error::Recovery(format!(
-            "{reason}. --resync-from-peers needs more than half of the members of the cluster without this one: {why}"
-        ))
-    };
+    let failed = |why: String| without_quorum(&reason, &why);
     // The others go first: without them what is here is all there is.
     let (_, index) = ask_around(config, &reason, |urls| fetcher.barrier(urls)).await.map_err(failed)?;
     let aside = data_dir.begin_refetch()?;
@@ -94,6 +105,10 @@ async fn replace_all(
     let (log, _) = Log::open(data_dir.disk().clone(), data_dir.log_dir(), options)?;
     log_store::begin_behind(&log, member_id, last, last.leader_id.term)?;
     drop(log);
+    // Both describe the data that was set aside.
+    let files = MemberFiles::of(data_dir);
+    files.remove(ORIGIN_FILE)?;
+    files.remove(ROLLED_BACK_FILE)?;
     data_dir.end_refetch()?;
     tracing::warn!(
         from,
@@ -111,9 +126,8 @@ async fn ask_around<T, F>(config: &Config, reason: &str, ask: impl Fn(Vec<String
 where
     F: Future<Output = io::Result<T>>,
 {
-    let mut why = "--initial-cluster names no other member".to_owned();
-    let rounds = if identify::others(config).next().is_some() { ROUNDS } else { 0 };
-    for round in 0..rounds {
+    let mut why = NO_OTHERS.to_owned();
+    for round in 0..ROUNDS {
         for urls in identify::others(config) {
             let urls = identify::strings(urls);
             let from = urls.join(",");

@@ -211,8 +211,11 @@ fn make(
     let Frame { meta, applied, marked } = Frame::read(file, source)?;
     // As a state has it.
     let meta = store_of(meta, std::iter::empty(), source)?.meta();
+    // The members of a cluster must begin at one position, whichever tool restored each. This is etcdutl's.
+    let members = identify::initial_members(config).len() as u64;
+    let first = if members > 1 { log_id(1, members) } else { applied };
     let applied_state =
-        AppliedState { log_id: Some(applied), membership: membership(config, applied)?, ..AppliedState::default() };
+        AppliedState { log_id: Some(first), membership: membership(config, first)?, ..AppliedState::default() };
     let mut restored = Restored {
         data_dir: data_dir.clone(),
         revision: meta.revision,

@@ -22,6 +22,7 @@ mod audit;
 mod auth;
 mod backup;
 mod cluster;
+mod cluster_guards;
 mod corrupt;
 mod disaster;
 mod disk;

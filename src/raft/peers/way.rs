@@ -16,10 +16,12 @@ use crate::metrics;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::peer::{self, Envelope};
 use crate::raft::Identity;
+use crate::raft::acks::Acks;
 use crate::raft::addresses::Addresses;
 use crate::raft::dial::dial_any;
 use crate::raft::haste::Haste;
 use crate::raft::line::{Answers, Ask, Line};
+use crate::raft::origin::Origin;
 use crate::raft::quickest::Quickest;
 use crate::raft::types::{LogId, Vote};
 use crate::raft::wire::Malformed;
@@ -86,6 +88,10 @@ pub struct Peer {
     pub followed: channel::Sender<Option<(Vote, Option<LogId>)>>,
     /// Whether the log is not to be kept for it any longer, so that it gets a snapshot.
     pub is_left_behind: AtomicBool,
+    /// What all members have acknowledged.
+    pub acks: Arc<Acks>,
+    /// Its origin, as of the last handshake.
+    origin: Mutex<Option<Origin>>,
     /// Whether it had no room for the last one.
     pub lacks_room: AtomicBool,
 }
@@ -125,6 +131,8 @@ impl Peer {
             quickest: peers.quickest.clone(),
             followed: channel::Sender::new(None),
             is_left_behind: AtomicBool::new(false),
+            acks: peers.acks.clone(),
+            origin: Mutex::new(None),
             lacks_room: AtomicBool::new(false),
         }
     }
@@ -180,8 +188,13 @@ impl Peer {
         }
         let shown = std::mem::take(&mut *self.shown.lock());
         let (first, others) = (shown[0], shown[1..].to_vec());
-        let request = peer::ConfirmRequest { envelope: self.envelope(), shown: Some(first), others };
+        let request =
+            peer::ConfirmRequest { envelope: self.envelope(), shown: Some(first), others, ..Default::default() };
         let answer = self.control(self.answer_deadline, &request).await;
+        if let Ok(answer) = &answer {
+            // Before the secret is proven, so that no message is admitted without it.
+            self.note_handshake(answer);
+        }
         *next_question = self.clock.now() + QUESTION_INTERVAL;
         let own = match answer? {
             // Of a version that shows none; it has voted, if it has anything to say.
@@ -193,6 +206,39 @@ impl Peer {
             *self.proven.lock() = Some(own);
         }
         Ok(self.has_proven(secret))
+    }
+
+    /// Makes a [handshake](crate::raft::handshake) without a secret to prove.
+    pub(in crate::raft) async fn shake_hands(&self) {
+        let request = peer::ConfirmRequest { envelope: self.envelope(), shown: Some(0), ..Default::default() };
+        match self.control(self.answer_deadline, &request).await {
+            Ok(answer) => self.note_handshake(&answer),
+            Err(failure) => tracing::debug!(%failure, "no response to a handshake"),
+        }
+    }
+
+    fn note_handshake(&self, answer: &peer::ConfirmResponse) {
+        let origin = Origin::from_wire(&answer.origin);
+        let is_news = std::mem::replace(&mut *self.origin.lock(), origin) != origin;
+        if !self.has_other_origin() {
+            self.acks.merge(&answer.acknowledgements);
+        } else if is_news {
+            tracing::error!(
+                member = format!("{:x}", self.id),
+                "a member was not restored from the same snapshot as this one, and its messages are rejected; restore every \
+                 member from one file, with the same --bump-revision"
+            );
+        }
+    }
+
+    /// Its origin, as of the last handshake.
+    pub fn origin(&self) -> Option<Origin> {
+        *self.origin.lock()
+    }
+
+    /// Whether it and this member were restored from different snapshots.
+    pub fn has_other_origin(&self) -> bool {
+        self.identity.origin.get().is_some_and(|own| self.origin().is_some_and(|theirs| theirs != *own))
     }
 
     /// Who is in the cluster, as this member sees it.
