@@ -176,6 +176,8 @@ mutants! {
     TokenUnnamed = "token-unnamed",
     /// A member whose disk is full does not say so, nor which one it is.
     FullUnsaid = "full-unsaid",
+    /// A start accepts a WAL that has lost its end, and discards the state that is ahead of it.
+    LostWalTailAccepted = "lost-wal-tail-accepted",
 }
 
 impl Mutant {

@@ -42,6 +42,7 @@ mod services;
 mod slowest;
 mod socket;
 pub mod standby;
+mod stopped;
 mod stopwatch;
 mod survivor;
 mod tally;

@@ -16,6 +16,7 @@ use crate::flags::{self, Flag, Given};
 const HELP: &str =
     "Says what is in the data directory of a member, kelson's or etcd's, that does not run. Of members that run
 it says what their memory is used for; endpoints, TLS and users are then given as to kelson ctl.
+Nothing is written to the directory; the checkpoint is read from a temporary copy in $TMPDIR.
 
 Usage:
   kelson inspect DIRECTORY [--prefix PREFIX] [--depth N]

@@ -15,8 +15,8 @@ use crate::source::{self, Session, Source};
 
 const HELP: &str =
     "Reads everything in the data directory of a member that does not run, kelson's or etcd's, and compares it with its
-checksums; or compares the hashes of running members, kelson's or etcd's. Ends with 1 if anything is wrong. Nothing
-is repaired; a log is opened as at a start, which cuts off half a record at its end.
+checksums; or compares the hashes of running members, kelson's or etcd's. Exits with 1 if anything is wrong or if a
+start would refuse. Nothing is written to the directory; the checkpoint is read from a temporary copy in $TMPDIR.
 
 Usage:
   kelson verify DIRECTORY [--wal-dir DIR]

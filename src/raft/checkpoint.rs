@@ -47,7 +47,7 @@ use crate::storage::shelf::{Held, Shelf};
 
 use self::images::Images;
 pub use self::images::more_time_to_end;
-pub use self::load::load;
+pub use self::load::{applied_state, load};
 use self::page::DirtyPages;
 
 /// A round is made at least this often while there is much to write.

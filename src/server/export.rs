@@ -10,13 +10,10 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use super::recover::{self, Opened};
 use super::restore::{self, Source};
-use crate::clock::Clock;
+use super::stopped::Stopped;
 use crate::config::{Config, Encryption};
-use crate::metrics::Metrics;
 use crate::proto::etcdserverpb as pb;
-use crate::raft::alone;
 use crate::raft::applied_state::AppliedState;
 use crate::raft::snapshot::StateView;
 use crate::raft::types::log_id;
@@ -61,9 +58,11 @@ pub fn export(config: &Config, from: &Source, from_wal_dir: Option<&Path>, note:
         restore::refuse_occupied(&*disk, "--wal-dir", wal_dir).map_err(|error| error.to_string())?;
     }
     let is_member = disk.kind(&from.file).map_err(|error| error.to_string())? == Some(Kind::Dir);
-    let store = match is_member {
-        true => read_member(&from.file, from_wal_dir, &config.encryption)?,
-        false => Arc::new(read_file(config, from)?),
+    // Keeps the directory locked while its blob files are read.
+    let member = is_member.then(|| open_member(&from.file, from_wal_dir, &config.encryption)).transpose()?;
+    let store = match &member {
+        Some(member) => member.replay()?.state.store,
+        None => read_file(config, from)?,
     };
     let exported = Exported {
         data_dir: data_dir.clone(),
@@ -86,32 +85,11 @@ fn read_file(config: &Config, from: &Source) -> Result<Store, String> {
     restore::read_file(config, from).map(|(store, _)| store).map_err(|error| error.to_string())
 }
 
-fn read_member(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Arc<Store>, String> {
-    let mut opened = open_member(dir, wal_dir, encryption)?;
-    replay(&mut opened)?;
-    Ok(opened.store)
-}
-
-/// Opens the data of a member that does not run.
-pub(super) fn open_member(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Opened, String> {
+fn open_member(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Stopped, String> {
     if !DataDir::is_made(&RealDisk, dir).map_err(|error| error.to_string())? {
         return Err(format!("{} is no data directory of a kelson member", dir.display()));
     }
-    let config = Config {
-        data_dir: Some(dir.to_owned()),
-        wal_dir: wal_dir.map(Path::to_owned),
-        encryption: encryption.for_reading(),
-        // As for the last member of a cluster, everything counts that it has; nothing is changed by that here.
-        force_new_cluster: true,
-        ..Config::default()
-    };
-    let metrics = Arc::new(Metrics::new(&config));
-    recover::open(&config, None, &metrics, &Clock::system()).map_err(|error| error.to_string())
-}
-
-/// Applies what the log holds to the state: everything counts, also what the member does not know to be committed.
-pub(super) fn replay(opened: &mut Opened) -> Result<(), String> {
-    alone::replay(&opened.log, &opened.store, &mut opened.applied_state).map_err(|error| error.to_string())
+    Stopped::open(dir, wal_dir, encryption)
 }
 
 fn members(config: &Config) -> Result<Vec<Member>, String> {

@@ -1,14 +1,15 @@
 //! What is in a data directory, ours or an etcd member's, while no member runs on it. The program's `inspect` prints it.
 //!
-//! Ours is opened as at a start, an etcd member's only read.
+//! Nothing is written to the directory.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{export, identify, migrate};
+use super::stopped::{Replayed, Stopped};
+use super::{identify, migrate};
 use crate::config::Encryption;
 use crate::proto::etcdserverpb as pb;
-use crate::raft::applied_state::AppliedState;
+use crate::raft::applied_state::{AppliedState, LoadedState};
 use crate::state::{Store, View};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::RealDisk;
@@ -60,24 +61,23 @@ pub fn inspect(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> R
         let (log_bytes, store) = (found.log_bytes, Arc::new(found.store));
         return Ok(Inspection { is_etcds: true, ids, places, term: found.term, log_bytes, members, store });
     }
-    let mut opened = export::open_member(dir, wal_dir, encryption)?;
-    let index = |applied_state: &AppliedState| applied_state.log_id.map_or(0, |id| id.index);
-    let snapshot = opened.snapshots.finished().and_then(|snapshot| snapshot.meta.last_log_id).map_or(0, |id| id.index);
-    let mut places = vec![("snapshot", snapshot), ("state", index(&opened.applied_state))];
-    export::replay(&mut opened)?;
-    places.extend([("log begins", opened.log.first_index()), ("log", index(&opened.applied_state))]);
-    let ids = match &opened.data_dir {
-        Some(dir) => identify::kept(dir).map_err(|error| error.to_string())?,
-        None => None,
-    };
+    let member = Stopped::open(dir, wal_dir, encryption)?;
+    let Replayed { state: LoadedState { store, applied_state }, log, snapshot_index, stored_index } =
+        member.replay()?;
+    let places = vec![
+        ("snapshot", snapshot_index),
+        ("state", stored_index),
+        ("log begins", log.first_index()),
+        ("log", applied_state.log_id.map_or(0, |id| id.index)),
+    ];
     Ok(Inspection {
         is_etcds: false,
-        ids,
+        ids: identify::kept(&member.dir).map_err(|error| error.to_string())?,
         places,
-        term: opened.applied_state.log_id.map_or(0, |id| id.leader_id.term),
-        log_bytes: opened.log.sizes().entry_bytes,
-        members: members(&opened.applied_state, &opened.store),
-        store: opened.store,
+        term: applied_state.log_id.map_or(0, |id| id.leader_id.term),
+        log_bytes: log.sizes().entry_bytes,
+        members: members(&applied_state, &store),
+        store: Arc::new(store),
     })
 }
 

@@ -1,38 +1,53 @@
-//! What a member finds on its disk at its start: log, checkpoint, snapshot file, and how they fit together.
+//! Opens a member's files at its start: WAL, index image, checkpoint and snapshots.
 //!
-//! What the process before has left is taken first, if the log leads on from it. Else the checkpoint is preferred, being the newest; if it will not open or does not fit the log it is set aside and the
-//! snapshot file takes its place; what neither holds is replayed from the log. The log is never thrown away. A damaged
-//! snapshot is set aside when the others have everything. Where the machine lacks something, such as room for one more open file, the
-//! start fails, and nothing is set aside. A full disk is no reason not to start: then the checkpoint stays closed, for it takes room to
-//! open it.
+//! A start either serves every acknowledged write, or it refuses and changes nothing. So it has two
+//! phases. The [`survey`] only reads, and decides whether the start goes ahead. The second phase,
+//! here, repairs the WAL's tail, removes leftovers and loads the state.
 //!
-//! A member that was sent a snapshot, and ended before its checkpoint had followed, finds a file that is ahead of both
-//! checkpoint and log, or a log that begins where the file ends. Nothing is damaged then: the file is taken, the
-//! checkpoint is brought up to it, and openraft purges what is left of the old log.
+//! The state comes from the index image if the WAL continues it, else from the checkpoint, else
+//! from the newest snapshot. The WAL is replayed on top and is never discarded. A corrupt checkpoint
+//! or snapshot is quarantined only when the other files hold everything. A transient error, such as
+//! too many open files, fails the start and quarantines nothing. On a full disk the checkpoint stays
+//! closed, because opening it takes space.
 //!
-//! One that ended when it had written a snapshot, and before its checkpoint had followed, replays its log from the checkpoint on, and
-//! writes the next snapshot while it serves ([`Snapshots::recall`] says why it may).
+//! A member that was killed while it installed a snapshot finds a file that is ahead of both the
+//! checkpoint and the WAL, or a WAL that begins where the file ends. That is no corruption: the file
+//! is loaded, the checkpoint is brought up to it, and openraft purges the rest of the old WAL.
+//!
+//! A member that was killed after it wrote a snapshot, and before its checkpoint had followed,
+//! replays the WAL from the checkpoint and writes the next snapshot while it serves
+//! ([`Snapshots::recall`] says why it may).
+
+mod image;
+mod probe;
+mod span;
+mod survey;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::Error;
+pub use self::probe::Probe;
+use self::span::{Span, index_of};
+pub use self::survey::{Purpose, Survey, open_blobs, survey, uses_blob_files, watermark_path};
+use super::{Error, lineage};
 use crate::clock::Clock;
 use crate::config::{Config, DiskReserve};
 use crate::metrics::Metrics;
+use crate::mutants::{Mutant, planted};
 use crate::raft::applied_state::{AppliedState, Durable, LoadedState};
 use crate::raft::checkpoint::{self, Checkpoint, Reopen};
 use crate::raft::image::Image;
-use crate::raft::log_store::LogStore;
 use crate::raft::snapshot::Snapshots;
 use crate::state::Store;
 use crate::storage::data_dir::DataDir;
 use crate::storage::durable;
 use crate::storage::engine::{self, Engine};
-use crate::storage::fs::{Disk, RealDisk, SimDisk, is_passing, of_log};
+use crate::storage::fs::{Disk, RealDisk, SimDisk, is_passing};
 use crate::storage::log::{self, Log, LogOptions, Recovered};
 use crate::storage::room::Room;
 use crate::storage::shelf::Shelf;
@@ -123,7 +138,7 @@ fn open_memory(
     let (snapshots, loaded) = match memory {
         Some(memory) => {
             let snapshots = Snapshots::open(Arc::new(RealDisk), memory.snapshots.clone())?;
-            let loaded = from_snapshot(&snapshots, &Span::of(&log, &recovered)?)?;
+            let loaded = from_snapshot(&snapshots, &Span::of(&log, &recovered, None)?)?;
             (snapshots, loaded)
         }
         None => (Snapshots::memory_only(), None),
@@ -139,33 +154,24 @@ fn open_memory(
 fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) -> Result<Opened, Error> {
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
     let mut data_dir = data_dir.unlock(&config.encryption)?;
-    super::lineage::check(&data_dir)?;
+    lineage::check(&data_dir)?;
     if data_dir.cipher().is_some_and(|cipher| cipher.current().is_some()) {
         warn_of_etcd(dir);
     }
-    // The checkpoint may have entries that only the other members had in their WALs, and a start
-    // from an image does not look there.
-    let uses_image = !config.force_new_cluster;
     let at_once = engine_options(&data_dir);
     let later = durable::Options { bytes_per_second: Some(RECOUNT_BYTES_PER_SECOND), ..at_once.clone() };
     let reopen = Box::new(move |may_renew| durable::reopen(&later, may_renew));
-    let options = log_options(config, metrics, clock);
-    let opened = open_on(
-        Arc::new(RealDisk),
-        &mut data_dir,
-        uses_image,
-        options,
-        metrics,
-        reopen,
-        |span, snapshot_index, shelf| open_checkpoint(at_once, span, snapshot_index, shelf),
-    )?;
+    let options = LogOptions { watermark: Some(watermark_path(&data_dir)), ..log_options(config, metrics, clock) };
+    let probe = Probe { checkpoint: at_once.clone(), scratch: data_dir.state_dir().join("probe") };
+    let purpose = if config.force_new_cluster { Purpose::LastCopy } else { Purpose::Rejoin };
+    let survey = survey(&data_dir, options, Some(&probe), purpose)?;
+    probe.remove_copy();
+    let opened = commit(survey, &mut data_dir, clock, metrics, reopen, |span, snapshot_index, shelf| {
+        open_checkpoint(at_once, span, snapshot_index, shelf)
+    })?;
     let dirs = vec![data_dir.state_dir(), data_dir.log_dir().to_owned()];
     let room = Arc::new(Room::new(Arc::new(RealDisk), dirs, config.disk_reserve));
     Ok(Opened { data_dir: Some(data_dir), room, ..opened })
-}
-
-fn open_shelf(disk: Arc<dyn Disk>, data_dir: &DataDir) -> io::Result<Shelf> {
-    Shelf::open(disk, data_dir.state_dir().join("records"))
 }
 
 /// An etcd member that was taken over left its files, which are not ours to change.
@@ -176,12 +182,11 @@ fn warn_of_etcd(dir: &Path) {
     }
 }
 
-/// Opens a data directory on any disk, with any engine behind its checkpoint.
-fn open_on(
-    disk: Arc<dyn Disk>,
+/// The second phase of a start, on any disk and with any backend for the checkpoint.
+fn commit(
+    survey: Survey,
     data_dir: &mut DataDir,
-    uses_image: bool,
-    options: LogOptions,
+    clock: &Clock,
     metrics: &Arc<Metrics>,
     reopen: Reopen,
     open_checkpoint: impl FnOnce(
@@ -190,28 +195,17 @@ fn open_on(
         Option<Arc<Shelf>>,
     ) -> Result<(Option<OpenedEngine>, Option<LoadedState>), Error>,
 ) -> Result<Opened, Error> {
-    let clock = options.clock.clone();
-    let cipher = data_dir.cipher().cloned();
-    let options = LogOptions { must_exist: !data_dir.is_new(), cipher: cipher.clone(), ..options };
-    let records = Arc::new(open_shelf(disk.clone(), data_dir)?);
-    // Its files are in clear, as memory is: what is encrypted elsewhere stays on the heap.
-    let shelf = Some(records.clone()).filter(|_| cipher.as_ref().is_none_or(|cipher| cipher.current().is_none()));
-    let open_log = || Log::open(of_log(disk.clone()), data_dir.log_dir(), options);
-    let (log, found) = image::read_during(shelf.as_deref().filter(|_| uses_image), open_log);
-    let (log, recovered) = log?;
-    let room = Arc::new(Room::new(disk.clone(), vec![data_dir.state_dir()], DiskReserve::Usual));
-    let log = Arc::new(log);
-    let span = Span::of(&log, &recovered)?;
-    let workplace = data_dir.workplace().clone();
-    let snapshots = Snapshots::open_at(workplace, disk, data_dir.snapshot_dir(), cipher.as_ref())?;
+    let Survey { log, recovered, repair, span, snapshots, snapshot_index, blobs, image } = survey;
+    // First, because the repair may need the space.
+    image::commit(&blobs, image.as_ref())?;
+    snapshots.prepare()?;
+    repair.run()?;
+    data_dir.seal()?;
+    let shelf = uses_blob_files(data_dir).then_some(blobs);
     if let Some(shelf) = &shelf {
         snapshots.read_to(shelf.clone());
     }
-    let snapshot_index =
-        snapshots.newest_applied_state()?.and_then(|applied_state| applied_state.log_id).map_or(0, |id| id.index);
-    let accepted = found.and_then(|found| image::accept(found, &log, &span, snapshot_index));
-    image::commit(&records, accepted.as_ref())?;
-    let (from_image, origin) = accepted.map(|Image { loaded, origin, .. }| (loaded, origin)).unzip();
+    let (from_image, origin) = image.map(|Image { loaded, origin, .. }| (loaded, origin)).unzip();
     let (engine, loaded, durable) = match from_image {
         // The checkpoint's thread opens the engine.
         Some(loaded) => (None, Some(loaded), origin.as_ref().map(|origin| origin.backend.durable)),
@@ -219,39 +213,26 @@ fn open_on(
             let (engine, loaded) = open_checkpoint(span.clone(), snapshot_index, shelf.clone())?;
             let (engine, is_fresh) = engine.unzip();
             let durable = loaded.as_ref().filter(|_| is_fresh == Some(false)).map(Durable::of);
-            log.check_from(durable.map_or(0, |durable| durable.index))?;
             (engine, loaded, durable)
         }
     };
-    let loaded = match loaded {
+    let LoadedState { store, applied_state } = match loaded {
         Some(loaded) => {
-            // Entries may have been applied that only the others held durably. openraft counts them as purged then, which it does
-            // for the sake of a snapshot only.
-            if loaded.applied_state.log_id.map_or(0, |id| id.index) > span.last {
+            // Repeats the survey's check, which cannot probe the checkpoint on a full disk.
+            span.check_covers("the checkpoint", &loaded.applied_state)?;
+            // Entries may have been applied that only the peers held durably. openraft counts them
+            // as purged then, which it does only for a snapshot.
+            if index_of(&loaded.applied_state) > span.last {
                 snapshots.owe(&loaded.applied_state)?;
             } else {
                 snapshots.recall(&loaded.applied_state, span.purged)?;
             }
-            Some(loaded)
+            loaded
         }
-        None => from_snapshot(&snapshots, &span)?,
+        None => from_snapshot_or_empty(data_dir, &snapshots, &span)?,
     };
-    data_dir.seal()?;
-    let LoadedState { store, applied_state } =
-        loaded.unwrap_or_else(|| LoadedState { store: Store::new(), applied_state: AppliedState::default() });
-    if span.purged > applied_state.log_id.map_or(0, |id| id.index) {
-        let damage = snapshots.damage().iter().map(|reason| format!(" ({reason})")).collect::<String>();
-        let reason = format!(
-            "the log in {} begins behind entry {}, but neither checkpoint nor snapshot reaches that far{damage}; restore \
-             this member from a backup, or remove it from the cluster and add it anew",
-            data_dir.log_dir().display(),
-            span.purged
-        );
-        return Err(Error::StateLost { index: span.purged, reason });
-    }
     snapshots.set_damaged_aside()?;
-    // Of a process that was killed, the newest is in the log only.
-    let applied_index = applied_state.log_id.map_or(0, |id| id.index);
+    let applied_index = index_of(&applied_state);
     tracing::info!(
         revision = store.revision(),
         applied_index,
@@ -259,6 +240,7 @@ fn open_on(
         from_image = origin.is_some(),
         "state read; what the log has behind it is applied next"
     );
+    let room = Arc::new(Room::new(data_dir.disk().clone(), vec![data_dir.state_dir()], DiskReserve::Usual));
     let store = Arc::new(store);
     let flush_metrics = metrics.clone();
     let checkpoint = Checkpoint::new(
@@ -266,7 +248,7 @@ fn open_on(
         reopen,
         shelf,
         durable.unwrap_or_default(),
-        clock,
+        clock.clone(),
         Box::new(move |took| flush_metrics.disk.backend_commit_seconds.observe(took.as_secs_f64())),
     )
     .with_images(&log, origin);
@@ -289,65 +271,15 @@ pub fn open_simulated(
     let mut data_dir = DataDir::open(disk.clone(), dir, None)?;
     let first = engine();
     let reopen = Box::new(move |_| Ok(engine()));
-    let opened =
-        open_on(disk.clone(), &mut data_dir, true, options, metrics, reopen, |span, snapshot_index, shelf| {
-            let loaded = load_checkpoint(&*first, &span, snapshot_index, shelf);
-            let loaded = loaded.map_err(|error| Error::Recovery(error.to_string()))?;
-            let fresh = loaded.is_none();
-            Ok((Some((first, fresh)), loaded))
-        })?;
+    let clock = options.clock.clone();
+    let survey = survey(&data_dir, options, None, Purpose::Rejoin)?;
+    let opened = commit(survey, &mut data_dir, &clock, metrics, reopen, |span, snapshot_index, shelf| {
+        let loaded = load_checkpoint(&*first, &span, snapshot_index, shelf);
+        let loaded = loaded.map_err(|error| Error::Recovery(error.to_string()))?;
+        let fresh = loaded.is_none();
+        Ok((Some((first, fresh)), loaded))
+    })?;
     Ok(Opened { data_dir: Some(data_dir), ..opened })
-}
-
-/// The entries that the log speaks of.
-#[derive(Clone)]
-struct Span {
-    purged: u64,
-    last: u64,
-    /// Weak, for a thread that opens a damaged checkpoint may never end.
-    log: Weak<Log>,
-}
-
-impl Span {
-    fn of(log: &Arc<Log>, recovered: &Recovered) -> Result<Self, Error> {
-        // Only for its reading of the log ids; the node makes its own.
-        let log_store = LogStore::new(log.clone(), recovered).map_err(|error| Error::Recovery(error.to_string()))?;
-        let purged = log_store.purged().map_or(0, |id| id.index);
-        Ok(Self { purged, last: log_store.last_index(), log: Arc::downgrade(log) })
-    }
-
-    /// Whether the log has an entry of a later term where a state has ended. Then it had lost its end, which a start that did not open the
-    /// checkpoint could not see, and has gone another way since.
-    fn has_left(&self, applied_state: &AppliedState) -> bool {
-        let (Some(applied), Some(log)) = (applied_state.log_id, self.log.upgrade()) else { return false };
-        let entries = log.read(applied.index, applied.index + 1, 1).unwrap_or_default();
-        entries.first().is_some_and(|entry| entry.index == applied.index && entry.term > applied.leader_id.term)
-    }
-
-    /// Whether a state at `applied_state` can be continued with this log.
-    ///
-    /// A member alone applies what its log holds durably, so a log that ends before is not the one it had. One of
-    /// several may have applied what only the others held yet, or what came in a snapshot; it goes on behind that.
-    fn fits(&self, applied_state: &AppliedState) -> Result<(), String> {
-        let applied = applied_state.log_id.map_or(0, |id| id.index);
-        if applied < self.purged {
-            return Err(format!("it ends at entry {applied}, the log begins behind entry {}", self.purged));
-        }
-        let is_alone = applied_state.membership.membership().nodes().nth(1).is_none();
-        // Killed while it was made the only one of its cluster, a member has the state without the others, and the log before.
-        let is_removal = applied == self.last + 1 && *applied_state.membership.log_id() == applied_state.log_id;
-        if applied > self.last && is_alone && !is_removal {
-            return Err(format!("it has applied entry {applied}, the log ends at entry {}", self.last));
-        }
-        Ok(())
-    }
-
-    /// Whether a snapshot that ends at entry `snapshot` was installed over a state at `applied_state`: it is ahead, and the log
-    /// does not lead from one to the other. If it does, the snapshot is this member's own, and replaying is enough.
-    fn is_superseded(&self, applied_state: &AppliedState, snapshot: u64) -> bool {
-        let applied = applied_state.log_id.map_or(0, |id| id.index);
-        snapshot > applied && (applied < self.purged || self.last < snapshot)
-    }
 }
 
 type OpenedEngine = (Box<dyn Engine>, bool);
@@ -385,7 +317,8 @@ fn open_checkpoint(
     Ok((Some((engine, fresh)), loaded))
 }
 
-/// The state in an engine, if it can be continued with the log and no snapshot was installed over it.
+/// The state in an engine, unless a snapshot was installed over it. An error quarantines the engine,
+/// so a state that proves a loss in the WAL is returned, and the caller refuses the start.
 fn load_checkpoint(
     engine: &dyn Engine,
     span: &Span,
@@ -397,11 +330,9 @@ fn load_checkpoint(
         let index = behind.applied_state.log_id.map_or(0, |id| id.index);
         tracing::info!(index, snapshot_index, "the checkpoint had not followed the snapshot that was installed");
     }
-    if let Some(loaded) = &loaded {
-        span.fits(&loaded.applied_state).map_err(io::Error::other)?;
-        if span.has_left(&loaded.applied_state) {
-            return Err(io::Error::other("it has applied entries in whose place the log has others"));
-        }
+    let is_proof = |state| span.has_lost(state) && !planted(Mutant::LostWalTailAccepted);
+    if let Some(state) = loaded.as_ref().map(|loaded| &loaded.applied_state).filter(|state| !is_proof(state)) {
+        span.fits(state).map_err(io::Error::other)?;
     }
     Ok(loaded)
 }
@@ -417,6 +348,33 @@ pub fn engine_options(dir: &DataDir) -> durable::Options {
     }
 }
 
+/// The state without image and checkpoint: the newest snapshot's, or an empty one before the WAL.
+fn from_snapshot_or_empty(data_dir: &DataDir, snapshots: &Snapshots, span: &Span) -> Result<LoadedState, Error> {
+    match from_snapshot(snapshots, span)? {
+        Some(loaded) => Ok(loaded),
+        None if span.purged > 0 => Err(survey::state_lost(data_dir, span, snapshots, None)),
+        None => Ok(LoadedState { store: Store::new(), applied_state: AppliedState::default() }),
+    }
+}
+
+impl Survey {
+    /// Whether a start would continue from a checkpoint with this state.
+    pub fn continues(&self, state: &AppliedState) -> bool {
+        !self.span.is_superseded(state, self.snapshot_index) && self.span.fits(state).is_ok()
+    }
+
+    /// Loads the state as a start does without image and checkpoint, with its records in `blobs`.
+    ///
+    /// # Errors
+    /// No intact snapshot reaches the beginning of the WAL.
+    pub fn load_snapshot(&self, data_dir: &DataDir, blobs: Option<Arc<Shelf>>) -> Result<LoadedState, Error> {
+        if let Some(blobs) = blobs {
+            self.snapshots.read_to(blobs);
+        }
+        from_snapshot_or_empty(data_dir, &self.snapshots, &self.span)
+    }
+}
+
 fn from_snapshot(snapshots: &Snapshots, span: &Span) -> Result<Option<LoadedState>, Error> {
     let Some(loaded) = snapshots.load()? else { return Ok(None) };
     span.fits(&loaded.applied_state).map_err(|reason| {
@@ -429,7 +387,3 @@ fn from_snapshot(snapshots: &Snapshots, span: &Span) -> Result<Option<LoadedStat
     })?;
     Ok(Some(loaded))
 }
-
-mod image;
-#[cfg(test)]
-mod tests;

@@ -1,15 +1,15 @@
 //! The last resort: what can still be read of a damaged member that has nobody else, as a new member of a new cluster. The
 //! program's `recover` calls it.
 //!
-//! The newest state that is whole, checkpoint or snapshot, is taken, and from the log what leads on from there without a gap. What
+//! The newest state that is whole, index image, checkpoint or snapshot, is taken, and from the log what leads on from there without a gap. What
 //! comes behind a gap is worth nothing without what was in it: a put there has another revision, a transaction another outcome.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::restore::{self, Behind};
-use super::{identify, recover, verify};
+use super::stopped::{Stopped, read_only_disk};
+use super::{identify, lineage, recover};
 use crate::config::Config;
 use crate::raft::alone;
 use crate::raft::applied_state::{AppliedState, LoadedState};
@@ -17,13 +17,11 @@ use crate::raft::snapshot::StateView;
 use crate::state::Store;
 use crate::state::meta::Meta;
 use crate::storage::data_dir::{self, DataDir};
-use crate::storage::durable;
 use crate::storage::encrypted;
-use crate::storage::fs::{Disk, File, Kind, Open, PAGE_BYTES, RealDisk};
-use crate::storage::log::salvage::{Salvaged, salvage};
-
-/// Bytes of a file that are copied at a time.
-const COPY_BYTES: usize = 1 << 20;
+use crate::storage::fs::{Disk, RealDisk};
+use crate::storage::log::salvage::{Salvaged, last_synced, salvage};
+use crate::storage::log::{self, Log};
+use crate::storage::scratch::Scratch;
 
 /// What was made, and what could not be.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,13 +52,13 @@ pub fn recover(config: &Config, from: &Path, from_wal_dir: Option<&Path>) -> Res
     if !DataDir::is_made(&*disk, from).map_err(text)? {
         return Err(format!("{} is no data directory of a kelson member", from.display()));
     }
-    let dir = DataDir::open_to_salvage(disk.clone(), from, from_wal_dir);
+    let dir = DataDir::open_to_salvage(read_only_disk(), from, from_wal_dir);
     let dir = dir.and_then(|dir| dir.unlock_to_read(&config.encryption)).map_err(text)?;
     refuse_without_key(&dir)?;
-    super::lineage::check(&dir).map_err(text)?;
+    lineage::check(&dir).map_err(text)?;
     let data_dir = config.data_dir.clone().unwrap_or_default();
     let is_made = data_dir::begin_restore(&*disk, &data_dir).map_err(text)?;
-    let (state, recovered) = match read(config, &dir, &data_dir) {
+    let (state, recovered) = match read(config, dir, &data_dir) {
         Ok(found) => found,
         Err(reason) => {
             return Err(match data_dir::give_up_restore(&*disk, &data_dir, None, is_made) {
@@ -76,9 +74,12 @@ pub fn recover(config: &Config, from: &Path, from_wal_dir: Option<&Path>) -> Res
 }
 
 /// What is whole in a directory, for one that is to be filled with it and has room for more until then.
-fn read(config: &Config, dir: &DataDir, data_dir: &Path) -> Result<(StateView, Recovered), String> {
+fn read(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateView, Recovered), String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
-    let (loaded, mut damage) = newest_state(dir, data_dir)?;
+    let scratch = Scratch::make_in(data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
+    let member = Stopped::new(dir, scratch);
+    let dir = &member.dir;
+    let (loaded, mut damage) = newest_state(&member)?;
     let (store, mut applied_state) = match loaded {
         Some(LoadedState { store, applied_state }) => (store, applied_state),
         // Then the log must begin at the beginning.
@@ -90,12 +91,13 @@ fn read(config: &Config, dir: &DataDir, data_dir: &Path) -> Result<(StateView, R
     while let Some(entry) = entries.remove(&next(&applied_state)) {
         alone::apply(entry, &store, &mut applied_state).map_err(|error| text(&error))?;
     }
-    damage.extend(in_log);
+    damage.extend(if in_log.is_empty() { missing_from_wal(&member).into_iter().collect() } else { in_log });
     let Some(applied) = applied_state.log_id else {
         return Err(format!("nothing is whole there that a member could be made of: {}", damage.join("; ")));
     };
     let first = next(&applied_state);
-    let last = entries.keys().chain(&sealed).copied().max().filter(|&last| last >= first);
+    let synced = last_synced(&**dir.disk(), &recover::watermark_path(dir)).map_err(|error| text(&error))?;
+    let last = entries.keys().chain(&sealed).chain(&synced).copied().max().filter(|&last| last >= first);
     let lost = last.map(|last| (first, last));
     let (revision, keys) = (store.revision(), store.view().count(&[0], &[0]));
     // They were about another cluster.
@@ -118,66 +120,27 @@ fn refuse_without_key(dir: &DataDir) -> Result<(), String> {
     Ok(())
 }
 
-/// The state that has come furthest, and what is wrong with others. Whoever opens a checkpoint writes to it, so that it is a copy in
-/// `scratch_dir` which is opened.
-fn newest_state(dir: &DataDir, scratch_dir: &Path) -> Result<(Option<LoadedState>, Vec<String>), String> {
-    let no_copy = |error: io::Error| format!("the checkpoint cannot be copied to {}: {error}", scratch_dir.display());
-    let scratch = tempfile::Builder::new().prefix("checkpoint-").tempdir_in(scratch_dir).map_err(no_copy)?;
-    let config = recover::engine_options(dir);
-    let (checkpoint, copy) = (config.dir.clone(), scratch.path().join("copy"));
-    if is_dir(&**dir.disk(), &checkpoint) {
-        copy_dir(&**dir.disk(), &checkpoint, &copy).map_err(no_copy)?;
+/// What a start finds wrong with a WAL whose remaining records are all readable.
+fn missing_from_wal(member: &Stopped) -> Option<String> {
+    match Log::scan(member.dir.disk().clone(), member.dir.log_dir(), member.log_options(None)).err()? {
+        log::Error::Damaged { file, reason, .. } => Some(format!("{}: {reason}", file.display())),
+        error => Some(error.to_string()),
     }
-    let config = durable::Options { dir: copy.clone(), ..config };
-    let [copy, checkpoint] = [copy, checkpoint].map(|path| path.display().to_string());
+}
+
+/// The intact state that has applied the most, and what is wrong with the others.
+fn newest_state(member: &Stopped) -> Result<(Option<LoadedState>, Vec<String>), String> {
     let (mut newest, mut damage) = (None::<LoadedState>, Vec::new());
-    verify::each_state(dir, config, |what, loaded| match loaded {
+    member.each_state(|what, loaded| match loaded {
         Ok(Some(loaded))
             if newest.as_ref().is_none_or(|newest| newest.applied_state.log_id < loaded.applied_state.log_id) =>
         {
             newest = Some(loaded);
         }
         Ok(_) => {}
-        Err(reason) => damage.push(format!("{what}: {}", reason.replace(&copy, &checkpoint))),
-    });
+        Err(reason) => damage.push(format!("{what}: {reason}")),
+    })?;
     Ok((newest, damage))
-}
-
-/// Copies what can be read of a directory. The rest is missing, or zeroes, which whoever opens the copy takes for damage.
-///
-/// # Errors
-/// Of the copy.
-fn copy_dir(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
-    disk.create_dir(to)?;
-    for name in disk.read_dir(from).unwrap_or_default() {
-        let (from, to) = (from.join(&name), to.join(&name));
-        if is_dir(disk, &from) {
-            copy_dir(disk, &from, &to)?;
-        } else if let Ok(file) = disk.open(&from, Open::Read) {
-            copy_file(&*file, &*disk.open(&to, Open::Create)?)?;
-        }
-    }
-    Ok(())
-}
-
-fn is_dir(disk: &dyn Disk, path: &Path) -> bool {
-    matches!(disk.kind(path), Ok(Some(Kind::Dir)))
-}
-
-fn copy_file(from: &dyn File, to: &dyn File) -> io::Result<()> {
-    let (bytes, mut at, mut buffer) = (from.len().unwrap_or(0), 0, vec![0; COPY_BYTES]);
-    while at < bytes {
-        let part = &mut buffer[..usize::try_from(bytes - at).unwrap_or(usize::MAX).min(COPY_BYTES)];
-        if from.read_at(at, part).ok() != Some(part.len()) {
-            for (place, page) in (at..).step_by(PAGE_BYTES).zip(part.chunks_mut(PAGE_BYTES)) {
-                let read = from.read_at(place, page).unwrap_or(0);
-                page[read..].fill(0);
-            }
-        }
-        to.write_at(at, part)?;
-        at += part.len() as u64;
-    }
-    Ok(())
 }
 
 fn write(config: &Config, disk: Arc<dyn Disk>, data_dir: &Path, state: &StateView) -> Result<(), String> {

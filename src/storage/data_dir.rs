@@ -20,6 +20,8 @@
 //! member/restored          marker: the member has not taken part in its cluster since a restore
 //! member/refetching        marker: --resync-from-peers is replacing WAL and state
 //! member/alone             marker: --force-new-cluster has had its effect
+//! member/rolled-back       marker: peers have shown that this member lost acknowledged entries
+//! member/origin            digest of the snapshot that the cluster was restored from
 //! member/nospace           marker: the disk has raised the NOSPACE alarm (`crate::reserve`)
 //!
 //! lock, version, restoring beside `member/`, for earlier releases; `lock` holds the pid

@@ -1,6 +1,9 @@
 //! Opens the [`Engine`] that a checkpoint has on a disk. The only place that says which one that is: whoever starts, verifies or salvages a
 //! member gets it here, and knows the trait alone. `tests/tidy.rs` keeps it so.
 
+use std::io;
+use std::path::Path;
+
 use super::engine::{Engine, Error};
 pub use super::sled::SledConfig as Options;
 use super::sled::SledEngine;
@@ -47,4 +50,20 @@ pub fn examine(
     check: impl FnOnce(&dyn Engine) -> Result<(), String> + Send + 'static,
 ) -> Result<Result<(), String>, Error> {
     SledEngine::examine(options, move |engine| check(engine))
+}
+
+/// The last WAL entry that the engine probably holds, read without opening it.
+pub fn applied_hint(options: &Options) -> Option<u64> {
+    SledEngine::applied_hint(&options.dir)
+}
+
+/// Copies the engine to the new directory `to` and returns the options that open the copy. Opening
+/// an engine writes to it, so read-only callers open a copy. The copy refers to the original's
+/// blob files.
+///
+/// # Errors
+/// Any I/O error but corruption; [`io::ErrorKind::FileTooLarge`] above `bytes_max` bytes.
+pub fn copy(options: &Options, to: &Path, bytes_max: u64) -> io::Result<Options> {
+    SledEngine::copy(&options.dir, to, bytes_max)?;
+    Ok(Options { dir: to.to_owned(), ..options.clone() })
 }

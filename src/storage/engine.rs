@@ -147,6 +147,10 @@ pub trait Engine: Send {
     /// [`Error`]; what is durable is then unknown.
     fn flush(&mut self) -> Result<(), Error>;
 
+    /// Records which WAL entry the next flush reaches, in a place that a start can read without
+    /// opening the store. It is only a hint, so a failure is logged and not returned.
+    fn note_applied(&mut self, _index: u64) {}
+
     /// The data key that values are encrypted with; 0 if they are in clear.
     fn key_id(&self) -> u64 {
         0

@@ -7,6 +7,7 @@
 mod long;
 #[cfg(feature = "mutants")]
 mod lying;
+mod read_only;
 mod real;
 mod sim;
 #[cfg(test)]
@@ -18,6 +19,7 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
+pub use read_only::ReadOnlyDisk;
 pub use real::RealDisk;
 pub use sim::{Faults, SimDisk};
 

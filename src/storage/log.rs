@@ -22,10 +22,12 @@ mod outline;
 mod places;
 mod prepare;
 mod recover;
+mod repair;
 pub mod salvage;
 mod segment;
 #[cfg(test)]
 mod tests;
+mod watermark;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -41,6 +43,7 @@ use rustix::io::Errno;
 
 use self::index::Index;
 use self::places::Place;
+use self::recover::{Patch, Pending};
 use self::segment::Segment;
 use self::writer::Writer;
 use super::fs::{Disk, PAGE_BYTES};
@@ -107,6 +110,9 @@ pub struct LogOptions {
     pub unsafe_no_fsync: bool,
     /// Refuse a directory without a log instead of starting a new one.
     pub must_exist: bool,
+    /// A file outside the WAL directory that records how far the WAL is durable. A WAL that ends
+    /// before that is rejected. Code that replaces the WAL must remove the file.
+    pub watermark: Option<PathBuf>,
     /// Of a log whose files have so many bytes, opening reads only the newest; the owner [checks](Log::check_from) what he needs of the
     /// others. With `None` every log is read whole, and nothing is written by which it need not be.
     pub long_bytes: Option<u64>,
@@ -134,6 +140,7 @@ impl LogOptions {
             prepare_ahead: true,
             unsafe_no_fsync: false,
             must_exist: false,
+            watermark: None,
             long_bytes: None,
             idle_pause: IDLE_PAUSE,
             cipher: None,
@@ -286,13 +293,22 @@ fn unread<'a>(path: &'a Path, offset: u64) -> impl FnOnce(io::Error) -> Error + 
 #[derive(Clone)]
 pub struct Log(Arc<Handle>);
 
+/// The second half of opening a WAL, which makes it writable. Dropping it changes nothing.
+pub struct Repair {
+    log: Log,
+    options: LogOptions,
+    pending: Pending,
+}
+
 struct Handle {
     shared: Arc<Shared>,
-    /// Taken at the end.
+    /// `None` before [`Repair::run`] and after the end.
     writing: Mutex<Option<Loop>>,
     disk: Arc<dyn Disk>,
     /// From this entry on, opening has read all.
     unread_end: u64,
+    /// The file and the offset at which the scan found the end.
+    scanned_end: (PathBuf, u64),
 }
 
 /// What the callers and the log thread share.
@@ -324,6 +340,8 @@ struct State {
     failed: Option<String>,
     index: Index,
     segments: BTreeMap<u32, Arc<Segment>>,
+    /// What reads must overlay on the files. `Some` until the repair; the WAL is read-only till then.
+    patches: Option<Arc<[Patch]>>,
     purged: Option<Bytes>,
     vote: Option<Bytes>,
 }
@@ -370,20 +388,29 @@ impl Request {
 impl Log {
     /// Opens the log in an existing directory, or starts one there; everything recovered is durable on return.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: LogOptions) -> Result<(Self, Recovered), Error> {
-        let found = match recover::recover(&*disk, dir, &options)? {
+        let (log, recovered, repair) = Self::scan(disk, dir, options)?;
+        repair.run()?;
+        Ok((log, recovered))
+    }
+
+    /// Reads and checks an existing WAL without changing any file. Entries can be read at once;
+    /// writes need [`Repair::run`] first. Where there is no WAL and none must exist, creates one.
+    pub fn scan(disk: Arc<dyn Disk>, dir: &Path, options: LogOptions) -> Result<(Self, Recovered, Repair), Error> {
+        let found = match recover::scan(&*disk, dir, &options)? {
             Some(found) => found,
             None if options.must_exist => return Err(Error::Missing { dir: dir.to_owned() }),
             None => {
                 writer::create(&*disk, dir, &options).map_err(at("create a log in", dir))?;
-                recover::recover(&*disk, dir, &options)?.ok_or_else(|| Error::Missing { dir: dir.to_owned() })?
+                recover::scan(&*disk, dir, &options)?.ok_or_else(|| Error::Missing { dir: dir.to_owned() })?
             }
         };
+        let stream = &found.pending.tail.stream;
         let recovered = Recovered {
             first_index: found.index.first(),
             last: found.index.last(),
-            purged: found.tail.stream.purged.as_ref().map(|(_, id)| id.clone()),
-            vote: found.tail.stream.vote.clone(),
-            committed: found.tail.stream.committed.clone(),
+            purged: stream.purged.as_ref().map(|(_, id)| id.clone()),
+            vote: stream.vote.clone(),
+            committed: stream.committed.clone(),
         };
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
@@ -394,6 +421,7 @@ impl Log {
                 failed: None,
                 index: found.index,
                 segments: found.segments,
+                patches: Some(found.patches.into()),
                 purged: recovered.purged.clone(),
                 vote: recovered.vote.clone(),
             }),
@@ -405,11 +433,16 @@ impl Log {
             fsyncs: AtomicU64::new(0),
             cipher: options.cipher.clone(),
         });
-        let writer =
-            Writer::new(disk.clone(), found.tail, shared.clone(), options).map_err(at("start threads for", dir))?;
-        let writing = Loop::start("log", writer.run()).map_err(at("start a thread for", dir))?;
-        let handle = Handle { shared, writing: Mutex::new(Some(writing)), disk, unread_end: found.unread_end };
-        Ok((Self(Arc::new(handle)), recovered))
+        let tail = &found.pending.tail;
+        let (unread_end, scanned_end) = (found.unread_end, (tail.segment.path.clone(), tail.end.offset().into()));
+        let log = Self(Arc::new(Handle { shared, writing: Mutex::new(None), disk, unread_end, scanned_end }));
+        Ok((log.clone(), recovered, Repair { log, options, pending: found.pending }))
+    }
+
+    /// An error that blames the end of the WAL, for a caller that has proof of missing entries.
+    pub fn lost_tail(&self, reason: String) -> Error {
+        let (file, offset) = &self.0.scanned_end;
+        recover::damaged(file, *offset, reason)
     }
 
     /// Reads the entries from `index` on that opening has [passed over](LogOptions::long_bytes). Blocks.
@@ -482,24 +515,25 @@ impl Log {
 
     /// Entries of `start .. end` that there are, at most `bytes_max` bytes of payload but at least one.
     pub fn read(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<LogEntry>, Error> {
-        let (places, in_memory, segments) = {
+        let (places, in_memory, segments, patches) = {
             let state = self.0.shared.state.lock();
             state.check_readable(start)?;
             let (places, in_memory) = state.index.select(start, end, bytes_max);
             let numbers = places.iter().map(|place| place.position.segment());
             let segments: BTreeMap<_, _> =
                 numbers.filter_map(|number| Some((number, state.segments.get(&number)?.clone()))).collect();
-            (places, in_memory, segments)
+            (places, in_memory, segments, state.patches.clone())
         };
         if places.is_empty() {
             return Ok(in_memory);
         }
         let mut entries = Vec::with_capacity(places.len() + in_memory.len());
-        let read = read_places(&places, &segments, &mut entries);
+        let read = read_places(&places, &segments, patches.as_deref().unwrap_or_default(), &mut entries);
         // A purge may have given the file away meanwhile; that is no damage.
         self.0.shared.state.lock().check_readable(start)?;
         // What is known is not passed over: the next start reads this file, and says what is to be done.
         if let Err(Error::Damaged { file, .. }) = &read
+            && patches.is_none()
             && let Err(error) = outline::remove(&*self.0.disk, file)
         {
             tracing::warn!(%error, file = %file.display(), "the outline of a damaged log segment stays");
@@ -613,6 +647,7 @@ impl Log {
     fn submit(&self, done: Done, change: impl FnOnce(&mut State) -> Request) {
         let shared = &self.0.shared;
         let mut state = shared.state.lock();
+        assert!(state.patches.is_none(), "the WAL is read-only until it is repaired");
         while state.failed.is_none() && state.is_full() {
             shared.room.wait(&mut state);
         }
@@ -628,6 +663,28 @@ impl Log {
         if is_first {
             shared.work.ring();
         }
+    }
+}
+
+impl Repair {
+    /// Repairs the tail and starts the writer. Everything that the scan found is durable on return.
+    pub fn run(self) -> Result<(), Error> {
+        let Self { log: Log(handle), options, pending } = self;
+        let Handle { shared, disk, writing, .. } = &*handle;
+        let (segments, patches) = {
+            let state = shared.state.lock();
+            (state.segments.clone(), state.patches.clone().unwrap_or_default())
+        };
+        let tail = repair::repair(&**disk, &segments, &patches, pending)?;
+        let dir = tail.stock.dir.clone();
+        {
+            let mut state = shared.state.lock();
+            state.segments.insert(tail.segment.number(), tail.segment.clone());
+            state.patches = None;
+        }
+        let writer = Writer::new(disk.clone(), tail, shared.clone(), options).map_err(at("start threads for", &dir))?;
+        *writing.lock() = Some(Loop::start("log", writer.run()).map_err(at("start a thread for", &dir))?);
+        Ok(())
     }
 }
 
@@ -649,6 +706,7 @@ impl State {
 fn read_places(
     places: &[Place],
     segments: &BTreeMap<u32, Arc<Segment>>,
+    patches: &[Patch],
     entries: &mut Vec<LogEntry>,
 ) -> Result<(), Error> {
     let end_of = |place: &Place| {
@@ -668,6 +726,7 @@ fn read_places(
         let mut bytes = vec![0; end_of(&run[run.len() - 1]) - start];
         let read = segment.file.read_at(start as u64, &mut bytes).map_err(unread(&segment.path, start as u64))?;
         bytes.truncate(read);
+        patches.iter().for_each(|patch| patch.apply(first.position, &mut bytes));
         let bytes = Bytes::from(bytes);
         for place in run {
             entries.push(decode_place(place, segment, &bytes, start)?);

@@ -30,7 +30,11 @@ impl Scratch {
         Self::make_in(&std::env::temp_dir())
     }
 
-    fn make_in(place: &Path) -> io::Result<Self> {
+    /// A new one in `place`.
+    ///
+    /// # Errors
+    /// As [`Scratch::make`].
+    pub fn make_in(place: &Path) -> io::Result<Self> {
         sweep(place);
         let directory = tempfile::Builder::new().prefix(PREFIX).tempdir_in(place)?;
         let unlocked = directory.path().join(UNLOCKED_FILE);

@@ -21,6 +21,7 @@
 //!
 //! ```text
 //! <dir>/MANIFEST               what must be there, see `manifest`
+//! <dir>/APPLIED                a hint of the last WAL entry in the store, see `outside`
 //! <dir>/UNFINISHED             there, and locked, while the store is made: without a MANIFEST beside it nothing was ever in it
 //! <dir>/sled-<generation>/...  sled's own files, format of its version 1.0.0-alpha.124
 //!
@@ -64,6 +65,7 @@ use crate::{paging, shares};
 
 mod aside;
 mod manifest;
+mod outside;
 mod stall;
 mod sync;
 #[cfg(test)]
@@ -791,6 +793,12 @@ impl Engine for SledEngine {
         self.promised = Some(self.seal);
         self.values.remove_unused(&self.sled_dir(), false);
         Ok(())
+    }
+
+    fn note_applied(&mut self, index: u64) {
+        if let Err(error) = outside::write_applied(&self.config.dir, index) {
+            tracing::warn!(%error, dir = %self.config.dir.display(), "cannot record the checkpoint's applied index");
+        }
     }
 
     fn begin_file(&mut self, bytes: usize) -> Result<Option<(u32, PathBuf)>, Error> {

@@ -46,6 +46,7 @@ mod migrate;
 mod migrate_users;
 mod operate;
 mod process;
+mod recovery;
 mod releases;
 mod requests;
 mod rot;

@@ -68,7 +68,9 @@ impl Keys {
 fn files_in(name: &str, below: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(below).into_iter().flatten().flatten().map(|entry| entry.path());
     let (dirs, mut files): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
-    files.retain(|path| below.ends_with(name) && path.file_stem().unwrap() != "image");
+    files.retain(|path| {
+        below.ends_with(name) && !["image", "starts"].iter().any(|other| path.file_stem().unwrap() == *other)
+    });
     files.extend(dirs.iter().flat_map(|dir| files_in(name, dir)));
     files
 }
@@ -206,6 +208,8 @@ async fn what_was_found_right_is_compared_again() {
     }
     // The first is read from by the time that there is a second.
     until("records are put away", || async { files_in("records", &member.data).len() > 1 }).await;
+    // The first round of the checkpoint verifies every blob file, and would find the corruption itself.
+    until("the checkpoint is filled", || async { member.data.join("member/state/checkpoint/APPLIED").exists() }).await;
     let (key, path, at) = oldest_in("records", &member).unwrap();
     keys.assert_right(&member, &key).await;
     flip(&path, at);

@@ -31,10 +31,7 @@ const PARTS_MAX: usize = 32;
 /// When what it holds is not a state; the caller sets the engine aside and rebuilds from snapshot and log. Not so an error that
 /// [passes](crate::storage::fs::is_passing).
 pub fn load(engine: &dyn Engine, shelf: Option<&Arc<Shelf>>) -> io::Result<Option<LoadedState>> {
-    let Some(applied_state) = engine.get(&engine::meta_key(APPLIED_STATE_KEY)).map_err(io::Error::other)? else {
-        return Ok(None);
-    };
-    let applied_state = AppliedState::decode(&applied_state)?;
+    let Some(applied_state) = applied_state(engine)? else { return Ok(None) };
     let meta = engine
         .get(&engine::meta_key(META_KEY))
         .map_err(io::Error::other)?
@@ -51,6 +48,15 @@ pub fn load(engine: &dyn Engine, shelf: Option<&Arc<Shelf>>) -> io::Result<Optio
     loading.add()?;
     loading.close()?;
     Ok(Some(LoadedState { store: loading.restore.finish()?, applied_state }))
+}
+
+/// How far the log is applied to an engine; `None` when it is empty.
+///
+/// # Errors
+/// When that cannot be read or decoded.
+pub fn applied_state(engine: &dyn Engine) -> io::Result<Option<AppliedState>> {
+    let bytes = engine.get(&engine::meta_key(APPLIED_STATE_KEY)).map_err(io::Error::other)?;
+    bytes.map(|bytes| AppliedState::decode(&bytes)).transpose()
 }
 
 /// Reads the engine here, while another thread makes a state of it.

@@ -128,6 +128,7 @@ impl Writer {
         let removals = self.removals + u64::from(goal.base.is_some());
         self.batch.put(&engine::meta_key(REMOVALS_KEY), &removals.to_le_bytes());
         engine.write(&self.batch)?;
+        engine.note_applied(goal.applied_state.log_id.map_or(0, |id| id.index));
         let started = inner.clock.now();
         engine.flush()?;
         self.removals = removals;

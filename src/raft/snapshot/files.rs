@@ -288,34 +288,41 @@ impl Snapshots {
     /// # Errors
     /// The directory's.
     pub fn open_encrypted(disk: Arc<dyn Disk>, dir: PathBuf, cipher: Option<&Cipher>) -> io::Result<Self> {
-        Self::open_at(Arc::default(), disk, dir, cipher)
+        let snapshots = Self::find(Arc::default(), disk, dir, cipher)?;
+        snapshots.prepare()?;
+        Ok(snapshots)
     }
 
-    /// As [`Snapshots::open_encrypted`], for a member whose other files are at the same workplace.
+    /// Lists the files in `dir`, which may be missing, and changes nothing. Writing needs
+    /// [`Snapshots::prepare`] first. `workplace` is shared with the member's other files.
     ///
     /// # Errors
     /// The directory's.
-    pub fn open_at(
+    pub fn find(
         workplace: Arc<Workplace>,
         disk: Arc<dyn Disk>,
         dir: PathBuf,
         cipher: Option<&Cipher>,
     ) -> io::Result<Self> {
-        disk.create_dir_all(&dir)?;
-        let mut found = Vec::new();
-        for name in disk.read_dir(&dir)? {
-            let was_sent = name.starts_with(SENDING) && !planted(Mutant::SendingKept);
-            if was_sent || name.starts_with(RECEIVING) || name.ends_with(WRITING) {
-                sweep(&*disk, &dir.join(name))?;
-            } else if name.ends_with(SUFFIX) {
-                found.push(dir.join(name));
-            }
-        }
+        let names = if disk.exists(&dir)? { disk.read_dir(&dir)? } else { Vec::new() };
+        let finished = names.iter().filter(|name| name.ends_with(SUFFIX) && !is_leftover(name));
+        let mut found: Vec<PathBuf> = finished.map(|name| dir.join(name)).collect();
         found.sort();
         let (disk, bare) = (encrypted::on(disk.clone(), cipher), disk);
         let compresses = cipher.is_none();
         let dir = Dir { disk, bare, path: dir, compresses, workplace: workplace.clone(), _temporary: None };
         Ok(Self::with(Some(Arc::new(dir)), found, workplace))
+    }
+
+    /// Creates the directory if it is missing, and removes the partial files of a killed process.
+    ///
+    /// # Errors
+    /// The directory's.
+    pub fn prepare(&self) -> io::Result<()> {
+        let Dir { bare, path, .. } = &*self.dir()?;
+        bare.create_dir_all(path)?;
+        let names = bare.read_dir(path)?;
+        names.iter().filter(|name| is_leftover(name)).try_for_each(|name| sweep(&**bare, &path.join(name)))
     }
 
     fn with(dir: Option<Arc<Dir>>, found: Vec<PathBuf>, workplace: Arc<Workplace>) -> Self {
@@ -360,6 +367,15 @@ impl Snapshots {
     /// The directory's.
     pub fn newest_applied_state(&self) -> io::Result<Option<AppliedState>> {
         self.newest_readable(read_named).map(|found| found.map(|(_, applied_state)| applied_state))
+    }
+
+    /// As [`Snapshots::newest_applied_state`], but the file's hash is verified too.
+    ///
+    /// # Errors
+    /// The directory's.
+    pub fn newest_verified(&self) -> io::Result<Option<AppliedState>> {
+        let read = |disk: &dyn Disk, path: &Path| verify(disk, path).and_then(|_| read_named(disk, path));
+        self.newest_readable(read).map(|found| found.map(|(_, applied_state)| applied_state))
     }
 
     /// The state of the newest file that an earlier process left and that is whole, whether or not the checkpoint holds a
@@ -810,6 +826,12 @@ fn read_named(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState> {
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     Ok(applied_state)
+}
+
+/// Whether a name belongs to a file that was being written, received or sent.
+fn is_leftover(name: &str) -> bool {
+    let was_sent = name.starts_with(SENDING) && !planted(Mutant::SendingKept);
+    was_sent || name.starts_with(RECEIVING) || name.ends_with(WRITING)
 }
 
 /// Removes a file, or a directory with files.

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::Span;
+use super::span::Span;
 use crate::raft::image::{self, Image, Verify};
 use crate::storage::log::Log;
 use crate::storage::shelf::Shelf;
@@ -43,8 +43,6 @@ fn check(image: &Image, log: &Log, span: &Span, snapshot_index: u64) -> Result<(
         "it is ahead of both the WAL and the checkpoint"
     } else if span.is_superseded(applied_state, snapshot_index) {
         "a snapshot was installed after it"
-    } else if span.has_left(applied_state) {
-        "the WAL has other entries in place of its last ones"
     } else {
         // The checkpoint may be beyond a corrupt entry.
         return log.check_from(position.index).map_err(|error| error.to_string());

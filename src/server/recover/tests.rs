@@ -1,5 +1,7 @@
 //! Starts of a member that ended somewhere on the way from an old state to a snapshot that it was sent.
 
+mod refusals;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -48,6 +50,10 @@ impl Dir {
 
     fn state(&self) -> PathBuf {
         self.0.path().join("member/state")
+    }
+
+    fn state_dirs(&self) -> Vec<String> {
+        self.names("").into_iter().filter(|name| self.state().join(name).is_dir()).collect()
     }
 
     fn names(&self, below: &str) -> Vec<String> {
@@ -175,7 +181,7 @@ async fn a_member_killed_while_it_installs_a_snapshot_has_the_old_state_or_the_n
         let opened = dir.open().unwrap();
         assert_eq!(opened.applied_state.log_id, applied_state(index).log_id, "{killed:?}");
         assert_eq!(hash(&opened.store), hash(&store_at(index)), "{killed:?}");
-        assert_eq!(dir.names(""), ["checkpoint", "records", "snapshot"], "nothing was set aside: {killed:?}");
+        assert_eq!(dir.state_dirs(), ["checkpoint", "records", "snapshot"], "nothing was set aside: {killed:?}");
         let files = if killed == Receiving { vec![] } else { vec![format!("{NEW:016x}.db")] };
         assert_eq!(dir.names("snapshot"), files, "{killed:?}");
         assert_eq!(opened.snapshots.current().is_some(), killed != Receiving, "{killed:?}");
@@ -211,7 +217,7 @@ async fn raft_goes_on_behind_a_snapshot_whatever_its_log_says() {
         let again = dir.open().unwrap();
         assert!(again.applied_state.log_id > applied_state(NEW).log_id, "{killed:?}");
         assert_eq!(again.store.view().count(b"after", b""), 1);
-        assert_eq!(dir.names(""), ["checkpoint", "records", "snapshot"]);
+        assert_eq!(dir.state_dirs(), ["checkpoint", "records", "snapshot"]);
     }
 }
 
@@ -373,11 +379,11 @@ async fn a_checkpoint_is_not_set_aside_for_what_the_machine_lacks() {
     let disk = SimDisk::new();
     let shelf = Arc::new(Shelf::open(Arc::new(disk.clone()), "/records".into()).unwrap());
     disk.set_faults(Faults { fail_open_after: Some(0), ..Faults::default() });
-    let span = Span { purged: 0, last: OLD, log: Weak::new() };
+    let span = Span { last: OLD, ..Span::default() };
     let refused = open_checkpoint(engine_options(&data_dir), span, 0, Some(shelf)).map(drop).unwrap_err();
     assert!(matches!(refused, Error::Checkpoint(_)), "{refused}");
     drop(data_dir);
-    assert_eq!(dir.names(""), ["checkpoint", "records", "snapshot"]);
+    assert_eq!(dir.state_dirs(), ["checkpoint", "records", "snapshot"]);
     assert_eq!(hash(&dir.open().unwrap().store), hash(&store));
 }
 
@@ -414,7 +420,7 @@ async fn a_start_that_fails_at_the_log_leaves_the_state_to_the_next_one() {
     let (segment, away) = (dir.0.path().join("member/log/0000000001.log"), dir.0.path().join("away"));
     let left = dir.names("records");
     RealDisk.rename(&segment, &away).unwrap();
-    assert!(matches!(dir.open().map(drop), Err(Error::Log(_))));
+    assert!(matches!(dir.open().map(drop), Err(Error::DataDir(crate::storage::data_dir::Error::EmptyLog(_)))));
     assert_eq!(dir.names("records"), left);
     RealDisk.rename(&away, &segment).unwrap();
     // The state comes from nowhere else.
@@ -433,15 +439,11 @@ async fn damage_in_a_long_log_refuses_a_start_unless_the_checkpoint_has_the_entr
             let (engine, metrics) = (engine_options(&data_dir), Arc::new(Metrics::new(&Config::for_test())));
             let again = engine.clone();
             let reopen: Reopen = Box::new(move |may_renew| durable::reopen(&again, may_renew));
-            open_on(
-                Arc::new(RealDisk),
-                &mut data_dir,
-                true,
-                options,
-                &metrics,
-                reopen,
-                |span, snapshot_index, shelf| open_checkpoint(engine, span, snapshot_index, shelf),
-            )
+            let probe = Probe { checkpoint: engine.clone(), scratch: data_dir.state_dir().join("probe") };
+            let survey = survey(&data_dir, options, Some(&probe), Purpose::Rejoin)?;
+            commit(survey, &mut data_dir, &Clock::system(), &metrics, reopen, |span, snapshot_index, shelf| {
+                open_checkpoint(engine, span, snapshot_index, shelf)
+            })
         };
         let mut opened = open().unwrap();
         let log = opened.log.clone();
@@ -540,16 +542,6 @@ async fn a_checkpoint_is_not_gone_on_with_where_the_log_has_gone_another_way() {
     assert_eq!(dir.open().unwrap().applied_state.log_id, None, "all of the log is applied anew");
 }
 
-/// The others were removed behind the log's end, and came back with a checkpoint that was further.
-#[tokio::test]
-async fn the_last_member_of_a_cluster_does_not_start_from_an_image() {
-    let dir = member().await;
-    write_image(&dir.open().unwrap(), OLD - 3);
-    let config = Config { data_dir: Some(dir.0.path().to_owned()), force_new_cluster: true, ..Config::for_test() };
-    let opened = open(&config, None, &Arc::new(Metrics::new(&config)), &Clock::system()).unwrap();
-    assert_eq!(opened.applied_state.log_id, applied_state(OLD).log_id);
-}
-
 #[tokio::test]
 async fn an_invalid_or_corrupt_image_is_not_used() {
     for case in ["purged", "ahead", "long log", "installed", "cut", "flipped", "file gone", "file cut"] {
@@ -614,7 +606,8 @@ fn open_without_checkpoint(disk: &SimDisk) -> Result<Opened, Error> {
     let reopen: Reopen = Box::new(|_| Err(engine::Error::NoRoom { path: "/data".into(), free: 0, needed: 1 }));
     let metrics = Arc::new(Metrics::new(&Config::for_test()));
     let options = LogOptions::in_memory(Clock::system());
-    let opened = open_on(disk, &mut data_dir, true, options, &metrics, reopen, |_, _, _| Ok((None, None)))?;
+    let survey = survey(&data_dir, options, None, Purpose::Rejoin)?;
+    let opened = commit(survey, &mut data_dir, &Clock::system(), &metrics, reopen, |_, _, _| Ok((None, None)))?;
     Ok(Opened { data_dir: Some(data_dir), ..opened })
 }
 
@@ -696,7 +689,7 @@ async fn a_damaged_snapshot_is_set_aside_when_the_rest_is_enough() {
 
 #[test]
 fn a_log_that_ends_too_early_is_a_fault_only_where_nobody_else_has_the_rest() {
-    let span = Span { purged: 5, last: 10, log: Weak::new() };
+    let span = Span { purged: 5, last: 10, ..Span::default() };
     let alone = AppliedState { log_id: Some(log_id(1, 11)), ..AppliedState::default() };
     assert!(span.fits(&alone).is_err() && span.fits(&applied_state(11)).is_ok());
     assert!(

@@ -1,8 +1,8 @@
 //! What a start wants to know of a segment that is full, in a small file beside it: where its entries stand, and what voids others. With
 //! these `recover` passes over most of a long log. Votes and hints are not here, for the next segment begins with them.
 //!
-//! An outline is a copy and promises nothing. It is written once its segment is synced and is not synced itself; where one is missing or not
-//! whole, the segment is read.
+//! An outline is written once its segment is synced and the next segment exists, so it proves that
+//! there was a next one. It is not synced itself. If it is missing or corrupt, the segment is read.
 //!
 //! ```text
 //! 0000000007.outline := format  segment  epoch  previous_end  next_index  step*  END end  crc32:u32le of all before

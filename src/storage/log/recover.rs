@@ -1,14 +1,14 @@
-//! Opens what a process that ended at any point has left, or says why it must not be used.
+//! Scans the WAL that a process has left, or says why it must not be used. The scan changes
+//! nothing; [`repair`](super::repair) does that once the start is known to go ahead.
 //!
 //! A power cut loses writes that were not fsynced, in any order, and leaves garbage of pages; it never loses acknowledged
 //! ones. So the stream is read up to its first bad record, at X. If a later record of the same epoch states that it was
 //! written when positions beyond X were durable, then acknowledged bytes are damaged, and opening is refused: a
 //! member that forgot what it promised breaks the cluster. Else the rest was never acknowledged and is cut.
 //!
-//! Nothing that may have been acknowledged is written over here either, for the power may go again: a segment whose end has
-//! to be mended is written anew, to a file that then takes the name of the old one.
-//!
 //! Entries must follow each other without gaps, segments too, and what is missing at the start must be purged.
+//! A missing end is noticed by the [watermark](super::watermark), and by the outline of the
+//! segment before it.
 //!
 //! Of a long log the older segments are not read where they have an [outline](super::outline). If outlines do not fit each other and the
 //! segments that are read, none is believed.
@@ -22,26 +22,62 @@ use bytes::Bytes;
 
 use super::image::Image;
 use super::index::Index;
-use super::outline::{self, Draft, Outline, Step};
+use super::outline::{Draft, Outline, Step};
 use super::prepare::Stock;
-use super::segment::{self, FIRST_OFFSET, LOG, Maker, NEW, OUTLINE, SPARE, Segment, open_header};
+use super::segment::{self, FIRST_OFFSET, LOG, NEW, OUTLINE, SPARE, Segment, open_header};
+use super::watermark::Watermark;
 use super::{Error, INDEX_MAX, LogEntry, LogOptions, at, unread};
 use crate::cipher::{self, Cipher};
 use crate::mutants::{Mutant, planted};
-use crate::storage::fs::{Disk, File, PAGE_BYTES, PageBuffer};
+use crate::storage::fs::{Disk, File, PAGE_BYTES, parent_of};
 use crate::storage::record::{
-    HeaderError, Kind, Position, RECORD_ALIGN, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, STUBS, SegmentHeader,
+    HeaderError, Kind, Position, RECORD_ALIGN, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader,
     StreamState, Stub,
 };
 
-/// A log ready to go on.
+/// The result of a scan.
 pub(super) struct Found {
     /// By number, without gaps; the last one is written next.
     pub segments: BTreeMap<u32, Arc<Segment>>,
     pub index: Index,
     /// All entries from this one on were read.
     pub unread_end: u64,
+    /// Content that only stubs hold. Readers need it until the repair has written it to its place.
+    pub patches: Vec<Patch>,
+    pub pending: Pending,
+}
+
+/// Everything that the repair has to do.
+pub(super) struct Pending {
     pub tail: Tail,
+    pub ending: Ending,
+    pub rest: Rest,
+    /// Unfinished segments and unusable spares.
+    pub leftovers: Vec<PathBuf>,
+    /// Segments whose entries are purged or were never acknowledged.
+    pub unusable: Vec<PathBuf>,
+    /// Segments that have an outline but are not full segments of the stream.
+    pub stale_outlines: Vec<PathBuf>,
+    /// Outlines to write, with the end of each one's segment.
+    pub drafts: Vec<(Draft, Position)>,
+}
+
+/// A page that is incomplete or corrupt at its place, completed from a stub.
+pub(super) struct Patch {
+    pub at: Position,
+    pub page: Bytes,
+}
+
+impl Patch {
+    /// Overlays the page on `bytes`, which were read at `start`, where the two overlap.
+    pub fn apply(&self, start: Position, bytes: &mut [u8]) {
+        let (from, to) =
+            (self.at.0.max(start.0), (self.at.0 + self.page.len() as u64).min(start.0 + bytes.len() as u64));
+        if from < to {
+            let within = |base: Position| (from - base.0) as usize..(to - base.0) as usize;
+            bytes[within(start)].copy_from_slice(&self.page[within(self.at)]);
+        }
+    }
 }
 
 /// Where and how the writer goes on.
@@ -63,11 +99,17 @@ pub(super) struct Tail {
     pub stock: Stock,
 }
 
-/// Reads the log in `dir`; `None` if there is none yet.
-pub(super) fn recover(disk: &dyn Disk, dir: &Path, options: &LogOptions) -> Result<Option<Found>, Error> {
+/// Reads the WAL in `dir` without changing it; `None` if there is none yet.
+pub(super) fn scan(disk: &dyn Disk, dir: &Path, options: &LogOptions) -> Result<Option<Found>, Error> {
     let cipher = options.cipher.as_ref();
     let files = list(disk, dir, options.segment_bytes(), cipher.map_or(0, Cipher::current_id))?;
-    let Some(last) = files.numbers.last().copied() else { return Ok(None) };
+    let watermark = match &options.watermark {
+        Some(path) => Watermark::read(disk, path).map_err(at("read", path))?,
+        None => None,
+    };
+    let Some(last) = files.numbers.last().copied() else {
+        return if watermark.is_some() { Err(Error::Missing { dir: dir.to_owned() }) } else { Ok(None) };
+    };
     // Removing purged files need not reach the disk in order, so older ones may stand before a gap. What they held
     // is purged, or the entries missing behind the gap are noticed.
     let mut first = last;
@@ -98,25 +140,49 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path, options: &LogOptions) -> Resu
         cipher: options.cipher.clone(),
     };
     let (mut replay, used) = replay(disk, &segments, options)?;
+    let newest = segments.last().expect("the first segment was read").clone();
     let rest = segments.split_off(used);
-    let (ends, are_used) = replay.check_tail(&segments, &rest)?;
-    let drafts = std::mem::take(&mut replay.drafts);
-    let mut found = replay.into_found(segments, stock)?;
-    // The tail goes on, so that what may have been said of its end is not so any more.
-    let full = first..found.tail.segment.number();
-    for number in files.outlines.into_iter().filter(|number| !full.contains(number)) {
-        let path = segment::path(dir, number, LOG);
-        outline::remove(disk, &path).map_err(at("remove the outline of", &path))?;
+    let (ending, are_used) = replay.check_tail(&segments, &rest)?;
+    if !planted(Mutant::LostWalTailAccepted) {
+        check_successor(&newest, &files.outlines)?;
+        watermark.map_or(Ok(()), |watermark| replay.check_watermark(&segments, watermark))?;
     }
-    let mut rest: Rest = rest.into_iter().zip(are_used).collect();
-    settle_tail(disk, &mut found, ends, &mut rest)?;
-    let older = files.numbers.iter().filter(|number| **number < first);
-    unusable.extend(older.map(|number| segment::path(dir, *number, LOG)));
-    settle_rest(disk, &mut found.tail, rest, unusable)?;
-    for (draft, end) in drafts {
-        draft.leave(disk, &found.segments[&end.segment()], end);
-    }
-    Ok(Some(found))
+    let (drafts, mut patches) = (std::mem::take(&mut replay.drafts), std::mem::take(&mut replay.patches));
+    let unread_end = replay.last_unread;
+    let (index, tail) = replay.finish(&segments, stock)?;
+    patches.extend(patches_of(&tail.segment, &ending.bytes, &ending.stubs));
+    // The tail goes on, so an outline of it would no longer be true.
+    let full = first..tail.segment.number();
+    let path_of = |number: &u32| segment::path(dir, *number, LOG);
+    let stale_outlines = files.outlines.iter().filter(|number| !full.contains(number)).map(path_of).collect();
+    unusable.extend(files.numbers.iter().filter(|number| **number < first).map(path_of));
+    let rest = rest.into_iter().zip(are_used).collect();
+    Ok(Some(Found {
+        segments: segments.into_iter().map(|segment| (segment.number(), segment)).collect(),
+        unread_end: unread_end.map_or(0, |number| index.last_in(number) + 1),
+        index,
+        patches,
+        pending: Pending { tail, ending, rest, leftovers: files.leftovers, unusable, stale_outlines, drafts },
+    }))
+}
+
+/// Checks that no segment is missing after the newest one. The writer creates the outline of a
+/// segment only when the next segment is durable.
+fn check_successor(newest: &Segment, outlines: &[u32]) -> Result<(), Error> {
+    let Some(full) = outlines.iter().find(|number| **number >= newest.number()) else { return Ok(()) };
+    let reason = format!("the file is missing or has no header, but {full:010}.{OUTLINE} shows that it was in use");
+    Err(damaged(&successor(newest), 0, reason))
+}
+
+fn successor(segment: &Segment) -> PathBuf {
+    segment::path(parent_of(&segment.path), segment.number().saturating_add(1), LOG)
+}
+
+fn patches_of<'a>(segment: &'a Segment, bytes: &'a [u8], stubs: &'a [Stub]) -> impl Iterator<Item = Patch> + 'a {
+    stubs.iter().filter(|stub| stub.is_missing).map(|stub| Patch {
+        at: Position::new(segment.number(), stub.offset as u32),
+        page: Bytes::copy_from_slice(&bytes[stub.offset..bytes.len().min(stub.offset + PAGE_BYTES)]),
+    })
 }
 
 /// Goes through the stream, by outlines if it is long; also gives how many of the segments belong to it.
@@ -148,9 +214,11 @@ struct Files {
     outlines: Vec<u32>,
     spares: Vec<PathBuf>,
     spare_epochs: Vec<u64>,
+    /// See [`Pending::leftovers`].
+    leftovers: Vec<PathBuf>,
 }
 
-/// Sorts the directory's files, and removes what was never finished.
+/// Classifies the directory's files.
 fn list(disk: &dyn Disk, dir: &Path, segment_bytes: u64, key: u64) -> Result<Files, Error> {
     let mut files = Files::default();
     for name in disk.read_dir(dir).map_err(at("list", dir))? {
@@ -158,14 +226,14 @@ fn list(disk: &dyn Disk, dir: &Path, segment_bytes: u64, key: u64) -> Result<Fil
         match segment::parse_name(&name) {
             Some((number, LOG)) => files.numbers.push(number),
             Some((number, OUTLINE)) => files.outlines.push(number),
-            Some((_, NEW)) => disk.remove(&path).map_err(at("remove", &path))?,
+            Some((_, NEW)) => files.leftovers.push(path),
             Some((_, SPARE)) => match spare_epoch(disk, &path, segment_bytes, key) {
                 Ok(Some(epoch)) => {
                     files.spares.push(path);
                     files.spare_epochs.push(epoch);
                 }
                 // Nothing in it is needed, be it readable or not.
-                Ok(None) | Err(_) => disk.remove(&path).map_err(at("remove", &path))?,
+                Ok(None) | Err(_) => files.leftovers.push(path),
             },
             _ => {}
         }
@@ -287,28 +355,16 @@ fn behind(segment: &Segment, position: Position, record_bytes: usize) -> Positio
     Position::new(segment.number(), end as u32)
 }
 
-/// Writes the pages that only stubs held to their place. In the tail, where `content_end` is given, one that can be read there is
-/// written too, if its stub has all that matters of it: an earlier start may have put it there, and ended because it could not
-/// be synced.
-fn write_missing(segment: &Segment, bytes: &[u8], stubs: &[Stub], content_end: Option<Position>) -> io::Result<()> {
-    let has_all = |stub: &Stub| content_end.is_some_and(|end| end <= Position::new(segment.number(), stub.end as u32));
-    for stub in stubs.iter().filter(|stub| stub.is_missing || has_all(stub)) {
-        segment.file.write_at(stub.offset as u64, &bytes[stub.offset..stub.offset + PAGE_BYTES])?;
-        segment.file.sync_data()?;
-    }
-    Ok(())
-}
-
 /// The segments behind the tail, and whether each has a record.
-type Rest = Vec<(Arc<Segment>, bool)>;
+pub(super) type Rest = Vec<(Arc<Segment>, bool)>;
 
 /// How the tail segment ends.
-struct Ending {
+pub(super) struct Ending {
     /// The bytes of its records, with what the stubs held in its place.
-    bytes: Image,
-    stubs: Vec<Stub>,
+    pub bytes: Image,
+    pub stubs: Vec<Stub>,
     /// Behind the last good record stands something that is to be cut.
-    is_torn: bool,
+    pub is_torn: bool,
 }
 
 /// Reads the stream in order and keeps what it says.
@@ -329,6 +385,8 @@ struct Replay {
     outline: Draft,
     /// Of a long log, those of the full segments that had to be read, and where these end.
     drafts: Vec<(Draft, Position)>,
+    /// Of the full segments that were read.
+    patches: Vec<Patch>,
     is_long: bool,
     /// The last segment that was taken from its outline.
     last_unread: Option<u32>,
@@ -349,6 +407,7 @@ impl Replay {
             is_old: false,
             outline: Draft::default(),
             drafts: Vec::new(),
+            patches: Vec::new(),
             is_long,
             last_unread: None,
         }
@@ -395,7 +454,7 @@ impl Replay {
                 }
                 None => return Ok(used),
             }
-            self.mend(previous)?;
+            self.collect_patches(previous);
             self.records(segment, &bytes)?;
             buffer = std::mem::replace(&mut self.bytes, bytes);
             self.stubs = stubs;
@@ -403,10 +462,11 @@ impl Replay {
         Ok(segments.len())
     }
 
-    /// Writes to the segment that was read last, which is full, what its stubs make good of damage since then.
-    fn mend(&mut self, previous: Option<&Segment>) -> Result<(), Error> {
-        let (Some(previous), stubs) = (previous, std::mem::take(&mut self.stubs)) else { return Ok(()) };
-        write_missing(previous, &self.bytes, &stubs, None).map_err(at("write", &previous.path))
+    /// Notes what the stubs of the segment that was read last, which is full, restore of its pages.
+    fn collect_patches(&mut self, previous: Option<&Segment>) {
+        if let (Some(previous), stubs) = (previous, std::mem::take(&mut self.stubs)) {
+            self.patches.extend(patches_of(previous, &self.bytes, &stubs));
+        }
     }
 
     /// Takes a segment's entries from its outline; all else that it says, the next one begins with.
@@ -414,7 +474,7 @@ impl Replay {
         let begun = self.begin(segment, previous, outline.start, (0, Position::default()));
         self.last_unread = Some(segment.number());
         begun?;
-        self.mend(previous)?;
+        self.collect_patches(previous);
         for step in outline.steps {
             match step {
                 Step::Entry { term, offset, payload_bytes } => {
@@ -514,7 +574,7 @@ impl Replay {
                 let reason = format!("entry {} stands where {} must", record.index, self.index.next());
                 return Err(damaged(&segment.path, u64::from(self.end.offset()), reason));
             }
-            // A key is forgotten when what it has encrypted is purged, though the files may be there still: `into_found` looks.
+            // A key is forgotten when what it has encrypted is purged, though the files may be there still: `finish` looks.
             Kind::Entry if self.is_old || segment.is_sealed() => {
                 let payload_bytes = segment.plain_bytes(record.payload.len()) as u32;
                 self.index.append_on_disk(record.index, record.term, self.end, payload_bytes);
@@ -587,7 +647,33 @@ impl Replay {
         Err(damaged(path, offset as u64, reason))
     }
 
-    fn into_found(mut self, segments: Vec<Arc<Segment>>, stock: Stock) -> Result<Found, Error> {
+    /// Checks that this is the WAL which the watermark describes, and that it reaches that far.
+    fn check_watermark(&self, segments: &[Arc<Segment>], watermark: Watermark) -> Result<(), Error> {
+        let Watermark { end, epoch, next_index } = watermark;
+        let named = segments.iter().find(|segment| segment.number() == end.segment());
+        if let Some(other) = named.filter(|segment| segment.header.epoch != epoch) {
+            let reason = "it is not the file that this member wrote: the WAL is from another member or another time";
+            return Err(damaged(&other.path, 0, reason.to_owned()));
+        }
+        if end <= self.end {
+            return Ok(());
+        }
+        let tail = segments.last().expect("the first segment was read");
+        let (last, acknowledged) = (self.index.next().saturating_sub(1), next_index.saturating_sub(1));
+        let evidence = format!(
+            "the WAL ends at {} with entry {last}, but this member had synced it up to {end} with entry {acknowledged}",
+            self.end
+        );
+        Err(match named {
+            Some(_) => {
+                let reason = format!("the file is corrupt or an older copy: {evidence}");
+                damaged(&tail.path, u64::from(self.end.offset()), reason)
+            }
+            None => damaged(&successor(tail), 0, format!("the file is missing or an older copy: {evidence}")),
+        })
+    }
+
+    fn finish(mut self, segments: &[Arc<Segment>], stock: Stock) -> Result<(Index, Tail), Error> {
         let needed_from = self.stream.purged.as_ref().map_or(0, |(index, _)| index + 1);
         if self.index.first() > needed_from {
             let oldest = &segments[0];
@@ -612,141 +698,6 @@ impl Replay {
             outline: self.outline,
             stock,
         };
-        let unread_end = self.last_unread.map_or(0, |number| self.index.last_in(number) + 1);
-        let segments = segments.into_iter().map(|segment| (segment.number(), segment)).collect();
-        Ok(Found { segments, index: self.index, unread_end, tail })
+        Ok((self.index, tail))
     }
-}
-
-/// Makes the tail durable at its place, so that the log goes on behind it with a new page.
-///
-/// What no record states as durable is written again, and not only synced: if the last process ended because an fsync
-/// failed, its pages are readable but count as clean, and a sync alone would promise what the disk does not have.
-fn settle_tail(disk: &dyn Disk, found: &mut Found, ending: Ending, rest: &mut Rest) -> Result<(), Error> {
-    let Ending { mut bytes, mut stubs, is_torn } = ending;
-    let Found { segments, tail, .. } = found;
-    let segment = tail.segment.clone();
-    let end = tail.end.offset() as usize;
-    if is_torn {
-        if planted(Mutant::TornTailFatal) {
-            return Err(damaged(&segment.path, end as u64, "no valid record stands there".to_owned()));
-        }
-        tracing::warn!(file = %segment.path.display(), offset = end, "torn tail of the log cut");
-    }
-    bytes.truncate(end);
-    if segment.header.has_stubs() && !end.is_multiple_of(PAGE_BYTES) {
-        let rest = vec![0; PAGE_BYTES - end % PAGE_BYTES - RECORD_HEADER_BYTES];
-        let mut filling = Vec::new();
-        Record::plain(Kind::Durable, &rest).encode(segment.header.epoch, tail.stated.min(tail.end), &mut filling);
-        bytes.push(&filling);
-    }
-    if is_torn || tail.stated < tail.content_end {
-        let dir = segment.path.parent().expect("a file lies in a directory");
-        let maker = Maker { disk, dir, header: segment.header, key: segment.key.clone() };
-        let mut rewritten = maker.rewrite(&bytes);
-        let is_full = rewritten.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
-        if is_full && make_room(disk, &mut tail.stock, rest)? {
-            rewritten = maker.rewrite(&bytes);
-        }
-        match rewritten {
-            Ok(rewritten) => {
-                tail.segment = Arc::new(rewritten);
-                segments.insert(segment.number(), tail.segment.clone());
-            }
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                tracing::warn!(%error, file = %segment.path.display(), "no room to write the log's tail anew: it is written over");
-                write_over(disk, &segment, &bytes, tail.stated).map_err(at("write", &segment.path))?;
-            }
-            Err(error) => return Err(at("write anew", &segment.path)(error)),
-        }
-    } else {
-        // These pages are not good at their place, and the stubs stay until the log has gone on.
-        stubs.retain(|stub| stub.offset / PAGE_BYTES < end / PAGE_BYTES);
-        if bytes.len() > end {
-            let offset = end / PAGE_BYTES * PAGE_BYTES;
-            stubs.push(Stub { offset, end, durable: tail.stated, is_missing: true });
-        }
-        write_missing(&segment, &bytes, &stubs, Some(tail.content_end)).map_err(at("write", &segment.path))?;
-        segment.file.sync_data().map_err(at("sync", &segment.path))?;
-    }
-    tail.end = Position::new(segment.number(), bytes.len() as u32);
-    tail.stated = tail.stated.max(tail.content_end);
-    Ok(())
-}
-
-/// Removes what is only kept to be used later, and what nobody was promised; whether there was anything.
-fn make_room(disk: &dyn Disk, stock: &mut Stock, rest: &mut Rest) -> Result<bool, Error> {
-    // Closed, too, or they would keep their room.
-    let behind = rest.drain(..).map(|(segment, _)| segment.path.clone());
-    let paths: Vec<PathBuf> = behind.chain(stock.spares.drain(..)).collect();
-    for path in &paths {
-        disk.remove(path).map_err(at("remove", path))?;
-    }
-    disk.sync_dir(&stock.dir).map_err(at("sync", &stock.dir))?;
-    Ok(!paths.is_empty())
-}
-
-/// Writes what the disk does not have behind `stated` where it belongs, with nothing behind it. Of a page that is written the power may
-/// leave garbage, so that those are left alone that are there as they should be: the rest holds nothing acknowledged that no stub has.
-/// Where nobody can look past the cache, all are written.
-fn write_over(disk: &dyn Disk, segment: &Segment, bytes: &[u8], stated: Position) -> io::Result<()> {
-    let (file, header) = (&segment.file, segment.header);
-    let from = if stated.segment() == segment.number() { stated.offset() } else { FIRST_OFFSET } as usize;
-    let from = from / PAGE_BYTES * PAGE_BYTES;
-    let records_end = header.records_end() as usize;
-    let end = bytes.len().next_multiple_of(PAGE_BYTES).min(records_end);
-    // First what is cut, which must not follow on these records, in its place or from a stub.
-    file.write_at(end as u64, &vec![0; records_end - end])?;
-    for at in (header.records_end()..header.bytes).step_by(PAGE_BYTES) {
-        let mut page = [0; PAGE_BYTES];
-        file.read_at(at, &mut page)?;
-        if Record::decode(&page, header.epoch).is_some_and(|(stub, _)| stub.index >= end as u64) {
-            file.write_at(at, &[0; PAGE_BYTES])?;
-        }
-    }
-    file.sync_data()?;
-    // The other stubs last: they have what is stated of the first of these pages.
-    let mut records = bytes[from..].to_vec();
-    records.resize(end - from, 0);
-    let (past_cache, mut found) = (segment::open_pages(disk, &segment.path), PageBuffer::default());
-    let mut is_there = |at: u64, page: &[u8]| {
-        let found = found.of(&[&[0; PAGE_BYTES]]);
-        past_cache.as_ref().is_some_and(|file| file.read_at(at, found).is_ok_and(|read| found[..read] == *page))
-    };
-    for (page, at) in records.chunks(PAGE_BYTES).zip((from as u64..).step_by(PAGE_BYTES)) {
-        if !is_there(at, page) {
-            file.write_at(at, page)?;
-        }
-    }
-    file.sync_data()?;
-    if header.has_stubs() {
-        file.write_at(header.records_end(), &[0; STUBS * PAGE_BYTES])?;
-        file.sync_data()?;
-        let end = Position::new(segment.number(), bytes.len() as u32);
-        file.write_at(header.records_end(), &header.stub(bytes.len(), &[], end))?;
-    }
-    Ok(())
-}
-
-/// Takes the segment behind the tail for the next one if it was never used; removes others, whose records were never
-/// acknowledged, and those that cannot be used. Of each in `rest` it is known whether it has a record.
-fn settle_rest(disk: &dyn Disk, found: &mut Tail, rest: Rest, unusable: Vec<PathBuf>) -> Result<(), Error> {
-    let next = found.end.segment().checked_add(1);
-    let dir = found.stock.dir.clone();
-    for (segment, used) in rest {
-        let key = found.stock.cipher.as_ref().map_or(0, Cipher::current_id);
-        if !used && Some(segment.number()) == next && segment.room_end(key) > 0 {
-            found.stock.ready = Arc::into_inner(segment);
-            continue;
-        }
-        if used {
-            tracing::warn!(file = %segment.path.display(), "torn tail of the log cut: segment not used");
-        }
-        disk.remove(&segment.path).map_err(at("remove", &segment.path))?;
-    }
-    for path in unusable {
-        tracing::warn!(file = %path.display(), "log segment removed, its entries are purged or never were");
-        disk.remove(&path).map_err(at("remove", &path))?;
-    }
-    disk.sync_dir(&dir).map_err(at("sync", &dir))
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::segment::{self, FIRST_OFFSET, LOG, Segment};
+use super::watermark::Watermark;
 use super::{Error, LogEntry, at};
 use crate::cipher::Cipher;
 use crate::storage::fs::{Disk, Open, PAGE_BYTES};
@@ -54,6 +55,15 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) 
         }
     }
     Ok(found)
+}
+
+/// The last entry that a WAL once held durably, according to its watermark file.
+///
+/// # Errors
+/// A transient error of the disk.
+pub fn last_synced(disk: &dyn Disk, watermark: &Path) -> Result<Option<u64>, Error> {
+    let watermark = Watermark::read(disk, watermark).map_err(at("read", watermark))?;
+    Ok(watermark.and_then(|watermark| watermark.next_index.checked_sub(1)))
 }
 
 fn number(name: &str) -> Option<u32> {

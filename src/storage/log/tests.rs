@@ -3,6 +3,7 @@
 mod crash;
 mod damage;
 mod long;
+mod lost_tail;
 mod running;
 
 use std::cell::RefCell;

@@ -14,6 +14,7 @@ use super::outline::Draft;
 use super::prepare::Preparer;
 use super::recover::Tail;
 use super::segment::{self, FIRST_OFFSET, Maker, Segment};
+use super::watermark::{Watermark, WatermarkFile};
 use super::{Error, LogOptions, Queued, Request, Shared};
 use crate::cipher::{Cipher, DataKey};
 use crate::mutants::{Mutant, planted};
@@ -109,6 +110,7 @@ pub(super) struct Writer {
     batch: Vec<Queued>,
     /// The hint taken with them. Written behind them, so that the entries it is about are on disk if it is.
     committed: Option<Bytes>,
+    watermark: Option<WatermarkFile>,
 }
 
 impl Writer {
@@ -116,7 +118,8 @@ impl Writer {
         let preparer = Preparer::start(disk.clone(), tail.stock, options.prepare_ahead)?;
         let past_cache = past_cache(&*disk, &tail.segment, &options);
         let key = options.cipher.as_ref().and_then(Cipher::current);
-        Ok(Self {
+        let watermark = options.watermark.clone().map(|path| WatermarkFile::new(disk.clone(), path));
+        let mut writer = Self {
             shared,
             options,
             life: disk.life(),
@@ -141,7 +144,10 @@ impl Writer {
             placed: Vec::new(),
             batch: Vec::new(),
             committed: None,
-        })
+            watermark,
+        };
+        writer.advance_watermark();
+        Ok(writer)
     }
 
     /// Runs until the last handle is dropped or the disk fails.
@@ -489,7 +495,16 @@ impl Writer {
         if std::mem::take(&mut self.is_stub_new) && !planted(Mutant::StubInPlace) {
             self.stub = (self.stub + 1) % STUBS;
         }
+        self.advance_watermark();
         Ok(())
+    }
+
+    /// Everything that was encoded must be durable.
+    fn advance_watermark(&mut self) {
+        if let Some(file) = &mut self.watermark {
+            let (epoch, next_index) = (self.segment.header.epoch, self.stream.next_index);
+            file.advance(Watermark { end: self.content_end, epoch, next_index });
+        }
     }
 
     /// Tells the readers' index where the entries stand that are at their place.

@@ -2,7 +2,8 @@
 //! snapshot and its log. One that was written before stays as it is, and whoever has sled finds it too old.
 
 use std::convert::Infallible;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::engine::Error;
@@ -43,6 +44,19 @@ impl SledEngine {
     /// None.
     pub fn replace_outdated(_: &SledConfig) -> Result<Option<Self>, Error> {
         Ok(None)
+    }
+
+    /// This build writes no hint.
+    pub fn applied_hint(_: &Path) -> Option<u64> {
+        None
+    }
+
+    /// Copies nothing, because this build cannot open the copy.
+    ///
+    /// # Errors
+    /// None.
+    pub fn copy(_: &Path, _: &Path, _: u64) -> io::Result<()> {
+        Ok(())
     }
 
     /// Nobody can look at what sled wrote.

@@ -37,7 +37,7 @@ pub fn sync_tree(dir: &Path) -> Result<(), Error> {
         let Some(meta) = unless_gone(fs::symlink_metadata(&path)).map_err(io("stat", &path))? else { continue };
         if meta.is_dir() {
             sync_tree(&path)?;
-        } else if meta.len() > 0 {
+        } else if meta.is_file() && meta.len() > 0 {
             unless_gone(File::open(&path).and_then(|file| file.sync_all())).map_err(io("sync", &path))?;
         }
     }

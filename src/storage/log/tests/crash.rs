@@ -288,6 +288,11 @@ fn nor_of_an_encrypted_log_whose_key_changes() {
 }
 
 #[test]
+fn a_power_cut_never_leaves_the_watermark_ahead_of_the_wal() {
+    cut_everywhere(&super::lost_tail::with_watermark(), 1, &KEEPS);
+}
+
+#[test]
 fn nor_of_a_log_that_is_opened_by_its_outlines() {
     cut_everywhere(&outlined(), 1, &KEEPS);
 }

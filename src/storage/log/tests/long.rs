@@ -180,6 +180,9 @@ fn outlines_go_with_their_segments_and_the_tail_has_none() {
     let (disk, ..) = written(long());
     let before = outlines(&disk);
     let tail = before.last().unwrap() + 1;
+    // As after a kill right after the writer moved to a new segment.
+    let header = record::SegmentHeader::new(tail + 1, segment::epoch_after(1 << 60), SMALL_SEGMENT_BYTES, 0);
+    segment::Maker { disk: &disk, dir: dir(), header, key: None }.reserve(None).unwrap();
     for stray in [0, tail] {
         disk.open(&outline_path(stray), Open::Create).unwrap();
     }

@@ -1,0 +1,69 @@
+//! A [`Disk`] on which every change fails. The offline tools read a data directory through it, so
+//! they cannot write there and work on a read-only mount.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::{Disk, File, Kind, Lock, Open, Space};
+
+/// A read-only view of another disk.
+pub struct ReadOnlyDisk(pub Arc<dyn Disk>);
+
+fn rejected<T>() -> io::Result<T> {
+    Err(io::ErrorKind::ReadOnlyFilesystem.into())
+}
+
+impl Disk for ReadOnlyDisk {
+    /// A file that is requested for writing is opened for reading, so only a write to it fails.
+    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
+        match how {
+            Open::Read | Open::Write => self.0.open(path, Open::Read),
+            _ => rejected(),
+        }
+    }
+
+    fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
+        self.0.kind(path)
+    }
+
+    fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
+        self.0.read_dir(path)
+    }
+
+    fn create_dir(&self, _: &Path) -> io::Result<()> {
+        rejected()
+    }
+
+    fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
+        rejected()
+    }
+
+    fn remove(&self, _: &Path) -> io::Result<()> {
+        rejected()
+    }
+
+    fn remove_dir(&self, _: &Path) -> io::Result<()> {
+        rejected()
+    }
+
+    fn sync_dir(&self, _: &Path) -> io::Result<()> {
+        rejected()
+    }
+
+    fn lock(&self, _: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+        rejected()
+    }
+
+    fn lock_to_read(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+        self.0.lock_to_read(path)
+    }
+
+    fn space(&self, dir: &Path) -> io::Result<Option<Space>> {
+        self.0.space(dir)
+    }
+
+    fn life(&self) -> Option<String> {
+        self.0.life()
+    }
+}

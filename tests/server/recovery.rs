@@ -1,0 +1,170 @@
+//! A single member whose WAL has lost its end refuses to start and changes nothing, and the offline
+//! tools agree with the start and never write to the directory.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::SystemTime;
+
+use crate::common::{delete, until};
+use crate::processes::{KELSON, Member};
+
+const WATERMARK: &str = "member/state/wal-watermark";
+
+/// Every name below `dir`; of a file also its checksum and when it was last written.
+fn tree(dir: &Path) -> BTreeMap<PathBuf, Option<(u32, SystemTime)>> {
+    let mut found = BTreeMap::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        let content = || (crc32fast::hash(&fs::read(&path).unwrap()), path.metadata().unwrap().modified().unwrap());
+        found.insert(path.clone(), path.is_file().then(content));
+        if path.is_dir() {
+            found.extend(tree(&path));
+        }
+    }
+    found
+}
+
+fn wal_files(member: &Member, extension: &str) -> Vec<PathBuf> {
+    let paths = tree(&member.data.join("member/log")).into_keys();
+    paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
+}
+
+/// Runs an offline tool, which must leave the member's directory as it is.
+fn tool(member: &Member, before: &[&str], after: &[&OsStr]) -> (bool, String) {
+    let unchanged = tree(&member.data);
+    let output = Command::new(KELSON).args(before).arg(&member.data).args(after).output().unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert_eq!(tree(&member.data), unchanged, "{before:?} wrote to the directory: {text}");
+    (output.status.success(), text)
+}
+
+/// Returns the member's log.
+async fn assert_refused(member: &mut Member) -> String {
+    let (is_intact, report) = tool(member, &["verify"], &[]);
+    assert!(!is_intact && report.contains("kelson recover"), "{report}");
+    let unchanged = tree(&member.data);
+    member.restart();
+    let (code, log) = member.ended().await;
+    assert!(code == Some(1) && log.contains("kelson recover"), "{code:?}: {log}");
+    assert_eq!(tree(&member.data), unchanged, "the refusal changed the directory");
+    log
+}
+
+async fn started(root: &Path) -> Member {
+    let mut member = Member::new(root, "m");
+    member.start("", "new");
+    member.ready().await;
+    member
+}
+
+/// Writes a little more than one WAL segment, and returns the last revision.
+async fn fill_a_segment(member: &Member) -> usize {
+    let (client, value) = (member.client(), "v".repeat(1 << 20));
+    for number in 0..17 {
+        client.put(&format!("large/{number}"), &value).await;
+    }
+    client.put("newest", "acknowledged").await;
+    19
+}
+
+/// Waits until the checkpoint holds every write so far.
+async fn await_checkpoint(member: &Member) {
+    let (client, hint) = (member.client(), member.data.join("member/state/checkpoint/APPLIED"));
+    // The hint is written before a flush, so only the next round proves that one is complete.
+    for _ in 0..2 {
+        client.kv(0).delete_range(delete("absent", "")).await.unwrap();
+        let applied = client.status(0).await.unwrap().raft_applied_index;
+        let hinted = || fs::read(&hint).ok()?.first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
+        until("a round of the checkpoint", || async { hinted() >= Some(applied) }).await;
+    }
+}
+
+#[tokio::test]
+async fn a_missing_newest_segment_is_refused_and_recover_has_every_write() {
+    let root = tempfile::tempdir().unwrap();
+    let mut member = started(root.path()).await;
+    let revision = fill_a_segment(&member).await;
+    await_checkpoint(&member).await;
+    member.stop().await;
+    let segments = wal_files(&member, "log");
+    segments[1..].iter().for_each(|path| fs::remove_file(path).unwrap());
+    assert!(assert_refused(&mut member).await.contains("0000000002.log"));
+    // Each further piece of evidence is enough by itself: the outline, then the state.
+    fs::remove_file(member.data.join(WATERMARK)).unwrap();
+    assert!(assert_refused(&mut member).await.contains("0000000002.log"));
+    wal_files(&member, "outline").iter().for_each(|path| fs::remove_file(path).unwrap());
+    assert!(assert_refused(&mut member).await.contains("has applied"));
+
+    let mut recovered = Member::new(root.path(), "recovered");
+    let (is_done, report) = tool(&member, &["recover"], &["--data-dir".as_ref(), recovered.data.as_ref()]);
+    assert!(is_done && report.contains(&format!("revision {revision},")), "{report}");
+    recovered.start("", "new");
+    recovered.ready().await;
+    assert_eq!(recovered.client().get(0, "newest").await.unwrap().as_deref(), Some("acknowledged"));
+}
+
+/// Only the WAL had the write, so only the watermark can tell.
+#[tokio::test]
+async fn an_older_copy_of_the_wal_is_refused_after_a_kill_and_recover_reports_the_loss() {
+    let root = tempfile::tempdir().unwrap();
+    let mut member = started(root.path()).await;
+    member.client().put("key", "old").await;
+    let segment = wal_files(&member, "log").swap_remove(0);
+    member.stop().await;
+    let older = fs::read(&segment).unwrap();
+    member.restart();
+    member.ready().await;
+    member.client().put("key", "new").await;
+    member.kill();
+    let newer = fs::read(&segment).unwrap();
+
+    fs::write(&segment, older).unwrap();
+    assert!(assert_refused(&mut member).await.contains("an older copy"));
+    let (is_done, report) = tool(&member, &["recover"], &["--data-dir".as_ref(), root.path().join("new").as_ref()]);
+    // On a slow machine the checkpoint may have the write.
+    assert!(
+        is_done && (report.contains("LOST: every revision from 3 on") || report.contains("revision 3,")),
+        "{report}"
+    );
+
+    fs::write(&segment, newer).unwrap();
+    member.restart();
+    member.ready().await;
+    assert_eq!(member.client().get(0, "key").await.unwrap().as_deref(), Some("new"));
+}
+
+#[tokio::test]
+async fn offline_tools_read_everything_and_write_nothing() {
+    let root = tempfile::tempdir().unwrap();
+    let mut member = started(root.path()).await;
+    let revision = fill_a_segment(&member).await;
+    member.stop().await;
+    for case in ["stopped", "killed", "corrupt checkpoint", "no state"] {
+        match case {
+            "killed" => {
+                member.restart();
+                member.ready().await;
+                member.kill();
+            }
+            "corrupt checkpoint" => {
+                let state = member.data.join("member/state");
+                if state.join("records").exists() {
+                    fs::remove_dir_all(state.join("records")).unwrap();
+                }
+                fs::create_dir_all(state.join("checkpoint")).unwrap();
+                fs::write(state.join("checkpoint/MANIFEST"), "truncated").unwrap();
+            }
+            "no state" => fs::remove_dir_all(member.data.join("member/state")).unwrap(),
+            _ => {}
+        }
+        let (is_intact, report) = tool(&member, &["verify"], &[]);
+        assert_eq!(is_intact, case != "corrupt checkpoint", "{case}: {report}");
+        let (is_done, report) = tool(&member, &["inspect"], &[]);
+        assert!(is_done && report.contains(&format!("revision   {revision},")), "{case}: {report}");
+        let to = root.path().join(case);
+        let (is_done, report) = tool(&member, &["export", "etcd-data-dir"], &["--data-dir".as_ref(), to.as_ref()]);
+        assert!(is_done && report.contains(&format!("revision {revision}")), "{case}: {report}");
+    }
+}
