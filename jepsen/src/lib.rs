@@ -12,6 +12,8 @@ pub mod history;
 pub mod model;
 pub mod nemesis;
 pub mod observe;
+#[path = "../../tests/support/operator/mod.rs"]
+pub mod operator;
 pub mod plan;
 pub mod proto;
 pub mod pulse;

@@ -1,5 +1,6 @@
 //! The command line. Exit codes: 0 valid, 1 invalid, 2 inconclusive or interrupted.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use jepsen::export;
 use jepsen::history::files::History;
 use jepsen::nemesis::impostor;
 use jepsen::nemesis::schedule::{self, Kind as Nemesis, Schedule};
+use jepsen::operator::{self, Action};
 use jepsen::plan::Plan;
 use jepsen::report::{RunDir, Verdict, campaign, overview};
 use jepsen::run::faults::Situation;
@@ -64,6 +66,12 @@ enum Command {
         /// The run's directory instead of runs/…
         #[arg(long)]
         out: Option<PathBuf>,
+    },
+    /// Seeded sequences of operator actions on kelson's files: a start serves every write, or refuses and changes nothing
+    #[command(after_help = OPERATOR_EXAMPLES)]
+    Operator {
+        #[command(flatten)]
+        args: OperatorArgs,
     },
     /// Workloads on a healthy server, or on a cluster that is broken meanwhile, and a check of everything it showed
     Run {
@@ -227,6 +235,14 @@ enum Command {
     Doctor,
 }
 
+const OPERATOR_EXAMPLES: &str = "\
+Examples:
+  jepsen operator --seeds 0..2000 --etcd ~/.cache/kelson-peers
+  jepsen operator --seeds 17..18 --verbose --keep          Replays one sequence
+  jepsen operator --actions delete,truncate --members 1
+
+Exit code: 0 when every sequence passed, 1 after a violation, 2 when only the harness failed.";
+
 const PROVE_EXAMPLES: &str = "\
 Examples:
   jepsen prove                                          Every mutant, and the same build with none
@@ -269,6 +285,78 @@ const SHRINK_EXAMPLES: &str = "Examples:
   jepsen replay runs/small --times 10            # how often the smallest plan fails
 
 Exit code: 0 when it failed again and was shrunk, 2 when it never failed again.";
+
+#[derive(Args)]
+struct OperatorArgs {
+    /// One sequence for each seed, such as 0..2000 (without the last)
+    #[arg(long, value_parser = seeds, default_value = "0..200")]
+    seeds: Range<u64>,
+    /// Concurrent sequences; they wait most of the time, so use several for each core
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..), default_value_t = 12)]
+    jobs: u16,
+    /// The kelson binary, instead of target/release/kelson
+    #[arg(long)]
+    binary: Option<PathBuf>,
+    /// The directory of etcd and etcdutl; without it, `kelson export` writes etcd's files
+    #[arg(long)]
+    etcd: Option<PathBuf>,
+    /// An earlier release of kelson, which creates the data directories of every fourth sequence
+    #[arg(long)]
+    former: Option<PathBuf>,
+    /// The cluster size, 1 or 3; by default the seed chooses
+    #[arg(long, value_parser = cluster_size)]
+    members: Option<usize>,
+    /// Only these actions, and those that they depend on
+    #[arg(long, value_delimiter = ',', value_parser = action)]
+    actions: Vec<Action>,
+    /// Actions in a sequence
+    #[arg(long, default_value_t = 3)]
+    length: usize,
+    /// A process that neither responds nor exits within this time counts as hung
+    #[arg(long, value_parser = duration, default_value = "60s")]
+    timeout: Duration,
+    /// A variable for kelson, NAME=VALUE; may be repeated
+    #[arg(long, value_parser = variable)]
+    env: Vec<(String, String)>,
+    /// Keep the files and logs of failed sequences
+    #[arg(long)]
+    keep: bool,
+    /// Print the steps of every sequence, not only of failed ones
+    #[arg(long)]
+    verbose: bool,
+}
+
+impl OperatorArgs {
+    fn options(self) -> std::io::Result<operator::Options> {
+        let binary = self.binary.map_or_else(|| jepsen::target::binary_of("kelson"), Ok)?;
+        Ok(operator::Options {
+            environment: self.env,
+            former: self.former,
+            etcd: self.etcd,
+            jobs: self.jobs.into(),
+            members: self.members,
+            actions: if self.actions.is_empty() { Action::ALL.to_vec() } else { self.actions },
+            length: self.length,
+            timeout: self.timeout,
+            keep: self.keep,
+            ..operator::Options::new(binary, self.seeds)
+        })
+    }
+}
+
+fn seeds(text: &str) -> Result<Range<u64>, String> {
+    let range = text.split_once("..").and_then(|(from, to)| Some(from.parse::<u64>().ok()?..to.parse::<u64>().ok()?));
+    range.filter(|range| !range.is_empty()).ok_or_else(|| "expected FROM..TO, with FROM below TO".to_owned())
+}
+
+fn cluster_size(text: &str) -> Result<usize, String> {
+    text.parse().ok().filter(|size| matches!(size, 1 | 3)).ok_or_else(|| "expected 1 or 3".to_owned())
+}
+
+fn action(name: &str) -> Result<Action, String> {
+    let names = || Action::ALL.iter().map(|action| action.name()).collect::<Vec<_>>().join(", ");
+    Action::ALL.iter().copied().find(|action| action.name() == name).ok_or_else(|| format!("one of {}", names()))
+}
 
 /// What only `suite endurance` takes.
 #[derive(Args)]
@@ -766,6 +854,10 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
             let template = target.template()?;
             let situations = if only.is_empty() { Situation::ALL.to_vec() } else { only };
             faults::run(template, &situations, out).await
+        }
+        Command::Operator { args } => {
+            let is_verbose = args.verbose;
+            jepsen::run::operator::run(args.options()?, is_verbose, None).await
         }
         Command::Run { run } => run_workloads(run).await,
         Command::Suite { suite, target, only, tls, seed, dirs, out, each, endurance } => {

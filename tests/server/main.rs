@@ -13,6 +13,8 @@ mod clients;
 mod common;
 #[path = "../common/namespaces.rs"]
 mod namespaces;
+#[path = "../support/operator/mod.rs"]
+mod operator;
 #[path = "../common/processes.rs"]
 mod processes;
 #[path = "../common/stores.rs"]
@@ -44,6 +46,7 @@ mod memory;
 mod metrics;
 mod migrate;
 mod migrate_users;
+mod nemesis;
 mod operate;
 mod process;
 mod recovery;

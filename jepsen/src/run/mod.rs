@@ -6,6 +6,7 @@ pub mod crash;
 pub mod endurance;
 pub mod faults;
 pub mod load;
+pub mod operator;
 pub mod prove;
 mod reading;
 pub mod shrink;

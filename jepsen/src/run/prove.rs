@@ -23,6 +23,7 @@ use super::{chaos, crash, faults, load};
 use crate::chaosfs::Directories;
 use crate::cluster::space;
 use crate::nemesis::schedule;
+use crate::operator;
 use crate::report::{RunDir, Verdict};
 use crate::target::Template;
 
@@ -30,6 +31,8 @@ use crate::target::Template;
 const GOOD_TRIES: u64 = 3;
 /// A crashed server answers again within this; the machine may be busy.
 const START_MAX: Duration = Duration::from_secs(30);
+/// Concurrent sequences of the operator nemesis.
+const OPERATOR_JOBS: usize = 8;
 /// What a build with mutants says of itself, see kelson's `mutants`.
 const PLANTED: &str = "; planted: ";
 /// Of what a checker found, characters shown.
@@ -242,6 +245,17 @@ async fn attempt(case: &Case, template: Template, seed: u64, out: &Path) -> anyh
             .await
         }
         Shape::Faults(situations) => faults::run(template, situations, out).await,
+        Shape::Operator { actions, members, sequences } => {
+            let options = operator::Options {
+                environment: template.environment,
+                jobs: OPERATOR_JOBS,
+                members: Some(*members),
+                actions: actions.to_vec(),
+                timeout: START_MAX,
+                ..operator::Options::new(template.binary, seed * sequences..(seed + 1) * sequences)
+            };
+            super::operator::run(options, false, out).await
+        }
         Shape::Load(shape) => {
             let load = load::Options {
                 kind: shape.workload,

@@ -1,6 +1,7 @@
 //! The fixed plans of the proof, each as short as it reliably finds what it is for.
 
 use crate::nemesis::schedule::{Kind as Nemesis, Step, Whom};
+use crate::operator::Action;
 use crate::rng::Rng;
 use crate::run::faults::Situation;
 use crate::workload::Kind;
@@ -32,6 +33,15 @@ pub enum Shape {
     },
     /// Disk situations of one member.
     Faults(&'static [Situation]),
+    /// Sequences of the operator nemesis.
+    Operator {
+        /// The actions to choose from.
+        actions: &'static [Action],
+        /// The cluster size.
+        members: usize,
+        /// The number of sequences in one try.
+        sequences: u64,
+    },
     /// A workload on a cluster.
     Load(Load),
 }
@@ -117,6 +127,26 @@ pub static FLIPPED_BIT: Plan =
 /// A torn tail.
 pub static TORN_TAIL: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("torn-tail", Shape::Faults(&[Situation::TornTail])) };
+
+const fn operator(name: &'static str, actions: &'static [Action], members: usize, sequences: u64) -> Plan {
+    Plan {
+        name,
+        shape: Shape::Operator { actions, members, sequences },
+        arguments: &[],
+        environment: &[],
+        for_etcd: false,
+    }
+}
+
+/// An operator imports from etcd and moves `member/`.
+pub static MOVED_MEMBER: Plan = operator("moved-member", &[Action::Import, Action::MoveMember], 1, 8);
+/// An operator returns to etcd and migrates again.
+pub static RETURN_TO_ETCD: Plan = operator("return-to-etcd", &[Action::ReturnToEtcd], 1, 2);
+/// An operator deletes a file of a single member, or replaces it with an older copy.
+pub static LOST_FILE: Plan = operator("lost-file", &[Action::Delete, Action::SwapFile], 1, 24);
+/// An operator brings one of three members back from an older copy.
+pub static ROLLED_BACK: Plan = operator("rolled-back", &[Action::SwapMember], 3, 4);
+
 /// Registers without faults.
 pub static REGISTER: Plan = on_kelson_and_etcd("register", Shape::Load(LOAD));
 /// Lists without faults.
@@ -447,6 +477,10 @@ pub static SOUND: &[&Plan] = &[
     &FAILED_SYNC,
     &FLIPPED_BIT,
     &TORN_TAIL,
+    &MOVED_MEMBER,
+    &RETURN_TO_ETCD,
+    &LOST_FILE,
+    &ROLLED_BACK,
     &REGISTER,
     &APPEND,
     &WATCH,

@@ -1,0 +1,158 @@
+//! Actions that move the data between etcd and kelson.
+
+use std::path::Path;
+
+use super::action::Action;
+use super::client;
+use super::cluster::{Cluster, Imported, Program};
+use super::member::{DATA, Files, Wal};
+use super::oracle::{Expect, Outcome};
+use super::report::{Failure, Kind, Result};
+use super::tree::{self, Tree};
+
+const MIGRATE: &str = "--migrate-from-etcd";
+
+/// Returns whether a path is one that etcd uses. Kelson's guard file is among these.
+fn is_etcd_path(path: &Path) -> bool {
+    path.starts_with("data/member/snap")
+        || path.starts_with("data/member/wal")
+        || path.extension().is_some_and(|extension| extension == "wal")
+}
+
+impl Cluster<'_> {
+    /// Leaves the flag set for the rest of the sequence, as the kubeadm manifest does.
+    pub fn set_migrate_flag(&mut self) {
+        if !self.flags.contains(&MIGRATE) {
+            self.flags.push(MIGRATE);
+        }
+    }
+
+    /// Stops the cluster and replaces every member with an etcd member that has the same state.
+    fn export_all(&mut self) -> Result {
+        // After a linearizable read and a graceful stop, any member has every write.
+        self.settle()?;
+        let kill = self.members.len() == 1 && self.random.percent(40);
+        self.stop(self.all(), kill)?;
+        let (source, source_wal) = (self.members[0].root.clone(), self.members[0].wal);
+        let before = Tree::read(&source)?;
+        let mut roots = Vec::new();
+        for at in self.all() {
+            let (mut command, root) = (self.kelson(), self.new_path("exported"));
+            tree::create_dir(&root)?;
+            command.args(["export", "etcd-data-dir"]).arg(source.join(DATA));
+            command.args(source_wal.flag(&source).map(|flag| flag.replacen("--wal-dir", "--from-wal-dir", 1)));
+            command.args(self.identity_flags(at, &root, self.members[at].wal));
+            self.tool("export", command)?;
+            roots.push(root);
+        }
+        self.note("export to etcd's format");
+        self.check_unchanged(0, &before, "export")?;
+        for (member, root) in self.members.iter_mut().zip(roots) {
+            tree::remove(&std::mem::replace(&mut member.root, root))?;
+        }
+        Ok(())
+    }
+
+    /// Runs the real etcd on the stopped members, checks its state, writes, and stops it.
+    pub fn run_etcd(&mut self) -> Result {
+        let program = std::mem::replace(&mut self.program, Program::Etcd);
+        self.start_all(Expect::Serve)?;
+        self.write()?;
+        self.stop_all()?;
+        self.program = program;
+        Ok(())
+    }
+
+    /// Starts kelson on etcd's files.
+    pub fn import_all(&mut self) -> Result {
+        self.set_migrate_flag();
+        self.imported = Some(Imported { members: self.save_all()?, state: self.state.clone() });
+        self.start_all(Expect::Serve)
+    }
+
+    pub fn import(&mut self) -> Result<Outcome> {
+        self.export_all()?;
+        if self.random.percent(60) && self.options.etcd.is_some() {
+            self.run_etcd()?;
+        }
+        self.import_all()?;
+        Ok(Outcome::Served)
+    }
+
+    /// Removes the guard file and whatever else is at etcd's paths, and puts these files there.
+    fn put_etcd_files(&mut self, files: &[Files]) -> Result {
+        for (member, files) in self.members.iter().zip(files) {
+            for path in tree::list(&member.root)?.iter().filter(|path| is_etcd_path(path)) {
+                tree::remove(&member.root.join(path))?;
+            }
+            files.tree.filter(is_etcd_path).write(&member.root)?;
+        }
+        Ok(())
+    }
+
+    /// Both sides then hold acknowledged writes that the other lacks, so a start must refuse.
+    pub fn return_to_etcd(&mut self) -> Result<Outcome> {
+        let wals: Vec<Wal> = self.members.iter().map(|member| member.wal).collect();
+        let is_usable = |imported: &Imported| imported.members.iter().map(|files| files.wal).eq(wals.iter().copied());
+        if !self.imported.as_ref().is_some_and(is_usable) {
+            self.act_first(Action::Import)?;
+        }
+        let imported = self.imported.clone().ok_or_else(|| Failure::new(Kind::Harness, "nothing was imported"))?;
+        self.stop_all()?;
+        self.program = Program::Kelson;
+        self.set_migrate_flag();
+        let (kelson_files, kelson_state) = (self.save_all()?, std::mem::replace(&mut self.state, imported.state));
+        self.note(format!("go back to etcd's files, which hold {}", self.state));
+        if self.options.etcd.is_some() {
+            self.put_etcd_files(&imported.members)?;
+            self.run_etcd()?;
+        } else {
+            // Kelson stands in for etcd: it imports those files alone, takes writes and exports.
+            self.load_all(&imported.members)?;
+            self.start_all(Expect::Serve)?;
+            self.write()?;
+            self.export_all()?;
+            let etcd_files = self.save_all()?;
+            self.load_all(&kelson_files)?;
+            self.put_etcd_files(&etcd_files)?;
+        }
+        self.note("the directories now hold kelson's files and newer ones of etcd");
+        let both = self.save_all()?;
+        self.candidates = Some(Vec::new());
+        self.start_all(Expect::ServeOrRefuse)?;
+        self.stop(self.all(), true)?;
+        let outcome = self.worst_outcome();
+        self.candidates = None;
+        if self.random.percent(50) {
+            self.note("choose kelson's side");
+            self.load_all(&kelson_files)?;
+            self.start_all_at(&kelson_state)?;
+        } else {
+            self.note("choose etcd's side");
+            let etcd_only = |files: &Files| Files { tree: files.tree.filter(is_etcd_path), wal: files.wal };
+            self.load_all(&both.iter().map(etcd_only).collect::<Vec<_>>())?;
+            self.copies.clear();
+            self.import_all()?;
+        }
+        Ok(outcome)
+    }
+
+    /// etcd must not serve from kelson's directory, and kelson must start there afterwards.
+    pub fn start_etcd_by_mistake(&mut self) -> Result<Outcome> {
+        self.stop_all()?;
+        self.program = Program::Kelson;
+        let at = self.random.below(self.members.len());
+        self.note(format!("start etcd on the files of {}", self.members[at].name));
+        let (mut etcd, mut polls) = (self.spawn(at, Program::Etcd, &[])?, self.timeout());
+        while etcd.status().is_none() {
+            let port = self.members[at].client.number;
+            let status = client::call(port, "maintenance/status", "{}", &mut || polls.spend());
+            if status.is_ok() || polls.spend() {
+                return Err(Failure::new(Kind::WrongData, "etcd runs on kelson's directory, without its data"));
+            }
+            self.pause()?;
+        }
+        self.start_all(Expect::Serve)?;
+        Ok(Outcome::Served)
+    }
+}

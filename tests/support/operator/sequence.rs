@@ -1,0 +1,178 @@
+//! One sequence: a new cluster, and a few actions that its seed chooses, with writes between them.
+
+use std::path::Path;
+
+use super::Options;
+use super::action::Action;
+use super::cluster::{Cluster, Program};
+use super::member::{Member, Wal};
+use super::model::State;
+use super::oracle::{Expect, Start};
+use super::random::Random;
+use super::report::{Report, Result};
+
+/// Frequent snapshots, after which the WAL is purged.
+const SNAPSHOT_FLAGS: [&str; 3] = ["--snapshot-count=6", "--snapshot-log-bytes=1", "--snapshot-catchup-entries=2"];
+/// Moves records to blob files, and writes an index image, with little data.
+const BLOB_FLAG: &str = "--hot-bytes=16384";
+/// A little more than the interval at which the checkpoint is written.
+const IDLE_POLLS: usize = 120;
+
+/// Runs the sequence of one seed, on tmpfs if there is one.
+pub fn run(options: &Options, seed: u64) -> Report {
+    let temporary = |parent: &Path| tempfile::Builder::new().prefix(&format!("operator-{seed}-")).tempdir_in(parent);
+    let has_room = rustix::fs::statvfs("/dev/shm").is_ok_and(|shm| shm.f_bavail * shm.f_frsize > 2 << 30);
+    let in_memory = has_room.then(|| temporary(Path::new("/dev/shm")).ok()).flatten();
+    let dir = match in_memory.map_or_else(|| temporary(&std::env::temp_dir()), Ok) {
+        Ok(dir) => dir,
+        Err(error) => return Report { seed, failures: vec![("setup", error.into())], ..Report::default() },
+    };
+    let mut random = Random::new(seed);
+    let mut cluster = Cluster {
+        options,
+        data: Random::new(random.next()),
+        random,
+        dir: dir.path().to_owned(),
+        members: Vec::new(),
+        starts: Vec::new(),
+        program: Program::Kelson,
+        flags: vec!["--io-threads=1", "--disk-reserve-bytes=-1"],
+        state: State::empty(),
+        candidates: None,
+        copies: Vec::new(),
+        snapshots: Vec::new(),
+        imported: None,
+        action: "setup",
+        report: Report { seed, ..Report::default() },
+        paths: 0,
+    };
+    if let Err(failure) = cluster.run_sequence(seed) {
+        cluster.record(failure);
+    }
+    let mut report = std::mem::take(&mut cluster.report);
+    drop(cluster);
+    if options.keep && !report.failures.is_empty() {
+        report.kept = Some(dir.keep());
+    }
+    report
+}
+
+impl Cluster<'_> {
+    fn run_sequence(&mut self, seed: u64) -> Result {
+        // The first action goes round with the seed, so that a short run has every action.
+        let has_etcd = self.options.etcd.is_some();
+        let mut actions = self.options.actions.clone();
+        actions.retain(|action| action.is_possible(self.options.members.unwrap_or(3), has_etcd));
+        let Some(&first) = actions.get(seed as usize % actions.len().max(1)) else {
+            return Err(std::io::Error::other("none of the chosen actions is possible with these options").into());
+        };
+        let is_three = self.random.percent(10) || !first.is_possible(1, has_etcd);
+        let size = self.options.members.unwrap_or(if is_three { 3 } else { 1 });
+        actions.retain(|action| action.is_possible(size, has_etcd));
+        let weighted: Vec<Action> = actions.iter().flat_map(|action| vec![*action; action.weight()]).collect();
+
+        self.set_up(size, first)?;
+        for number in 0..self.options.length {
+            let action = if number == 0 { first } else { self.random.pick(&weighted) };
+            self.act(action)?;
+            self.write()?;
+            if self.random.percent(8) {
+                self.write_large()?;
+                self.idle(50)?;
+            }
+            self.idle(10)?;
+        }
+        // A start that served may have left files from which the next one cannot.
+        self.report.steps.push("final restart".to_owned());
+        self.stop_all()?;
+        self.program = Program::Kelson;
+        self.start_all(Expect::Serve)
+    }
+
+    fn set_up(&mut self, size: usize, first: Action) -> Result {
+        let wal = self.random.pick(&[Wal::Default, Wal::Default, Wal::Default, Wal::Beside, Wal::Below]);
+        for name in ('a'..).take(size) {
+            self.members.push(Member::new(name, &self.dir, wal)?);
+            self.starts.push(Start::default());
+        }
+        if self.random.percent(50) {
+            self.flags.extend(SNAPSHOT_FLAGS);
+        }
+        if self.random.percent(50) {
+            self.flags.push(BLOB_FLAG);
+        }
+        if self.random.percent(30) {
+            self.set_migrate_flag();
+        }
+        if self.random.percent(25) && self.options.former.is_some() {
+            self.program = Program::Former;
+        }
+        self.report.steps.push(format!("set up {size} members, WAL directory {wal:?}, {}", self.flags.join(" ")));
+        let is_imported = self.random.percent(25);
+        if is_imported && self.options.etcd.is_some() {
+            self.run_etcd()?;
+            self.import_all()?;
+        } else {
+            self.start_all(Expect::Create)?;
+        }
+        self.write()?;
+        if is_imported && self.options.etcd.is_none() {
+            self.act_first(Action::Import)?;
+        }
+        // A second WAL segment is expensive, and matters most where single files are lost.
+        let percent = if first.corrupts_one_file() { 50 } else { 8 };
+        if self.random.percent(if size == 1 { percent } else { percent / 4 }) {
+            self.fill_wal_segment()?;
+            self.write()?;
+        }
+        if self.program == Program::Former && size > 1 {
+            // Only a leader of this release notices a follower that was rolled back.
+            self.act_first(Action::CopyAtomic)?;
+            self.stop_all()?;
+            self.program = Program::Kelson;
+            self.start_all(Expect::Serve)?;
+        }
+        self.idle(10)
+    }
+
+    /// Performs an action. All members serve before it and after it.
+    fn act(&mut self, action: Action) -> Result {
+        self.action = action.name();
+        self.report.steps.push(action.name().to_owned());
+        let outcome = match action {
+            Action::CopyStopped | Action::CopyAtomic | Action::CopyRunning => self.copy(action),
+            Action::SwapCluster => self.swap_cluster(),
+            Action::Restore => self.restore(),
+            Action::RestoreOver => self.restore_over(),
+            Action::RestoreOldWal => self.restore_with_old_wal(),
+            Action::RestoreMixed => self.restore_mixed(),
+            Action::Import => self.import(),
+            Action::ReturnToEtcd => self.return_to_etcd(),
+            Action::StartEtcd => self.start_etcd_by_mistake(),
+            _ => self.act_on_one(action),
+        };
+        self.report.outcomes.push((action.name(), outcome.as_ref().map_or("FAILED", |outcome| outcome.name())));
+        // From here on, a member that exits has no excuse.
+        self.starts.iter_mut().for_each(|start| start.expect = Expect::Serve);
+        outcome.map(drop)
+    }
+
+    /// Performs an action on which the current one depends, and writes after it.
+    pub fn act_first(&mut self, action: Action) -> Result {
+        let current = self.action;
+        self.act(action)?;
+        self.write()?;
+        self.action = current;
+        self.report.steps.push(format!("{current}, continued"));
+        Ok(())
+    }
+
+    /// Leaves the members to their background work, in `percent` of all calls.
+    pub fn idle(&mut self, percent: usize) -> Result {
+        if self.random.percent(percent) {
+            self.note("idle");
+            (0..IDLE_POLLS).try_for_each(|_| self.pause())?;
+        }
+        Ok(())
+    }
+}
