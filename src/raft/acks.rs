@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 
 use super::types::LogId;
 use super::wire;
+use crate::mutants::{Mutant, planted};
 use crate::proto::peer;
 
 /// Members that reports may add. A cluster has far fewer.
@@ -112,7 +113,7 @@ impl Acks {
     /// `matching`.
     pub fn record(&self, member: u64, term: u64, matching: Option<LogId>) {
         let mut state = self.state.lock();
-        if !state.tracked.contains(&member) {
+        if !state.tracked.contains(&member) || planted(Mutant::RollbackUndetected) {
             return;
         }
         let ack = state.by_member.entry(member).or_default();

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::at;
 use super::{ETCD_DB, ETCD_SNAP, Error, IDENTITY, IMPORTED, Paths, kind, list, set_marker};
+use crate::mutants::{Mutant, planted};
 use crate::storage::etcd_file::{Bucket, SnapshotReader};
 use crate::storage::etcd_wal::{self, Tail};
 use crate::storage::fs::{self, Disk, Open};
@@ -160,6 +161,9 @@ pub(super) fn record(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
 /// With one it recovers from that file, as after a crash while it installed a leader's snapshot,
 /// but only if `db` exists; so an empty file takes that name.
 pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
+    if planted(Mutant::MovedMemberReimported) {
+        return Ok(());
+    }
     let (snap, db) = (paths.root.join(ETCD_SNAP), paths.root.join(ETCD_DB));
     let present = Present::find(disk, paths)?;
     let mut record = read_record(disk, paths)?;

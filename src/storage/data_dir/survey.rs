@@ -148,6 +148,9 @@ impl<'a> Survey<'a> {
         if self.is_importing() {
             return Ok(Contents::Etcd);
         }
+        if planted(Mutant::MovedMemberReimported) && !self.has_outer_version && self.etcd.has_database() {
+            return Ok(Contents::Etcd);
+        }
         // Without WAL and state, the small files of a member guard no data.
         let has_data = self.has_state || self.has_wal() && self.has_member() || has_segment(&self.unused_log);
         if !has_data && !self.etcd.wals.is_empty() {
@@ -251,6 +254,7 @@ impl<'a> Survey<'a> {
 
     fn check_etcd(&self) -> Result<(), Error> {
         let reason = match &self.comparison {
+            _ if planted(Mutant::EtcdRerunIgnored) => return Ok(()),
             Comparison::Changed(reason) => reason.clone(),
             // With `version` inside `member/`, an import has been recorded and its database renamed.
             Comparison::Unrecorded if self.etcd.has_database() && (self.has(VERSION) || self.etcd.wals.is_empty()) => {

@@ -36,7 +36,7 @@ pub fn run(options: &Options, seed: u64) -> Report {
         members: Vec::new(),
         starts: Vec::new(),
         program: Program::Kelson,
-        flags: vec!["--io-threads=1", "--disk-reserve-bytes=-1"],
+        flags: vec!["--disk-reserve-bytes=-1"],
         state: State::empty(),
         candidates: None,
         copies: Vec::new(),
@@ -94,6 +94,10 @@ impl Cluster<'_> {
         for name in ('a'..).take(size) {
             self.members.push(Member::new(name, &self.dir, wal)?);
             self.starts.push(Start::default());
+        }
+        // A start refuses a setting that is given both as a flag and as a variable.
+        if !self.options.environment.iter().any(|(name, _)| name == "KELSON_IO_THREADS") {
+            self.flags.push("--io-threads=1");
         }
         if self.random.percent(50) {
             self.flags.extend(SNAPSHOT_FLAGS);

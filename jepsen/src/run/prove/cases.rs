@@ -174,6 +174,15 @@ fn mutants() -> Vec<Case> {
         mutant("sending-kept", &plans::LEFTOVERS, &["faults/leftovers"]),
         mutant("token-unnamed", &plans::OTHER_TOKEN, &["faults/other-token"]),
         mutant("full-unsaid", &plans::ROOM_AGAIN, &["faults/room-again"]),
+        mutant("moved-member-reimported", &plans::MOVED_MEMBER, &["operator/wrong-data"]),
+        mutant("etcd-rerun-ignored", &plans::RETURN_TO_ETCD, &["operator/wrong-data"]),
+        mutant("lost-wal-tail-accepted", &plans::LOST_FILE, &["operator/wrong-data"]),
+        // The member never catches up. In a debug build, an assertion of openraft ends the leader first.
+        mutant(
+            "rollback-undetected",
+            &plans::ROLLED_BACK,
+            &["operator/hung", "operator/crashed", "operator/wrong-data"],
+        ),
         mutant("purged-twice", &plans::INSTALL_WATCH, &["liveness/broken: ended by itself"]),
         mutant("let-in-early", &plans::PERMISSIONS, &["permissions/let-in"]),
         mutant("revoked-stays", &plans::PERMISSIONS, &["permissions/let-in"]),
