@@ -328,9 +328,11 @@ async fn etcd_goes_on_with_its_own_data_once_the_guard_is_removed() {
         let site = Site::new();
         let data = site.scratch.path("d");
         let member = stores::Member::start_with(&etcd, &data, None, None, flags).await;
-        member.client().await.fill().await;
+        for key in ["a", "b", "c", "d"] {
+            member.client().await.put(key, b"etcd", 0).await;
+        }
         member.client().await.put("k", b"etcd", 0).await;
-        let before = member.client().await.see().await;
+        let before = member.client().await.all_at(0).await.unwrap().kvs;
         member.stop();
         site.serves(Some("etcd"), "kelson").await;
 
@@ -343,7 +345,7 @@ async fn etcd_goes_on_with_its_own_data_once_the_guard_is_removed() {
 
         site.sh(&format!("test ! -s d/member/snap/db; rm d/member/wal/{GUARD}"));
         let member = stores::Member::start(&etcd, &data, None).await;
-        assert_eq!(member.client().await.see().await, before);
+        assert_eq!(member.client().await.all_at(0).await.unwrap().kvs, before);
         member.client().await.put("k", b"etcd later", 0).await;
         member.stop();
         site.refuses(TWO_STORES).await;
