@@ -4,6 +4,7 @@
 //! in this file are for release dbee5a8, those in the submodules for 816d222.
 
 mod data;
+mod interface;
 mod rust_api;
 
 use std::fs::{self, File};
