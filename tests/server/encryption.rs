@@ -1,6 +1,8 @@
 //! Encryption at rest, as operators meet it: nothing in clear on the disk, keys that are wrong, missing and changed, and a KMS that
 //! comes and goes.
 
+mod repair;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
