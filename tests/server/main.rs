@@ -49,6 +49,7 @@ mod migrate_users;
 mod nemesis;
 mod operate;
 mod process;
+mod progress;
 mod recovery;
 mod releases;
 mod requests;

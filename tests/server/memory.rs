@@ -12,6 +12,7 @@ use tokio::net::TcpStream;
 use crate::clients::Client;
 use crate::common::{Duplex, put_op, range, then, until};
 use crate::processes::{KELSON, Member, initial_cluster, leader, start_all};
+use crate::progress::until_stalled;
 
 /// Keys enough that the program's own needs are a small part.
 const TXNS: usize = 1500;
@@ -257,9 +258,14 @@ async fn three_members_hold_more_than_their_limit_and_one_catches_up_by_a_snapsh
     let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&flags)));
     start_all(&mut members).await;
     let value = |number: usize| format!("{number:08}").repeat(VALUE_BYTES / 8);
+    // A write stalls, and may time out, while the checkpoint lags.
+    let put = async |client: &Client, key: &str, value: &str| {
+        let is_written = async || client.kv(0).put(crate::common::put(key, value)).await.is_ok();
+        until_stalled(directory.path(), "a write succeeds", is_written).await;
+    };
     let write = async |client: &Client, numbers: std::ops::Range<usize>| {
         for first in numbers.step_by(AT_ONCE) {
-            let put = async |number| client.put(&object_key(number), &value(number)).await;
+            let put = async |number| put(client, &object_key(number), &value(number)).await;
             futures_util::future::join_all((first..first + AT_ONCE).map(put)).await;
         }
     };
@@ -271,19 +277,26 @@ async fn three_members_hold_more_than_their_limit_and_one_catches_up_by_a_snapsh
     let others = Client::of(&members);
     write(&others, EARLY..KEYS).await;
     for member in &members {
-        until("the log is purged", async || member.log().contains("compacted Raft logs")).await;
+        until_stalled(directory.path(), "the log is purged", async || member.log().contains("compacted Raft logs"))
+            .await;
     }
     laggard.restart();
     // While it catches up.
     write(&others, KEYS..KEYS + EARLY).await;
-    until("it has a snapshot", async || laggard.log().contains("snapshot installed")).await;
-    let (revision, _) = others.put("last", "").await;
+    until_stalled(directory.path(), "it has a snapshot", async || laggard.log().contains("snapshot installed")).await;
+    put(&others, "last", "").await;
     members.insert(0, laggard);
 
     let all = Client::of(&members);
     let mut hashes = Vec::new();
     for place in 0..members.len() {
-        until("it has everything", async || matches!(all.get(place, "last").await, Ok(Some(_)))).await;
+        until_stalled(directory.path(), "it has everything", async || {
+            matches!(all.get(place, "last").await, Ok(Some(_)))
+        })
+        .await;
+        // A write that timed out may have been applied twice, so the revision is read back.
+        let last = pb::RangeRequest { serializable: true, ..range("last", "") };
+        let revision = all.kv(place).range(last).await.unwrap().into_inner().kvs[0].create_revision();
         hashes.push(all.maintenance(place).hash_kv(pb::HashKvRequest { revision }).await.unwrap().into_inner().hash);
     }
     assert_eq!(hashes, [hashes[0]; 3]);

@@ -13,6 +13,7 @@ use tonic::{Code, Request};
 
 use crate::common::members::*;
 use crate::common::*;
+use crate::progress::until_stalled;
 
 /// A scrape: values by series, `name{label="value",…}`.
 struct Scrape(BTreeMap<String, f64>);
@@ -369,20 +370,22 @@ async fn the_whole_size_is_that_of_the_files_and_falls_behind_a_compaction() {
         // Nothing that could be compressed.
         let mut value = vec![0; VALUE_BYTES];
         getrandom::fill(&mut value).unwrap();
-        member.kv().put(pb::PutRequest { value: value.into(), ..put(&key.to_string(), "") }).await.unwrap();
+        let request = pb::PutRequest { value: value.into(), ..put(&key.to_string(), "") };
+        // A write stalls, and may time out, while the checkpoint lags.
+        until_stalled(dir.path(), "a write succeeds", async || member.kv().put(request.clone()).await.is_ok()).await;
     }
     let defragmented = async || {
         member.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
         member.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner()
     };
-    until("the files hold it all", async || {
+    until_stalled(dir.path(), "the files hold it all", async || {
         let now = defragmented().await;
         now.db_size > now.db_size_in_use
     })
     .await;
     let full = defragmented().await;
     assert!(full.db_size_in_use > (VALUES * VALUE_BYTES) as i64, "{full:?}");
-    until("status and metrics say what the files take", async || {
+    until_stalled(dir.path(), "status and metrics say what the files take", async || {
         let (said, scrape) = (defragmented().await.db_size as f64, Scrape::of(&member).await);
         ["etcd_mvcc_db_total_size_in_bytes", "kelson_disk_checkpoint_bytes"].map(|series| scrape.get(series))
             == [said; 2]
@@ -394,7 +397,8 @@ async fn the_whole_size_is_that_of_the_files_and_falls_behind_a_compaction() {
     let revision = member.revision().await;
     member.kv().compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
     // The hash of the state before may hold files for a moment longer.
-    until("the files have become small", async || defragmented().await.db_size < full.db_size / 2).await;
+    until_stalled(dir.path(), "the files have become small", async || defragmented().await.db_size < full.db_size / 2)
+        .await;
 }
 
 #[tokio::test]

@@ -1,0 +1,48 @@
+//! Waiting for a member's background work. Checkpoints and snapshots are written by threads with a
+//! low priority, which a busy machine may slow down by any factor, so no fixed timeout fits.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::{Duration, SystemTime};
+
+use crate::common::PATIENCE;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Ends a wait for a member that keeps writing and never reaches the goal.
+const PERIODS_MAX: usize = 15;
+
+/// The size and modification time of every file below `directory`, except the members' log output.
+fn files(directory: &Path, is_top: bool) -> BTreeMap<PathBuf, (u64, SystemTime)> {
+    let mut found = BTreeMap::new();
+    // A running member deletes files and directories at any time.
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => found.append(&mut files(&entry.path(), false)),
+            Ok(metadata) if !is_top => drop(found.insert(entry.path(), (metadata.len(), metadata.modified().unwrap()))),
+            Ok(_) | Err(_) => {}
+        }
+    }
+    found
+}
+
+/// Waits until `holds`, for as long as the data directories in `root` keep changing. Panics after
+/// [`PATIENCE`] without a change.
+pub async fn until_stalled<F: Future<Output = bool>>(root: &Path, what: &str, mut holds: impl FnMut() -> F) {
+    let mut waiting = pin!(async {
+        while !holds().await {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    });
+    let mut before = files(root, true);
+    for _ in 0..PERIODS_MAX {
+        if tokio::time::timeout(PATIENCE, &mut waiting).await.is_ok() {
+            return;
+        }
+        let now = files(root, true);
+        assert!(now != before, "no file changed for {PATIENCE:?} while waiting until {what}");
+        before = now;
+    }
+    panic!("files keep changing, but never so that {what}");
+}
