@@ -58,7 +58,7 @@ pub fn check_first_start(config: &Config) -> Result<bool, Error> {
 }
 
 /// Finds out who this member is, and sees to it that it stays so. `known` are its own id and its cluster's, where
-/// somebody else has kept them. `first` is the result of [`first_identity`], if the caller has it.
+/// the caller has kept them. `first` is the result of [`first_identity`], if the caller has it.
 ///
 /// # Errors
 /// [`Error::Recovery`] when the member cannot join, was there before, or its data is another's.

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::recover::Purpose;
 use super::stopped::Stopped;
-use super::{identify, migrate};
+use super::{cluster_guards, identify, migrate};
 use crate::config::Encryption;
 use crate::raft::applied_state::LoadedState;
 use crate::storage::data_dir::DataDir;
@@ -51,7 +51,7 @@ pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Re
         });
         findings.push(Finding { what, found });
     })?;
-    if let Err(refusal) = member.survey(Purpose::Rejoin) {
+    if let Err(refusal) = cluster_guards::refuse_rolled_back(dir).and_then(|()| member.survey(Purpose::Rejoin)) {
         let found = Err(refusal.to_string());
         if findings.iter().all(|finding| finding.found != found) {
             findings.push(Finding { what: "all together".to_owned(), found });

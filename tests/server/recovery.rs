@@ -136,6 +136,16 @@ async fn an_older_copy_of_the_wal_is_refused_after_a_kill_and_recover_reports_th
 }
 
 #[tokio::test]
+async fn verify_fails_for_a_member_that_is_marked_as_rolled_back() {
+    let root = tempfile::tempdir().unwrap();
+    let mut member = started(root.path()).await;
+    member.stop().await;
+    fs::write(member.data.join("member/rolled-back"), "").unwrap();
+    let (is_intact, report) = tool(&member, &["verify"], &[]);
+    assert!(!is_intact && report.contains("was rolled back"), "{report}");
+}
+
+#[tokio::test]
 async fn offline_tools_read_everything_and_write_nothing() {
     let root = tempfile::tempdir().unwrap();
     let mut member = started(root.path()).await;
