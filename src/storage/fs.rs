@@ -156,7 +156,11 @@ pub trait Disk: Send + Sync + 'static {
         }
         let parent = parent_of(path);
         self.create_dir_all(parent)?;
-        self.create_dir(path)?;
+        match self.create_dir(path) {
+            // Members that start together may share a parent directory.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && self.kind(path)? == Some(Kind::Dir) => {}
+            created => created?,
+        }
         self.sync_dir(parent)
     }
 }

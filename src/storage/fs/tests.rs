@@ -182,3 +182,20 @@ fn both_disks_agree_on_reads_lengths_and_locks() {
         assert_eq!(disk.kind(&path).unwrap(), None);
     }
 }
+
+#[test]
+fn threads_may_create_directories_below_the_same_new_parent() {
+    let (root, barrier) = (tempfile::tempdir().unwrap(), std::sync::Barrier::new(4));
+    let create = |name: &str| {
+        let round = |round: u32| {
+            barrier.wait();
+            RealDisk.create_dir_all(&root.path().join(format!("{round}/shared/{name}"))).err()
+        };
+        (0..50).filter_map(round).map(|error| error.to_string()).collect::<Vec<_>>()
+    };
+    std::thread::scope(|scope| {
+        for thread in ["a", "b", "c", "d"].map(|name| scope.spawn(move || create(name))) {
+            assert_eq!(thread.join().unwrap(), [""; 0]);
+        }
+    });
+}
