@@ -12,7 +12,6 @@ mod dialer;
 mod files;
 mod identity;
 mod names;
-mod p521;
 mod provider;
 mod revoked;
 mod self_signed;

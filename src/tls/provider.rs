@@ -5,14 +5,12 @@ use std::sync::Arc;
 use rustls::SupportedProtocolVersion;
 use rustls::crypto::CryptoProvider;
 
-use super::{Error, p521};
+use super::Error;
 use crate::config::{Config, TlsVersion};
 
 /// The cryptography to use. As with etcd, whose library does not let them be chosen, the suites of TLS 1.3 stay on.
 pub fn provider(config: &Config) -> Arc<CryptoProvider> {
-    let mut provider = rustls::crypto::ring::default_provider();
-    provider.signature_verification_algorithms = *p521::ALGORITHMS;
-    provider.key_provider = &p521::Keys;
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     if !config.cipher_suites.is_empty() {
         let is_chosen = |name: &str| config.cipher_suites.contains(&name);
         provider.cipher_suites.retain(|suite| suite.tls13().is_some() || suite.suite().as_str().is_some_and(is_chosen));

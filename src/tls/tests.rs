@@ -89,7 +89,7 @@ async fn meet(dialer: &Dialer, acceptor: &Acceptor) -> Ends {
 async fn visit(acceptor: &Acceptor, authority: &Authority, leaf: Option<&Leaf>) -> Result<ClientIdentity, Error> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

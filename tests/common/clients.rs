@@ -48,7 +48,7 @@ pub struct Route {
 impl Route {
     /// With TLS: believes the authorities, and shows a certificate.
     pub fn tls(authorities: &[&Authority], leaf: Option<&Leaf>) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut roots = RootCertStore::empty();
         for authority in authorities {
             roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();

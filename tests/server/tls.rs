@@ -99,7 +99,7 @@ struct Client(Arc<ClientConfig>);
 impl Client {
     /// Believes `authority`, or anybody, and shows `leaf`.
     fn new(authority: Option<&Authority>, leaf: Option<&Leaf>, versions: &[&'static SupportedProtocolVersion]) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(versions).unwrap();
         let builder = match authority {
             Some(authority) => {
