@@ -80,7 +80,12 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
         return Err(Error::Recovery(format!("etcd is running on {}: stop it first", data_dir.display())));
     };
     let wal_dir = etcd_wal_dir(&*disk, data_dir, config.wal_dir.as_deref())?;
-    let found = Found::open(&*disk, data_dir, &wal_dir);
+    let found = match Found::open(&*disk, data_dir, &wal_dir) {
+        Ok(found) => Ok(found),
+        Err(OpenError::Unreadable(reason)) => Err(reason),
+        // `Error::Migration` advises starting etcd, which would replay a stale WAL onto the restore.
+        Err(error) => return Err(Error::Recovery(error.to_string())),
+    };
     if !config.migrate_from_etcd && !found.as_ref().is_ok_and(Found::was_only_restored) {
         return Err(data_dir::Error::Etcd(data_dir.clone()).into());
     }
@@ -171,7 +176,8 @@ pub(super) struct Look {
 pub(super) fn look(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Look, String> {
     let located =
         data_dir::classify(&RealDisk, data_dir, wal_dir).and_then(|_| etcd_wal_dir(&RealDisk, data_dir, wal_dir));
-    let found = Found::open(&RealDisk, data_dir, &located.map_err(|error| error.to_string())?)?;
+    let wal_dir = located.map_err(|error| error.to_string())?;
+    let found = Found::open(&RealDisk, data_dir, &wal_dir).map_err(|error| error.to_string())?;
     let taken = Taken::read(&found)?;
     let Wal { member_id, cluster_id, after, ref entries, .. } = found.wal;
     let membership = StoredMembership::new(Some(taken.applied), taken.cluster.membership()?);
@@ -188,6 +194,35 @@ pub(super) fn look(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Look, Stri
     })
 }
 
+/// The reason why an etcd member's files cannot be imported.
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error("{0}")]
+    Unreadable(String),
+    /// The database is a fresh restore, and no restore began the WAL.
+    #[error(
+        "the WAL in {} is from before the restore of {}. Do not start etcd on it: restore again, with an empty WAL \
+         directory",
+        .wal_dir.display(), .db.display()
+    )]
+    StaleWal { db: PathBuf, wal_dir: PathBuf },
+    /// The database is a fresh restore, and the WAL continues a restore. All restores of a member
+    /// begin the same WAL, so the files do not show which one it continues.
+    #[error(
+        "cannot tell whether the WAL in {} is from before or after the restore of {}. If etcd has run since this \
+         restore, it was killed before its first database commit: start it once more and stop it with SIGTERM. If it \
+         has not, restore again, with an empty WAL directory",
+        .wal_dir.display(), .db.display()
+    )]
+    AmbiguousWal { db: PathBuf, wal_dir: PathBuf },
+}
+
+impl From<String> for OpenError {
+    fn from(reason: String) -> Self {
+        Self::Unreadable(reason)
+    }
+}
+
 /// An etcd member's files.
 struct Found {
     db: PathBuf,
@@ -202,7 +237,7 @@ struct Found {
 }
 
 impl Found {
-    fn open(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<Self, String> {
+    fn open(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<Self, OpenError> {
         let found = Self::read(disk, data_dir.join(ETCD_DB), wal_dir)?;
         let Wal { after, state, .. } = found.wal;
         if after == found.consistent_index {
@@ -211,24 +246,26 @@ impl Found {
         // A leader has sent its database, and etcd ended before that took the place of its own.
         let sent = data_dir.join(format!("member/snap/{after:016x}.snap.db"));
         if after > state.commit {
-            return Err(format!("it ended while it received {}", sent.display()));
+            return Err(format!("it ended while it received {}", sent.display()).into());
         }
         Self::read(disk, sent, wal_dir)
     }
 
-    fn read(disk: &dyn Disk, db: PathBuf, wal_dir: &Path) -> Result<Self, String> {
+    fn read(disk: &dyn Disk, db: PathBuf, wal_dir: &Path) -> Result<Self, OpenError> {
         let file = SnapshotReader::open_on(disk, &db).map_err(|error| error.to_string())?;
         let meta = file.meta().map_err(|error| error.to_string())?;
         let wal = etcd_wal::read(disk, wal_dir, meta.consistent_index).map_err(|error| error.to_string())?;
         // Only a restore puts keys into a database of term 1, and etcd leaves that term with its first entry.
         let is_restored = meta.term == 1 && file.last_key(Bucket::Key).map_err(|error| error.to_string())?.is_some();
         if is_restored && (wal.after != meta.consistent_index || !wal.entries.is_empty()) {
-            return Err(format!(
-                "{} was restored and etcd has applied nothing to it, but the WAL in {} has later entries. If that WAL \
-                 is from before the restore, do not start etcd on it: restore again, with an empty --wal-dir",
-                db.display(),
-                wal_dir.display()
-            ));
+            let wal_dir = wal_dir.to_owned();
+            let marks_restore = |snapshot: &etcd_wal::Snapshot| {
+                (snapshot.index, snapshot.term) == (Some(meta.consistent_index), Some(1))
+            };
+            return Err(match wal.snapshots.iter().any(marks_restore) {
+                true => OpenError::AmbiguousWal { db, wal_dir },
+                false => OpenError::StaleWal { db, wal_dir },
+            });
         }
         let term = wal.term_before.unwrap_or(meta.term);
         let cluster = Cluster::read(disk, &file, &meta, fs::parent_of(&db), wal_dir)?;

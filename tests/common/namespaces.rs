@@ -78,3 +78,13 @@ fn ip(args: &[&str]) -> Result<(), String> {
         false => Err(format!("ip {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim())),
     }
 }
+
+/// Returns whether a child process can mount file systems in a namespace of its own. If not, prints
+/// that the test is skipped.
+pub fn can_mount() -> bool {
+    let can = Command::new("unshare").args(["--mount", "true"]).output().is_ok_and(|output| output.status.success());
+    if !can {
+        eprintln!("skipped: this test needs `unshare --mount`");
+    }
+    can
+}

@@ -10,6 +10,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use kelson::storage::etcd_wal;
+use kelson::storage::fs::RealDisk;
 use kelson::{Config, Server};
 
 use crate::common::Member;
@@ -81,11 +83,12 @@ impl Site {
         self
     }
 
-    async fn refuses(&self, cause: &str) {
+    async fn refuses(&self, cause: &str) -> String {
         let before = files(self.scratch.0.path());
         let said = Server::start(self.config()).await.err().expect("the start is refused").to_string();
         assert!(said.contains(cause), "{said}");
         assert_eq!(files(self.scratch.0.path()), before, "{said}");
+        said
     }
 }
 
@@ -267,7 +270,37 @@ async fn a_wal_from_before_a_restore_is_never_replayed_or_deleted() {
     site.sh("rm -rf w d; mv etcd/member/wal w; $K export etcd-data-dir s.db --data-dir d");
     site.refuses("holds another WAL than").await;
     site.sh("rm -rf d/member/wal");
-    site.refuses("If that WAL is from before the restore").await;
+    let message = site.refuses("is from before the restore").await;
+    assert!(!message.contains("SIGTERM"), "{message}");
+}
+
+#[tokio::test]
+async fn a_wal_that_may_continue_an_earlier_restore_is_refused_with_both_next_steps() {
+    let site = Site::new().with_snapshot().await;
+    site.sh("rm -rf d; $K export etcd-data-dir s.db --data-dir d");
+    // Append the entry of etcd's first election, and leave the database as the restore wrote it.
+    let dir = site.path("d/member/wal");
+    let mut wal = etcd_wal::read(&RealDisk, &dir, 0).unwrap();
+    wal.entries.push(etcd_wal::Entry { index: Some(2), term: Some(2), ..Default::default() });
+    wal.state.term = 2;
+    let bytes = etcd_wal::encode(wal.member_id, wal.cluster_id, &wal.entries, wal.state, wal.snapshots.last().unwrap());
+    fs::write(dir.join(etcd_wal::FIRST_FILE), bytes).unwrap();
+    let message = site.refuses("If etcd has run since this restore").await;
+    assert!(message.ends_with("If it has not, restore again, with an empty WAL directory"), "{message}");
+}
+
+#[tokio::test]
+async fn the_offline_tools_work_on_a_read_only_mount() {
+    if !crate::namespaces::can_mount() {
+        return;
+    }
+    let site = Site::new().with_snapshot().await;
+    site.sh("unshare --mount sh -ec 'mount --bind d d; mount -o remount,bind,ro d; test ! -w d
+        $K verify d; $K inspect d; $K export etcd-data-dir d --data-dir exported; $K recover d --data-dir recovered'");
+    for copy in ["exported", "recovered"] {
+        site.sh(&format!("rm -rf d; mv {copy} d"));
+        site.serves(Some("new"), "next").await;
+    }
 }
 
 #[tokio::test]

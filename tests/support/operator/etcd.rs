@@ -66,8 +66,25 @@ impl Cluster<'_> {
     /// Starts kelson on etcd's files.
     pub fn import_all(&mut self) -> Result {
         self.set_migrate_flag();
+        if self.options.etcd.is_some() && self.has_ambiguous_wal()? {
+            self.note("etcd was killed before its first database commit: start it and stop it gracefully");
+            let program = std::mem::replace(&mut self.program, Program::Etcd);
+            self.start_all(Expect::Serve)?;
+            self.stop(self.all(), false)?;
+            self.program = program;
+        }
         self.imported = Some(Imported { members: self.save_all()?, state: self.state.clone() });
         self.start_all(Expect::Serve)
+    }
+
+    /// Returns whether `verify` asks for another run of etcd, because a WAL may predate a restore.
+    fn has_ambiguous_wal(&mut self) -> Result<bool> {
+        for at in self.all() {
+            if self.verify_error(at)?.is_some_and(|error| error.contains("before or after the restore")) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     pub fn import(&mut self) -> Result<Outcome> {
@@ -140,7 +157,11 @@ impl Cluster<'_> {
     /// etcd must not serve from kelson's directory, and kelson must start there afterwards.
     pub fn start_etcd_by_mistake(&mut self) -> Result<Outcome> {
         self.stop_all()?;
-        self.program = Program::Kelson;
+        if std::mem::replace(&mut self.program, Program::Kelson) == Program::Former {
+            // The earlier release writes no guard file into a --wal-dir below the data directory.
+            self.start_all(Expect::Serve)?;
+            self.stop_all()?;
+        }
         let at = self.random.below(self.members.len());
         self.note(format!("start etcd on the files of {}", self.members[at].name));
         let (mut etcd, mut polls) = (self.spawn(at, Program::Etcd, &[])?, self.timeout());

@@ -218,14 +218,19 @@ impl Cluster<'_> {
     /// Runs `kelson verify` and returns whether it passed. It may report corruption that a start
     /// repairs, but must pass where the operator has corrupted nothing.
     fn verify(&mut self, at: usize, expect: Expect) -> Result<bool> {
-        let (mut command, member) = (self.kelson(), &self.members[at]);
-        command.arg("verify").arg(member.root.join(DATA)).args(member.wal.flag(&member.root));
-        let name = member.name;
-        let Some(error) = self.try_tool("verify", command)? else { return Ok(true) };
+        let name = self.members[at].name;
+        let Some(error) = self.verify_error(at)? else { return Ok(true) };
         if expect == Expect::Serve && !self.starts[at].may_exit_once {
             self.record(Failure::new(Kind::Verify, format!("verify fails on the intact files of {name}: {error}")));
         }
         Ok(false)
+    }
+
+    /// Runs `kelson verify`, and returns its error message if it fails.
+    pub fn verify_error(&mut self, at: usize) -> Result<Option<String>> {
+        let (mut command, member) = (self.kelson(), &self.members[at]);
+        command.arg("verify").arg(member.root.join(DATA)).args(member.wal.flag(&member.root));
+        self.try_tool("verify", command)
     }
 
     /// Records a violation if a member's files differ from `before`, and returns them.
