@@ -7,6 +7,7 @@
 //! The leader lowers what removed members have left behind.
 
 pub mod memory;
+mod system_limit;
 
 use std::convert::Infallible;
 use std::io;
@@ -71,8 +72,7 @@ pub async fn run(node: Arc<Node>, marker: Marker, mut memory: Memory) -> Infalli
     let mut is_mine = marker.is_there();
     loop {
         let disk = node.room().look().filter(|_| !planted(Mutant::FullDiskFatal));
-        let shortage =
-            disk.map(|shortage| shortage.to_string()).or_else(|| memory.look().map(|shortage| shortage.to_string()));
+        let shortage = disk.map(|shortage| shortage.to_string()).or(memory.poll().map(|shortage| shortage.to_string()));
         node.note_spare_memory(memory.spare_bytes());
         let member_id = node.status().member_id;
         let alarm = pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() };

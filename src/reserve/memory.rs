@@ -1,115 +1,147 @@
-//! How much memory the process may have, and whether it comes near that: a process that goes beyond is killed, and again
-//! when it has read its data.
+//! The memory guard: compares the memory in use with its limits, so that `reserve` can stop writes
+//! in time. A process that exceeds its cgroup's limit is killed, and again when it reloads its data.
 
 use std::fmt;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::system_limit;
+use crate::storage::usage;
 use crate::{paging, shares};
 
-/// Where control groups are, and what the limit is called: version 2 and 1. In a container the root is its own group.
-const GROUPS: [(&str, &str, &str); 2] =
-    [("", "/sys/fs/cgroup", "memory.max"), ("memory", "/sys/fs/cgroup/memory", "memory.limit_in_bytes")];
-/// What is assumed where nobody says anything.
-const UNKNOWN_BYTES: u64 = 1 << 30;
+/// The limit if neither the operator nor the system gives one.
+const DEFAULT_LIMIT_BYTES: u64 = 1 << 30;
+/// The system's limit is read on one poll in this many, because that opens several files.
+const POLLS_PER_REFRESH: u64 = 8;
 
-/// Finds the limit, from which all `shares` follow. `configured` is the operator's, or 0.
-pub fn set_limit(configured: u64) {
-    let (limit, systems) = (limit_bytes(configured), limit_bytes(0));
-    paging::set_memory(limit);
-    // Within a limit of its own the system takes pages of files back by itself, and chooses better.
-    paging::set_resident_bytes_max(if limit < systems { limit - shares::MARGIN.of(limit) } else { u64::MAX });
+/// `--memory-limit` of the member that started last in this process, or 0.
+static CONFIGURED_BYTES: AtomicU64 = AtomicU64::new(0);
+
+#[derive(Clone, Copy)]
+struct Limits {
+    /// `--memory-limit`, or 0. It covers the process only.
+    configured_bytes: u64,
+    /// The limit of the cgroup or the machine. It also covers files on tmpfs.
+    system_bytes: Option<u64>,
 }
 
-/// The smallest of all limits: the operator's, unless that is 0, those of the container or service, and the machine's.
-fn limit_bytes(configured: u64) -> u64 {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let containers =
-        limit_files(&groups).into_iter().filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok());
-    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| total_bytes(&text));
-    let known = containers.chain(machine).chain((configured > 0).then_some(configured));
-    known.min().unwrap_or(UNKNOWN_BYTES)
+impl Limits {
+    fn process_bytes(self) -> u64 {
+        let configured = (self.configured_bytes > 0).then_some(self.configured_bytes);
+        configured.into_iter().chain(self.system_bytes).min().unwrap_or(DEFAULT_LIMIT_BYTES)
+    }
+
+    /// Sets the process-wide limit from which the memory budgets are derived.
+    fn publish(self) {
+        let limit = self.process_bytes();
+        paging::set_memory(limit);
+        // The kernel evicts mapped pages to keep its own limit, and chooses them better than we can.
+        let must_evict = self.system_bytes.is_some_and(|system| limit < system);
+        paging::set_resident_bytes_max(if must_evict { limit - shares::MARGIN.of(limit) } else { u64::MAX });
+    }
 }
 
-/// That limit, as the member that was started last in this process has found it; no limit before.
+/// Sets the process-wide limit from `--memory-limit` (0 if unset) and the system's limit.
+pub fn set_limit(configured_bytes: u64) {
+    CONFIGURED_BYTES.store(configured_bytes, Ordering::Relaxed);
+    Limits { configured_bytes, system_bytes: system_limit::read() }.publish();
+}
+
+/// Returns the process-wide limit, which is `u64::MAX` until a member starts.
 pub fn allowed_bytes() -> u64 {
     paging::memory_bytes()
 }
 
-/// Where the limits are of the control groups that a process is in, and of those around them, by its page in `/proc`.
-fn limit_files(groups: &str) -> Vec<PathBuf> {
-    let mut files = Vec::new();
-    for (controller, root, name) in GROUPS {
-        let own = groups.lines().find_map(|line| {
-            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-            controllers.split(',').any(|one| one == controller).then_some(path)
-        });
-        let around = Path::new(own.unwrap_or("/")).ancestors();
-        files.extend(around.map(|group| Path::new(root).join(group.strip_prefix("/").unwrap_or(group)).join(name)));
-    }
-    files
+/// Returns the process's resident memory without mapped files, if the system reports it.
+pub fn used_bytes() -> Option<u64> {
+    paging::Resident::now().map(|resident| resident.own_bytes)
 }
 
-fn total_bytes(meminfo: &str) -> Option<u64> {
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    total.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kilobytes| kilobytes * 1024)
-}
-
-/// The memory of this process.
+/// The memory guard of one member.
 pub struct Memory {
-    limit_bytes: u64,
-    /// As of the last look.
+    limits: Limits,
+    data_dir: PathBuf,
+    wal_dir: Option<PathBuf>,
+    polls: u64,
+    tmpfs_bytes: u64,
     is_short: bool,
     spare_bytes: u64,
 }
 
-/// Too little is left.
+/// Memory use that has reached the reserve of a limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortage {
+    /// Includes `tmpfs_bytes`.
     used_bytes: u64,
+    tmpfs_bytes: u64,
     limit_bytes: u64,
 }
 
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (used, limit) = (self.used_bytes >> 20, self.limit_bytes >> 20);
-        write!(
-            f,
-            "memory full: {used} of {limit} MiB are used (--memory-limit); delete keys and compact, or give it more"
-        )
+        let detail = match self.tmpfs_bytes >> 20 {
+            0 => "--memory-limit, or the cgroup's limit".to_owned(),
+            tmpfs => format!("{tmpfs} MiB by files on tmpfs"),
+        };
+        write!(f, "memory full: {used} of {limit} MiB are used ({detail}); delete keys and compact, or raise the limit")
     }
 }
 
 impl Memory {
-    /// Of a process that may have so much.
-    pub fn new(limit_bytes: u64) -> Self {
-        Self { limit_bytes, is_short: false, spare_bytes: limit_bytes }
+    /// Creates the guard for a member with this `--memory-limit` (0 if unset) and these directories.
+    pub fn new(configured_bytes: u64, data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Self {
+        let limits = Limits { configured_bytes, system_bytes: None };
+        Self { limits, data_dir, wal_dir, polls: 0, tmpfs_bytes: 0, is_short: false, spare_bytes: u64::MAX }
     }
 
-    /// Looks whether the reserve is touched.
-    pub fn look(&mut self) -> Option<Shortage> {
-        self.judge(used_bytes()?)
+    /// Measures the memory in use, and returns the shortage if it has reached the reserve.
+    pub fn poll(&mut self) -> Option<Shortage> {
+        let refreshes = self.polls.is_multiple_of(POLLS_PER_REFRESH);
+        self.polls += 1;
+        if refreshes {
+            self.refresh_limit();
+        }
+        if refreshes || self.tmpfs_bytes > 0 {
+            match usage::memory_backed_bytes(&self.data_dir, self.wal_dir.as_deref()) {
+                Ok(bytes) => self.tmpfs_bytes = bytes,
+                Err(error) => tracing::debug!(%error, "cannot measure the files on tmpfs; keeping the last value"),
+            }
+        }
+        self.compare(used_bytes()?)
     }
 
-    /// How much more the process could take before that, at the last look.
+    /// Returns the bytes that were left before the reserve at the last poll.
     pub fn spare_bytes(&self) -> u64 {
         self.spare_bytes
     }
 
-    fn judge(&mut self, used_bytes: u64) -> Option<Shortage> {
-        // There must be as much again before it counts as whole.
-        let reserve = shares::RESERVE.of(self.limit_bytes);
-        let allowed_bytes = self.limit_bytes - if self.is_short { 2 * reserve } else { reserve };
-        self.is_short = used_bytes > allowed_bytes;
-        self.spare_bytes = allowed_bytes.saturating_sub(used_bytes);
-        self.is_short.then_some(Shortage { used_bytes, limit_bytes: self.limit_bytes })
+    /// Follows a resized cgroup. If no limit can be read, the last one stays.
+    fn refresh_limit(&mut self) {
+        let Some(bytes) = system_limit::read().filter(|bytes| Some(*bytes) != self.limits.system_bytes) else { return };
+        if let Some(previous) = self.limits.system_bytes.replace(bytes) {
+            tracing::info!("previous-bytes" = previous, bytes, "the system's memory limit has changed");
+        }
+        Limits { configured_bytes: CONFIGURED_BYTES.load(Ordering::Relaxed), ..self.limits }.publish();
     }
-}
 
-/// What this process uses; without what the system can take back whenever it likes, such as files that are read. `None` where
-/// nobody can tell.
-pub fn used_bytes() -> Option<u64> {
-    paging::Resident::now().map(|resident| resident.own_bytes)
+    fn compare(&mut self, process_bytes: u64) -> Option<Shortage> {
+        // Hysteresis: a shortage ends when twice the reserve is free.
+        let reserves = if self.is_short { 2 } else { 1 };
+        let system = (self.limits.system_bytes.unwrap_or(u64::MAX), self.tmpfs_bytes);
+        let mut shortage = None;
+        self.spare_bytes = u64::MAX;
+        for (limit_bytes, tmpfs_bytes) in [(self.limits.process_bytes(), 0), system] {
+            let used_bytes = process_bytes + tmpfs_bytes;
+            let allowed_bytes = limit_bytes - reserves * shares::RESERVE.of(limit_bytes);
+            self.spare_bytes = self.spare_bytes.min(allowed_bytes.saturating_sub(used_bytes));
+            if used_bytes > allowed_bytes {
+                shortage = Some(Shortage { used_bytes, tmpfs_bytes, limit_bytes });
+            }
+        }
+        self.is_short = shortage.is_some();
+        shortage
+    }
 }
 
 #[cfg(test)]
@@ -117,44 +149,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machines_memory_is_read_from_the_kernels_page() {
-        assert_eq!(total_bytes("MemTotal:       24569876 kB\nMemFree:  1 kB\n"), Some(24_569_876 * 1024));
-        assert_eq!(total_bytes("nothing"), None);
-        assert!(limit_bytes(0) > 1 << 20);
-        assert_eq!(limit_bytes(1 << 20), 1 << 20);
-    }
-
-    #[test]
-    fn limits_are_those_of_all_groups_around_the_process() {
-        let files = |groups: &str| -> Vec<String> {
-            limit_files(groups).iter().map(|file| file.display().to_string()).collect()
-        };
-        let [second, first] = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-        assert_eq!(files(""), [second, first]);
-        assert_eq!(files("0::/\n"), [second, first]);
-        assert_eq!(
-            files("0::/system.slice/kelson.service\n"),
-            [
-                "/sys/fs/cgroup/system.slice/kelson.service/memory.max",
-                "/sys/fs/cgroup/system.slice/memory.max",
-                second,
-                first
-            ]
-        );
-        assert_eq!(
-            files("9:cpu,cpuacct:/a\n8:memory:/b\n0::/\n"),
-            [second, "/sys/fs/cgroup/memory/b/memory.limit_in_bytes", first]
-        );
-    }
-
-    #[test]
-    fn the_reserve_is_touched_once_and_whole_once_while_memory_goes_to_and_fro() {
-        let mut memory = Memory::new(800);
+    fn a_shortage_ends_only_when_twice_the_reserve_is_free() {
+        let mut memory = Memory::new(800, PathBuf::new(), None);
         let used = [700, 701, 690, 601, 600, 690, 701];
-        assert_eq!(used.map(|bytes| memory.judge(bytes).is_some()), [false, true, true, true, false, false, true]);
+        assert_eq!(used.map(|bytes| memory.compare(bytes).is_some()), [false, true, true, true, false, false, true]);
         assert_eq!(memory.spare_bytes(), 0);
-        memory.judge(100);
+        memory.compare(100);
         assert_eq!(memory.spare_bytes(), 500);
         assert!(used_bytes().unwrap() > 100 << 10);
+    }
+
+    #[test]
+    fn files_on_tmpfs_count_against_the_systems_limit_only() {
+        let mut memory = Memory::new(800, PathBuf::new(), None);
+        (memory.limits.system_bytes, memory.tmpfs_bytes) = (Some(8000), 6500);
+        assert_eq!((memory.compare(400), memory.spare_bytes()), (None, 100));
+        assert_eq!(memory.compare(501), Some(Shortage { used_bytes: 7001, tmpfs_bytes: 6500, limit_bytes: 8000 }));
     }
 }

@@ -62,7 +62,7 @@ use crate::raft::peers::MESSAGE_BYTES_MAX;
 use crate::raft::snapshot::TemporaryFile;
 use crate::raft::{self, Node};
 use crate::reserve;
-use crate::reserve::memory::{Memory, allowed_bytes};
+use crate::reserve::memory::Memory;
 use crate::rpc::access::Access;
 use crate::rpc::access::token::Tokens;
 use crate::rpc::intake::Intake;
@@ -304,7 +304,8 @@ impl Assembly {
             tasks.push(raft.spawn(async move { match measuring.await {} }));
             let path = dir.join("member/nospace");
             let marker = reserve::Marker::new(Arc::new(RealDisk), path, node.workplace().clone());
-            let (node, memory) = (node.clone(), Memory::new(allowed_bytes()));
+            let (node, memory) =
+                (node.clone(), Memory::new(config.memory_limit_bytes, dir.clone(), config.wal_dir.clone()));
             tasks.push(raft.spawn(async move { match reserve::run(node, marker, memory).await {} }));
         }
         if !config.corrupt_check_time.is_zero() {

@@ -58,7 +58,7 @@ use super::engine::{
     Engine, Error, Found, MAIN_ZERO, RESERVED, REVISIONS_END, REVISIONS_START, UnreadVisitor, Visitor, WriteBatch,
     assert_key, is_reserved,
 };
-use super::fs::is_passing;
+use super::fs::{Disk, RealDisk, is_passing};
 use crate::cipher::{Cipher, DataKey};
 use crate::mutants::{Mutant, planted};
 use crate::{paging, shares};
@@ -900,8 +900,8 @@ fn process_bytes_read() -> u64 {
 fn check_room(dir: &Path, bytes: u64) -> Result<(), Error> {
     let needed = ROOM_BYTES_MIN + 2 * bytes;
     let free = || -> Result<u64, Error> {
-        let found = rustix::fs::statvfs(dir).map_err(|errno| io("look for room at", dir)(errno.into()))?;
-        Ok(found.f_bavail.saturating_mul(found.f_frsize))
+        let space = RealDisk.space(dir).map_err(io("read the free space of", dir))?;
+        Ok(space.map_or(u64::MAX, |space| space.free_bytes))
     };
     if free()? >= needed || (discard_set_aside(dir) && free()? >= needed) {
         return Ok(());

@@ -12,6 +12,8 @@ use super::data_dir::{checkpoint_of, log_of, snapshot_of, state_of};
 
 /// The unit of `st_blocks`, whatever the file system's own.
 const BLOCK_BYTES: u64 = 512;
+/// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
+const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Bytes on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +42,21 @@ impl Usage {
         let log_bytes = bytes_at(&log_of(data_dir, wal_dir), &mut seen)?;
         Ok(Self { state_bytes, checkpoint_bytes, snapshot_bytes, log_bytes })
     }
+}
+
+/// Returns the bytes of a member's state and WAL that are on tmpfs or ramfs. The kernel charges
+/// these to the cgroup, and cannot reclaim them without swap.
+///
+/// # Errors
+/// The file system's.
+pub fn memory_backed_bytes(data_dir: &Path, wal_dir: Option<&Path>) -> io::Result<u64> {
+    let (mut bytes, mut seen) = (0, BTreeSet::new());
+    for dir in [state_of(data_dir), log_of(data_dir, wal_dir)] {
+        if MEMORY_FILE_SYSTEMS.contains(&(rustix::fs::statfs(&dir)?.f_type as u32)) {
+            bytes += bytes_at(&dir, &mut seen)?;
+        }
+    }
+    Ok(bytes)
 }
 
 /// Bytes of a file, or of a directory and all below it, but for what was seen before, by device and inode. Links are followed, for a

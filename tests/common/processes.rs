@@ -33,6 +33,8 @@ pub struct Member {
     flags: Vec<String>,
     /// Files that it may have open, where that is less than usual.
     pub files_max: Option<u64>,
+    /// Shell commands that run before it, in a mount namespace of its own.
+    pub mounts: Option<String>,
     /// What its environment holds besides `PATH`.
     pub environment: Vec<(&'static str, String)>,
     /// `--initial-cluster` and `--initial-cluster-state` of the last start.
@@ -58,6 +60,7 @@ impl Member {
             log: root.join(format!("{name}.log")),
             flags: Vec::new(),
             files_max: None,
+            mounts: None,
             environment: Vec::new(),
             beginning: Default::default(),
             child: None,
@@ -91,7 +94,11 @@ impl Member {
         let [cluster, state] = &self.beginning;
         let log = File::create(&self.log).unwrap();
         let mut command = match (&self.route.namespace, self.files_max) {
-            (None, None) => Command::new(KELSON),
+            (None, None) => self.mounts.as_ref().map_or(Command::new(KELSON), |mounts| {
+                let mut command = Command::new("unshare");
+                command.args(["--mount", "sh", "-ec", &format!("{mounts}; exec \"$0\" \"$@\""), KELSON]);
+                command
+            }),
             (None, Some(files)) => {
                 let mut command = Command::new("sh");
                 command.args(["-c", &format!("ulimit -n {files} && exec \"$0\" \"$@\""), KELSON]);

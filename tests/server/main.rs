@@ -40,6 +40,7 @@ mod kv;
 mod leaderless;
 mod lease;
 mod lock;
+mod machine;
 mod maintenance;
 mod members;
 mod memory;

@@ -136,7 +136,9 @@ impl Disk for RealDisk {
     fn space(&self, dir: &Path) -> io::Result<Option<Space>> {
         let found = rustix::fs::statvfs(dir)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        Ok(Some(Space { free_bytes: bytes(found.f_bavail), total_bytes: bytes(found.f_blocks) }))
+        // No blocks means unknown or unlimited: ramfs, tmpfs with `size=0`, FUSE without statfs.
+        Ok((found.f_blocks > 0)
+            .then(|| Space { free_bytes: bytes(found.f_bavail), total_bytes: bytes(found.f_blocks) }))
     }
 
     fn life(&self) -> Option<String> {
