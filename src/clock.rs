@@ -80,12 +80,17 @@ impl Clock {
     }
 
     /// Wall clock, milliseconds since 1970; for ids and log lines, never for deadlines.
-    #[expect(clippy::disallowed_methods, reason = "this is the module that may")]
     pub fn unix_millis(&self) -> u64 {
+        self.unix_time().as_millis() as u64
+    }
+
+    /// Wall clock at its full resolution: the time since 1970.
+    #[expect(clippy::disallowed_methods, reason = "this is the module that may")]
+    pub fn unix_time(&self) -> Duration {
         #[cfg(feature = "simulation")]
         if let Some(simulated) = &self.0.simulated {
-            return simulated.unix_millis.load(Ordering::Relaxed);
+            return Duration::from_millis(simulated.unix_millis.load(Ordering::Relaxed));
         }
-        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 }

@@ -20,8 +20,10 @@ use pb::trace_service_client::TraceServiceClient;
 const PARENT: &str = "traceparent";
 /// Spans that wait to be sent; more are dropped.
 const WAITING_MAX: usize = 2048;
-/// How long spans are gathered before they are sent.
-const GATHERED_FOR: Duration = Duration::from_secs(1);
+/// A batch is exported when it has this many spans, as in the OpenTelemetry SDK, …
+const BATCH_SPANS_MAX: usize = 512;
+/// … or this long after its first span.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the collector may take for them.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +80,7 @@ impl Traces {
 
     /// Notes that the call of a span has ended; drops it when too many wait.
     pub fn end(&self, open: Open, path: &str, code: Code, took: Duration) {
-        let end = self.clock.unix_millis().saturating_mul(1_000_000);
+        let end = u64::try_from(self.clock.unix_time().as_nanos()).unwrap_or(u64::MAX);
         let name = path.trim_start_matches('/');
         let (service, method) = name.rsplit_once('/').unwrap_or((name, ""));
         let is_fault = matches!(
@@ -113,9 +115,23 @@ impl Traces {
 }
 
 impl Exporter {
+    async fn next_batch(&mut self) -> Vec<pb::Span> {
+        let Some(first) = self.ended.recv().await else { std::future::pending().await };
+        let mut spans = vec![first];
+        let mut timeout = std::pin::pin!(tokio::time::sleep(BATCH_TIMEOUT));
+        while spans.len() < BATCH_SPANS_MAX {
+            tokio::select! {
+                biased;
+                Some(span) = self.ended.recv() => spans.push(span),
+                () = &mut timeout => break,
+            }
+        }
+        spans
+    }
+
     /// Sends what has ended, for ever.
     pub async fn run(mut self) -> Infallible {
-        let DistributedTracing { address, service_name, instance_id, .. } = &self.choices;
+        let DistributedTracing { address, service_name, instance_id, .. } = &self.choices.clone();
         tracing::debug!(
             address,
             "service-name" = service_name,
@@ -130,14 +146,7 @@ impl Exporter {
             attributes.push(text("service.instance.id", instance_id));
         }
         loop {
-            let Some(first) = self.ended.recv().await else { std::future::pending().await };
-            tokio::time::sleep(GATHERED_FOR).await;
-            let mut spans = vec![first];
-            while spans.len() < WAITING_MAX
-                && let Ok(span) = self.ended.try_recv()
-            {
-                spans.push(span);
-            }
+            let spans = self.next_batch().await;
             let scope = pb::Scope { name: "kelson".into(), version: ETCD_VERSION.into() };
             let resource_spans = vec![pb::ResourceSpans {
                 resource: Some(pb::Resource { attributes: attributes.clone() }),
@@ -225,6 +234,19 @@ mod tests {
             assert_eq!(parse_parent(text), None, "{text}");
         }
         assert!(parse_parent(&KEPT.replacen("00", "01", 1)).is_some(), "a later version may say more");
+    }
+
+    #[tokio::test]
+    async fn a_full_batch_is_ready_at_once_and_its_times_are_not_rounded() {
+        let (traces, mut exporter) = traces(0);
+        let open = traces.begin(&headers(KEPT)).unwrap();
+        for _ in 0..=BATCH_SPANS_MAX {
+            traces.end(open, "/etcdserverpb.KV/Put", Code::Ok, Duration::ZERO);
+        }
+        let batch = futures_util::FutureExt::now_or_never(tokio::task::unconstrained(exporter.next_batch())).unwrap();
+        assert_eq!(batch.len(), BATCH_SPANS_MAX);
+        assert!(batch.iter().any(|span| span.end_time_unix_nano % 1_000_000 != 0));
+        assert_eq!(exporter.next_batch().await.len(), 1);
     }
 
     #[test]

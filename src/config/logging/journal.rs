@@ -6,8 +6,12 @@ use std::os::unix::net::UnixDatagram;
 
 /// Where the journal listens.
 const SOCKET: &str = "/run/systemd/journal/socket";
+/// Longer lines are split to fit a datagram. journald splits standard error at the same length.
+const MESSAGE_BYTES_MAX: usize = 48 << 10;
+/// The syslog priority `LOG_INFO`.
+const INFO: u8 = 6;
 
-/// The journal. What is written at once is one message.
+/// A writer that sends each line as one journal entry.
 pub struct Journal {
     socket: UnixDatagram,
     program: String,
@@ -30,16 +34,19 @@ impl Journal {
 }
 
 impl Write for Journal {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let text = line.strip_suffix(b"\n").unwrap_or(line);
-        let mut fields =
-            format!("PRIORITY={}\nSYSLOG_IDENTIFIER={}\nMESSAGE\n", priority(text), self.program).into_bytes();
-        // With its length before it a message may have several lines.
-        fields.extend((text.len() as u64).to_le_bytes());
-        fields.extend(text);
-        fields.push(b'\n');
-        self.socket.send(&fields)?;
-        Ok(line.len())
+    fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
+        let mut level = INFO;
+        for mut rest in String::from_utf8_lossy(lines).lines() {
+            // A line without a level continues the previous one.
+            level = priority(rest).unwrap_or(level);
+            while !rest.is_empty() {
+                let message;
+                (message, rest) = rest.split_at(rest.floor_char_boundary(MESSAGE_BYTES_MAX));
+                let fields = format!("PRIORITY={level}\nSYSLOG_IDENTIFIER={}\nMESSAGE={message}\n", self.program);
+                self.socket.send(fields.as_bytes())?;
+            }
+        }
+        Ok(lines.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -47,30 +54,56 @@ impl Write for Journal {
     }
 }
 
-/// syslog's number of a line's level.
-fn priority(line: &[u8]) -> u8 {
-    let begins = |level: &str| line.starts_with(format!("{{\"level\":\"{level}\"").as_bytes());
-    [("debug", 7), ("warn", 4), ("error", 3)]
-        .into_iter()
-        .find(|(level, _)| begins(level))
-        .map_or(6, |(_, number)| number)
+/// Returns the syslog priority of a log line in JSON or console format.
+fn priority(line: &str) -> Option<u8> {
+    let level = match line.strip_prefix(r#"{"level":""#) {
+        Some(rest) => rest.split('"').next(),
+        None => line.split_whitespace().nth(1),
+    };
+    match level? {
+        "debug" => Some(7),
+        "info" => Some(INFO),
+        "warn" => Some(4),
+        "error" => Some(3),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_line_is_a_message_with_its_level() {
+    /// Writes a text, and returns the priority and the message of each journal entry.
+    fn entries(text: String) -> Vec<(u8, String)> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("socket");
         let reader = UnixDatagram::bind(&path).unwrap();
         let mut journal = Journal::at(path.to_str().unwrap()).unwrap();
-        journal.write_all(b"{\"level\":\"warn\",\"msg\":\"a\"}\n").unwrap();
-        let mut bytes = [0; 1000];
-        let length = reader.recv(&mut bytes).unwrap();
-        let text = String::from_utf8_lossy(&bytes[..length]);
-        assert!(text.starts_with("PRIORITY=4\nSYSLOG_IDENTIFIER="), "{text}");
-        assert!(text.ends_with("\0\0\0{\"level\":\"warn\",\"msg\":\"a\"}\n"), "{text}");
+        let writer = std::thread::spawn(move || {
+            let written = journal.write_all(text.as_bytes());
+            journal.socket.send(b"").and(written)
+        });
+        let (mut entries, mut buffer) = (Vec::new(), vec![0; 2 * MESSAGE_BYTES_MAX]);
+        while let length @ 1.. = reader.recv(&mut buffer).unwrap() {
+            let fields = std::str::from_utf8(&buffer[..length]).unwrap();
+            let field = |name| fields.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+            entries.push((field("PRIORITY=").parse().unwrap(), field("MESSAGE=").to_owned()));
+        }
+        writer.join().unwrap().unwrap();
+        entries
+    }
+
+    #[test]
+    fn each_line_has_the_priority_of_its_level_in_both_formats() {
+        let (json, console) = (r#"{"level":"warn","msg":"a"}"#, "2000-01-01T00:00:00Z error b");
+        assert_eq!(entries(format!("{json}\n{console}\n")), [(4, json.to_owned()), (3, console.to_owned())]);
+    }
+
+    #[test]
+    fn a_line_longer_than_a_datagram_is_split() {
+        let line = format!("2000-01-01T00:00:00Z error {}", "ä".repeat(500_000));
+        let entries = entries(format!("{line}\n"));
+        assert!(entries.iter().all(|(priority, _)| *priority == 3));
+        assert!(entries.into_iter().map(|(_, message)| message).collect::<String>() == line);
     }
 }
