@@ -72,7 +72,9 @@ pub async fn run(node: Arc<Node>, marker: Marker, mut memory: Memory) -> Infalli
     let mut is_mine = marker.is_there();
     loop {
         let disk = node.room().look().filter(|_| !planted(Mutant::FullDiskFatal));
-        let shortage = disk.map(|shortage| shortage.to_string()).or(memory.poll().map(|shortage| shortage.to_string()));
+        let ram = memory.poll();
+        node.room().set_tmpfs_short(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));
+        let shortage = disk.map(|shortage| shortage.to_string()).or(ram.map(|shortage| shortage.to_string()));
         node.note_spare_memory(memory.spare_bytes());
         let member_id = node.status().member_id;
         let alarm = pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() };

@@ -105,6 +105,8 @@ pub(super) struct Attempts {
     lacked_room: bool,
     /// Index of the last snapshot that this process has written.
     written: Option<u64>,
+    /// Size of the state in that snapshot.
+    written_state_bytes: Option<u64>,
     /// Index of the last snapshot that was read back before the log was purged behind it alone.
     relied_on: Option<u64>,
     /// Whether the newest one, or the log behind it, is not encrypted as it should be.
@@ -233,10 +235,17 @@ impl Node {
                 "snapshot-forced" = is_asked,
                 "triggering snapshot"
             );
+            let written_state_bytes = Some(self.state_bytes());
             match self.write_snapshot().await {
                 Ok(index) => {
                     let (purge_asked, unread) = (attempts.purge_asked, self.unread());
-                    *attempts = Attempts { written: Some(index), purge_asked, unread, ..Attempts::default() };
+                    *attempts = Attempts {
+                        written: Some(index),
+                        written_state_bytes,
+                        purge_asked,
+                        unread,
+                        ..Attempts::default()
+                    };
                 }
                 // The member ends, which is no failure.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {
@@ -297,7 +306,7 @@ impl Node {
             return true;
         }
         let (enough, behind) = (self.log_bytes_enough(), self.log.bytes_behind(last));
-        if behind >= enough / 4 && self.room.is_short() {
+        if self.room.is_short() && (behind >= enough / 4 || self.has_shrunk(attempts).await) {
             return true;
         }
         // While there still is room for one. That of a store which only grows would take the last room, and make none.
@@ -310,6 +319,16 @@ impl Node {
         // Few large batches are many bytes, so that their number alone must not hold a snapshot back.
         behind >= 2 * enough
             || applied - last >= self.options.snapshot_count && (behind >= enough || self.is_cheap(behind))
+    }
+
+    /// Returns whether compaction has freed a quarter of the state since the newest snapshot. Only a
+    /// new snapshot frees that space, and the WAL cannot grow to trigger one while writes are rejected.
+    async fn has_shrunk(&self, attempts: &Attempts) -> bool {
+        let before = match attempts.written_state_bytes {
+            Some(bytes) => bytes,
+            None => self.file_bytes().await.map_or(0, |(stored, _)| stored),
+        };
+        before.saturating_sub(self.state_bytes()) >= FREED_BYTES_MIN.max(before / FREED_ONE_IN)
     }
 
     /// Whether a snapshot costs so little that it need not wait for a long log. Not while a member is being sent one: the log

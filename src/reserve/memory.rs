@@ -77,6 +77,13 @@ pub struct Shortage {
     limit_bytes: u64,
 }
 
+impl Shortage {
+    /// Returns whether deleting files would relieve the shortage.
+    pub fn includes_tmpfs(&self) -> bool {
+        self.tmpfs_bytes > 0
+    }
+}
+
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (used, limit) = (self.used_bytes >> 20, self.limit_bytes >> 20);

@@ -79,18 +79,20 @@ pub struct Room {
     reserve: DiskReserve,
     /// As of the last look.
     is_short: AtomicBool,
+    /// See [`Room::set_tmpfs_short`].
+    is_tmpfs_short: AtomicBool,
 }
 
 impl Room {
     /// Of a member with files in these directories.
     pub fn new(disk: Arc<dyn Disk>, dirs: Vec<PathBuf>, reserve: DiskReserve) -> Self {
-        Self { disk, dirs, reserve, is_short: AtomicBool::new(false) }
+        Self { disk, dirs, reserve, is_short: AtomicBool::new(false), is_tmpfs_short: AtomicBool::new(false) }
     }
 
     /// Looks whether the reserve is touched, and where. One that was touched must be there again with a quarter of it
     /// more, lest it is touched and whole by turns.
     pub fn look(&self) -> Option<Shortage> {
-        let was_short = self.is_short();
+        let was_short = self.is_short.load(Ordering::Acquire);
         let short = self.dirs.iter().find_map(|dir| {
             let space = match self.disk.space(dir) {
                 Ok(space) => space?,
@@ -118,9 +120,15 @@ impl Room {
         self.dirs.iter().filter_map(|dir| Some(self.disk.space(dir).ok()??.total_bytes)).min()
     }
 
-    /// Whether the last look found the reserve touched.
+    /// Records whether the files are on tmpfs and memory is short. That counts as a full disk, so
+    /// that the WAL is purged and garbage is collected early.
+    pub fn set_tmpfs_short(&self, is_short: bool) {
+        self.is_tmpfs_short.store(is_short, Ordering::Release);
+    }
+
+    /// Returns whether the free space was below the reserve at the last poll.
     pub fn is_short(&self) -> bool {
-        self.is_short.load(Ordering::Acquire)
+        self.is_short.load(Ordering::Acquire) || self.is_tmpfs_short.load(Ordering::Acquire)
     }
 }
 
