@@ -142,6 +142,11 @@ impl Cipher {
         Ok(self.current_id() != before)
     }
 
+    /// Returns whether a data key other than `current` is still kept.
+    pub fn has_other_keys(&self, current: u64) -> bool {
+        self.0.keys.read().all.iter().any(|key| key.id() != current)
+    }
+
     /// Forgets all keys but the current one, durably, if that is `current` still: nothing is encrypted with them any more.
     ///
     /// # Errors

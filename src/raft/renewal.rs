@@ -98,7 +98,8 @@ impl Node {
             return wants_snapshot;
         }
         renewal.left = Some(left);
-        renewal.is_busy |= left.bytes() > 0;
+        // A resync rewrites every file before the first poll, and leaves only the old key to drop.
+        renewal.is_busy |= left.bytes() > 0 || cipher.has_other_keys(key);
         let name = if key == 0 { "none".to_owned() } else { format!("{key:016x}") };
         if left.bytes() > 0 {
             tracing::info!(

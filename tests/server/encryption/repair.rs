@@ -83,6 +83,7 @@ async fn a_resync_installs_a_snapshot_under_the_members_current_key() {
         assert!(log.contains(r#""from":"http://"#), "the state did not come from a peer: {log}");
         // The quarantined files still have the old key. They must not keep it in use.
         until("the old key is unused", async || fs::metadata(&key_list).unwrap().len() == one_key_bytes).await;
+        until("the end of the rotation is logged", async || member.log().contains("has the current key")).await;
         member.kill();
         assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());
         file.set(&[KEYS[offset]]);
