@@ -25,9 +25,12 @@ mod found;
 pub mod jwt;
 pub mod password;
 pub mod token;
+mod verified;
 
 use found::Found;
 use token::{Simple, Tokens};
+pub use verified::Until;
+use verified::Verified;
 
 /// Where clients put their token; browsers and scripts use the second.
 const TOKEN: HeaderName = HeaderName::from_static("token");
@@ -47,6 +50,8 @@ pub struct Credentials {
     token: Option<HeaderValue>,
     /// The common name in his certificate, which was verified.
     common_name: Option<Arc<str>>,
+    /// Set by [`Access::verify_once`].
+    verified: Option<Arc<(Verified, Until)>>,
 }
 
 impl Credentials {
@@ -56,6 +61,7 @@ impl Credentials {
         Self {
             token: headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION)).cloned(),
             common_name: certificate.map(|identity| identity.common_name.clone()),
+            verified: None,
         }
     }
 
@@ -141,7 +147,22 @@ impl Access {
         }
     }
 
+    /// Returns credentials that outlast their token, for one long-running call. Invalid credentials
+    /// are returned unchanged, so the call's first permission check rejects them.
+    pub async fn verify_once(&self, who: Credentials, until: Until) -> Credentials {
+        // `anybody` waits for a read barrier if this member has not applied the login yet.
+        if who.token.is_none() || !self.is_enabled() || self.anybody(&who).await.is_err() {
+            return who;
+        }
+        let auth = self.node.store().auth().load();
+        let verified = self.find(&who, &auth).ok().flatten().and_then(|found| Verified::new(&found, &auth));
+        Credentials { verified: verified.map(|verified| Arc::new((verified, until))), ..who }
+    }
+
     fn find(&self, who: &Credentials, auth: &Auth) -> Result<Option<Found>, Error> {
+        if let Some(found) = who.verified.as_deref().and_then(|(verified, until)| verified.find(auth, *until)) {
+            return Ok(Some(found));
+        }
         if let Some(token) = who.token() {
             return self.tokens.find(token?, auth, self.node.store()).map(Some).ok_or(Error::InvalidToken);
         }
@@ -220,11 +241,6 @@ impl Access {
         }
     }
 
-    /// Whether the common name in a client's certificate says who he is.
-    pub fn trusts_certificates(&self) -> bool {
-        self.trusts_certificates && self.is_enabled()
-    }
-
     /// Has a command done for a client, as far as he may.
     ///
     /// # Errors
@@ -280,24 +296,24 @@ pub struct Watching {
     access: Arc<Access>,
     who: Credentials,
     /// Who he is, by a login that he has shown on this stream. Locked for a moment.
-    login: Mutex<Option<(Arc<str>, u64)>>,
+    login: Mutex<Option<Verified>>,
 }
 
 impl Watching {
-    fn check(&self, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
+    fn check(&self, key: &[u8], range_end: &[u8], until: Until) -> Result<(), Error> {
         let auth = self.access.node.store().auth().load();
         if !auth.is_enabled() {
             return Ok(());
         }
         let mut login = self.login.lock();
-        let known = login.as_ref().filter(|(user, revision)| auth.holds(user, *revision));
-        let caller = match known {
-            Some((user, _)) => Caller::user(user.clone(), auth.revision()),
-            None => self.access.find(&self.who, &auth)?.and_then(|Found { user, revision, login: shown }| {
-                *login = shown.filter(|_| revision >= auth.revision()).map(|shown| (user.clone(), shown));
-                Caller::user(user, revision)
-            }),
+        let found = match login.as_ref().and_then(|login| login.find(&auth, until)) {
+            Some(found) => Some(found),
+            None => self.access.find(&self.who, &auth)?,
         };
+        if let Some(verified) = found.as_ref().and_then(|found| Verified::new(found, &auth)) {
+            *login = Some(verified);
+        }
+        let caller = found.and_then(|Found { user, revision, .. }| Caller::user(user, revision));
         let checked = auth.check(caller.as_ref(), auth::Access::Read, key, range_end);
         Ok(checked.map_err(|error| self.access.refusal(&self.who, error.into()))?)
     }
@@ -309,8 +325,15 @@ impl watch::Guard for Watching {
     }
 
     fn refusal(&self, key: &[u8], range_end: &[u8]) -> Option<String> {
-        let error = self.check(key, range_end).err()?;
-        // As Go prints the status of a call.
-        Some(format!("rpc error: code = {:?} desc = {}", error.code(), error.text()))
+        self.check(key, range_end, Until::PasswordChange).err().as_ref().map(cancel_reason)
     }
+
+    fn revocation(&self, key: &[u8], range_end: &[u8]) -> Option<String> {
+        self.check(key, range_end, Until::UserDeletion).err().as_ref().map(cancel_reason)
+    }
+}
+
+/// Formats an error as Go prints a gRPC status.
+fn cancel_reason(error: &Error) -> String {
+    format!("rpc error: code = {:?} desc = {}", error.code(), error.text())
 }

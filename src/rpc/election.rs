@@ -7,6 +7,7 @@ use tokio_stream::Stream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
+use super::access::Until;
 use super::session::{self, Caller, Events, Sessions};
 use super::{Error, SessionError};
 use crate::proto::etcdserverpb::{self, DeleteRangeRequest, WatchCreateRequest};
@@ -157,7 +158,7 @@ impl pb::election_server::Election for Election {
 
     async fn campaign(&self, request: Request<pb::CampaignRequest>) -> Result<Response<pb::CampaignResponse>, Status> {
         let caller = request.extensions().get().cloned();
-        let election = Self::new(self.sessions.by(&request));
+        let election = Self::new(self.sessions.by(&request).lasting(Until::PasswordChange).await);
         Ok(Response::new(Self::campaign(&election, request.into_inner(), caller).await?))
     }
 
@@ -175,7 +176,7 @@ impl pb::election_server::Election for Election {
     }
 
     async fn observe(&self, request: Request<pb::LeaderRequest>) -> Result<Response<Leaders>, Status> {
-        let election = Self::new(self.sessions.by(&request));
+        let election = Self::new(self.sessions.by(&request).lasting(Until::UserDeletion).await);
         let name = request.into_inner().name;
         let observer = Observer { election, name, observing: Observing::Leader };
         let leaders = futures_util::stream::unfold(Some(observer), |observer| async {

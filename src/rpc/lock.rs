@@ -3,6 +3,7 @@
 use tonic::{Request, Response, Status};
 
 use super::SessionError;
+use super::access::Until;
 use super::session::{Caller, Sessions};
 use crate::proto::v3lockpb as pb;
 
@@ -39,7 +40,7 @@ impl Lock {
 impl pb::lock_server::Lock for Lock {
     async fn lock(&self, request: Request<pb::LockRequest>) -> Result<Response<pb::LockResponse>, Status> {
         let caller = request.extensions().get().cloned();
-        let lock = Self::new(self.sessions.by(&request));
+        let lock = Self::new(self.sessions.by(&request).lasting(Until::PasswordChange).await);
         Ok(Response::new(Self::lock(&lock, request.into_inner(), caller).await?))
     }
 

@@ -15,14 +15,14 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use super::access::Credentials;
+use super::access::{Credentials, Until};
 use super::kv::Kv;
 use super::lease::Lease;
 use super::{Error, SessionError};
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::{Record, etcdserverpb as pb, mvccpb};
 use crate::raft;
-use crate::state::Command;
+use crate::state::{Command, Store, auth};
 use crate::watch::{Hub, StreamOptions, WatchStream};
 use pb::compare::{CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
@@ -112,6 +112,11 @@ impl Sessions {
     #[must_use]
     pub fn by<T>(&self, request: &tonic::Request<T>) -> Self {
         Self { who: Credentials::from(request), ..self.clone() }
+    }
+
+    /// Lets a call that waits or streams outlast the client's token.
+    pub async fn lasting(self, until: Until) -> Self {
+        Self { who: self.kv.access().verify_once(self.who, until).await, ..self }
     }
 
     /// Renews the leases made here while their clients are connected and hold something by them.
@@ -226,13 +231,18 @@ impl Sessions {
         }
     }
 
-    /// What is in a session's place now.
+    /// Reads a waiter's key when its turn has come. Fails if the waiter may no longer write the key.
     pub async fn look(&self, place: &Place) -> Result<pb::RangeResponse, SessionError> {
         // Another call of the session may have left and come back meanwhile, behind others.
         let (min_create_revision, max_create_revision) = (place.created, place.created);
         let key = place.key.clone();
         let own = pb::RangeRequest { key, min_create_revision, max_create_revision, ..Default::default() };
-        Ok(self.kv.range(&self.who, &own).await?)
+        let response = self.kv.range(&self.who, &own).await?;
+        let may_write = |store: &Store, caller: Option<&auth::Caller>| {
+            Ok(store.auth().load().check(caller, auth::Access::Write, &place.key, &[])?)
+        };
+        self.kv.access().admit(&self.who, may_write).await?;
+        Ok(response)
     }
 
     /// The oldest place under a name.

@@ -156,6 +156,9 @@ pub struct User {
     roles: Vec<String>,
     /// The revision that made him or changed his password: logins before it are void.
     since: u64,
+    /// The earliest revision at which this account is known to have existed. Not persisted, so it
+    /// differs between members, and applying a command must never depend on it.
+    known_since: u64,
     is_root: bool,
     /// What all his roles permit together.
     reads: Ranges,
@@ -227,7 +230,7 @@ impl Auth {
         }
         for UserMeta { user, since } in meta.users {
             let Some(authpb::User { name, password, roles, options }) = user else { continue };
-            auth.keep(text(&name), User { password, options, roles, since, ..User::default() });
+            auth.keep(text(&name), User { password, options, roles, since, known_since: since, ..User::default() });
         }
         auth
     }
@@ -298,6 +301,23 @@ impl Auth {
     /// Whether a login still holds: the user is there, with the password that he had then.
     pub fn holds(&self, user: &str, revision: u64) -> bool {
         revision >= self.logins_since && self.user(user).is_some_and(|user| revision >= user.since)
+    }
+
+    /// Like [`Auth::holds`], but ignores password changes. A user that was deleted and added again
+    /// is a different account.
+    pub fn is_same_account(&self, user: &str, revision: u64) -> bool {
+        revision >= self.logins_since && self.user(user).is_some_and(|user| revision >= user.known_since)
+    }
+
+    /// Returns a snapshot's users with the account ages of the state that the snapshot replaces.
+    pub(super) fn with_account_ages(&self, replaced: &Self) -> Self {
+        let mut merged = self.clone();
+        for (name, user) in &self.users {
+            if let Some(old) = replaced.user(name).filter(|old| old.since == user.since) {
+                merged.keep(name.clone(), User { known_since: old.known_since, ..user.copy() });
+            }
+        }
+        merged
     }
 
     /// Whether a caller may do this with every key of a range.
@@ -373,8 +393,15 @@ impl Auth {
 impl User {
     /// The same user, whose permissions are still to be worked out.
     fn copy(&self) -> Self {
-        let Self { password, options, roles, since, .. } = self;
-        Self { password: password.clone(), options: *options, roles: roles.clone(), since: *since, ..Self::default() }
+        let Self { password, options, roles, since, known_since, .. } = self;
+        Self {
+            password: password.clone(),
+            options: *options,
+            roles: roles.clone(),
+            since: *since,
+            known_since: *known_since,
+            ..Self::default()
+        }
     }
 }
 
@@ -452,5 +479,27 @@ impl Current {
     /// The logins since the last call, oldest first.
     pub fn take_logins(&self) -> VecDeque<Login> {
         std::mem::take(&mut *self.logins.lock())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::etcdserverpb as pb;
+
+    #[test]
+    fn an_account_survives_a_password_change_and_a_snapshot_but_not_deletion() {
+        let add = Change::UserAdd(pb::AuthUserAddRequest { name: "u".into(), ..Default::default() });
+        let delete = Change::UserDelete(pb::AuthUserDeleteRequest { name: "u".into() });
+        let password = pb::AuthUserChangePasswordRequest { name: "u".into(), ..Default::default() };
+        let apply = |auth: &Auth, change: &Change| auth.after(change).unwrap().unwrap();
+        let added = apply(&Auth::default(), &add);
+        let login = added.revision();
+        let changed = apply(&added, &Change::UserChangePassword(password));
+        assert!(changed.is_same_account("u", login) && !changed.holds("u", login));
+        assert!(Auth::new(changed.meta()).with_account_ages(&changed).is_same_account("u", login));
+        let recreated = apply(&apply(&changed, &delete), &add);
+        assert!(!recreated.is_same_account("u", login));
+        assert!(!Auth::new(recreated.meta()).with_account_ages(&changed).is_same_account("u", login));
     }
 }

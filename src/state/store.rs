@@ -134,7 +134,7 @@ impl Store {
         other_data.replacements = data.replacements + 1;
         let auth = Current::new(Auth::clone(&self.auth.load()));
         // Before anybody sees what the new users may not.
-        self.auth.store(other_auth);
+        self.auth.store(other_auth.with_account_ages(&self.auth.load()).into());
         Self {
             writer: Mutex::new(std::mem::replace(&mut *pass, other_pass)),
             leases: RwLock::new(std::mem::replace(&mut *leases, other_leases)),

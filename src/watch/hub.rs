@@ -44,6 +44,9 @@ pub trait Guard: Send + Sync {
 
     /// Why the client may not watch a range, written as in a request, in words for him; `None` if he may.
     fn refusal(&self, key: &[u8], range_end: &[u8]) -> Option<String>;
+
+    /// Returns the reason to cancel an existing watch on a range, or `None` if it may continue.
+    fn revocation(&self, key: &[u8], range_end: &[u8]) -> Option<String>;
 }
 
 /// All watches of a member. Shared as `Arc<Hub>`; every method may be called from any thread.

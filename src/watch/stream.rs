@@ -388,7 +388,7 @@ impl ServerSide {
         *seen = changes.load(Ordering::Acquire);
         let refused = self.set.subscriptions.iter().filter_map(|(_, subscription)| {
             let (key, range_end) = subscription.group.range.to_request();
-            let reason = guard.refusal(key, range_end)?;
+            let reason = guard.revocation(key, range_end)?;
             Some(subscription.watchers.iter().map(|watcher| (watcher.id, reason.clone())).collect::<Vec<_>>())
         });
         let refused: Vec<_> = refused.flatten().collect();

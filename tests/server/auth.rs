@@ -1,5 +1,7 @@
 //! The Auth service over gRPC, and what every other service refuses to whom.
 
+mod long_calls;
+
 use kelson::Config;
 use kelson::config::{AuthToken, JwtOptions};
 use kelson::proto::v3lockpb::LockRequest;

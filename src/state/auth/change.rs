@@ -133,7 +133,8 @@ impl Auth {
         }
         let options = request.options.unwrap_or_default();
         let password = if options.no_password { Bytes::new() } else { hash(&request.hashed_password)? };
-        let user = User { password, options: Some(options), since: self.revision, ..User::default() };
+        let since = self.revision;
+        let user = User { password, options: Some(options), since, known_since: since, ..User::default() };
         self.keep((*request.name).into(), user);
         Ok(true)
     }
