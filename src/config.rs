@@ -197,7 +197,7 @@ pub struct Config {
     pub watch_progress_notify_interval: Duration,
     /// Serve the JSON gateway.
     pub enable_grpc_gateway: bool,
-    /// Origins that get CORS headers; empty or `*` is all.
+    /// Web origins that may use the HTTP API and WebSockets; empty or `*` is all.
     pub cors: Vec<String>,
     /// Host names that plain HTTP requests may name; empty or `*` is all.
     pub host_whitelist: Vec<String>,

@@ -42,6 +42,8 @@ pub mod config;
 pub mod corrupt;
 #[doc(hidden)]
 pub mod dns;
+#[doc(hidden)]
+pub mod escape;
 #[cfg_attr(not(feature = "full"), path = "gateway/absent.rs")]
 mod gateway;
 #[doc(hidden)]

@@ -266,13 +266,17 @@ impl Metrics {
 
     /// Everything in Prometheus' text format.
     pub fn render(&self) -> String {
+        self.render_with(true)
+    }
+
+    fn render_with(&self, has_key_names: bool) -> String {
         let _one_at_a_time = self.rendering.lock();
         self.refresh();
-        if let Some(refresh) = self.refresh_prefixes.get() {
+        if let Some(refresh) = self.refresh_prefixes.get().filter(|_| has_key_names) {
             refresh(self);
         }
         self.memory.refresh();
-        self.text().expect("a registry's families are complete, and memory takes all that is written")
+        self.text(has_key_names).expect("a registry's families are complete, and memory takes all that is written")
     }
 
     /// Fills in what mirrors other state, but for what takes long. Only for who holds `rendering`.
@@ -284,8 +288,9 @@ impl Metrics {
     }
 
     /// All families by name, as Go's library has them.
-    fn text(&self) -> Result<String, Box<dyn std::error::Error>> {
-        let families = self.registry.gather();
+    fn text(&self, has_key_names: bool) -> Result<String, Box<dyn std::error::Error>> {
+        let mut families = self.registry.gather();
+        families.retain(|family| has_key_names || !family.name().starts_with(Prefixes::FAMILY));
         let (before, behind) = families.split_at(families.partition_point(|family| family.name() < "grpc_server"));
         let mut page = String::with_capacity(PAGE_BYTES);
         TextEncoder::new().encode_utf8(before, &mut page)?;

@@ -23,7 +23,7 @@ const ORDER: [&[&str]; 17] = [
     &["client", "clock", "blocking", "dns"],
     &["config"],
     &["proto", "shares"],
-    &["mutants", "paging"],
+    &["escape", "mutants", "paging"],
 ];
 
 /// What would make two members that apply the same log differ, or make applying wait.

@@ -415,7 +415,7 @@ const SECURITY: &[Flag] = &[
         "cors",
         "*",
         Kind::Custom(Draft::set_cors),
-        "Origins whose pages may read HTTP answers; empty or * is all.",
+        "Web origins that may use the HTTP API and WebSockets; empty or * is all.",
     ),
     Flag::new(
         "host-whitelist",

@@ -29,6 +29,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::{Log, LogFormat, LogLevel, LogOutput};
+use crate::escape;
 use journal::Journal;
 pub use recent::Recent;
 #[cfg(test)]
@@ -51,6 +52,8 @@ const TERMINAL_FIELDS_MAX: usize = 16;
 const TERMINAL_FIELDS: [&str; 4] = ["name", "data-dir", "listen-peer-urls", "listen-client-urls"];
 /// Ids are random numbers of 64 bits: hardly any has fewer digits, and no other number has as many.
 const ID_DIGITS_MIN: usize = 17;
+/// Longer messages and field values are truncated, because clients choose some of them.
+const TEXT_BYTES_MAX: usize = 8 << 10;
 
 /// Why logging could not be set up.
 #[derive(Debug, thiserror::Error)]
@@ -184,14 +187,14 @@ impl Lines {
     fn write(&self, writer: &mut Writer<'_>, line: &Line) -> fmt::Result {
         let Line { time, level, caller, fields } = line;
         match self.format {
-            LogFormat::Json => writeln!(writer, "{}", json_line(name(level), time, caller, fields)),
+            LogFormat::Json => writeln!(writer, "{}", escape::json(&json_line(name(level), time, caller, fields))),
             LogFormat::Console => {
                 let level = if self.colored { colored_name(level) } else { name(level).into() };
-                write!(writer, "{time} {level:<5} {}", fields.message)?;
+                write!(writer, "{time} {level:<5} {}", escape::text(&fields.message))?;
                 let is_cut = self.colored && fields.others.len() > TERMINAL_FIELDS_MAX;
                 for (field, value) in &fields.others {
                     if !is_cut || TERMINAL_FIELDS.contains(&field.as_str()) {
-                        write!(writer, " {field}={value}")?;
+                        write!(writer, " {field}={}", escape::json(&value.to_string()))?;
                     }
                 }
                 writeln!(writer, "{}", if is_cut { " …" } else { "" })
@@ -271,6 +274,7 @@ struct Fields {
 impl Fields {
     fn push(&mut self, field: &Field, value: impl Into<Value>) {
         let mut value = value.into();
+        truncate_strings(&mut value);
         if let Value::String(text) = &mut value
             && let Cow::Owned(hex) = with_hex_ids(text)
         {
@@ -284,14 +288,24 @@ impl Fields {
     }
 }
 
+fn truncate_strings(value: &mut Value) {
+    match value {
+        Value::String(text) => escape::truncate(text, TEXT_BYTES_MAX),
+        Value::Array(items) => items.iter_mut().for_each(truncate_strings),
+        Value::Object(fields) => fields.values_mut().for_each(truncate_strings),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
 impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         self.push(field, format!("{value:?}"));
     }
     fn record_str(&mut self, field: &Field, value: &str) {
         if field.name() == LIST
-            && let Ok(fields) = serde_json::from_str::<Vec<(String, Value)>>(value)
+            && let Ok(mut fields) = serde_json::from_str::<Vec<(String, Value)>>(value)
         {
+            fields.iter_mut().for_each(|(_, value)| truncate_strings(value));
             return self.others.extend(fields);
         }
         self.push(field, value);
@@ -365,6 +379,17 @@ mod tests {
     fn a_line_for_people_is_short() {
         let line = written(LogFormat::Console, LogLevel::Info, || tracing::info!(port = 2379, "ready"));
         assert_eq!(line.split_once(' ').unwrap().1, "info  ready port=2379\n");
+    }
+
+    #[test]
+    fn user_text_is_escaped_and_truncated_in_both_formats() {
+        let name = format!("\x1b[2J\n\x7f\u{9b}{}", "é".repeat(10 * TEXT_BYTES_MAX));
+        for format in [LogFormat::Json, LogFormat::Console] {
+            let fields = list(&[("roles", vec![name.clone()].into())]);
+            let line = written(format, LogLevel::Info, || tracing::info!(name, fields, "added {name}"));
+            assert!(!line.trim_end().contains(char::is_control));
+            assert!(line.len() < 4 * TEXT_BYTES_MAX && line.matches("[2J").count() == 3);
+        }
     }
 
     #[test]

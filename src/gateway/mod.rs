@@ -147,6 +147,9 @@ impl Gateway {
 }
 
 /// The gRPC call that a request stands for, without its message.
+///
+/// The client certificate is not passed on, so only a token identifies a user. A browser would
+/// present the certificate on behalf of any web page.
 fn call(method: &Method, head: &Parts) -> Request<()> {
     let mut call = Request::new(());
     *call.method_mut() = Verb::POST;

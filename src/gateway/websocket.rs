@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use base64::engine::general_purpose::{GeneralPurpose, PAD};
+use base64::{Engine, alphabet};
 use bytes::Bytes;
 use futures_util::{SinkExt, Stream, StreamExt};
 use http::request::Parts;
@@ -42,6 +44,11 @@ const PART_BYTES: usize = 64 << 10;
 /// How long a call may take to read what the client has said.
 const PATIENCE: Duration = Duration::from_secs(60);
 const BEARER: &str = "Bearer";
+const VERSION: &str = "13";
+/// The decoded length of `Sec-WebSocket-Key`.
+const NONCE_BYTES: usize = 16;
+/// Ignores trailing bits, as Go's decoder does.
+const BASE64: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// What goes on with a connection when HTTP has left it. In the extensions of requests; whoever serves the connection runs
 /// it in HTTP's place. Clones are the same connection's.
@@ -60,21 +67,36 @@ impl Afterwards {
 
 /// Whether a request asks for a WebSocket.
 pub fn is_asked(head: &Parts) -> bool {
-    let has = |name: HeaderName, word: &str| {
-        let mut words =
-            head.headers.get_all(name).iter().filter_map(|value| value.to_str().ok()).flat_map(|text| text.split(','));
-        words.any(|found| found.trim().eq_ignore_ascii_case(word))
-    };
-    has(header::CONNECTION, "upgrade") && has(header::UPGRADE, "websocket")
+    has_token(head, header::CONNECTION, "upgrade") && has_token(head, header::UPGRADE, "websocket")
 }
 
-/// Accepts the WebSocket; the call is made when HTTP has left the connection.
+/// Looks for a token in a comma-separated header.
+fn has_token(head: &Parts, name: HeaderName, token: &str) -> bool {
+    let values = head.headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|text| text.split(',')).any(|found| found.trim().eq_ignore_ascii_case(token))
+}
+
+/// Rejects a handshake with etcd's response, which names the supported version.
+fn reject(status: StatusCode, text: &'static str) -> Response<Body> {
+    let mut response = super::plain(status, text);
+    response.headers_mut().insert(header::SEC_WEBSOCKET_VERSION, HeaderValue::from_static(VERSION));
+    response
+}
+
+/// Validates the handshake (RFC 6455, section 4.2.1) and accepts it. The call starts after the upgrade.
 pub fn accept(gateway: Arc<Gateway>, mut head: Parts) -> Response<Body> {
-    let key = head.headers.get(header::SEC_WEBSOCKET_KEY).map(|key| derive_accept_key(key.as_bytes()));
+    if head.method != Verb::GET {
+        return reject(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+    }
+    if !has_token(&head, header::SEC_WEBSOCKET_VERSION, VERSION) {
+        return reject(StatusCode::BAD_REQUEST, "Bad Request\n");
+    }
+    let is_nonce = |key: &&HeaderValue| BASE64.decode(key).is_ok_and(|nonce| nonce.len() == NONCE_BYTES);
+    let key = head.headers.get(header::SEC_WEBSOCKET_KEY).filter(is_nonce).map(|key| derive_accept_key(key.as_bytes()));
     let accepted = key.and_then(|key| HeaderValue::try_from(key).ok());
     let (upgrade, afterwards) = (head.extensions.remove::<OnUpgrade>(), head.extensions.remove::<Afterwards>());
     let (Some(accepted), Some(upgrade), Some(afterwards)) = (accepted, upgrade, afterwards) else {
-        return super::plain(StatusCode::BAD_REQUEST, "Bad Request\n");
+        return reject(StatusCode::BAD_REQUEST, "Bad Request\n");
     };
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;

@@ -7,6 +7,7 @@
 
 mod access;
 mod health;
+pub mod key_names;
 mod page;
 pub mod path;
 mod peer;
@@ -140,7 +141,7 @@ impl Pages {
     /// Also for the JSON gateway.
     pub fn first_answer(&self, request: &http::request::Parts) -> Option<Response<Full<Bytes>>> {
         let mut response = match &self.port {
-            Port::Clients(access) => match access.refusal(request) {
+            Port::Clients(access) => match access.refusal(request, &*self.probe) {
                 Some(refusal) => return Some(refusal),
                 None if request.method == Method::OPTIONS => page::empty(),
                 None => page::moved(path::location(&request.uri)?),
@@ -154,7 +155,7 @@ impl Pages {
     /// The headers that let pages of allowed origins read an answer.
     pub fn cors(&self, request: &http::request::Parts) -> HeaderMap {
         match &self.port {
-            Port::Clients(access) => access.cors(request),
+            Port::Clients(access) => access.cors(request, &*self.probe),
             Port::Metrics | Port::Peers => HeaderMap::new(),
         }
     }
@@ -163,7 +164,7 @@ impl Pages {
         let path = request.uri.path();
         let is_get = request.method == Method::GET;
         match path {
-            "/metrics" => self.scrape(page::takes_gzip(request)).await,
+            "/metrics" => self.scrape(request).await,
             "/health" if is_get => health::health(self, &page::Query::of(request)).await,
             "/health" => page::only_get(),
             _ if ui::has(path) => match self.ui.as_ref().zip(self.metrics.history.as_ref()) {
@@ -194,10 +195,16 @@ impl Pages {
         }
     }
 
-    async fn scrape(&self, is_compressed: bool) -> page::Page {
+    async fn scrape(&self, request: &http::request::Parts) -> page::Page {
+        let is_compressed = page::takes_gzip(request);
+        let has_key_names = request.extensions.get::<key_names::Visible>().is_some();
         let scrapes = &self.metrics.scrapes;
         let in_flight = InFlight::begin(&scrapes.in_flight);
-        let body = if is_compressed { self.metrics.compressed_page().await } else { self.metrics.page().await };
+        let body = if is_compressed {
+            self.metrics.compressed_page(has_key_names).await
+        } else {
+            self.metrics.page(has_key_names).await
+        };
         drop(in_flight);
         scrapes.successes.inc();
         page::metrics(body, is_compressed)

@@ -41,6 +41,7 @@ Usage:
   --ui            Three of them unless told otherwise, and writes without a pause. The page whose address is printed shows
                   what becomes of these while members are killed, paused or cut off.
   --data-dir DIR  Members keep their data there.
+  --cors LIST     Web origins that may send requests, or * for all. Default: only the status page.
 
 The other flags are those of a member, as kelson server --help has them.
 ";
@@ -90,7 +91,7 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
                 () = orphaned => "the parent ended",
             }
         };
-        serve(config, size, is_shown, asked).await
+        serve(config, size, is_shown, given.contains("cors"), asked).await
     })
 }
 
@@ -109,12 +110,17 @@ async fn serve(
     mut config: Config,
     size: usize,
     is_shown: bool,
+    has_cors_flag: bool,
     asked: impl Future<Output = &'static str>,
 ) -> Result<(), String> {
     tokio::pin!(asked);
     let listening = Control::listen().await.and_then(|control| Ok((control.url()?, control)));
     let (url, control) = listening.map_err(|error| format!("no port for faults: {error}"))?;
     config.control_url = Some(url.clone());
+    if !has_cors_flag {
+        // With the server's default, any site open in the developer's browser could read and write keys.
+        config.cors = vec![url.clone()];
+    }
     let data_dir = config.data_dir.clone();
     let builder = Cluster::builder().config(|template| *template = config);
     let builder = match data_dir {

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use kelson::config::number::byte_size;
+use kelson::escape;
 use kelson::inspect::{Inspection, inspect, usage};
 
 use crate::flags::{self, Flag, Given};
@@ -91,7 +92,8 @@ fn describe(out: &mut String, found: &Inspection, prefix: &[u8], depth: usize) -
     writeln!(out, "members    {}", members.len())?;
     for member in members {
         let role = if member.is_learner { ", learner" } else { "" };
-        writeln!(out, "  {:x}  {}  {}{role}", member.id, member.name, member.peer_ur_ls.join(","))?;
+        let urls: Vec<_> = member.peer_ur_ls.iter().map(escape::name).collect();
+        writeln!(out, "  {:x}  {}  {}{role}", member.id, escape::name(&member.name), urls.join(","))?;
     }
     let leases = store.leases();
     writeln!(out, "leases     {}", leases.len())?;
@@ -100,7 +102,7 @@ fn describe(out: &mut String, found: &Inspection, prefix: &[u8], depth: usize) -
     list(
         out,
         usage(&store.view(), prefix, depth).into_iter().map(|usage| {
-            format!("{:>10}  {:>8}  {}*", usage.keys, byte_size(usage.bytes), usage.prefix.escape_ascii())
+            format!("{:>10}  {:>8}  {}*", usage.keys, byte_size(usage.bytes), escape::name(&usage.prefix))
         }),
     )
 }

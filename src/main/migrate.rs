@@ -599,7 +599,7 @@ impl Migration<'_> {
             let there = self.answered(client.range(session.ask(range.clone())).await)?;
             let here = view.range(&range).map_err(|error| Break::Fatal(error.to_string()))?;
             if (&there.kvs, there.more) != (&here.kvs, here.more) {
-                let from = range.key.escape_ascii();
+                let from = kelson::escape::name(&range.key);
                 return Err(Break::Fatal(format!(
                     "at revision {revision} the keys from {from} on differ: begin anew with an empty --data-dir"
                 )));

@@ -14,9 +14,10 @@ use crate::clock::Clock;
 /// Renderings, one at a time.
 pub struct Renderer {
     thread: Pool,
-    renderings: Together<Bytes>,
+    /// Without and with key names.
+    renderings: [Together<Bytes>; 2],
     /// The same for those who take them compressed, as Prometheus does.
-    compressed: Together<Bytes>,
+    compressed: [Together<Bytes>; 2],
     /// What memory is used for.
     memory: Together<Bytes>,
 }
@@ -26,8 +27,8 @@ impl Default for Renderer {
         // One is under way and one waits, and perhaps some that nobody waits for any more.
         Self {
             thread: Pool::new(1, 16),
-            renderings: Together::default(),
-            compressed: Together::default(),
+            renderings: Default::default(),
+            compressed: Default::default(),
             memory: Together::default(),
         }
     }
@@ -35,14 +36,16 @@ impl Default for Renderer {
 
 impl Metrics {
     /// Everything in Prometheus' text format, as it is after this was called; nothing when the member stops.
-    pub fn page(self: &Arc<Self>) -> impl Future<Output = Bytes> + Send + use<> {
-        self.rendered(&self.page.renderings, |metrics| metrics.render().into())
+    pub fn page(self: &Arc<Self>, has_key_names: bool) -> impl Future<Output = Bytes> + Send + use<> {
+        self.rendered(&self.page.renderings[usize::from(has_key_names)], move |metrics| {
+            metrics.render_with(has_key_names).into()
+        })
     }
 
     /// As [`Metrics::page`], compressed by gzip.
-    pub fn compressed_page(self: &Arc<Self>) -> impl Future<Output = Bytes> + Send + use<> {
-        self.rendered(&self.page.compressed, |metrics| {
-            compress(metrics.render().as_bytes()).expect("memory takes all that is written")
+    pub fn compressed_page(self: &Arc<Self>, has_key_names: bool) -> impl Future<Output = Bytes> + Send + use<> {
+        self.rendered(&self.page.compressed[usize::from(has_key_names)], move |metrics| {
+            compress(metrics.render_with(has_key_names).as_bytes()).expect("memory takes all that is written")
         })
     }
 
@@ -66,11 +69,11 @@ impl Metrics {
         }
     }
 
-    fn rendered(
+    fn rendered<F: FnOnce(&Self) -> Bytes + Send + 'static>(
         self: &Arc<Self>,
         renderings: &Together<Bytes>,
-        make: fn(&Self) -> Bytes,
-    ) -> impl Future<Output = Bytes> + Send + use<> {
+        make: F,
+    ) -> impl Future<Output = Bytes> + Send + use<F> {
         let (metrics, thread) = (self.clone(), self.page.thread.clone());
         renderings.join(|begin| async move {
             let render = move || {
@@ -97,19 +100,19 @@ mod tests {
     #[tokio::test]
     async fn who_asks_at_the_same_time_gets_the_same_page() {
         let metrics = Arc::new(Metrics::new(&Config::for_test()));
-        let (first, second) = (metrics.page(), metrics.page());
+        let (first, second) = (metrics.page(true), metrics.page(true));
         let (first, second) = (first.await, second.await);
         assert!(!first.is_empty());
         assert_eq!(first.as_ptr(), second.as_ptr(), "one copy in memory");
         metrics.mvcc.put.inc();
-        assert!(metrics.page().await != first, "a later page shows what happened since");
+        assert!(metrics.page(true).await != first, "a later page shows what happened since");
     }
 
     #[tokio::test]
     async fn who_asks_for_memory_keeps_nobody_from_the_metrics() {
         let metrics = Arc::new(Metrics::new(&Config::for_test()));
         let many: Vec<_> = (0..100).map(|_| tokio::spawn(metrics.memory())).collect();
-        assert!(!metrics.page().await.is_empty());
+        assert!(!metrics.page(true).await.is_empty());
         for one in many {
             assert!(!one.await.unwrap().is_empty());
         }

@@ -4,6 +4,7 @@
 use prometheus::{IntCounterVec, IntGaugeVec};
 
 use super::Maker;
+use crate::escape;
 
 const LABEL: &[&str] = &["prefix"];
 
@@ -16,6 +17,9 @@ pub struct Prefixes {
 }
 
 impl Prefixes {
+    /// The common beginning of the metric names. No other metric has key names in its labels.
+    pub const FAMILY: &str = "kelson_prefix_";
+
     pub(super) fn new(maker: &Maker) -> Self {
         Self {
             keys: maker.gauges("kelson_prefix_keys", "Keys by prefix, of the prefixes with the most bytes.", LABEL),
@@ -26,12 +30,12 @@ impl Prefixes {
     }
 
     /// Replaces all series. The numbers are keys, bytes, writes and watchers.
-    pub fn set(&self, prefixes: impl IntoIterator<Item = (impl AsRef<str>, [u64; 4])>) {
+    pub fn set(&self, prefixes: impl IntoIterator<Item = (impl AsRef<[u8]>, [u64; 4])>) {
         let gauges = [&self.keys, &self.bytes, &self.watchers];
         gauges.into_iter().for_each(|family| family.reset());
         self.writes.reset();
         for (name, [keys, bytes, writes, watchers]) in prefixes {
-            let label = &[name.as_ref()];
+            let label = &[escape::name(name)];
             for (family, number) in gauges.into_iter().zip([keys, bytes, watchers]) {
                 family.with_label_values(label).add(i64::try_from(number).unwrap_or(i64::MAX));
             }

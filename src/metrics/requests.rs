@@ -188,7 +188,8 @@ impl ClientRequests {
         if let Some(known) = known.iter().find(|known| *known.name == *name) {
             return known.count(streams);
         }
-        let [unary, stream] = ["unary", "stream"].map(|kind| self.family.with_label_values(&[kind, name]));
+        let [unary, stream] =
+            ["unary", "stream"].map(|kind| self.family.with_label_values(&[kind, &crate::escape::name(name)]));
         let version = Version { name: name.into(), unary, stream };
         version.count(streams);
         known.push(version);

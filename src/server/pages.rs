@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ::http::{Request, StatusCode};
+use ::http::Request;
 use bytes::{Bytes, BytesMut};
 use http_body::Body as _;
 use http_body_util::BodyExt;
@@ -16,14 +16,15 @@ use super::dispatch::{Answer, PageHandler};
 use super::private::PrivatePages;
 use crate::backup;
 use crate::blocking::Pool;
-use crate::gateway::{self, Gateway};
-use crate::http::{self, Check, Hashing, Probe, RaftStatus};
+use crate::config::{Config, Url};
+use crate::gateway::Gateway;
+use crate::http::{self, Check, Hashing, Probe, RaftStatus, key_names};
 use crate::metrics::{Metrics, SAMPLE_INTERVAL};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::Node;
 use crate::raft::meter::Meter;
 use crate::state::HashKv;
-use crate::tls::ClientIdentity;
+use crate::tls::Encrypted;
 use crate::watch::Hub;
 
 /// How much of a body is read that a page may not want, and for how long.
@@ -64,9 +65,31 @@ async fn beginning(mut body: Incoming) -> Bytes {
     read.freeze()
 }
 
-/// Through the gateway a certificate's name is nobody, as with etcd; who comes with one might think otherwise.
-const NAME_IGNORED: &str =
-    "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
+/// The pages of one listener. Marks the requests whose responses may contain key names.
+pub struct ListenerPages {
+    pages: Arc<dyn PageHandler>,
+    /// For plaintext and for TLS connections, because one port can serve both.
+    has_key_names: [bool; 2],
+}
+
+impl ListenerPages {
+    /// Wraps `pages` for the listener with these URLs.
+    pub fn wrap(pages: Arc<dyn PageHandler>, urls: &[&Url], config: &Config) -> Arc<dyn PageHandler> {
+        let has_key_names = [false, true]
+            .map(|is_tls| urls.iter().any(|url| url.is_tls() == is_tls && key_names::are_visible_at(url, config)));
+        Arc::new(Self { pages, has_key_names })
+    }
+}
+
+impl PageHandler for ListenerPages {
+    fn call(&self, mut request: Request<Incoming>) -> Answer {
+        let is_tls = request.extensions().get::<Encrypted>().is_some();
+        if self.has_key_names[usize::from(is_tls)] {
+            request.extensions_mut().insert(key_names::Visible);
+        }
+        self.pages.call(request)
+    }
+}
 
 /// What the clients' ports answer by HTTP: the API below `/v3/`, pages elsewhere.
 #[derive(Clone)]
@@ -90,16 +113,10 @@ impl PageHandler for ClientPages {
             return self.pages.call(request);
         };
         let pages = self.pages.clone();
-        let identity = request.extensions().get::<ClientIdentity>();
-        let is_named =
-            self.private.access.trusts_certificates() && identity.is_some_and(|client| !client.common_name.is_empty());
         Box::pin(async move {
             let (head, body) = request.into_parts();
             if let Some(answer) = pages.first_answer(&head) {
                 return answer.map(Body::new);
-            }
-            if is_named {
-                return gateway::plain(StatusCode::BAD_REQUEST, NAME_IGNORED);
             }
             let cors = pages.cors(&head);
             let mut response = gateway.serve(Request::from_parts(head, body)).await;
@@ -285,7 +302,7 @@ fn mirror_prefixes(metrics: &Metrics, node: &Node) {
     let usages = if node.store().auth().load().is_enabled() { Vec::new() } else { node.usage() };
     metrics.prefixes.set(usages.iter().take(PREFIXES_MAX).map(|usage| {
         let counts = [usage.keys, usage.bytes, usage.writes, usage.watchers];
-        (String::from_utf8_lossy(&usage.name), counts)
+        (&usage.name, counts)
     }));
 }
 

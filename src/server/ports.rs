@@ -11,6 +11,7 @@ use tokio::task::JoinHandle;
 use super::announce::{self, Scope};
 use super::dispatch::Dispatch;
 use super::gather::Traffic;
+use super::pages::ListenerPages;
 use super::places::Places;
 use super::socket::{self, Bound};
 use super::workers::Workers;
@@ -95,8 +96,8 @@ impl Server {
 
     /// Opens the ports for metrics and probes, which are there before the member is ready.
     pub(super) fn listen_for_metrics(&mut self, config: &Config, transports: &Transports) -> Result<(), Error> {
-        let handler = Dispatch { services: None, pages: Some(self.assembly.metrics_pages()) };
         for url in &config.listen_metrics_urls {
+            let pages = ListenerPages::wrap(self.assembly.metrics_pages(), &[url], config);
             let options = listen::Options {
                 tls: spoken_at(url, &transports.client),
                 ..self.options(config, &self.places.probes)
@@ -105,7 +106,7 @@ impl Server {
             let bound = socket::bind(&named(url, url.peer_address())?, config.socket_reuse_port)?;
             tracing::info!(address = %url, "serving metrics");
             let workers = self.workers.clone();
-            self.accept(bound, &workers, handler.clone(), options);
+            self.accept(bound, &workers, Dispatch { services: None, pages: Some(pages) }, options);
         }
         Ok(())
     }
@@ -126,7 +127,7 @@ impl Server {
             let place = bound.address()?;
             let handler = Dispatch {
                 services: (!is_http_only).then(|| services.clone()),
-                pages: (is_http_only || !is_split).then(|| pages.clone()),
+                pages: (is_http_only || !is_split).then(|| ListenerPages::wrap(pages.clone(), &urls, config)),
             };
             let traffic = Traffic { received: received.clone(), sent: sent.clone(), own: None };
             let options = listen::Options {

@@ -15,6 +15,7 @@ use super::load::Load;
 use super::stopwatch::Stopwatch;
 use crate::blocking::Pool;
 use crate::config::Config;
+use crate::escape;
 use crate::gateway;
 use crate::http;
 use crate::metrics::code_name;
@@ -51,6 +52,10 @@ struct HttpError(StatusCode, &'static str);
 const ROOT_ONLY: HttpError = HttpError(StatusCode::FORBIDDEN, "this is for root only: send his token\n");
 const USERS_ONLY: HttpError =
     HttpError(StatusCode::FORBIDDEN, "names of keys are for users only: send the token of one who may read them\n");
+const WEAK_LISTENER: HttpError = HttpError(
+    StatusCode::FORBIDDEN,
+    "this endpoint shows key names: give --listen-client-http-urls the scheme and host of --listen-client-urls\n",
+);
 const BUSY: HttpError = HttpError(StatusCode::SERVICE_UNAVAILABLE, "too many ask for this at once: try again\n");
 
 impl PrivatePages {
@@ -76,11 +81,13 @@ impl PrivatePages {
             }
             let who = Credentials::of(&head.headers, &head.extensions);
             let told = match head.uri.path() {
+                _ if head.extensions.get::<http::key_names::Visible>().is_none() => Err(WEAK_LISTENER),
                 REPORT => private.report(&who).await,
                 LOAD => private.load(&who).await,
                 _ => private.prefixes(&who).await,
             };
-            let mut response = told.map_or_else(|HttpError(code, text)| gateway::plain(code, text), shown);
+            let mut response =
+                told.map_or_else(|HttpError(code, text)| gateway::plain(code, text), |json| shown(&json));
             response.headers_mut().extend::<HeaderMap>(pages.cors(&head));
             response
         })
@@ -172,7 +179,8 @@ fn list(values: impl Iterator<Item = Value>) -> String {
     )
 }
 
-fn shown(json: String) -> Response<Body> {
+fn shown(json: &str) -> Response<Body> {
+    let json = escape::json(json).into_owned();
     let mut response = Response::new(Body::new(Full::new(Bytes::from(json))));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json; charset=utf-8"));
     response

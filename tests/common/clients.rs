@@ -81,6 +81,29 @@ impl Route {
         Endpoint::from_static("http://member").connect_with_connector_lazy(connector)
     }
 
+    /// Sends an HTTP request (HTTP/2 with TLS), a POST if it has a body. Returns the status and the body.
+    pub async fn http(&self, url: &str, headers: &[(&str, &str)], body: &str) -> (u16, String) {
+        use http_body_util::BodyExt;
+        use hyper::client::conn::{http1, http2};
+
+        let request = http::Request::builder().uri(url).method(if body.is_empty() { "GET" } else { "POST" });
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let request = request.header("host", url.split('/').nth(2).unwrap()).body(body.to_owned()).unwrap();
+        let stream = TokioIo::new(self.connect(request.uri().authority().unwrap().as_str()).await.unwrap());
+        let response = if self.tls.is_some() {
+            let (mut sender, connection) =
+                http2::handshake(hyper_util::rt::TokioExecutor::new(), stream).await.unwrap();
+            tokio::spawn(connection);
+            sender.send_request(request).await.unwrap()
+        } else {
+            let (mut sender, connection) = http1::handshake(stream).await.unwrap();
+            tokio::spawn(connection);
+            sender.send_request(request).await.unwrap()
+        };
+        let status = response.status().as_u16();
+        (status, String::from_utf8(response.collect().await.unwrap().to_bytes().into()).unwrap())
+    }
+
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
         let stream = match &self.namespace {
             None => TcpStream::connect(address).await?,

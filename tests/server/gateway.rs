@@ -21,12 +21,12 @@ pub struct Http(BufReader<TcpStream>);
 /// The head of an answer.
 #[derive(Debug, Default)]
 pub struct Head {
-    status: u16,
+    pub status: u16,
     headers: Vec<(String, String)>,
 }
 
 impl Head {
-    fn header(&self, name: &str) -> Option<&str> {
+    pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 }
@@ -452,7 +452,10 @@ async fn the_gateway_can_be_switched_off_and_obeys_the_lists_of_hosts_and_origin
     let member = Member::start_with(lists).await;
     for (origin, allowed) in [("http://a", Some("http://a")), ("http://b", None)] {
         let (head, _) = ask(&member, "POST /v3/kv/range", &[("origin", origin)], r#"{"key":"YQ=="}"#).await;
-        assert_eq!((head.status, head.header("access-control-allow-origin")), (200, allowed));
+        assert_eq!(
+            (head.status, head.header("access-control-allow-origin")),
+            (if allowed.is_some() { 200 } else { 403 }, allowed)
+        );
         let (head, _) = ask(&member, "OPTIONS /v3/kv/range", &[("origin", origin)], "").await;
         assert_eq!((head.status, head.header("access-control-allow-origin")), (200, allowed));
     }

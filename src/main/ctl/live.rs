@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use kelson::backup::instant;
 use kelson::clock::Clock;
+use kelson::escape;
 use tokio::time::sleep;
 
 use super::client::{Client, Error, Settings};
@@ -22,6 +23,8 @@ pub const WATCH: Flag =
 
 /// Nobody can read faster.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// Enough for a list of URLs or an error.
+const CELL_BYTES_MAX: usize = 512;
 
 /// What there is to see at one time.
 pub struct Sheet {
@@ -72,9 +75,11 @@ fn changes(now: &[Vec<String>], before: &[Vec<String>]) -> Vec<Vec<bool>> {
     now.iter().map(changed).collect()
 }
 
-/// A terminal would obey what is left out.
+/// Escapes and truncates a table cell or an error.
 fn printable(text: &str) -> String {
-    text.chars().filter(|letter| !letter.is_control()).collect()
+    let mut text = escape::text(text);
+    escape::truncate(&mut text, CELL_BYTES_MAX);
+    text
 }
 
 /// Runs `once`; or with the flag shows what `look` finds, again and again: on a terminal in one place until somebody types `q` or Control-C,
@@ -189,8 +194,8 @@ mod tests {
 
     #[test]
     fn a_table_that_is_too_wide_lies_on_its_side() {
-        let before = sheet(&[["a:1", "1", "none of them"]]);
-        let now = sheet(&[["a:1", "2", "none\x1b of them"]]);
+        let before = sheet(&[["a:1", "1", "none of \x1b"]]);
+        let now = sheet(&[["a:1", "2", "none of \x1b"]]);
         let lines = |columns| {
             let text = now.on_terminal(Some(&before), columns);
             text.lines().map(str::to_owned).collect::<Vec<_>>()
@@ -199,6 +204,6 @@ mod tests {
         let aside = lines(30);
         assert_eq!(aside[1], "│ ENDPOINT  │     a:1      │");
         assert_eq!(aside[3], "│ RAFT TERM │\x1b[7m            2 \x1b[0m│");
-        assert_eq!(aside[4], "│    ERRORS │ none of them │");
+        assert_eq!(aside[4], r"│    ERRORS │ none of \x1b │");
     }
 }

@@ -65,7 +65,7 @@ fn describe(page: &Value) -> Option<String> {
     for part in page["parts"].as_array()? {
         let (name, bytes) = (part["part"].as_str()?, part["bytes"].as_u64()?);
         // A terminal would obey what is in it.
-        lines.push(format!("  {:<12}{:>8}", name.escape_debug().to_string(), byte_size(bytes)));
+        lines.push(format!("  {:<12}{:>8}", kelson::escape::name(name), byte_size(bytes)));
     }
     Some(lines.join("\n"))
 }

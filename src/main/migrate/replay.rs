@@ -391,7 +391,7 @@ impl Follower<'_> {
                 pages.push(page.into_inner());
             }
             if pages[0].kvs != pages[1].kvs {
-                return Err(self.unlike(revision, &format!("keys from {} on differ", range.key.escape_ascii())));
+                return Err(self.unlike(revision, &format!("keys from {} on differ", kelson::escape::name(&range.key))));
             }
             let Some(last) = pages[0].kvs.last().filter(|_| pages[0].more) else { return Ok(()) };
             range.key = [last.key(), &[0]].concat().into();

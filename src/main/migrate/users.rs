@@ -16,6 +16,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use kelson::cipher;
 use kelson::config::Encryption;
+use kelson::escape;
 use kelson::proto::etcdserverpb as pb;
 use kelson::state::auth::ROOT;
 use kelson::storage::encrypted;
@@ -90,7 +91,7 @@ pub async fn compare(
     if !names.is_empty() && copies_passwords && can_copy {
         for name in &names {
             set_password(to.0, name, &wanted[name]).await?;
-            tell(&format!("copied the password hash of user {name} to {}", to.0.endpoint));
+            tell(&format!("copied the password hash of user {} to {}", escape::name(name), to.0.endpoint));
         }
         names = other_passwords(&wanted, &passwords(to.0).await?, from.0.credentials());
     }
@@ -105,7 +106,8 @@ pub async fn compare(
              --finish again"
         }
     };
-    let differences: Vec<_> = names.iter().map(|name| format!("user {name} has a different password hash")).collect();
+    let differences: Vec<_> =
+        names.iter().map(escape::name).map(|name| format!("user {name} has a different password hash")).collect();
     Ok((!differences.is_empty()).then(|| format!("{}. {next_step}", list(&differences))))
 }
 
@@ -150,9 +152,11 @@ fn describe<T: PartialEq>(
 ) -> Vec<String> {
     let names: BTreeSet<_> = source.keys().chain(target.keys()).collect();
     let difference = |name: &String| match (source.get(name), target.get(name)) {
-        (Some(_), None) => Some(format!("{kind} {name} exists only on the source")),
-        (None, Some(_)) => Some(format!("{kind} {name} exists only on the target")),
-        (at_source, at_target) => (at_source != at_target).then(|| format!("{kind} {name} has different {content}")),
+        (Some(_), None) => Some(format!("{kind} {} exists only on the source", escape::name(name))),
+        (None, Some(_)) => Some(format!("{kind} {} exists only on the target", escape::name(name))),
+        (at_source, at_target) => {
+            (at_source != at_target).then(|| format!("{kind} {} has different {content}", escape::name(name)))
+        }
     };
     names.into_iter().filter_map(difference).collect()
 }

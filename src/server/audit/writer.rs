@@ -196,7 +196,7 @@ impl Writer {
         if !line.error.is_empty() {
             add("error", json!(line.error));
         }
-        Some(format!("{{{}}}\n", object.join(",")))
+        Some(format!("{{{}}}\n", crate::escape::json(&object.join(","))))
     }
 }
 
