@@ -4,17 +4,22 @@
 //! etcd's proxy also puts the watches of many clients together and keeps answers. Nothing of that is done here, and flags that ask
 //! for it are refused.
 
+#[path = "grpc_proxy/advertise.rs"]
+mod advertise;
+#[path = "grpc_proxy/member.rs"]
+mod member;
 #[path = "grpc_proxy/namespace.rs"]
 mod namespace;
+#[path = "grpc_proxy/upstream.rs"]
+mod upstream;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use advertise::Advertisement;
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
@@ -22,25 +27,21 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use kelson::Config;
 use kelson::clock::Clock;
-use kelson::config::logging::list;
 use kelson::config::number::parse_duration;
 use kelson::config::{Discovery, Log, LogLevel, TlsConfig, TlsVersion, Url, tls};
-use kelson::metrics::Metrics;
+use kelson::http::key_names;
+use kelson::metrics::{Metrics, Prefixes};
 use kelson::proto::etcdserverpb as pb;
 use kelson::raft::peers::Io;
 use kelson::tls::{Transports, Visitor, name_shown};
+use member::Keepalive;
 use namespace::Namespace;
-use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
-use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tonic::body::Body;
-use tonic::codegen::StdError;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
-use tower::ServiceExt;
+use upstream::Upstream;
 
-use crate::client::{self, Remote};
 use crate::flags::{Flag, Given};
 use crate::source::innermost;
 
@@ -66,7 +67,7 @@ pub const FLAGS: &[Flag] = &[
         "How often the cluster is asked for its members' addresses, which then take the place of --endpoints. 0, the default, is never.",
     ),
     Flag::text("listen-addr", "ADDRESS", "Where to listen. Default: 127.0.0.1:23790"),
-    Flag::text("metrics-addr", "URL", "Where the pages are served besides, by http://."),
+    Flag::text("metrics-addr", "URL", "An additional listener for the metrics and health endpoints only."),
     Flag::text("namespace", "PREFIX", "What the keys of all clients begin with in the cluster. They do not see it."),
     Flag::text("cert", "FILE", "Certificate to show to the members, PEM. It must have no common name."),
     Flag::text("key", "FILE", "Its key."),
@@ -86,9 +87,17 @@ pub const FLAGS: &[Flag] = &[
     Flag::switch("auto-tls", "Make a certificate for clients if none is given."),
     Flag::text("data-dir", "DIR", "Where such a certificate is kept. Default: default.proxy"),
     Flag::switch("debug", "Log everything."),
-    Flag::text("advertise-client-url", "URL", NO_EFFECT),
-    Flag::text("dial-keepalive-time", "TIME", NO_EFFECT),
-    Flag::text("dial-keepalive-timeout", "TIME", NO_EFFECT),
+    Flag::text(
+        "advertise-client-url",
+        "URL",
+        "The address that MemberList returns. Default: the one that the client connected to. Empty lists the members.",
+    ),
+    Flag::text("dial-keepalive-time", "TIME", "Interval of HTTP/2 pings to a member, at least 10s. Default: no pings"),
+    Flag::text(
+        "dial-keepalive-timeout",
+        "TIME",
+        "Time for a member to answer a health probe (default: 3s) or a ping (default: 20s).",
+    ),
     Flag::text("grpc-keepalive-interval", "TIME", NO_EFFECT),
     Flag::text("grpc-keepalive-min-time", "TIME", NO_EFFECT),
     Flag::text("grpc-keepalive-timeout", "TIME", NO_EFFECT),
@@ -114,28 +123,25 @@ const ACCEPTED_ENCODINGS: &str = "grpc-accept-encoding";
 /// A client's message that has to be written anew, as long as one may be that etcd's proxy takes.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// How long a connection to a member may take.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the cluster may take to show that it is well, and a member to give its metrics.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the cluster may take to say who its members are.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// What each connection is served by.
 struct Proxy {
-    /// Never empty.
-    members: ArcSwap<Vec<Arc<Member>>>,
-    /// The member that calls go to; the next one, when it cannot be reached.
-    current: AtomicUsize,
+    upstream: Upstream,
+    advertisement: Option<Advertisement>,
     namespace: Namespace,
     metrics: Metrics,
 }
 
-struct Member {
-    remote: Remote,
-    channel: Channel,
+/// The services of one listener.
+#[derive(Clone, Copy)]
+struct Scope {
+    /// `false` on `--metrics-addr`, which may not require the client certificate.
+    has_grpc: bool,
+    /// `/metrics` includes the series that are labeled with key prefixes.
+    has_key_names: bool,
 }
 
 /// Runs until it is stopped.
@@ -151,7 +157,23 @@ pub fn run(given: &Given) -> Result<ExitCode, String> {
     let sync_interval = parse_duration(given.value("endpoints-auto-sync-interval").unwrap_or("0"))
         .map_err(|error| format!("invalid value for --endpoints-auto-sync-interval: {error}"))?;
     let namespace = Namespace::new(given.value("namespace").unwrap_or_default());
-    Ok(crate::block_on(serve(config, endpoints, namespace, pages, sync_interval)))
+    let advertisement = Advertisement::new(given.value("advertise-client-url"));
+    let [time, timeout] = ["dial-keepalive-time", "dial-keepalive-timeout"].map(|name| keepalive_flag(given, name));
+    Ok(crate::block_on(async move {
+        let upstream = Upstream::new(&config, &endpoints, Keepalive { time, timeout })?;
+        let proxy = Proxy { upstream, advertisement, namespace, metrics: Metrics::new(&config) };
+        serve(config, Arc::new(proxy), pages, sync_interval).await
+    }))
+}
+
+/// Reads a duration; `None` selects the default. An invalid value is only a warning, because
+/// released versions start with any value.
+fn keepalive_flag(given: &Given, name: &str) -> Option<Duration> {
+    let value = given.value(name)?;
+    let parsed = parse_duration(value).inspect_err(|_| {
+        tracing::warn!("ignoring invalid value {value:?} for --{name}: expected a duration such as 10s");
+    });
+    parsed.ok().filter(|duration| !duration.is_zero())
 }
 
 /// The proxy's settings, as a member would have them.
@@ -215,25 +237,8 @@ fn demand_nameless(cert: &str) -> Result<(), String> {
     }
 }
 
-async fn serve(
-    config: Config,
-    endpoints: String,
-    namespace: Namespace,
-    pages: Option<Url>,
-    sync_interval: Duration,
-) -> Result<(), String> {
-    let members = endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty());
-    let members: Vec<_> =
-        members.map(|endpoint| Member::new(&config, endpoint).map(Arc::new)).collect::<Result<_, _>>()?;
-    if members.is_empty() {
-        return Err("no endpoints found".into());
-    }
-    let proxy = Arc::new(Proxy {
-        members: ArcSwap::from_pointee(members),
-        current: AtomicUsize::new(0),
-        namespace,
-        metrics: Metrics::new(&config),
-    });
+async fn serve(config: Config, proxy: Arc<Proxy>, pages: Option<Url>, sync_interval: Duration) -> Result<(), String> {
+    let scope = Scope { has_grpc: true, has_key_names: proxy.namespace.is_empty() };
     let transports = Transports::open(&config, &Clock::system()).map_err(|error| error.to_string())?;
     let url = &config.listen_client_urls[0];
     let listener = listen(url).await?;
@@ -245,13 +250,15 @@ async fn serve(
         if url.is_tls() && tls.is_none() {
             return Err(format!("--metrics-addr {url} needs --cert-file and --key-file"));
         }
-        tokio::spawn(async move { proxy.accept(listener, tls).await });
+        let has_key_names = scope.has_key_names && key_names::are_visible_at(&url, &config);
+        tokio::spawn(proxy.accept(listener, tls, Scope { has_grpc: false, has_key_names }));
     }
     tracing::info!(address = %url, "started gRPC proxy");
     crate::tell_manager("READY=1");
     tokio::select! {
-        () = proxy.clone().accept(listener, transports.client) => Err("the listener ended".into()),
-        () = proxy.follow(&config, sync_interval), if !sync_interval.is_zero() => Err("the members were lost".into()),
+        () = proxy.clone().accept(listener, transports.client, scope) => Err("the listener ended".into()),
+        never = proxy.upstream.monitor() => match never {},
+        () = proxy.upstream.follow(&config, sync_interval), if !sync_interval.is_zero() => Err("the members were lost".into()),
         signal = crate::stop::asked() => {
             tracing::info!(signal, "received signal; shutting down");
             tracing::info!(address = %url, "stop listening gRPC proxy client requests");
@@ -267,25 +274,13 @@ async fn listen(url: &Url) -> Result<TcpListener, String> {
         .map_err(|error| format!("listen tcp {address}: {error}"))
 }
 
-impl Member {
-    fn new(config: &Config, endpoint: &str) -> Result<Self, String> {
-        let remote = Remote::new(config, endpoint)?;
-        let how = Endpoint::from_static("http://member").connect_timeout(CONNECT_TIMEOUT);
-        Ok(Self { channel: remote.connect_lazily(&how), remote })
-    }
-
-    /// A page of the member.
-    async fn page(&self, path: &str) -> Result<Bytes, StdError> {
-        let answer = client::page(self.remote.dial().await?, &self.remote, path, Request::builder()).await?;
-        Ok(answer.into_body())
-    }
-}
-
 impl Proxy {
-    async fn accept(self: Arc<Self>, listener: TcpListener, tls: Option<Arc<kelson::tls::Acceptor>>) {
+    async fn accept(self: Arc<Self>, listener: TcpListener, tls: Option<Arc<kelson::tls::Acceptor>>, scope: Scope) {
         loop {
             match listener.accept().await {
-                Ok((stream, address)) => drop(tokio::spawn(self.clone().connected(stream, address, tls.clone()))),
+                Ok((stream, address)) => {
+                    drop(tokio::spawn(self.clone().connected(stream, address, tls.clone(), scope)))
+                }
                 Err(error) => {
                     tracing::warn!(%error, "accept failed");
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -299,7 +294,12 @@ impl Proxy {
         stream: TcpStream,
         address: SocketAddr,
         tls: Option<Arc<kelson::tls::Acceptor>>,
+        scope: Scope,
     ) {
+        let local = match stream.local_addr() {
+            Ok(local) => local,
+            Err(error) => return tracing::debug!(%error, "connection ended"),
+        };
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "no TCP_NODELAY");
         }
@@ -317,7 +317,7 @@ impl Proxy {
         };
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             let proxy = self.clone();
-            async move { Ok::<_, Infallible>(proxy.answer(request).await) }
+            async move { Ok::<_, Infallible>(proxy.answer(request, scope, local).await) }
         });
         let server = auto::Builder::new(TokioExecutor::new());
         if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
@@ -325,16 +325,23 @@ impl Proxy {
         }
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn answer(&self, request: Request<Incoming>, scope: Scope, local: SocketAddr) -> Response<Body> {
         let kind = request.headers().get(header::CONTENT_TYPE);
-        if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
-            return self.relay(request).await;
+        if scope.has_grpc && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+            if let Some(method) = self.metrics.grpc.method(request.uri().path()) {
+                method.started.inc();
+            }
+            return match self.advertisement.as_ref().filter(|_| request.uri().path() == advertise::MEMBER_LIST) {
+                Some(advertisement) => advertisement.member_list(request, local).await,
+                None => self.relay(request).await,
+            };
         }
         match request.uri().path() {
             "/metrics" => {
-                let page = tokio::time::timeout(METRICS_TIMEOUT, self.member().0.page("/metrics")).await;
+                let page = tokio::time::timeout(METRICS_TIMEOUT, self.upstream.member().0.page("/metrics")).await;
                 let reason = match page {
-                    Ok(Ok(page)) => return text(StatusCode::OK, page),
+                    Ok(Ok(page)) if scope.has_key_names => return text(StatusCode::OK, page),
+                    Ok(Ok(page)) => return text(StatusCode::OK, without_key_names(&page)),
                     Ok(Err(error)) => innermost(&*error),
                     Err(_) => format!("no answer after {METRICS_TIMEOUT:?}"),
                 };
@@ -354,68 +361,8 @@ impl Proxy {
         }
     }
 
-    /// The member that calls go to, and what [`Proxy::go_on`] wants to know when it cannot be reached.
-    fn member(&self) -> (Arc<Member>, usize) {
-        let (members, current) = (self.members.load(), self.current.load(Ordering::Relaxed));
-        (members[current % members.len()].clone(), current)
-    }
-
-    /// Has calls go to the next member from now on. `false` if they do already.
-    fn go_on(&self, current: usize) -> bool {
-        let next = current.wrapping_add(1);
-        self.current.compare_exchange(current, next, Ordering::Relaxed, Ordering::Relaxed).is_ok()
-    }
-
-    /// Asks the cluster for its members again and again, for ever, as etcd's client does.
-    async fn follow(&self, config: &Config, interval: Duration) {
-        loop {
-            tokio::time::sleep(interval).await;
-            let (member, current) = self.member();
-            let mut cluster = ClusterClient::new(member.channel.clone());
-            let asked = cluster.member_list(pb::MemberListRequest { linearizable: true });
-            let error = match tokio::time::timeout(SYNC_TIMEOUT, asked).await {
-                Ok(Ok(answer)) => match self.take_over(config, &member, &answer.into_inner().members) {
-                    Ok(()) => continue,
-                    Err(error) => error,
-                },
-                Ok(Err(status)) => status.message().to_owned(),
-                Err(_) => format!("no answer after {SYNC_TIMEOUT:?}"),
-            };
-            let moved = self.go_on(current);
-            tracing::info!(error, moved, "Auto sync endpoints failed.");
-        }
-    }
-
-    /// Has calls go to the cluster's members as it lists them; to `current` before all others, if it is one still.
-    fn take_over(&self, config: &Config, current: &Arc<Member>, listed: &[pb::Member]) -> Result<(), String> {
-        let known = self.members.load_full();
-        let mut members = Vec::new();
-        let voters = listed.iter().filter(|member| !member.name.is_empty() && !member.is_learner);
-        for url in voters.flat_map(|member| &member.client_ur_ls) {
-            let parsed = Url::parse(url)?;
-            members.push(match known.iter().find(|member| member.remote.url == parsed) {
-                Some(member) => member.clone(),
-                None => Arc::new(Member::new(config, url)?),
-            });
-        }
-        let is_known = |member: &Arc<Member>| known.iter().any(|known| Arc::ptr_eq(known, member));
-        let is_same = members.len() == known.len() && members.iter().all(is_known);
-        if members.is_empty() || is_same {
-            return Ok(());
-        }
-        members.sort_by_key(|member| !Arc::ptr_eq(member, current));
-        let urls: Vec<_> = members.iter().map(|member| member.remote.url.to_string()).collect();
-        tracing::info!(fields = list(&[("endpoints", json!(urls))]), "the cluster's endpoints have changed");
-        self.members.store(Arc::new(members));
-        self.current.store(0, Ordering::Relaxed);
-        Ok(())
-    }
-
     /// Passes a call on. What a member says is passed back; where none can be reached the next call goes to another.
     async fn relay(&self, request: Request<Incoming>) -> Response<Body> {
-        if let Some(method) = self.metrics.grpc.method(request.uri().path()) {
-            method.started.inc();
-        }
         let renames = self.namespace.renames(request.uri().path());
         let (mut head, body) = request.into_parts();
         let mut body = Body::new(body);
@@ -433,8 +380,8 @@ impl Proxy {
             let note = move |reason: Status| noted.get_or_init(|| reason).clone();
             body = Body::new(http_body_util::BodyExt::map_err(renamed, note));
         }
-        let (member, current) = self.member();
-        match member.channel.clone().oneshot(Request::from_parts(head, body)).await {
+        let (member, current) = self.upstream.member();
+        match member.call(Request::from_parts(head, body)).await {
             Ok(response) => match renames {
                 None => response,
                 Some((_, back)) => {
@@ -448,7 +395,7 @@ impl Proxy {
                     return refusal.clone().into_http();
                 }
                 // Somebody else may have gone on already.
-                let moved = self.go_on(current);
+                let moved = self.upstream.fail_over(current);
                 tracing::warn!(%error, moved, "a member cannot be reached");
                 Status::unavailable(error.to_string()).into_http()
             }
@@ -457,7 +404,7 @@ impl Proxy {
 
     /// Why the cluster does not answer, as etcd's proxy looks for it.
     async fn trouble(&self) -> Option<String> {
-        let mut client = KvClient::new(self.member().0.channel.clone());
+        let mut client = KvClient::new(self.upstream.member().0.channel());
         let request = pb::RangeRequest { key: "a".into(), ..pb::RangeRequest::default() };
         match tokio::time::timeout(HEALTH_TIMEOUT, client.range(request)).await {
             Ok(Ok(_)) => None,
@@ -466,6 +413,11 @@ impl Proxy {
             Err(_) => Some("GET ERROR:context deadline exceeded".into()),
         }
     }
+}
+
+/// Removes the series that are labeled with key prefixes from a member's metrics.
+fn without_key_names(page: &[u8]) -> String {
+    String::from_utf8_lossy(page).split_inclusive('\n').filter(|line| !line.contains(Prefixes::FAMILY)).collect()
 }
 
 fn text(status: StatusCode, page: impl Into<Bytes>) -> Response<Body> {
@@ -516,7 +468,8 @@ mod tests {
             server.serve_connection(TokioIo::new(stream), service).await
         });
         let discovery = Discovery { insecure_skip_tls_verify: true, ..Discovery::default() };
-        let member = Member::new(&Config { discovery, ..Config::default() }, &url).unwrap();
+        let config = Config { discovery, ..Config::default() };
+        let (member, _) = Upstream::new(&config, &url, Keepalive::default()).unwrap().member();
         assert_eq!(member.page("/metrics").await.unwrap(), "etcd_server_has_leader 1\n");
     }
 }

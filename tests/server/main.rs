@@ -35,6 +35,7 @@ mod explain;
 mod flags;
 mod former_etcd;
 mod gateway;
+mod grpc_proxy;
 mod http_access;
 mod image;
 mod kv;

@@ -33,6 +33,11 @@ impl Namespace {
         Self(Bytes::copy_from_slice(prefix.as_bytes()))
     }
 
+    /// Returns `true` without a prefix: clients then see all keys.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// What is done to the requests of a call and to its answers, if there are keys in them. Locks and elections stay as they are, as
     /// with etcd's proxy.
     pub fn renames(&self, path: &str) -> Option<(Rename, Rename)> {

@@ -1,0 +1,104 @@
+//! `grpc-proxy`: the advertised address, failover, and what its listeners expose.
+
+use std::process::Command;
+
+use kelson::proto::etcdserverpb as pb;
+use pb::cluster_client::ClusterClient;
+use pb::kv_client::KvClient;
+use pb::watch_client::WatchClient;
+use rustix::process::Signal;
+use tokio::net::TcpStream;
+
+use crate::clients::Route;
+use crate::common::port::free_url;
+use crate::common::{Duplex, Member, PATIENCE, put, refusal, until};
+use crate::http_access::mutual_tls;
+use crate::process::{self, Running};
+use crate::processes::{self, KELSON};
+
+/// Starts a proxy and returns its URL.
+async fn start(endpoints: &str, flags: &[&str]) -> (Running, String) {
+    let url = free_url();
+    let address = url.trim_start_matches("http://");
+    let args = ["grpc-proxy", "start", "--listen-addr", address, "--endpoints", endpoints];
+    let (process, _) = process::start(Command::new(KELSON).args(args).args(flags));
+    until("the proxy listens", async || TcpStream::connect(address).await.is_ok()).await;
+    (process, url)
+}
+
+#[tokio::test]
+async fn the_member_list_names_the_proxy_unless_the_advertised_url_is_empty() {
+    let member = Member::start().await;
+    for (flag, expected) in [
+        ("--namespace=team/", None),
+        ("--advertise-client-url=proxy.test:1", Some("proxy.test:1")),
+        ("--advertise-client-url=", Some(&*member.endpoint)),
+    ] {
+        let (_proxy, url) = start(&member.endpoint, &[flag]).await;
+        let mut cluster = ClusterClient::new(Route::default().channel(&url));
+        let members =
+            cluster.member_list(pb::MemberListRequest { linearizable: true }).await.unwrap().into_inner().members;
+        assert!(members.len() == 1 && !members[0].name.is_empty(), "{members:?}");
+        assert_eq!(members[0].client_ur_ls, [expected.unwrap_or(url.trim_start_matches("http://"))]);
+    }
+}
+
+#[tokio::test]
+async fn the_proxy_leaves_a_frozen_member_and_ends_its_streams() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut frozen = processes::Member::new(directory.path(), "frozen");
+    processes::start_all(std::slice::from_mut(&mut frozen)).await;
+    // The second endpoint stays down. The third starts late, so the watch cannot begin there.
+    let mut spare = processes::Member::new(directory.path(), "spare");
+    let (_proxy, url) = start(&format!("{},{},{}", frozen.client_url, free_url(), spare.client_url), &[]).await;
+    let channel = Route::default().channel(&url);
+    let mut watches = WatchClient::new(channel.clone());
+    let mut stream = Duplex::open(|requests| async move { watches.watch(requests).await });
+    let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+    stream.send(pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) }).await;
+    assert!(stream.next().await.unwrap().unwrap().created);
+    frozen.signal(Signal::STOP);
+    processes::start_all(std::slice::from_mut(&mut spare)).await;
+    assert_eq!(refusal(stream.next().await.unwrap()).0, tonic::Code::Unavailable);
+    tokio::time::timeout(PATIENCE, KvClient::new(channel).put(put("k", "v"))).await.unwrap().unwrap();
+    assert_eq!(spare.client().get(0, "k").await.unwrap().as_deref(), Some("v"));
+}
+
+#[tokio::test]
+async fn the_proxy_leaves_a_member_without_a_leader() {
+    let mut cluster = kelson::testing::Cluster::builder().members(2).start().await.unwrap();
+    let spare = Member::start().await;
+    spare.put("k", "v").await;
+    let (_proxy, url) = start(&format!("{},{}", cluster.endpoints()[0], spare.endpoint), &[]).await;
+    cluster.kill(1).await;
+    let kv = KvClient::new(Route::default().channel(&url));
+    let read = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+    let is_at_spare = async || kv.clone().range(read.clone()).await.is_ok_and(|found| found.get_ref().count == 1);
+    until("calls go to the other endpoint", is_at_spare).await;
+}
+
+#[tokio::test]
+async fn neither_a_namespace_nor_the_metrics_listener_exposes_keys() {
+    let member = Member::start().await;
+    member.put("/customers/acme/plan", "").await;
+    let has_key_names = async |route: &Route, url: &str| {
+        let (_, page) = route.http(&format!("{url}/metrics"), &[], "").await;
+        assert!(page.contains("etcd_server_has_leader 1"), "{page}");
+        page.contains("acme")
+    };
+    let plain = Route::default();
+    let (_namespaced, url) = start(&member.endpoint, &["--namespace=team/"]).await;
+    assert!(!has_key_names(&plain, &url).await);
+
+    let directory = tempfile::tempdir().unwrap();
+    let (config, route) = mutual_tls(directory.path());
+    let (tls, metrics) = (config.client_tls, free_url());
+    let [cert, key, ca] =
+        [tls.cert_file, tls.key_file, tls.trusted_ca_file].map(|path| path.unwrap().display().to_string());
+    let flags = ["--cert-file", &cert, "--key-file", &key, "--trusted-ca-file", &ca, "--metrics-addr", &metrics];
+    let (_secure, url) = start(&member.endpoint, &flags).await;
+    assert!(has_key_names(&route, &url).await);
+    assert!(!has_key_names(&plain, &metrics).await);
+    assert!(KvClient::new(plain.channel(&metrics)).put(put("k", "v")).await.is_err());
+    assert_eq!(member.get("k").await, None);
+}
