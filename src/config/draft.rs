@@ -211,13 +211,15 @@ impl Draft {
     }
 
     fn read_auth_token(&mut self, text: &str) -> Result<AuthToken, String> {
-        let invalid = || "auth: invalid auth options".to_owned();
+        let invalid = |reason: String| format!("--auth-token: auth: invalid auth options: {reason}");
         let (kind, rest) = text.split_once(',').map_or((text, None), |(kind, rest)| (kind, Some(rest)));
         let mut options = BTreeMap::new();
         for option in rest.into_iter().flat_map(|rest| rest.split(',')) {
-            let (name, value) = option.split_once('=').filter(|(_, value)| !value.contains('=')).ok_or_else(invalid)?;
+            let Some((name, value)) = option.split_once('=').filter(|(_, value)| !value.contains('=')) else {
+                return Err(invalid(format!("option {option:?}: expected NAME=VALUE with exactly one '='")));
+            };
             if options.insert(name, value).is_some() {
-                return Err(invalid());
+                return Err(invalid(format!("option {option:?}: expected {name:?} only once")));
             }
         }
         let mut take = |name| options.remove(name).filter(|value| !value.is_empty());
@@ -228,14 +230,28 @@ impl Draft {
                 sign_method: take("sign-method").unwrap_or_default().to_owned(),
                 public_key: take("pub-key").map(PathBuf::from),
                 private_key: take("priv-key").map(PathBuf::from),
-                ttl: take("ttl").map_or(Ok(JWT_TTL), parse_duration)?,
+                ttl: take("ttl").map_or(Ok(JWT_TTL), |ttl| self.read_jwt_ttl(ttl)).map_err(invalid)?,
             }),
-            _ => return Err(invalid()),
+            _ => return Err(invalid(format!("token type {kind:?}: expected simple or jwt"))),
         };
         for name in options.into_keys().filter(|_| kind == "jwt") {
             self.warn(format!("--auth-token has no option {name}"));
         }
         Ok(token)
+    }
+
+    /// The `ttl` option of `--auth-token`. etcd accepts a negative one, and issues expired tokens.
+    fn read_jwt_ttl(&mut self, text: &str) -> Result<Duration, String> {
+        let ttl = match text.strip_prefix('-').filter(|rest| !rest.starts_with(['+', '-'])) {
+            Some(magnitude) => parse_duration(magnitude).map(|_| Duration::ZERO),
+            None => parse_duration(text),
+        };
+        let ttl =
+            ttl.map_err(|_| format!("ttl={text:?}: expected a duration with a unit, such as 600s, 10m or 24h"))?;
+        if ttl.is_zero() {
+            self.warn(format!("--auth-token: with ttl={text}, tokens expire immediately"));
+        }
+        Ok(ttl)
     }
 
     /// `--auth-token-ttl`; as with etcd, 0 is the default.

@@ -127,7 +127,6 @@ fn what_may_not_be_ends_with_1() {
             "expected IP in URL for binding (http://example.com:1)",
         ),
         (&["--auto-compaction-mode=foo"], "unknown auto-compaction-mode \"foo\""),
-        (&["--auth-token=foo"], "auth: invalid auth options"),
         (&["--logger=capnslog"], "--logger=capnslog is removed in v3.5"),
         (&["--log-format=x"], "unknown log format: x, supported values json, console"),
         (&["--log-outputs=default,stdout"], "multi logoutput for \"default\" is not supported yet"),
@@ -139,6 +138,24 @@ fn what_may_not_be_ends_with_1() {
         let error = refuse(args);
         assert_eq!((error.exit_code(), error), (1, invalid(text)), "{args:?}");
     }
+}
+
+#[test]
+fn auth_token_errors_name_the_option_and_the_expected_form() {
+    for (value, reason) in [
+        ("foo", r#"token type "foo": expected simple or jwt"#),
+        ("jwt,", r#"option "": expected NAME=VALUE with exactly one '='"#),
+        ("jwt,priv-key=a=b", r#"option "priv-key=a=b": expected NAME=VALUE with exactly one '='"#),
+        ("jwt,ttl=1s,ttl=2s", r#"option "ttl=2s": expected "ttl" only once"#),
+        ("jwt,ttl=600", r#"ttl="600": expected a duration with a unit, such as 600s, 10m or 24h"#),
+    ] {
+        let error = refuse(&[&format!("--auth-token={value}")]);
+        assert_eq!(
+            (error.exit_code(), error),
+            (1, invalid(&format!("--auth-token: auth: invalid auth options: {reason}")))
+        );
+    }
+    assert_eq!(read(&["--auth-token=jwt,ttl=-1m"], &[]).1, ["--auth-token: with ttl=-1m, tokens expire immediately"]);
 }
 
 #[test]
