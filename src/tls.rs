@@ -6,18 +6,22 @@
 //! `raft` dials, this module opens no socket.
 
 mod acceptor;
+mod anchors;
 mod begun;
-mod chain;
 mod dialer;
 mod files;
 mod identity;
+pub(crate) mod key_file;
 mod names;
+mod pem;
 mod provider;
+mod resolver;
 mod revoked;
 mod self_signed;
 #[cfg(test)]
 pub(crate) mod tests;
 mod verify;
+pub(crate) mod x509;
 
 use std::io;
 use std::path::PathBuf;
@@ -129,32 +133,14 @@ impl Error {
     }
 }
 
-/// A failed handshake in the words of Go's library: operators look for them in etcd's log. Our own reasons for a refusal travel
-/// inside the library's error.
+/// Describes a failed handshake with Go's messages, which operators search for.
 fn describe(error: &io::Error) -> String {
-    use rustls::CertificateError as Refused;
     let Some(library) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
         return error.to_string();
     };
     match library {
         rustls::Error::AlertReceived(alert) => format!("remote error: tls: {}", name_of(*alert)),
         rustls::Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
-        rustls::Error::InvalidCertificate(Refused::Other(reason)) => reason.0.to_string(),
-        rustls::Error::InvalidCertificate(Refused::NotValidForName) => {
-            "client certificate authentication failed: it has none of the names that are let in".to_owned()
-        }
-        // The signature does not fit where another authority has the same name.
-        rustls::Error::InvalidCertificate(Refused::UnknownIssuer | Refused::BadSignature) => {
-            "tls: failed to verify certificate: x509: certificate signed by unknown authority".to_owned()
-        }
-        rustls::Error::InvalidCertificate(
-            reason @ (Refused::Expired
-            | Refused::ExpiredContext { .. }
-            | Refused::NotValidYet
-            | Refused::NotValidYetContext { .. }),
-        ) => {
-            format!("tls: failed to verify certificate: x509: certificate has expired or is not yet valid: {reason}")
-        }
         other => other.to_string(),
     }
 }

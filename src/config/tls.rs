@@ -329,6 +329,10 @@ impl Rules<'_> {
     fn warnings(&self) -> Vec<String> {
         let (side, tls) = (self.side, self.tls);
         let mut warnings = Vec::new();
+        for name in tls.allowed_hostnames.iter().filter(|name| name.contains([' ', '/', ','])) {
+            let flag = side.flag("allowed-hostname");
+            warnings.push(format!("{flag}: {name:?} is neither a host name nor an IP address"));
+        }
         if tls.auto_tls && tls.cert_file.is_some() {
             warnings.push(format!("ignoring {} since certs given", side.flag("auto-tls")));
         }

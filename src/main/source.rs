@@ -203,11 +203,13 @@ impl Source {
         let endpoint = &self.endpoint;
         let channel = self.remote.connect(&self.how).await.map_err(|error| {
             let reason = innermost(&error);
-            match ["UnknownIssuer", "BadSignature", "no CA vouches"].iter().any(|unknown| reason.contains(unknown)) {
+            match reason.ends_with("unknown authority") || reason.starts_with("no trusted CA") {
                 true => {
                     format!("{endpoint} shows a certificate of an unknown CA: give the CA it comes from with --cacert")
                 }
-                false if reason.contains("invalid peer certificate") => format!("cannot trust {endpoint}: {reason}"),
+                false if reason.contains("failed to verify certificate") => {
+                    format!("cannot trust {endpoint}: {reason}")
+                }
                 false => format!("cannot reach {endpoint} ({reason}): is a member running there?"),
             }
         })?;

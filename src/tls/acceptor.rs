@@ -15,8 +15,8 @@ use tokio_rustls::server::TlsStream;
 use super::begun::Begun;
 use super::files::{Material, Reloading, Sources};
 use super::provider::{provider, unusable, versions};
-use super::verify::{Allowed, Connecting, Policy, Trust};
-use super::{Error, HANDSHAKE_TIMEOUT, names};
+use super::verify::{Allowed, Verifier, with_reason};
+use super::{Error, HANDSHAKE_TIMEOUT, names, resolver};
 use crate::config::Config;
 use crate::config::tls::Side;
 
@@ -59,7 +59,7 @@ impl Acceptor {
             Side::Client => &config.client_tls,
             Side::Peer => &config.peer_tls,
         };
-        let (allowed, provider, versions) = (Allowed::new(side, tls)?, provider(config), versions(config));
+        let (allowed, provider, versions) = (Allowed::new(tls), provider(config), versions(config));
         let build = {
             let provider = provider.clone();
             move |material| build(material, &allowed, &provider, &versions)
@@ -96,7 +96,7 @@ impl Acceptor {
     }
 
     async fn in_time<T>(&self, handshake: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let handshake = tokio::time::timeout(self.handshake_timeout, handshake);
+        let handshake = tokio::time::timeout(self.handshake_timeout, with_reason(handshake));
         handshake.await.map_err(|_| Error::Timeout(self.handshake_timeout))?
     }
 
@@ -128,7 +128,7 @@ impl Acceptor {
         if let Some(certificate) = certificates.and_then(<[_]>::first).filter(|_| self.checks_addresses)
             && let Some(address) = visitor.address.as_ref().map(SocketAddr::ip)
         {
-            names::check(certificate, address, &names::System).await?;
+            names::check(certificate, address, &resolver::System).await?;
         }
         Ok(stream)
     }
@@ -150,10 +150,8 @@ fn build(
         .with_protocol_versions(versions)
         .map_err(|error| unusable(&error))?;
     let builder = match material.roots {
-        Some((roots, authorities)) => {
-            let policy = Policy { allowed: allowed.clone(), revoked: material.revoked };
-            let trust = Trust { roots, authorities, provider: provider.clone() };
-            builder.with_client_cert_verifier(Arc::new(Connecting::new(trust, policy)?))
+        Some(anchors) => {
+            builder.with_client_cert_verifier(Arc::new(Verifier::new(anchors, allowed.clone(), material.revoked)))
         }
         None => builder.with_no_client_auth(),
     };

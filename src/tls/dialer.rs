@@ -1,36 +1,23 @@
 //! The client's half: a socket connected to another member becomes an encrypted one, or an error.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::client::Resumption;
-use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::chain::Authorities;
 use super::files::{self, File, Material, Reloading, Sources};
 use super::provider::{provider, unusable, versions};
-use super::verify::{Allowed, Anybody, Connected, Policy, Trust};
-use super::{Error, HANDSHAKE_TIMEOUT};
+use super::verify::{Allowed, DIALED_HOST, ServerVerifier, Verifier, with_reason};
+use super::{Error, HANDSHAKE_TIMEOUT, anchors};
 use crate::config::Config;
 use crate::config::tls::Side;
-
-/// Where systems keep the CAs that they trust, in the order in which Go looks; as there, `SSL_CERT_FILE` may name another file.
-const SYSTEM_CAS: [&str; 6] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/pki/tls/cacert.pem",
-    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 /// Makes encrypted connections of those to other members.
 pub struct Dialer {
@@ -50,7 +37,7 @@ impl Dialer {
         let own =
             files::pair(file("client-cert-file", &tls.client_cert_file), file("client-key-file", &tls.client_key_file));
         let sources = Sources { pair: own.or_else(|| listening.pair.clone()), ..listening.clone() };
-        Self::with(config, sources, Allowed::new(Side::Peer, tls)?, tls.makes_certificate())
+        Self::with(config, sources, Allowed::new(tls), tls.makes_certificate())
     }
 
     /// For a cluster that this process is no part of. `flags` is what the names of the flags begin with, for errors.
@@ -69,16 +56,16 @@ impl Dialer {
         Self::with(config, sources, Allowed::default(), discovery.insecure_skip_tls_verify)
     }
 
-    fn with(config: &Config, sources: Sources, allowed: Allowed, believes_anybody: bool) -> Result<Self, Error> {
+    fn with(config: &Config, sources: Sources, allowed: Allowed, skips_verification: bool) -> Result<Self, Error> {
         let (provider, versions) = (provider(config), versions(config));
         let build = {
             let provider = provider.clone();
             move |mut material: Material| {
                 let pair = material.pair.take();
-                let verifier: Arc<dyn ServerCertVerifier> = match believes_anybody {
-                    true => Arc::new(Anybody(provider.clone())),
-                    false => Arc::new(believe_known(material, &allowed, &provider)?),
-                };
+                let verifier = Arc::new(match skips_verification {
+                    true => ServerVerifier::Insecure,
+                    false => ServerVerifier::Full(verifier(material, &allowed)?),
+                });
                 let builder = ClientConfig::builder_with_provider(provider.clone())
                     .with_protocol_versions(&versions)
                     .map_err(|error| unusable(&error))?
@@ -95,7 +82,7 @@ impl Dialer {
         };
         // The system's CAs are left alone until somebody is dialed: most members ask nothing of them, and where there
         // are none that is no reason not to start.
-        let files = match sources.ca.is_some() || believes_anybody {
+        let files = match sources.ca.is_some() || skips_verification {
             true => Reloading::open(sources, provider, build)?,
             false => Reloading::check(sources, provider, build)?,
         };
@@ -110,23 +97,30 @@ impl Dialer {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let name = ServerName::try_from(host.to_owned()).map_err(|_| Error::Host(host.to_owned()))?;
-        let handshake = async {
+        let name = match ServerName::try_from(host.to_owned()) {
+            Ok(name) => name,
+            // A name such as `etcd.1` is verified but not sent: for an IP address, rustls omits SNI.
+            Err(_) if !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_graphic()) => {
+                ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
+            }
+            Err(_) => return Err(Error::Host(host.to_owned())),
+        };
+        let handshake = with_reason(async {
             let config = self.files.current().await?;
             TlsConnector::from(config).connect(name, stream).await.map_err(Error::Handshake)
-        };
+        });
+        let handshake = DIALED_HOST.scope(host.to_owned(), handshake);
         tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| Error::Timeout(HANDSHAKE_TIMEOUT))?
     }
 }
 
-fn believe_known(material: Material, allowed: &Allowed, provider: &Arc<CryptoProvider>) -> Result<Connected, Error> {
-    let (roots, authorities) = material.roots.unwrap_or_else(|| (Arc::new(system_roots()), Authorities::default()));
-    if roots.is_empty() {
-        let reason = "no CA vouches for other members: give --peer-trusted-ca-file, --discovery-cacert or --cacert";
+fn verifier(material: Material, allowed: &Allowed) -> Result<Verifier, Error> {
+    let anchors = material.roots.unwrap_or_else(anchors::system);
+    if anchors.is_empty() {
+        let reason = "no trusted CA: the system has none; set --peer-trusted-ca-file, --discovery-cacert or --cacert";
         return Err(Error::Settings(reason.into()));
     }
-    let trust = Trust { roots, authorities, provider: provider.clone() };
-    Connected::new(trust, Policy { allowed: allowed.clone(), revoked: material.revoked })
+    Ok(Verifier::new(anchors, allowed.clone(), material.revoked))
 }
 
 /// For servers that are no members: believes whom the system believes, and shows nothing.
@@ -143,16 +137,6 @@ pub fn for_web() -> Result<Arc<ClientConfig>, Error> {
 /// The CAs that the system trusts; none if it has no file of them, and then nobody is believed.
 fn system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
-    let chosen = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    let known = SYSTEM_CAS.iter().map(PathBuf::from).find(|path| path.exists());
-    if let Some(path) = chosen.or(known) {
-        match CertificateDer::pem_file_iter(&path) {
-            Ok(certificates) => {
-                // Such a file holds some hundred, and one that is strange does not spoil the others.
-                roots.add_parsable_certificates(certificates.filter_map(Result::ok));
-            }
-            Err(error) => tracing::warn!(%error, path = %path.display(), "the system's CAs cannot be read"),
-        }
-    }
+    roots.add_parsable_certificates(anchors::system().into_iter().map(|anchor| anchor.der.into()));
     roots
 }

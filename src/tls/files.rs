@@ -10,15 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
-use super::Error;
-use super::chain::{self, Authorities};
 use super::revoked::Revoked;
+use super::x509::Certificate;
+use super::{Error, anchors, key_file};
 use crate::blocking::Pool;
 use crate::config::TlsConfig;
 use crate::config::tls::Side;
@@ -107,8 +104,8 @@ impl File {
 pub struct Material {
     /// What is shown.
     pub pair: Option<Arc<CertifiedKey>>,
-    /// Who vouches.
-    pub roots: Option<(Arc<RootCertStore>, Authorities)>,
+    /// The trust anchors.
+    pub roots: Option<Vec<Certificate>>,
     /// Whom nobody may vouch for.
     pub revoked: Revoked,
 }
@@ -233,32 +230,15 @@ impl Sources {
         }
     }
 
-    fn parse_roots(&self, contents: &Contents) -> Result<Option<(Arc<RootCertStore>, Authorities)>, Error> {
+    fn parse_roots(&self, contents: &Contents) -> Result<Option<Vec<Certificate>>, Error> {
         let Some((file, bytes)) = self.ca.as_ref().zip(contents.ca.as_ref()) else { return Ok(None) };
-        let mut roots = RootCertStore::empty();
-        let certificates = parse_certificates(file, bytes)?;
-        for certificate in &certificates {
-            roots
-                .add(certificate.clone())
-                .map_err(|error| file.broken(format!("has a CA that cannot be read: {error}")))?;
-        }
-        Ok(Some((Arc::new(roots), Authorities::new(certificates))))
+        anchors::parse(&file.path, bytes).map(Some).map_err(|reason| file.broken(reason))
     }
 
     fn parse_revoked(&self, contents: &Contents) -> Result<Revoked, Error> {
         let Some((file, bytes)) = self.crl.as_ref().zip(contents.crl.as_ref()) else { return Ok(Revoked::default()) };
         Revoked::parse(bytes).map_err(|reason| file.broken(reason))
     }
-}
-
-fn parse_certificates(file: &File, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let certificates: Vec<_> = CertificateDer::pem_slice_iter(bytes)
-        .collect::<Result<_, _>>()
-        .map_err(|error| file.broken(format!("is not PEM: {error}")))?;
-    if certificates.is_empty() {
-        return Err(file.broken("has no certificate: it must hold a block that begins with BEGIN CERTIFICATE"));
-    }
-    Ok(certificates)
 }
 
 /// Parses a certificate and its key, and checks that they belong together.
@@ -269,42 +249,18 @@ pub fn parse_pair(
     secret: &[u8],
     provider: &CryptoProvider,
 ) -> Result<Arc<CertifiedKey>, Error> {
-    const KINDS: &str = "keys are RSA of 2048 bits or more, ECDSA on P-256, P-384 or P-521, or Ed25519";
-    let chain = parse_certificates(cert, chain)?;
-    let parsed = PrivateKeyDer::from_pem_slice(secret).map_err(|error| {
-        let is_encrypted = secret.windows(b"ENCRYPTED".len()).any(|window| window == b"ENCRYPTED");
-        key.broken(match is_encrypted {
-            true => "is encrypted, and nobody can be asked for its password: write it out with `openssl pkey`".into(),
-            false => format!("has no private key in PEM: {error}"),
-        })
-    })?;
-    let signing = provider
-        .key_provider
-        .load_private_key(parsed)
-        .map_err(|error| key.broken(format!("has a key that cannot be used ({error}): {KINDS}")))?;
-    let pair = CertifiedKey::new(chain, signing);
-    let matched = match pair.keys_match() {
-        // Of a certificate that the library does not read.
-        Err(rustls::Error::InvalidCertificate(_)) if pair.end_entity_cert().is_ok_and(chain::is_old) => {
-            let own = pair.key.public_key().map(|key| key.as_ref().to_vec());
-            let shown = pair.end_entity_cert().ok().and_then(chain::public_key);
-            if own == shown {
-                Ok(())
-            } else {
-                Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch))
-            }
-        }
-        matched => matched,
-    };
-    match matched {
-        // Unknown is not a mismatch: a kind of key that does not say what its public half is.
-        Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => Ok(Arc::new(pair)),
-        Err(rustls::Error::InconsistentKeys(_)) => Err(Error::Mismatch {
+    let chain = key_file::chain(chain).map_err(|reason| cert.broken(reason))?;
+    let leaf =
+        Certificate::parse(&chain[0]).map_err(|error| cert.broken(format!("has an invalid certificate: {error}")))?;
+    let (signing, public) = key_file::private_key(secret, provider).map_err(|reason| key.broken(reason))?;
+    leaf.key.check_supported().map_err(|key| cert.broken(format!("has {key}")))?;
+    if leaf.key != public {
+        return Err(Error::Mismatch {
             cert_flag: cert.flag.clone(),
             cert: cert.path.clone(),
             key_flag: key.flag.clone(),
             key: key.path.clone(),
-        }),
-        Err(error) => Err(cert.broken(format!("has a certificate that cannot be used: {error}"))),
+        });
     }
+    Ok(Arc::new(CertifiedKey::new(chain, signing)))
 }

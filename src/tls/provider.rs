@@ -11,6 +11,8 @@ use crate::config::{Config, TlsVersion};
 /// The cryptography to use. As with etcd, whose library does not let them be chosen, the suites of TLS 1.3 stay on.
 pub fn provider(config: &Config) -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    // The default has X25519MLKEM768 first. Go also offers this hybrid, for clients without X25519.
+    provider.kx_groups.push(rustls::crypto::aws_lc_rs::kx_group::SECP256R1MLKEM768);
     if !config.cipher_suites.is_empty() {
         let is_chosen = |name: &str| config.cipher_suites.contains(&name);
         provider.cipher_suites.retain(|suite| suite.tls13().is_some() || suite.suite().as_str().is_some_and(is_chosen));

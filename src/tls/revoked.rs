@@ -4,9 +4,11 @@ use std::collections::HashSet;
 
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
-use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
-/// Revoked serial numbers. As with etcd, whoever issued the certificate: the operator who names a list means it.
+use super::x509::Certificate;
+use super::x509::der::{GENERALIZED_TIME, INTEGER, Reader, SEQUENCE, UTC_TIME, constructed};
+
+/// Revoked serial numbers. As in etcd, the CRL's issuer, signature and dates are not checked.
 #[derive(Debug, Default)]
 pub struct Revoked {
     /// Big-endian, without leading zeros.
@@ -14,40 +16,52 @@ pub struct Revoked {
 }
 
 impl Revoked {
-    /// Reads lists, DER as etcd or PEM.
+    /// Parses one CRL in DER, as etcd does, or several in PEM.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let is_pem = bytes.trim_ascii_start().starts_with(b"-----BEGIN");
-        let lists: Vec<CertificateRevocationListDer<'_>> = match is_pem {
-            true => CertificateRevocationListDer::pem_slice_iter(bytes)
-                .collect::<Result<_, _>>()
-                .map_err(|error| format!("is not PEM: {error}"))?,
-            false => vec![bytes.into()],
+        let invalid = || "is not a certificate revocation list; expected DER, or PEM with BEGIN X509 CRL".to_owned();
+        // A malformed PEM block is an error here, because skipping it would admit revoked clients.
+        let lists: Vec<CertificateRevocationListDer<'_>> = match Reader(bytes).is_at(SEQUENCE) {
+            true => vec![bytes.into()],
+            false => {
+                CertificateRevocationListDer::pem_slice_iter(bytes).collect::<Result<_, _>>().map_err(|_| invalid())?
+            }
         };
-        if lists.is_empty() {
-            return Err(
-                "has no list of revoked certificates: it must hold a block that begins with BEGIN X509 CRL".into()
-            );
-        }
-        let mut serials = HashSet::new();
-        for list in &lists {
-            let (_, list) = CertificateRevocationList::from_der(list)
-                .map_err(|error| format!("is no list of revoked certificates: {error}"))?;
-            serials.extend(list.iter_revoked_certificates().map(|revoked| trimmed(revoked.raw_serial())));
-        }
-        Ok(Self { serials })
+        let mut revoked = Self::default();
+        let is_valid = !lists.is_empty() && lists.iter().all(|list| revoked.add(list).is_some());
+        if is_valid { Ok(revoked) } else { Err(invalid()) }
     }
 
-    /// Whether a certificate is revoked; one that cannot be read counts as such once there is a list.
-    pub fn has(&self, certificate: &[u8]) -> bool {
-        if self.serials.is_empty() {
-            return false;
+    /// Adds the entries of a CertificateList (RFC 5280, section 5.1).
+    fn add(&mut self, der: &[u8]) -> Option<()> {
+        let mut list = Reader(der).sequence()?;
+        let (mut fields, _algorithm, _signature) = (list.sequence()?, list.algorithm()?, list.bits()?);
+        let (_version, _algorithm, _issuer) = (fields.optional(INTEGER)?, fields.algorithm()?, fields.sequence()?);
+        let _this_update = fields.time()?;
+        if fields.is_at(UTC_TIME) || fields.is_at(GENERALIZED_TIME) {
+            let _next_update = fields.time()?;
         }
-        X509Certificate::from_der(certificate)
-            .map_or(true, |(_, certificate)| self.serials.contains(&trimmed(certificate.raw_serial())))
+        fields.optional(SEQUENCE)?.unwrap_or_default().each(|entries| {
+            self.serials.insert(magnitude(entries.sequence()?.read(INTEGER)?.0));
+            Some(())
+        })?;
+        let _extensions = fields.optional(constructed(0))?;
+        fields.is_empty().then_some(())
+    }
+
+    /// Returns true if the certificate's serial number is listed.
+    pub fn has(&self, certificate: &Certificate) -> bool {
+        self.serials.contains(&certificate.serial)
     }
 }
 
-fn trimmed(serial: &[u8]) -> Vec<u8> {
-    let zeros = serial.iter().take_while(|byte| **byte == 0).count();
-    serial[zeros..].to_vec()
+/// The absolute value of an integer in two's complement, which is what etcd compares.
+fn magnitude(integer: &[u8]) -> Vec<u8> {
+    let mut bytes = integer.to_vec();
+    if matches!(integer, [0x80..=0xff, ..]) {
+        let mut carry = true;
+        for byte in bytes.iter_mut().rev() {
+            (*byte, carry) = (!*byte).overflowing_add(carry.into());
+        }
+    }
+    bytes.into_iter().skip_while(|byte| *byte == 0).collect()
 }

@@ -20,11 +20,11 @@ use rcgen::{
 };
 use rustls::crypto::CryptoProvider;
 use time::{Duration, OffsetDateTime};
-use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::Error;
 use super::files::{self, File, Pair};
 use super::provider::provider;
+use super::x509::Certificate;
 use crate::clock::Clock;
 use crate::config::tls::Side;
 use crate::config::{Config, Url};
@@ -80,8 +80,7 @@ fn is_usable(cert: &File, key: &File, provider: &Arc<CryptoProvider>, now: Offse
     let (Ok(chain), Ok(secret)) = (fs::read(&cert.path), fs::read(&key.path)) else { return false };
     match files::parse_pair(cert, &chain, key, &secret, provider) {
         Ok(pair) => pair.cert.first().is_some_and(|certificate| {
-            X509Certificate::from_der(certificate)
-                .is_ok_and(|(_, certificate)| certificate.validity().not_after.timestamp() > now.unix_timestamp())
+            Certificate::parse(certificate).is_ok_and(|certificate| certificate.not_after > now.unix_timestamp())
         }),
         Err(error) => {
             tracing::warn!(%error, "making another certificate");

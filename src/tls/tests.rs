@@ -2,6 +2,8 @@
 
 #[path = "../../tests/common/authority.rs"]
 pub mod authority;
+mod key_files;
+mod verifier;
 
 use std::io;
 use std::net::IpAddr;
@@ -17,7 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{client, server};
 
-use super::names::Resolver;
+use super::resolver::Resolver;
 use super::revoked::Revoked;
 use super::*;
 use crate::config::tls::CIPHER_SUITES;
@@ -148,12 +150,12 @@ async fn a_dialer_believes_only_its_authority_and_the_name_it_asked_for() {
     let acceptor = others.open().peer.unwrap();
     let (connected, _) = meet(&files.open().dialer, &acceptor).await;
     let error = connected.map(drop).unwrap_err().to_string();
-    assert!(error.ends_with("x509: certificate signed by unknown authority"), "{error}");
+    assert!(error.contains("x509: certificate signed by unknown authority"), "{error}");
     let (connected, accepted) = sockets().await;
     let dialer = others.open().dialer;
     let (connected, _) = tokio::join!(dialer.connect("example.com", connected), accept(&acceptor, accepted));
     let error = connected.map(drop).unwrap_err().to_string();
-    assert!(error.contains("not valid for name"), "{error}");
+    assert!(error.contains("x509: certificate is valid for localhost, not example.com"), "{error}");
     let (connected, _accepted) = sockets().await;
     assert!(matches!(dialer.connect("no host", connected).await, Err(Error::Host(_))));
 }
@@ -170,7 +172,7 @@ async fn a_dialer_of_its_own_certificate_shows_that_and_without_a_ca_asks_the_sy
     let (connected, _) = meet(&self::open(&open).unwrap().dialer, &acceptor).await;
     // Whether the system has CAs or not, ours is none of them.
     let error = connected.map(drop).unwrap_err().to_string();
-    assert!(error.contains("unknown authority") || error.starts_with("no CA vouches"), "{error}");
+    assert!(error.contains("unknown authority") || error.starts_with("no trusted CA"), "{error}");
 }
 
 #[test]
@@ -238,7 +240,7 @@ async fn a_revoked_certificate_is_refused_by_both_halves_in_either_encoding() {
     // A list that cannot be read may have been anything.
     files.write("crl", "nothing");
     let error = visit(&acceptor, &files.authority, Some(&other)).await.unwrap_err().to_string();
-    assert!(error.contains("is no list of revoked certificates"), "{error}");
+    assert!(error.contains("is not a certificate revocation list"), "{error}");
 }
 
 #[test]
@@ -246,6 +248,7 @@ fn an_empty_list_revokes_nobody_and_what_is_none_is_refused() {
     let authority = Authority::new("ours");
     let leaf = authority.issue("a", &[]);
     let certificate = CertificateDer::from_pem_slice(leaf.cert.as_bytes()).unwrap();
+    let certificate = x509::Certificate::parse(&certificate).unwrap();
     assert!(!Revoked::parse(&authority.revoke(&[]).1).unwrap().has(&certificate));
     assert!(Revoked::parse(&authority.revoke(&[&leaf]).1).unwrap().has(&certificate));
     assert!(Revoked::parse(leaf.cert.as_bytes()).is_err());
@@ -303,10 +306,6 @@ fn what_is_wrong_with_a_file_is_found_at_the_start_and_names_the_flag() {
         (
             start(&|files| drop(files.write("peer.key", files.authority.issue("x", &[]).key))),
             ["does not belong to the certificate", "(--peer-cert-file)"],
-        ),
-        (
-            start(&|files| files.tls.allowed_hostnames = vec!["no host".into()]),
-            ["--peer-cert-allowed-hostname: \"no host\"", "neither a host name"],
         ),
         (start(&|files| files.tls.key_file = None), ["--peer-cert-file=", "needs --peer-key-file too"]),
     ] {
@@ -390,15 +389,17 @@ async fn a_certificate_made_here_is_kept_and_believed_by_peers_alike() {
     assert!(meet(&transports.dialer, &transports.peer.unwrap()).await.1.is_ok());
 }
 
-/// A DNS of one address and one name.
+/// A resolver whose reverse lookups return an unrelated name before `name`.
 struct Fake {
     name: Option<&'static str>,
     addresses: Vec<IpAddr>,
 }
 
 impl Resolver for Fake {
-    async fn name_of(&self, _: IpAddr) -> io::Result<String> {
-        self.name.map(str::to_owned).ok_or_else(|| io::Error::other("no such address"))
+    async fn names_of(&self, _: IpAddr) -> io::Result<Vec<String>> {
+        self.name
+            .map(|name| vec!["unrelated.test".into(), name.into()])
+            .ok_or_else(|| io::Error::other("no such address"))
     }
 
     async fn addresses_of(&self, name: &str) -> io::Result<Vec<IpAddr>> {

@@ -1,177 +1,175 @@
-//! Who is let in: the library's check of the chain, then ours of names and revoked serial numbers.
+//! The certificate verifier that `acceptor` and `dialer` install in rustls. It checks the path, the
+//! host name, the allowed names, the CRL and the handshake's signature.
 
-use std::sync::Arc;
+use std::cell::Cell;
+use std::io;
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_name;
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
 
-use super::chain::{self, Authorities, Use};
-use super::identity::common_name;
+use super::Error;
 use super::revoked::Revoked;
-use super::{Error, names};
-use crate::config::TlsConfig;
-use crate::config::tls::Side;
+use super::x509::{self, Certificate, PathError, RSA_BITS, SignatureAlgorithm, Usage};
+use crate::config::{TlsConfig, TlsVersion};
 
-/// In etcd's words.
-#[derive(Debug, thiserror::Error)]
-#[error("client certificate authentication failed: the certificate of \"{0}\" has none of the names that are let in")]
-struct NotAllowed(String);
+/// The longest reason for a rejection. Reasons quote names from unauthenticated connections.
+const REASON_BYTES_MAX: usize = 1024;
+/// The space for CA names in a CertificateRequest, whose length field has 16 bits.
+const HINT_BYTES_MAX: usize = 60_000;
+/// A variant for which rustls sends the `bad_certificate` alert, Go's default.
+const BAD_CERTIFICATE: CertificateError = CertificateError::BadEncoding;
 
-/// The names that are let in; none is all.
+tokio::task_local! {
+    /// The reason that the current handshake was rejected. It bypasses rustls, which answers every
+    /// error that has a custom message with the `certificate_unknown` alert.
+    static REASON: Cell<Option<String>>;
+    /// The host of the current outgoing handshake, as it was typed. rustls's `ServerName` drops a
+    /// trailing dot and cannot hold every name that Go verifies.
+    pub static DIALED_HOST: String;
+}
+
+/// Runs a handshake. If the verifier rejects it, the verifier's reason replaces rustls's error.
+pub async fn with_reason<T>(handshake: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let explained = async {
+        handshake.await.map_err(|error| match REASON.with(Cell::take) {
+            Some(reason) => Error::Handshake(io::Error::new(io::ErrorKind::InvalidData, reason)),
+            None => error,
+        })
+    };
+    // Boxed, so that a connection's task does not keep the handshake's memory.
+    Box::pin(REASON.scope(Cell::new(None), explained)).await
+}
+
+/// Records the reason for [`with_reason`], inside which every handshake runs.
+fn reject(alert: CertificateError, mut reason: String) -> rustls::Error {
+    reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+    REASON.with(|slot| slot.set(Some(reason)));
+    alert.into()
+}
+
+fn unverified(alert: CertificateError, reason: &str) -> rustls::Error {
+    reject(alert, format!("tls: failed to verify certificate: {reason}"))
+}
+
+/// The allowed common names or host names. Without any, all names are allowed.
 #[derive(Clone, Debug, Default)]
 pub struct Allowed {
     common_names: Vec<String>,
-    host_names: Vec<ServerName<'static>>,
-    /// `*.example.com` is no host's name: as with Go, certificates have to carry it as it is.
-    wildcards: Vec<String>,
+    host_names: Vec<String>,
 }
 
 impl Allowed {
-    /// Those of a configuration.
-    ///
-    /// # Errors
-    /// When a host name is none.
-    pub fn new(side: Side, tls: &TlsConfig) -> Result<Self, Error> {
-        let host_name = |name: &String| {
-            ServerName::try_from(name.clone()).map_err(|error| {
-                let flag = side.flag("allowed-hostname");
-                Error::Settings(format!("{flag}: {name:?} is neither a host name nor an IP address ({error})"))
-            })
-        };
-        let (wildcards, host_names): (Vec<&String>, Vec<&String>) =
-            tls.allowed_hostnames.iter().partition(|name| name.starts_with("*."));
-        Ok(Self {
-            common_names: tls.allowed_cns.clone(),
-            host_names: host_names.into_iter().map(host_name).collect::<Result<_, _>>()?,
-            wildcards: wildcards.into_iter().cloned().collect(),
-        })
+    /// Takes the names of one side's configuration.
+    pub fn new(tls: &TlsConfig) -> Self {
+        Self { common_names: tls.allowed_cns.clone(), host_names: tls.allowed_hostnames.clone() }
     }
 
-    fn admit(&self, certificate: &CertificateDer<'_>) -> Result<bool, rustls::Error> {
-        if self.common_names.is_empty() && self.host_names.is_empty() && self.wildcards.is_empty() {
-            return Ok(true);
-        }
-        if common_name(certificate).is_some_and(|name| self.common_names.contains(&name))
-            || self.wildcards.iter().any(|wildcard| names::carries(certificate, wildcard))
-        {
-            return Ok(true);
-        }
-        if self.host_names.is_empty() {
-            return Ok(false);
-        }
-        let parsed = ParsedCertificate::try_from(certificate)?;
-        Ok(self.host_names.iter().any(|host| verify_server_name(&parsed, host).is_ok()))
+    fn includes(&self, leaf: &Certificate) -> bool {
+        (self.common_names.is_empty() && self.host_names.is_empty())
+            || self.common_names.contains(&leaf.common_name)
+            || self.host_names.iter().any(|host| leaf.extensions.alt_names.verify_host(host).is_ok())
     }
 }
 
-/// What is checked beyond the chain.
+/// Verifies clients and servers. As in etcd, the allowed names apply in both directions. So does
+/// the CRL, which etcd applies only to incoming connections.
 #[derive(Debug)]
-pub struct Policy {
-    /// Names that are let in.
-    pub allowed: Allowed,
-    /// Serial numbers that are not.
-    pub revoked: Revoked,
+pub struct Verifier {
+    anchors: Vec<Certificate>,
+    /// The anchors' subjects, by which a client selects its certificate. Empty means any CA.
+    hints: Vec<DistinguishedName>,
+    allowed: Allowed,
+    revoked: Revoked,
 }
 
-impl Policy {
-    /// Refuses who is revoked; who has none of the names for the reason that is given.
-    fn check(
-        &self,
-        certificate: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
-        nameless: impl FnOnce() -> CertificateError,
-    ) -> Result<(), rustls::Error> {
-        if std::iter::once(certificate).chain(rest).any(|certificate| self.revoked.has(certificate)) {
-            return Err(rustls::Error::InvalidCertificate(CertificateError::Revoked));
-        }
-        if self.allowed.admit(certificate)? { Ok(()) } else { Err(rustls::Error::InvalidCertificate(nameless())) }
+impl Verifier {
+    /// Creates a verifier that trusts `anchors`.
+    pub fn new(anchors: Vec<Certificate>, allowed: Allowed, revoked: Revoked) -> Self {
+        let hints = match anchors.iter().map(|anchor| anchor.subject.len() + 2).sum() {
+            ..=HINT_BYTES_MAX => anchors.iter().map(|anchor| anchor.subject.clone().into()).collect(),
+            _ => Vec::new(),
+        };
+        Self { anchors, hints, allowed, revoked }
     }
-}
 
-/// Who vouches for whom, for both verifiers.
-#[derive(Clone, Debug)]
-pub struct Trust {
-    /// As the library wants them.
-    pub roots: Arc<RootCertStore>,
-    /// The same for what it refuses; none of the system's.
-    pub authorities: Authorities,
-    /// The kinds of signatures that are verified.
-    pub provider: Arc<CryptoProvider>,
-}
-
-impl Trust {
-    /// What the library says of a chain, or what Go would say where it refuses.
-    fn judge<T>(
+    /// Verifies the chain of the server at `host`, or of a client if there is no host.
+    fn verify(
         &self,
-        verdict: Result<T, rustls::Error>,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
+        host: Option<&str>,
         now: UnixTime,
-        usage: Use,
-    ) -> Result<Option<T>, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        match verdict {
-            Ok(verified) => Ok(Some(verified)),
-            Err(error) if self.authorities.vouch_for(leaf, intermediates, now, usage, algorithms, &error) => Ok(None),
-            Err(error) => Err(error),
+    ) -> Result<(), rustls::Error> {
+        let leaf = parse(leaf)?;
+        let intermediates = intermediates.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+        let usage = if host.is_some() { Usage::Server } else { Usage::Client };
+        let now_seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        x509::validate(&leaf, &intermediates, &self.anchors, usage, now_seconds).map_err(|error| {
+            let alert = match (&error, usage) {
+                (PathError::UnknownAuthority(_), Usage::Client) => CertificateError::UnknownIssuer,
+                (PathError::Expired(_), Usage::Client) => CertificateError::Expired,
+                (PathError::Invalid(_), _) | (_, Usage::Server) => BAD_CERTIFICATE,
+            };
+            unverified(alert, &error.to_string())
+        })?;
+        if let Some(host) = host {
+            leaf.extensions.alt_names.verify_host(host).map_err(|reason| unverified(BAD_CERTIFICATE, &reason))?;
         }
-    }
-
-    fn verify_tls12(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        match chain::is_old(cert) {
-            true => chain::verify_handshake(message, cert, dss, algorithms, false),
-            false => verify_tls12_signature(message, cert, dss, algorithms),
+        if let Some(revoked) = intermediates.iter().chain([&leaf]).find(|certificate| self.revoked.has(certificate)) {
+            let serial: String = revoked.serial.iter().map(|byte| format!("{byte:02x}")).collect();
+            return Err(reject(CertificateError::Revoked, format!("transport: certificate serial {serial} revoked")));
         }
-    }
-
-    fn verify_tls13(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        match chain::is_old(cert) {
-            true => chain::verify_handshake(message, cert, dss, algorithms, true),
-            false => verify_tls13_signature(message, cert, dss, algorithms),
+        if !self.allowed.includes(&leaf) {
+            let name = &leaf.common_name;
+            let reason =
+                format!("client certificate authentication failed: the certificate of {name:?} has no allowed name");
+            return Err(reject(BAD_CERTIFICATE, reason));
         }
+        Ok(())
     }
 }
 
-/// Demands a certificate of whoever connects.
-#[derive(Debug)]
-pub struct Connecting {
-    chain: Arc<dyn ClientCertVerifier>,
-    trust: Trust,
-    policy: Policy,
+/// Parses a certificate from a handshake. Go rejects oversized RSA keys even outside the path.
+fn parse(der: &CertificateDer<'_>) -> Result<Certificate, rustls::Error> {
+    let certificate = Certificate::parse(der).map_err(|reason| unverified(BAD_CERTIFICATE, &reason))?;
+    if certificate.key.rsa_bits().is_some_and(|bits| bits > *RSA_BITS.end()) {
+        check_key(&certificate)?;
+    }
+    Ok(certificate)
 }
 
-impl Connecting {
-    /// Lets in whom `trust` vouches for and `policy` does not refuse.
-    ///
-    /// # Errors
-    /// When there are no roots.
-    pub fn new(trust: Trust, policy: Policy) -> Result<Self, Error> {
-        let chain = WebPkiClientVerifier::builder_with_provider(trust.roots.clone(), trust.provider.clone()).build();
-        Ok(Self { chain: chain.map_err(|error| Error::Settings(error.to_string()))?, trust, policy })
+fn check_key(certificate: &Certificate) -> Result<(), rustls::Error> {
+    certificate
+        .key
+        .check_supported()
+        .map_err(|key| unverified(BAD_CERTIFICATE, &format!("x509: certificate has {key}")))
+}
+
+/// Verifies that the other side holds the private key of its leaf.
+fn verify_handshake(
+    message: &[u8],
+    leaf: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+    version: TlsVersion,
+) -> Result<HandshakeSignatureValid, rustls::Error> {
+    let leaf = parse(leaf)?;
+    check_key(&leaf)?;
+    // TLS 1.3 ties each curve to one hash and forbids PKCS #1 v1.5 (RFC 8446, section 4.2.3).
+    let algorithm = SignatureAlgorithm::from_scheme(signed.scheme).filter(|algorithm| {
+        version == TlsVersion::Tls12
+            || (leaf.key.fits(*algorithm) && !matches!(algorithm, SignatureAlgorithm::RsaPkcs1(_)))
+    });
+    match algorithm.is_some_and(|algorithm| leaf.key.verifies(algorithm, message, signed.signature())) {
+        true => Ok(HandshakeSignatureValid::assertion()),
+        false => Err(unverified(CertificateError::BadSignature, "the handshake was not signed with its key")),
     }
 }
 
-impl ClientCertVerifier for Connecting {
+impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.chain.root_hint_subjects()
+        &self.hints
     }
 
     fn verify_client_cert(
@@ -180,19 +178,7 @@ impl ClientCertVerifier for Connecting {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verdict = match self.trust.authorities.fit(now) {
-            None => self.chain.verify_client_cert(end_entity, intermediates, now),
-            // With none left there is no such chain; what is its own authority is for `judge`.
-            Some(fit) => WebPkiClientVerifier::builder_with_provider(Arc::new(fit), self.trust.provider.clone())
-                .build()
-                .map_err(|_| rustls::Error::from(CertificateError::UnknownIssuer))
-                .and_then(|chain| chain.verify_client_cert(end_entity, intermediates, now)),
-        };
-        let verified = self.trust.judge(verdict, end_entity, intermediates, now, Use::Client)?;
-        self.policy.check(end_entity, intermediates, || {
-            CertificateError::Other(OtherError(Arc::new(NotAllowed(common_name(end_entity).unwrap_or_default()))))
-        })?;
-        Ok(verified.unwrap_or_else(ClientCertVerified::assertion))
+        self.verify(end_entity, intermediates, None, now).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -201,7 +187,7 @@ impl ClientCertVerifier for Connecting {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.trust.verify_tls12(message, cert, dss)
+        verify_handshake(message, cert, dss, TlsVersion::Tls12)
     }
 
     fn verify_tls13_signature(
@@ -210,96 +196,36 @@ impl ClientCertVerifier for Connecting {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.trust.verify_tls13(message, cert, dss)
+        verify_handshake(message, cert, dss, TlsVersion::Tls13)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chain.supported_verify_schemes()
+        SignatureAlgorithm::SCHEMES.map(|(scheme, _)| scheme).into()
     }
 }
 
-/// Checks whom this member connects to. As with etcd the names that may connect are the names that may be connected to;
-/// revoked ones are refused here as well, which etcd leaves out.
+/// The verification of a dialed server.
 #[derive(Debug)]
-pub struct Connected {
-    chain: Arc<WebPkiServerVerifier>,
-    trust: Trust,
-    policy: Policy,
+pub enum ServerVerifier {
+    /// The server's chain is verified.
+    Full(Verifier),
+    /// Any chain is accepted, for `--peer-auto-tls` and `--insecure-skip-tls-verify`.
+    Insecure,
 }
 
-impl Connected {
-    /// Believes whom `trust` vouches for and `policy` does not refuse.
-    ///
-    /// # Errors
-    /// When there are no roots.
-    pub fn new(trust: Trust, policy: Policy) -> Result<Self, Error> {
-        let chain = WebPkiServerVerifier::builder_with_provider(trust.roots.clone(), trust.provider.clone()).build();
-        Ok(Self { chain: chain.map_err(|error| Error::Settings(error.to_string()))?, trust, policy })
-    }
-}
-
-impl ServerCertVerifier for Connected {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let verdict = match self.trust.authorities.fit(now) {
-            None => self.chain.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now),
-            Some(fit) => WebPkiServerVerifier::builder_with_provider(Arc::new(fit), self.trust.provider.clone())
-                .build()
-                .map_err(|_| rustls::Error::from(CertificateError::UnknownIssuer))
-                .and_then(|chain| chain.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)),
-        };
-        let verified = self.trust.judge(verdict, end_entity, intermediates, now, Use::Server)?;
-        if verified.is_none() {
-            verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
+        match self {
+            Self::Full(verifier) => verifier.verify(end_entity, intermediates, Some(&DIALED_HOST.get()), now)?,
+            Self::Insecure => {}
         }
-        // For this reason the other side is told that its certificate is bad, as by Go.
-        self.policy.check(end_entity, intermediates, || CertificateError::NotValidForName)?;
-        Ok(verified.unwrap_or_else(ServerCertVerified::assertion))
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.trust.verify_tls12(message, cert, dss)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.trust.verify_tls13(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chain.supported_verify_schemes()
-    }
-}
-
-/// Believes whoever answers, as `--peer-auto-tls` means it: nobody on the way reads along, but who is at the other end
-/// is not known.
-#[derive(Debug)]
-pub struct Anybody(pub Arc<CryptoProvider>);
-
-impl ServerCertVerifier for Anybody {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
         Ok(ServerCertVerified::assertion())
     }
 
@@ -309,7 +235,7 @@ impl ServerCertVerifier for Anybody {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, dss, &self.0.signature_verification_algorithms)
+        verify_handshake(message, cert, dss, TlsVersion::Tls12)
     }
 
     fn verify_tls13_signature(
@@ -318,10 +244,10 @@ impl ServerCertVerifier for Anybody {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, dss, &self.0.signature_verification_algorithms)
+        verify_handshake(message, cert, dss, TlsVersion::Tls13)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        SignatureAlgorithm::SCHEMES.map(|(scheme, _)| scheme).into()
     }
 }

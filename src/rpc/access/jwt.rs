@@ -1,7 +1,7 @@
 //! Tokens that carry who they are for, signed: `--auth-token jwt,…`. Members that share the keys need not remember them, and
 //! others may make them. With every change of users and roles they are old, as with etcd, and clients log in again.
 //!
-//! The signatures are the TLS library's, which has the keys' formats too; here are only the few lines of text around them.
+//! Key files and signatures come from `tls`. This file has the token format (RFC 7519).
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -14,17 +14,16 @@ use hmac::{Hmac, Mac};
 use parking_lot::RwLock;
 use rustls::SignatureScheme;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::sign::SigningKey;
 use serde::{Deserialize, Serialize};
 use sha2::{Sha256, Sha384, Sha512};
-use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo, X509Certificate};
 
 use super::found::Found;
 use crate::clock::Clock;
 use crate::config::{Config, JwtOptions};
-use crate::tls;
+use crate::tls::x509::der::Reader;
+use crate::tls::x509::{PublicKey, SignatureAlgorithm};
+use crate::tls::{self, key_file};
 
 /// Tokens whose signature is remembered, so that the next request with one is not verified again.
 const VERIFIED_MAX: usize = 1 << 14;
@@ -51,14 +50,25 @@ pub enum Error {
         reason: String,
     },
     /// There is no such method.
-    #[error("--auth-token: auth: invalid auth signature method: \"{0}\"")]
+    #[error("--auth-token: auth: invalid auth signature method: sign-method={:?}; expected one of {}", .0, method_names())]
     Method(String),
     /// No file was named.
-    #[error("--auth-token: auth: missing key data: sign-method={0} needs priv-key, or pub-key to verify only")]
+    #[error("--auth-token: auth: missing key data: sign-method={} needs {}", .0, required_files(.0))]
     Missing(String),
     /// Two keys that do not belong together.
-    #[error("--auth-token: auth: public and private keys don't match")]
+    #[error("--auth-token: auth: public and private keys don't match; expected pub-key to belong to priv-key")]
     Mismatch,
+}
+
+fn method_names() -> String {
+    METHODS.map(|(name, _)| name).join(", ")
+}
+
+fn required_files(method: &str) -> &'static str {
+    match method.starts_with("HS") {
+        true => "a non-empty priv-key file",
+        false => "a non-empty priv-key file, or a pub-key file to verify only",
+    }
 }
 
 /// How a token is signed.
@@ -94,7 +104,6 @@ pub struct Jwt {
     keys: Keys,
     ttl: Duration,
     clock: Clock,
-    provider: Arc<CryptoProvider>,
     // Guards tokens that were verified. Whoever shows one reads; a new one writes.
     verified: RwLock<HashMap<String, Claims>>,
 }
@@ -104,8 +113,8 @@ struct Keys {
     secret: Vec<u8>,
     /// Absent where tokens are only verified.
     private: Option<Arc<dyn SigningKey>>,
-    /// The key's own bits.
-    public: Vec<u8>,
+    /// Absent for HMAC.
+    public: Option<PublicKey>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -148,17 +157,18 @@ impl Jwt {
         let (name, method) = found.ok_or_else(|| Error::Method(asked.clone()))?;
         let keys = match method {
             Method::Secret(_) => {
-                let path = options.private_key.as_ref().ok_or_else(|| Error::Missing(asked.clone()))?;
-                Keys { secret: read(path)?, ..Keys::default() }
+                let file = read("priv-key", options.private_key.as_deref())?;
+                let (_, secret) = file.ok_or_else(|| Error::Missing(asked.clone()))?;
+                Keys { secret, ..Keys::default() }
             }
             Method::Pair(scheme, _) => Keys::pair(options, scheme, &provider)?,
         };
-        Ok(Self { name, method, keys, ttl: options.ttl, clock, provider, verified: RwLock::default() })
+        Ok(Self { name, method, keys, ttl: options.ttl, clock, verified: RwLock::default() })
     }
 
     /// A token for a user; `None` without a private key.
     pub fn sign(&self, user: &str, revision: u64) -> Option<String> {
-        let exp = self.clock.unix_millis() / 1000 + self.ttl.as_secs();
+        let exp = Duration::from_millis(self.clock.unix_millis()).saturating_add(self.ttl).as_secs();
         let head = Head { alg: self.name.to_owned(), typ: "JWT".to_owned() };
         let claims = Issued { exp, revision, username: user };
         let part = |json: serde_json::Result<Vec<u8>>| BASE64.encode(json.expect("texts and numbers have JSON"));
@@ -240,9 +250,8 @@ impl Jwt {
                     bytes if signature.len() == 2 * bytes => sequence_of(signature),
                     _ => return false,
                 };
-                let known = self.provider.signature_verification_algorithms.mapping.iter();
-                let mut algorithms = known.filter(|(known, _)| *known == scheme).flat_map(|(_, all)| all.iter());
-                algorithms.any(|algorithm| algorithm.verify_signature(&self.keys.public, text, &signature).is_ok())
+                let verifier = self.keys.public.as_ref().zip(SignatureAlgorithm::from_scheme(scheme));
+                verifier.is_some_and(|(key, algorithm)| key.verifies(algorithm, text, &signature))
             }
         }
     }
@@ -251,55 +260,60 @@ impl Jwt {
 impl Keys {
     fn pair(options: &JwtOptions, scheme: SignatureScheme, provider: &CryptoProvider) -> Result<Self, Error> {
         let method = &options.sign_method;
-        let unfit = |path: &Path, reason: String| Error::Key { path: path.to_owned(), method: method.clone(), reason };
+        let invalid = |option: &str, path: &Path, reason: String| Error::Key {
+            path: path.to_owned(),
+            method: method.clone(),
+            reason: format!("{option} {reason}"),
+        };
         let mut keys = Self::default();
-        if let Some(path) = &options.private_key {
-            let der = PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| unfit(path, error.to_string()))?;
-            let key = provider.key_provider.load_private_key(der).map_err(|error| unfit(path, error.to_string()))?;
-            if key.choose_scheme(&[scheme]).is_none() {
-                return Err(unfit(path, "it is of another kind".to_owned()));
-            }
-            let public = key.public_key().and_then(|public| bits_of(&public));
-            keys.public = public.ok_or_else(|| unfit(path, "it has no public half".to_owned()))?;
-            keys.private = Some(key);
+        if let Some((path, file)) = read("priv-key", options.private_key.as_deref())? {
+            let invalid = |reason| invalid("priv-key", path, reason);
+            let (private, public) = key_file::private_key(&file, provider).map_err(invalid)?;
+            check_key_type(&public, scheme).map_err(invalid)?;
+            (keys.private, keys.public) = (Some(private), Some(public));
         }
-        if let Some(path) = &options.public_key {
-            let public = public_key(&read(path)?).ok_or_else(|| unfit(path, "it is no public key".to_owned()))?;
-            if keys.private.is_some() && keys.public != public {
+        if let Some((path, file)) = read("pub-key", options.public_key.as_deref())? {
+            let invalid = |reason| invalid("pub-key", path, reason);
+            let public = key_file::public_key(&file).map_err(invalid)?;
+            check_key_type(&public, scheme).map_err(invalid)?;
+            if keys.public.is_some_and(|derived| derived != public) {
                 return Err(Error::Mismatch);
             }
-            keys.public = public;
+            keys.public = Some(public);
         }
-        if keys.public.is_empty() { Err(Error::Missing(method.clone())) } else { Ok(keys) }
+        if keys.public.is_none() { Err(Error::Missing(method.clone())) } else { Ok(keys) }
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    std::fs::read(path).map_err(|source| Error::Io { path: path.to_owned(), source })
+/// Reads the file of an option. As in etcd, an empty file is the same as no option.
+fn read<'a>(option: &str, path: Option<&'a Path>) -> Result<Option<(&'a Path, Vec<u8>)>, Error> {
+    let Some(path) = path else { return Ok(None) };
+    let file = std::fs::read(path).map_err(|error| Error::Io {
+        path: path.to_owned(),
+        source: std::io::Error::new(error.kind(), format!("cannot read {option}: {error}")),
+    })?;
+    Ok((!file.is_empty()).then_some((path, file)))
 }
 
-/// The bits of a public key in a file, which may also hold a certificate.
-fn public_key(pem: &[u8]) -> Option<Vec<u8>> {
-    if let Ok(key) = SubjectPublicKeyInfoDer::from_pem_slice(pem) {
-        return bits_of(&key);
+fn check_key_type(key: &PublicKey, scheme: SignatureScheme) -> Result<(), String> {
+    if SignatureAlgorithm::from_scheme(scheme).is_some_and(|algorithm| key.fits(algorithm)) {
+        return Ok(());
     }
-    let certificate = CertificateDer::from_pem_slice(pem).ok()?;
-    let (_, certificate) = X509Certificate::from_der(&certificate).ok()?;
-    Some(certificate.public_key().subject_public_key.data.to_vec())
-}
-
-fn bits_of(key: &[u8]) -> Option<Vec<u8>> {
-    let (_, key) = SubjectPublicKeyInfo::from_der(key).ok()?;
-    Some(key.subject_public_key.data.to_vec())
+    let expected = match scheme {
+        SignatureScheme::ECDSA_NISTP256_SHA256 => "ECDSA on P-256",
+        SignatureScheme::ECDSA_NISTP384_SHA384 => "ECDSA on P-384",
+        SignatureScheme::ECDSA_NISTP521_SHA512 => "ECDSA on P-521",
+        SignatureScheme::ED25519 => "Ed25519",
+        _ => "RSA",
+    };
+    Err(format!("has {key}; expected {expected}"))
 }
 
 /// The two numbers of an elliptic curve's signature, each of so many bytes, from the sequence in which TLS has them.
 fn numbers_of(sequence: &[u8], bytes: usize) -> Option<Vec<u8>> {
-    let (_, sequence) = x509_parser::der_parser::der::parse_der(sequence).ok()?;
+    let mut sequence = Reader(sequence).sequence()?;
     let mut out = Vec::with_capacity(2 * bytes);
-    for number in sequence.as_sequence().ok()? {
-        let number = number.as_slice().ok()?;
-        let number = &number[number.iter().position(|&byte| byte != 0).unwrap_or(number.len())..];
+    for number in [sequence.unsigned()?, sequence.unsigned()?] {
         out.resize(out.len() + bytes.checked_sub(number.len())?, 0);
         out.extend_from_slice(number);
     }
@@ -426,6 +440,45 @@ mod tests {
             [r#"{"alg":"HS256"}"#, r#"{"username":"u","revision":3.0}"#].map(|part| BASE64.encode(part)).join(".");
         let signature = BASE64.encode(jwt.signature(text.as_bytes()).unwrap());
         assert_eq!(jwt.find(&format!("{text}.{signature}")).unwrap().revision, 3);
+    }
+
+    fn fixture(name: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tls").join(name)
+    }
+
+    #[test]
+    fn a_public_key_may_be_pkcs1_or_a_certificate_and_empty_files_are_ignored() {
+        let empty = tempfile::NamedTempFile::new().unwrap();
+        let private = fixture("rsa-6144.key");
+        let token = open("RS256", Some(&private), Some(empty.path())).unwrap().sign("u", 1).unwrap();
+        for public in ["rsa-6144.pkcs1.pub", "rsa-6144.crt"].map(fixture) {
+            open("RS256", Some(&private), Some(&public)).unwrap();
+            assert!(open("RS256", Some(empty.path()), Some(&public)).unwrap().find(&token).is_some());
+        }
+    }
+
+    #[test]
+    fn an_empty_hmac_secret_is_rejected() {
+        let empty = tempfile::NamedTempFile::new().unwrap();
+        assert!(matches!(open("HS256", Some(empty.path()), None), Err(Error::Missing(_))));
+    }
+
+    #[test]
+    fn key_errors_name_the_option_the_file_and_the_expected_form() {
+        for (method, private, public, reason) in [
+            ("RS256", Some("rsa-1024.key"), None, "priv-key has an RSA key of 1024 bits, which is too short; expected"),
+            ("RS256", None, Some("rsa-1024.crt"), "pub-key has an RSA key of 1024 bits, which is too short; expected"),
+            ("RS256", None, Some("p521.crt"), "pub-key has an ECDSA key on P-521; expected RSA"),
+            ("ES256", Some("p521.key"), None, "priv-key has an ECDSA key on P-521; expected ECDSA on P-256"),
+            ("ES512", Some("p521.crt"), None, "priv-key has no private key (the first PEM block is \"CERTIFICATE\")"),
+            ("ES512", None, Some("p521.key"), "pub-key has no usable public key"),
+            ("ES512", None, Some("missing"), "cannot read pub-key"),
+            ("rs256", None, None, "sign-method=\"rs256\"; expected one of HS256, "),
+        ] {
+            let opened = open(method, private.map(fixture).as_deref(), public.map(fixture).as_deref());
+            let error = opened.map(drop).unwrap_err().to_string();
+            assert!(error.contains(reason) && error.contains(private.or(public).unwrap_or(method)), "{error}");
+        }
     }
 
     #[test]

@@ -1,0 +1,21 @@
+//! X.509 parsing and path validation (RFC 5280, section 6) with the verdicts of Go's `crypto/x509`.
+//!
+//! `verify` passes every chain through [`validate`]. webpki is not consulted: it ignores most
+//! extensions of a trust anchor, and rejects certificates that etcd deployments use. The parser is
+//! part of the verdict, because Go rejects a chain if it cannot parse one of its certificates.
+//! aws-lc does all cryptography. `tests/server/certificates.rs` compares the verdicts with etcd's.
+
+mod alt_names;
+mod certificate;
+mod constraints;
+pub mod der;
+mod extensions;
+mod key;
+mod path;
+mod policy;
+mod syntax;
+
+pub use certificate::Certificate;
+pub use extensions::Usage;
+pub use key::{PublicKey, RSA_BITS, SUPPORTED_KEYS, SignatureAlgorithm};
+pub use path::{PathError, validate};

@@ -1,0 +1,252 @@
+//! Public keys and signature verification, for certificates, TLS handshakes and JWTs.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use aws_lc_rs::signature::{self as lc, ParsedPublicKey, RsaPublicKeyComponents, UnparsedPublicKey};
+use rustls::SignatureScheme;
+
+use super::der::{INTEGER, NULL, Reader, constructed};
+
+/// The supported sizes of an RSA modulus. Go's minimum is 1024 bits.
+pub const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
+/// The supported key types, for error messages.
+pub const SUPPORTED_KEYS: &str = "RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519";
+
+const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01";
+const MGF1: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x08";
+const RSA_PSS: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a";
+const RSA_SHA256: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0b";
+const RSA_SHA384: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0c";
+const RSA_SHA512: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0d";
+const EC: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
+const ECDSA_SHA256: &[u8] = b"\x2a\x86\x48\xce\x3d\x04\x03\x02";
+const ECDSA_SHA384: &[u8] = b"\x2a\x86\x48\xce\x3d\x04\x03\x03";
+const ECDSA_SHA512: &[u8] = b"\x2a\x86\x48\xce\x3d\x04\x03\x04";
+const P224: &[u8] = b"\x2b\x81\x04\x00\x21";
+const P256: &[u8] = b"\x2a\x86\x48\xce\x3d\x03\x01\x07";
+const P384: &[u8] = b"\x2b\x81\x04\x00\x22";
+const P521: &[u8] = b"\x2b\x81\x04\x00\x23";
+const ED25519: &[u8] = b"\x2b\x65\x70";
+const SHA256: &[u8] = b"\x60\x86\x48\x01\x65\x03\x04\x02\x01";
+const SHA384: &[u8] = b"\x60\x86\x48\x01\x65\x03\x04\x02\x02";
+const SHA512: &[u8] = b"\x60\x86\x48\x01\x65\x03\x04\x02\x03";
+
+/// The hash function of a signature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hash {
+    Sha256,
+    Sha384,
+    Sha512,
+}
+
+/// A supported elliptic curve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Curve {
+    P256,
+    P384,
+    P521,
+}
+
+impl Curve {
+    fn algorithm(self, hash: Hash) -> &'static lc::EcdsaVerificationAlgorithm {
+        match (self, hash) {
+            (Self::P256, Hash::Sha256) => &lc::ECDSA_P256_SHA256_ASN1,
+            (Self::P256, Hash::Sha384) => &lc::ECDSA_P256_SHA384_ASN1,
+            (Self::P256, Hash::Sha512) => &lc::ECDSA_P256_SHA512_ASN1,
+            (Self::P384, Hash::Sha256) => &lc::ECDSA_P384_SHA256_ASN1,
+            (Self::P384, Hash::Sha384) => &lc::ECDSA_P384_SHA384_ASN1,
+            (Self::P384, Hash::Sha512) => &lc::ECDSA_P384_SHA512_ASN1,
+            (Self::P521, Hash::Sha256) => &lc::ECDSA_P521_SHA256_ASN1,
+            (Self::P521, Hash::Sha384) => &lc::ECDSA_P521_SHA384_ASN1,
+            (Self::P521, Hash::Sha512) => &lc::ECDSA_P521_SHA512_ASN1,
+        }
+    }
+}
+
+/// A signature algorithm that Go accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SignatureAlgorithm {
+    RsaPkcs1(Hash),
+    RsaPss(Hash),
+    Ecdsa(Hash),
+    Ed25519,
+}
+
+impl SignatureAlgorithm {
+    /// The TLS signature schemes, in order of preference.
+    pub const SCHEMES: [(SignatureScheme, Self); 10] = [
+        (SignatureScheme::ECDSA_NISTP256_SHA256, Self::Ecdsa(Hash::Sha256)),
+        (SignatureScheme::ECDSA_NISTP384_SHA384, Self::Ecdsa(Hash::Sha384)),
+        (SignatureScheme::ECDSA_NISTP521_SHA512, Self::Ecdsa(Hash::Sha512)),
+        (SignatureScheme::ED25519, Self::Ed25519),
+        (SignatureScheme::RSA_PSS_SHA256, Self::RsaPss(Hash::Sha256)),
+        (SignatureScheme::RSA_PSS_SHA384, Self::RsaPss(Hash::Sha384)),
+        (SignatureScheme::RSA_PSS_SHA512, Self::RsaPss(Hash::Sha512)),
+        (SignatureScheme::RSA_PKCS1_SHA256, Self::RsaPkcs1(Hash::Sha256)),
+        (SignatureScheme::RSA_PKCS1_SHA384, Self::RsaPkcs1(Hash::Sha384)),
+        (SignatureScheme::RSA_PKCS1_SHA512, Self::RsaPkcs1(Hash::Sha512)),
+    ];
+
+    /// The algorithm of a TLS signature scheme, if it is supported.
+    pub fn from_scheme(scheme: SignatureScheme) -> Option<Self> {
+        Self::SCHEMES.into_iter().find_map(|(known, algorithm)| (known == scheme).then_some(algorithm))
+    }
+
+    /// The algorithm of an AlgorithmIdentifier, if it is supported.
+    pub fn from_identifier(oid: &[u8], parameters: &[u8]) -> Option<Self> {
+        Some(match oid {
+            RSA_SHA256 => Self::RsaPkcs1(Hash::Sha256),
+            RSA_SHA384 => Self::RsaPkcs1(Hash::Sha384),
+            RSA_SHA512 => Self::RsaPkcs1(Hash::Sha512),
+            RSA_PSS => Self::RsaPss(pss_hash(parameters)?),
+            ECDSA_SHA256 => Self::Ecdsa(Hash::Sha256),
+            ECDSA_SHA384 => Self::Ecdsa(Hash::Sha384),
+            ECDSA_SHA512 => Self::Ecdsa(Hash::Sha512),
+            ED25519 if parameters.is_empty() => Self::Ed25519,
+            _ => return None,
+        })
+    }
+}
+
+/// Reads RSASSA-PSS-params (RFC 4055). Go requires a single hash, and a salt of the hash's length.
+fn pss_hash(parameters: &[u8]) -> Option<Hash> {
+    let read_hash = |mut field: Reader<'_>| match field.algorithm()? {
+        (SHA256, [] | NULL) => Some((Hash::Sha256, 32)),
+        (SHA384, [] | NULL) => Some((Hash::Sha384, 48)),
+        (SHA512, [] | NULL) => Some((Hash::Sha512, 64)),
+        _ => None,
+    };
+    let mut fields = Reader(parameters).sequence()?;
+    let (hash, hash_bytes) = read_hash(fields.read(constructed(0))?)?;
+    let (mask, mask_hash) = fields.read(constructed(1))?.algorithm()?;
+    let salt_bytes = fields.read(constructed(2))?.integer(INTEGER)?;
+    let trailer = fields.optional(constructed(3))?.map_or(Some(1), |mut field| field.integer(INTEGER))?;
+    (mask == MGF1 && read_hash(Reader(mask_hash))?.0 == hash && salt_bytes == hash_bytes && trailer == 1)
+        .then_some(hash)
+}
+
+/// A public key. Equal keys compare equal, whichever format they were read from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PublicKey {
+    /// Both numbers are big-endian, without leading zeros.
+    Rsa {
+        modulus: Vec<u8>,
+        exponent: Vec<u8>,
+    },
+    /// An uncompressed point on the curve.
+    Ecdsa(Curve, Vec<u8>),
+    Ed25519([u8; 32]),
+    /// A key that verifies nothing. Its certificate is harmless unless a path needs it.
+    Unsupported,
+}
+
+impl PublicKey {
+    /// Parses a SubjectPublicKeyInfo. Returns `None` if it is malformed or Go does not know its curve.
+    pub fn from_spki(der: &[u8]) -> Option<Self> {
+        let mut fields = Reader(der).sequence()?;
+        let ((oid, parameters), key) = (fields.algorithm()?, fields.aligned_bits()?);
+        match oid {
+            RSA => Self::from_pkcs1(key).filter(|_| parameters == NULL),
+            ED25519 => key.try_into().ok().filter(|_| parameters.is_empty()).map(Self::Ed25519),
+            EC if key.first() != Some(&4) => None,
+            EC => {
+                let curve = match Reader(parameters).oid()? {
+                    P224 => return Some(Self::Unsupported),
+                    P256 => Curve::P256,
+                    P384 => Curve::P384,
+                    P521 => Curve::P521,
+                    _ => return None,
+                };
+                let is_on_curve = ParsedPublicKey::new(curve.algorithm(Hash::Sha256), key).is_ok();
+                is_on_curve.then(|| Self::Ecdsa(curve, key.to_vec()))
+            }
+            _ => Some(Self::Unsupported),
+        }
+    }
+
+    /// Parses an RSAPublicKey (RFC 8017, appendix A.1.1).
+    pub fn from_pkcs1(der: &[u8]) -> Option<Self> {
+        Self::read_rsa(Reader(der).sequence()?)
+    }
+
+    /// Reads a modulus followed by a public exponent.
+    pub fn read_rsa(mut fields: Reader<'_>) -> Option<Self> {
+        let (modulus, exponent) = (fields.unsigned()?.to_vec(), fields.unsigned()?.to_vec());
+        (!modulus.is_empty() && (1..64).contains(&bit_length(&exponent))).then_some(Self::Rsa { modulus, exponent })
+    }
+
+    /// The size of the modulus, if this is an RSA key.
+    pub fn rsa_bits(&self) -> Option<usize> {
+        if let Self::Rsa { modulus, .. } = self { Some(bit_length(modulus)) } else { None }
+    }
+
+    /// Checks that the key can verify signatures.
+    ///
+    /// # Errors
+    /// A noun phrase that describes the key and its defect.
+    pub fn check_supported(&self) -> Result<(), String> {
+        let defect = match self {
+            Self::Rsa { modulus, .. } if bit_length(modulus) < *RSA_BITS.start() => ", which is too short",
+            Self::Rsa { modulus, .. } if bit_length(modulus) > *RSA_BITS.end() => ", which is too long",
+            Self::Rsa { exponent, .. } if bit_length(exponent) > 31 => " with a public exponent above 31 bits",
+            Self::Unsupported => "",
+            Self::Rsa { .. } | Self::Ecdsa(..) | Self::Ed25519(_) => return Ok(()),
+        };
+        Err(format!("{self}{defect}; expected {SUPPORTED_KEYS}"))
+    }
+
+    /// Returns true if the key fits an algorithm of TLS 1.3 or JWT, where the hash implies the curve.
+    pub fn fits(&self, algorithm: SignatureAlgorithm) -> bool {
+        matches!(
+            (self, algorithm),
+            (Self::Rsa { .. }, SignatureAlgorithm::RsaPkcs1(_) | SignatureAlgorithm::RsaPss(_))
+                | (Self::Ecdsa(Curve::P256, _), SignatureAlgorithm::Ecdsa(Hash::Sha256))
+                | (Self::Ecdsa(Curve::P384, _), SignatureAlgorithm::Ecdsa(Hash::Sha384))
+                | (Self::Ecdsa(Curve::P521, _), SignatureAlgorithm::Ecdsa(Hash::Sha512))
+                | (Self::Ed25519(_), SignatureAlgorithm::Ed25519)
+        )
+    }
+
+    /// Returns true if this key signed `message`. An ECDSA signature is in DER.
+    pub fn verifies(&self, algorithm: SignatureAlgorithm, message: &[u8], signature: &[u8]) -> bool {
+        match (self, algorithm) {
+            (Self::Rsa { modulus, exponent }, _) if self.check_supported().is_ok() => {
+                let parameters = match algorithm {
+                    SignatureAlgorithm::RsaPkcs1(Hash::Sha256) => &lc::RSA_PKCS1_2048_8192_SHA256,
+                    SignatureAlgorithm::RsaPkcs1(Hash::Sha384) => &lc::RSA_PKCS1_2048_8192_SHA384,
+                    SignatureAlgorithm::RsaPkcs1(Hash::Sha512) => &lc::RSA_PKCS1_2048_8192_SHA512,
+                    SignatureAlgorithm::RsaPss(Hash::Sha256) => &lc::RSA_PSS_2048_8192_SHA256,
+                    SignatureAlgorithm::RsaPss(Hash::Sha384) => &lc::RSA_PSS_2048_8192_SHA384,
+                    SignatureAlgorithm::RsaPss(Hash::Sha512) => &lc::RSA_PSS_2048_8192_SHA512,
+                    SignatureAlgorithm::Ecdsa(_) | SignatureAlgorithm::Ed25519 => return false,
+                };
+                RsaPublicKeyComponents { n: modulus, e: exponent }.verify(parameters, message, signature).is_ok()
+            }
+            (Self::Ecdsa(curve, point), SignatureAlgorithm::Ecdsa(hash)) => {
+                UnparsedPublicKey::new(curve.algorithm(hash), point).verify(message, signature).is_ok()
+            }
+            (Self::Ed25519(key), SignatureAlgorithm::Ed25519) => {
+                UnparsedPublicKey::new(&lc::ED25519, key).verify(message, signature).is_ok()
+            }
+            _ => false,
+        }
+    }
+}
+
+impl fmt::Display for PublicKey {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Rsa { modulus, .. } => write!(out, "an RSA key of {} bits", bit_length(modulus)),
+            Self::Ecdsa(Curve::P256, _) => out.write_str("an ECDSA key on P-256"),
+            Self::Ecdsa(Curve::P384, _) => out.write_str("an ECDSA key on P-384"),
+            Self::Ecdsa(Curve::P521, _) => out.write_str("an ECDSA key on P-521"),
+            Self::Ed25519(_) => out.write_str("an Ed25519 key"),
+            Self::Unsupported => out.write_str("a key of an unsupported type"),
+        }
+    }
+}
+
+fn bit_length(number: &[u8]) -> usize {
+    number.first().map_or(0, |first| number.len() * 8 - first.leading_zeros() as usize)
+}
