@@ -33,6 +33,8 @@ export RUSTFLAGS="--remap-path-prefix=$root=kelson --remap-path-prefix=${CARGO_H
 CFLAGS="${CFLAGS:-} -UZSTD_LEGACY_SUPPORT -DZSTD_LEGACY_SUPPORT=0"
 for strategy in GREEDY LAZY LAZY2 BTLAZY2 BTOPT BTULTRA; do CFLAGS+=" -DZSTD_EXCLUDE_${strategy}_BLOCK_COMPRESSOR"; done
 export CFLAGS
+# Compile the locked AWS-LC sources. By default, aws-lc-sys links an installed copy if it finds one.
+export AWS_LC_SYS_USE_SYSTEM=0
 rustup component add llvm-tools
 programs=()
 for architecture in $architectures; do
