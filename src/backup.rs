@@ -18,8 +18,6 @@ mod keeper;
 pub mod rewind;
 pub mod segment;
 pub mod verify;
-#[cfg(feature = "full")]
-mod web;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -96,7 +94,21 @@ pub fn open(from: &str, encryption: &Encryption) -> Result<(Arc<dyn Depot>, Cata
         Some(name) => catalogue.only(name),
         None => catalogue,
     };
+    for (name, error) in depot.unreadable().map_err(|error| error.to_string())? {
+        if timeline.map_or_else(|| may_supersede(&name, &catalogue), |chosen| chosen == name) {
+            return Err(format!(
+                "{error}; this timeline may hold newer backups: fix its permissions, or add the name of another timeline to --from"
+            ));
+        }
+    }
     Ok((depot, catalogue))
+}
+
+/// True if skipping the unreadable directory `name` could make a restore return an outdated state.
+fn may_supersede(name: &str, readable: &Catalogue) -> bool {
+    let Some((cluster, began)) = parse_timeline(name) else { return false };
+    let mut others = readable.timelines.iter().filter_map(|timeline| parse_timeline(&timeline.name));
+    readable.timelines.is_empty() || others.any(|(other, other_began)| other == cluster && other_began < began)
 }
 
 /// Writes the state at a point in time, a revision or a time, to a snapshot file; without one the newest. With keys, the file is
@@ -211,6 +223,40 @@ mod tests {
         for text in ["0", "-1", "soon", ""] {
             assert!(parse_at(text).unwrap_err().contains("--at"), "{text}");
         }
+    }
+
+    #[test]
+    fn unreadable_directories_are_skipped_unless_they_may_hold_newer_backups() {
+        use std::os::unix::fs::PermissionsExt;
+
+        let test = || {
+            // Capabilities are per thread. Without them, permissions also bind root.
+            let mut sets = rustix::thread::capabilities(None).unwrap();
+            sets.effective = rustix::thread::CapabilitySet::empty();
+            rustix::thread::set_capabilities(None, sets).unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            let depot = Directory::new(dir.path(), DiskReserve::Off);
+            let timeline = |cluster: u64, day: u64| format!("{cluster:016x}-202612{day}T010733.123Z");
+            depot.put(&catalogue::Base::name(&timeline(7, 19), 1000, 1, 1), b"").unwrap();
+            let count = |below: &str| {
+                let opened = open(dir.path().join(below).to_str().unwrap(), &Encryption::default());
+                opened.map(|(_, catalogue)| catalogue.timelines.len())
+            };
+            let cases =
+                [("#recycle".into(), true), (timeline(8, 20), true), (timeline(7, 18), true), (timeline(7, 20), false)];
+            for (name, is_skipped) in cases {
+                let path = dir.path().join(&name);
+                std::fs::create_dir(&path).unwrap();
+                std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o000)).unwrap();
+                assert_eq!(depot.list().unwrap().len(), 1, "{name}");
+                assert_eq!(count("").is_ok(), is_skipped, "{name}");
+                assert_eq!(count(&timeline(7, 19)), Ok(1), "{name}");
+                let findings = verify::verify(&depot, &Catalogue::read(&depot).unwrap()).findings.concat();
+                assert_eq!(findings.contains(&name), name.starts_with("0000000000000007"), "{findings}");
+                std::fs::remove_dir(&path).unwrap();
+            }
+        };
+        std::thread::spawn(test).join().unwrap();
     }
 
     #[test]

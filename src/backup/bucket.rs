@@ -1,5 +1,14 @@
-//! Backups in an object store: S3 and what speaks as it does, Google's and Azure's. Who may write there comes from the
-//! environment, by the names that the clouds' own programs know.
+//! Backups in an object store: S3 and compatible servers, Google Cloud Storage and Azure Blob
+//! Storage. Credentials, proxies and CAs come from the environment.
+
+mod connector;
+mod credentials;
+mod environment;
+mod error;
+mod listing;
+mod redirect;
+mod stall;
+mod store;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,37 +16,29 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::ObjectStoreExt;
 use object_store::path::Path as Location;
-use object_store::{ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
+use self::environment::Environment;
+use self::store::Store;
 use super::depot::{Depot, FILE_BYTES_MIN, Item, Local, NOT_THE_SAME};
-use super::web::Web;
 use crate::config::DiskReserve;
 use crate::storage::fs::RealDisk;
 use crate::storage::room;
 
 /// A large object is sent in parts of so many bytes; S3 takes 10,000 of them.
 const PART_BYTES: usize = 16 << 20;
-/// Attempts at a request, which are few: whoever keeps backups tries again himself.
-const RETRIES: usize = 3;
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// For a request with all its attempts.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A part of a bucket.
 pub struct Bucket {
     /// As it was given.
     url: String,
-    store: Arc<dyn ObjectStore>,
+    store: Arc<dyn Store>,
     /// Before the names of all objects, in the letters that the store's names have: some are written otherwise there.
     prefix: Location,
     /// Where files are written before they are sent.
@@ -75,27 +76,12 @@ pub fn open(url: &str, scratch: PathBuf, reserve: DiskReserve) -> Result<Arc<dyn
     let wrong = |error: &dyn fmt::Display| format!("{url}: {error}");
     let (scheme, rest) = url.split_once("://").ok_or_else(|| wrong(&"is no URL"))?;
     let prefix = rest.split_once('/').map_or("", |(_, prefix)| prefix.trim_matches('/'));
-    let web = Web::new().map_err(|error| wrong(&error))?;
-    let retry = RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
-    // In clear only where an endpoint says so: those of the clouds do not.
-    let options = ClientOptions::new().with_allow_http(true);
-    let store: object_store::Result<Arc<dyn ObjectStore>> = match scheme {
-        "s3" => {
-            let builder = AmazonS3Builder::from_env().with_url(url).with_client_options(options).with_retry(retry);
-            // One by one, which all servers know.
-            builder.with_disable_bulk_delete(true).with_http_connector(web).build().map(|store| Arc::new(store) as _)
-        }
-        "gs" => {
-            let builder = GoogleCloudStorageBuilder::from_env().with_url(url).with_client_options(options);
-            builder.with_retry(retry).with_http_connector(web).build().map(|store| Arc::new(store) as _)
-        }
-        "az" | "abfs" | "abfss" => {
-            let builder = MicrosoftAzureBuilder::from_env().with_url(url).with_client_options(options);
-            builder.with_retry(retry).with_http_connector(web).build().map(|store| Arc::new(store) as _)
-        }
-        _ => return Err(wrong(&"backups go to s3://, gs://, az:// or file://")),
-    };
-    let store = store.map_err(|error| wrong(&error))?;
+    let (store, identity) = store::build(scheme, url, Environment::of_process()).map_err(|error| wrong(&error))?;
+    tracing::info!(source = identity.source, "backup: selected object-store credentials");
+    if !identity.overridden.is_empty() {
+        let ignored = identity.overridden.join(", ");
+        tracing::warn!(source = identity.source, ignored, "backup: ignoring credentials of lower precedence");
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| wrong(&error))?;
     Ok(Arc::new(Bucket::new(url, store, prefix.to_owned(), scratch, reserve, runtime)))
 }
@@ -103,7 +89,7 @@ pub fn open(url: &str, scratch: PathBuf, reserve: DiskReserve) -> Result<Arc<dyn
 impl Bucket {
     fn new(
         url: &str,
-        store: Arc<dyn ObjectStore>,
+        store: Arc<dyn Store>,
         prefix: String,
         scratch: PathBuf,
         reserve: DiskReserve,
@@ -116,14 +102,11 @@ impl Bucket {
     /// Waits for the store; not for a thread that turns a runtime.
     fn wait<T>(&self, name: &str, asked: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         let runtime = self.runtime.as_ref().expect("it is there until the end");
-        let answer = runtime.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, asked).await });
-        let (kind, reason) = match answer {
-            Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(error @ object_store::Error::NotFound { .. })) => (io::ErrorKind::NotFound, error.to_string()),
-            Ok(Err(error)) => (io::ErrorKind::Other, error.to_string()),
-            Err(_) => (io::ErrorKind::TimedOut, "does not answer".to_owned()),
-        };
-        Err(io::Error::new(kind, format!("{}/{name}: {reason}", self.url.trim_end_matches('/'))))
+        runtime.block_on(asked).map_err(|error| {
+            let is_missing = matches!(error, object_store::Error::NotFound { .. });
+            let kind = if is_missing { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
+            io::Error::new(kind, format!("{}/{name}: {}", self.url.trim_end_matches('/'), error::describe(&error)))
+        })
     }
 
     fn at(&self, name: &str) -> Location {
@@ -207,14 +190,9 @@ impl Bucket {
 
 impl Depot for Bucket {
     fn list(&self) -> io::Result<Vec<Item>> {
-        let found: Vec<_> = self.wait("", self.store.list(Some(&self.prefix)).try_collect())?;
-        let (prefix, condemned): (&str, _) = (self.prefix.as_ref(), self.condemned.lock().clone());
-        let items = found.into_iter().filter_map(|object| {
-            let name = object.location.as_ref().strip_prefix(prefix)?.trim_start_matches('/').to_owned();
-            (!condemned.contains(&name)).then_some(Item { name, bytes: object.size })
-        });
-        let mut items: Vec<_> = items.collect();
-        items.sort_by(|a, b| a.name.cmp(&b.name));
+        let mut items = self.wait("", listing::list(&*self.store, &self.prefix))?;
+        let condemned = self.condemned.lock();
+        items.retain(|item| !condemned.contains(&item.name));
         Ok(items)
     }
 
@@ -291,30 +269,17 @@ fn is_next(file: &mut File, buffer: &mut [u8]) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use object_store::memory::InMemory;
-
     use super::*;
-
-    #[test]
-    fn what_is_kept_is_listed_whatever_letters_the_prefix_has() {
-        for prefix in ["", "plain", "a//b", "100% ~mine~ #1"] {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            let store = Arc::new(InMemory::new());
-            let bucket = Bucket::new("", store, prefix.to_owned(), "/".into(), DiskReserve::Off, runtime);
-            bucket.put("group/object", b"bytes").unwrap();
-            let listed = [Item { name: "group/object".to_owned(), bytes: 5 }];
-            assert_eq!(bucket.list().unwrap(), listed, "{prefix}");
-        }
-    }
 
     /// Nothing listens at the store's address.
     fn unreachable() -> Bucket {
-        let builder =
-            AmazonS3Builder::new().with_bucket_name("bucket").with_region("region").with_endpoint("http://127.0.0.1:1");
-        let builder = builder.with_access_key_id("key").with_secret_access_key("secret");
-        let builder = builder.with_client_options(ClientOptions::new().with_allow_http(true));
-        let builder = builder.with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
-        let store = Arc::new(builder.with_http_connector(Web::new().unwrap()).build().unwrap());
+        let env = [
+            ("AWS_ENDPOINT_URL", "http://127.0.0.1:1"),
+            ("AWS_PROXY_URL", "http://127.0.0.1:1"),
+            ("AWS_ACCESS_KEY_ID", "key"),
+            ("AWS_SECRET_ACCESS_KEY", "secret"),
+        ];
+        let (store, _) = store::build("s3", "s3://bucket", env.into_iter().collect()).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         Bucket::new("s3://bucket", store, String::new(), "/".into(), DiskReserve::Usual, runtime)
     }

@@ -71,6 +71,14 @@ pub trait Depot: Send + Sync {
     /// When it cannot be reached or read.
     fn list(&self) -> io::Result<Vec<Item>>;
 
+    /// The groups that [`Depot::list`] skips because they cannot be read, each with its error.
+    ///
+    /// # Errors
+    /// If the depot itself cannot be read.
+    fn unreadable(&self) -> io::Result<Vec<(String, io::Error)>> {
+        Ok(Vec::new())
+    }
+
     /// Whether there is such an object.
     ///
     /// # Errors
@@ -152,38 +160,60 @@ impl Directory {
         }
         Ok(())
     }
+
+    /// Reads every subdirectory. One that cannot be read does not affect the others.
+    fn groups(&self) -> io::Result<Vec<(String, io::Result<Vec<Item>>)>> {
+        let mut groups = Vec::new();
+        let entries = match fs::read_dir(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(groups),
+            entries => entries.map_err(named(&self.path))?,
+        };
+        for entry in entries {
+            let entry = entry.map_err(named(&self.path))?;
+            let (name, path) = (entry.file_name().display().to_string(), entry.path());
+            if entry.file_type().is_ok_and(|kind| !kind.is_dir()) || name == LOST_AND_FOUND {
+                continue;
+            }
+            match read_group(&path, &name) {
+                // The directory was removed together with its last object.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                items => groups.push((name, items.map_err(named(&path)))),
+            }
+        }
+        Ok(groups)
+    }
+}
+
+fn read_group(path: &Path, group: &str) -> io::Result<Vec<Item>> {
+    let mut items = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        let bytes = match entry.metadata() {
+            Ok(metadata) if metadata.is_file() => metadata.len(),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
+            // The entry is foreign, or was removed in the meantime.
+            Ok(_) | Err(_) => continue,
+        };
+        items.push(Item { name: format!("{group}/{}", entry.file_name().display()), bytes });
+    }
+    Ok(items)
 }
 
 impl Depot for Directory {
     fn list(&self) -> io::Result<Vec<Item>> {
         let mut items = Vec::new();
-        let groups = match fs::read_dir(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(items),
-            groups => groups.map_err(named(&self.path))?,
-        };
-        for group in groups {
-            let group = group.map_err(named(&self.path))?;
-            if !group.file_type().map_err(named(&group.path()))?.is_dir() || group.file_name() == LOST_AND_FOUND {
-                continue;
-            }
-            let entries = match fs::read_dir(group.path()) {
-                // Its last object was removed meanwhile, and it with that.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                entries => entries.map_err(named(&group.path()))?,
-            };
-            for entry in entries {
-                let entry = entry.map_err(named(&group.path()))?;
-                let bytes = match entry.metadata() {
-                    Ok(metadata) if metadata.is_file() => metadata.len(),
-                    // It was removed meanwhile, or is none of ours.
-                    Ok(_) | Err(_) => continue,
-                };
-                let name = format!("{}/{}", group.file_name().display(), entry.file_name().display());
-                items.push(Item { name, bytes });
+        for (_, group) in self.groups()? {
+            match group {
+                Ok(group) => items.extend(group),
+                Err(error) => tracing::info!(%error, "backup: skipping an unreadable directory"),
             }
         }
         items.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(items)
+    }
+
+    fn unreadable(&self) -> io::Result<Vec<(String, io::Error)>> {
+        Ok(self.groups()?.into_iter().filter_map(|(name, group)| Some((name, group.err()?))).collect())
     }
 
     fn has(&self, name: &str) -> io::Result<bool> {
@@ -239,7 +269,7 @@ impl Depot for Directory {
         let dir = self.at(group);
         for entry in fs::read_dir(&dir).map_err(named(&dir))? {
             let path = entry.map_err(named(&dir))?.path();
-            let name = path.to_string_lossy();
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
             if name.ends_with(PART) || name.contains(&format!("{PART}.")) {
                 remove(&path);
             }
@@ -265,6 +295,16 @@ fn named(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sweep_keeps_finished_objects_whatever_the_directory_is_called() {
+        let disk = tempfile::tempdir().unwrap();
+        let depot = Directory::new(&disk.path().join("disk.part.1"), DiskReserve::Off);
+        depot.put("group/object", b"bytes").unwrap();
+        fs::write(depot.at("group/other.part"), "").unwrap();
+        depot.sweep("group").unwrap();
+        assert_eq!(depot.list().unwrap(), [Item { name: "group/object".to_owned(), bytes: 5 }]);
+    }
 
     #[test]
     fn a_disk_of_its_own_may_have_what_its_file_system_keeps_for_root() {

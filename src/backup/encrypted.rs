@@ -41,6 +41,10 @@ impl Depot for Encrypted {
         self.depot.list()
     }
 
+    fn unreadable(&self) -> io::Result<Vec<(String, io::Error)>> {
+        self.depot.unreadable()
+    }
+
     fn has(&self, name: &str) -> io::Result<bool> {
         self.depot.has(name)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::catalogue::{Base, Catalogue, Segment, Timeline};
+use super::catalogue::{Base, Catalogue, Segment, Timeline, parse_timeline};
 use super::depot::Depot;
 use super::segment::{self, Record};
 use crate::storage::etcd_file::SnapshotReader;
@@ -43,6 +43,13 @@ pub fn verify(depot: &dyn Depot, catalogue: &Catalogue) -> Report {
         report.findings.extend(reason.map(|reason| format!("{name}: {reason}")));
     }
     report.findings.extend(missing);
+    let is_own = |name: &str| parse_timeline(name).is_some_and(|(cluster, _)| catalogue.newest(cluster).is_some());
+    match depot.unreadable() {
+        Ok(groups) => {
+            report.findings.extend(groups.iter().filter(|(name, _)| is_own(name)).map(|(_, error)| error.to_string()))
+        }
+        Err(error) => report.findings.push(error.to_string()),
+    }
     report
 }
 

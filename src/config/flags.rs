@@ -763,8 +763,8 @@ const OWN: &[Flag] = &[
         "backup-url",
         "",
         Kind::Text(|d| &mut d.config.backup.url),
-        "The same in an object store: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Who may write there \
-         comes from the environment, as for the clouds' own programs: AWS_ACCESS_KEY_ID, AWS_ENDPOINT_URL and so on.",
+        "The same in an object store: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Credentials \
+         come from the environment, such as AWS_ACCESS_KEY_ID; the manual's page on object stores lists the variables.",
     ),
     Flag::own(
         "backup-interval",

@@ -22,6 +22,10 @@ struct Held {
     /// Of the chance by which they do.
     state: u64,
     failures: u64,
+    /// The URL to which every request is redirected.
+    redirect: Option<String>,
+    /// The request line and headers of every request.
+    heads: Vec<String>,
 }
 
 /// A running server; it ends with the process.
@@ -40,6 +44,7 @@ enum Fault {
 }
 
 struct Request {
+    head: String,
     method: String,
     path: String,
     query: BTreeMap<String, String>,
@@ -84,6 +89,18 @@ impl BucketServer {
         change(self.held.lock().objects.get_mut(path).unwrap_or_else(|| panic!("no object {path}")));
     }
 
+    pub fn insert(&self, path: &str) {
+        self.held.lock().objects.insert(path.to_owned(), b"foreign".to_vec());
+    }
+
+    pub fn redirect_to(&self, url: &str) {
+        self.held.lock().redirect = Some(url.to_owned());
+    }
+
+    pub fn heads(&self) -> Vec<String> {
+        self.held.lock().heads.clone()
+    }
+
     pub fn paths(&self) -> Vec<String> {
         self.held.lock().objects.keys().cloned().collect()
     }
@@ -119,10 +136,12 @@ fn read(reader: &mut impl BufRead) -> Option<Request> {
     }
     let mut words = lines.first()?.split(' ');
     let (method, target) = (words.next()?.to_owned(), words.next()?);
+    // A request to a proxy has an absolute URL.
+    let target = target.strip_prefix("http://").and_then(|rest| rest.split_once('/')).map_or(target, |(_, path)| path);
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let query = query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (key.to_owned(), decode(value))
+        (key.to_owned(), decode(&value.replace('+', " ")))
     });
     let number = |header: &str| {
         lines.iter().find_map(|line| {
@@ -135,7 +154,7 @@ fn read(reader: &mut impl BufRead) -> Option<Request> {
     let mut body = vec![0; number("content-length").unwrap_or(0)];
     reader.read_exact(&mut body).ok()?;
     let (path, query) = (decode(path.trim_start_matches('/')), query.collect());
-    Some(Request { method, path, query, from: number("range"), body })
+    Some(Request { head: lines.join("\n"), method, path, query, from: number("range"), body })
 }
 
 /// What is written `%2F` and so on; for Google's store that is everything but letters and digits.
@@ -176,7 +195,12 @@ impl Held {
     }
 
     fn answer(&mut self, request: Request, tears: bool) -> Answer {
-        let Request { method, path, query, from, mut body } = request;
+        let Request { head, method, path, query, from, mut body } = request;
+        self.heads.push(head.clone());
+        if let Some(url) = &self.redirect {
+            let headers = format!("Location: {url}{}\r\n", head.split(' ').nth(1).unwrap());
+            return Answer { status: "307 Temporary Redirect", headers, body: Vec::new() };
+        }
         let ok =
             |headers: &str, body: String| Answer { status: "200 OK", headers: headers.to_owned(), body: body.into() };
         if tears {
@@ -239,11 +263,20 @@ impl Held {
     fn list(&self, bucket: &str, query: &BTreeMap<String, String>) -> String {
         let prefix = format!("{bucket}/{}", query.get("prefix").map_or("", |prefix| prefix));
         let after = query.get("continuation-token").cloned().unwrap_or_default();
-        let mut found = self.objects.iter().filter(|(path, _)| path.starts_with(&prefix) && **path > after);
+        // A common prefix has no object.
+        let entries = self.objects.iter().filter_map(|(path, object)| {
+            let slash = path.strip_prefix(&prefix)?.find('/').filter(|_| query.contains_key("delimiter"));
+            Some(slash.map_or((&path[..], Some(object)), |at| (&path[..=prefix.len() + at], None)))
+        });
+        let mut found = entries.filter(|(path, _)| **path > *after).collect::<BTreeMap<_, _>>().into_iter();
         let page: Vec<_> = found.by_ref().take(KEYS_A_PAGE).collect();
         let mut text = String::from("<ListBucketResult>");
         for (path, object) in &page {
             let key = path.strip_prefix(&format!("{bucket}/")).expect("it is in the bucket");
+            let Some(object) = object else {
+                text += &format!("<CommonPrefixes><Prefix>{key}</Prefix></CommonPrefixes>");
+                continue;
+            };
             text += &format!(
                 "<Contents><Key>{key}</Key><Size>{}</Size><LastModified>2026-12-19T01:07:33.000Z</LastModified>\
                  <ETag>\"x\"</ETag></Contents>",

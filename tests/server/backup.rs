@@ -1,6 +1,8 @@
 //! Backups from end to end: any revision and any time is made again as it was, whoever led, and what a killed member, a damaged
 //! file and a place that takes nothing do to them.
 
+mod network;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -416,7 +418,7 @@ fn kelson(args: &[&str]) -> (i32, String) {
 }
 
 fn kelson_knowing(environment: &[(&'static str, String)], args: &[&str]) -> (i32, String) {
-    let output = Command::new(KELSON).args(args).envs(environment.iter().cloned()).output().unwrap();
+    let output = Command::new(KELSON).args(args).env_clear().envs(environment.iter().cloned()).output().unwrap();
     let text = [output.stdout, output.stderr].concat();
     (output.status.code().unwrap(), String::from_utf8(text).unwrap())
 }

@@ -110,7 +110,7 @@ az() {
     AZURE_STORAGE_ACCOUNT_KEY=$(head -c 32 /dev/urandom | base64)
     export AZURITE_BLOB_STORAGE_URL AZURE_STORAGE_USE_EMULATOR=true
     export AZURE_STORAGE_ACCOUNT_NAME=kelson AZURE_STORAGE_ACCOUNT_KEY AZURITE_ACCOUNTS="kelson:$AZURE_STORAGE_ACCOUNT_KEY"
-    "$cache/node_modules/.bin/azurite-blob" --inMemoryPersistence --skipApiVersionCheck --blobHost 127.0.0.1 \
+    "$cache/node_modules/.bin/azurite-blob" --inMemoryPersistence --disableTelemetry --skipApiVersionCheck --blobHost 127.0.0.1 \
         --blobPort "${AZURITE_BLOB_STORAGE_URL##*:}" >"$scratch/azurite.log" 2>&1 &
     started+=("$!")
     await make_container

@@ -1,0 +1,33 @@
+//! Errors of object-store requests.
+
+use std::error::Error;
+
+use object_store::client::{HttpError, HttpErrorKind};
+
+/// Characters kept of one message, which may quote a whole error page.
+const MESSAGE_CHARS_MAX: usize = 1500;
+
+/// An error that `object_store` does not retry.
+pub fn permanent(cause: impl Into<Box<dyn Error + Send + Sync>>) -> HttpError {
+    HttpError::new_boxed(HttpErrorKind::Unknown, cause.into())
+}
+
+/// An error that `object_store` retries if the request was not sent or is idempotent.
+pub fn transient(error: reqwest::Error) -> HttpError {
+    let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted };
+    // The URL may hold a SAS token.
+    HttpError::new(kind, error.without_url())
+}
+
+/// Formats an error and its chain of causes as one line of printable text.
+pub fn describe(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |&cause| cause.source()).map(ToString::to_string) {
+        // Some errors already quote their source.
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    let escape = |c: char| if c.is_ascii_graphic() { c.to_string() } else { c.escape_debug().to_string() };
+    text.chars().take(MESSAGE_CHARS_MAX).map(escape).collect()
+}

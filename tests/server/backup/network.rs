@@ -1,0 +1,146 @@
+//! Object stores behind proxies, redirects and private CAs, and buckets with foreign objects.
+//! Every process gets an empty environment, dummy credentials and a loopback endpoint.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::kelson_knowing;
+use crate::authority::Authority;
+use crate::bucket_server::BucketServer;
+use crate::common::until;
+use crate::processes::{Member, initial_cluster};
+
+type Variables = Vec<(&'static str, String)>;
+
+const BASE: &str = "0000000000000007-20261219T010733.123Z/base-20261219T010733.123Z-r1-i1.db";
+
+fn s3(endpoint: &str, more: &[(&'static str, &str)]) -> Variables {
+    let keys = [("AWS_ENDPOINT_URL", endpoint), ("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")];
+    keys.iter().chain(more).map(|(name, value)| (*name, (*value).to_owned())).collect()
+}
+
+/// Runs a member until its backup can be restored.
+async fn back_up(url: &str, environment: &Variables) {
+    let scratch = tempfile::tempdir().unwrap();
+    let mut member =
+        Member::new(scratch.path(), "m").with(&[format!("--backup-url={url}"), "--backup-log-interval=20ms".into()]);
+    member.environment.clone_from(environment);
+    member.start(&initial_cluster([&member]), "new");
+    member.ready().await;
+    until("a snapshot", async || member.log().contains("backup written")).await;
+    member.stop().await;
+    let (code, text) = kelson_knowing(environment, &["backup", "drill", "--from", url]);
+    assert_eq!(code, 0, "{text}");
+}
+
+/// Serves each connection to a new loopback port, and returns the address.
+async fn listen<F: Future<Output = std::io::Result<(u64, u64)>> + Send + 'static>(
+    serve: impl Fn(TcpStream) -> F + Send + 'static,
+) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        while let Ok((socket, _)) = listener.accept().await {
+            tokio::spawn(serve(socket));
+        }
+    });
+    address
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn foreign_objects_do_not_stop_backups_or_restores() {
+    for (url, root) in
+        [("s3://b", "b"), ("gs://b/a//b", "b/a/b"), ("s3://b/100% ~mine~ #1", "b/100%25 %7Emine%7E %231")]
+    {
+        let store = BucketServer::start(1);
+        let lookalikes = [BASE.replace('/', "/copy/"), BASE.replace('/', "//"), format!("{BASE}/"), format!("{BASE} ")];
+        let names = ["notes//a", "./a", "../a", "/a", ".", "a\u{1}", "a\nb", "", "z"];
+        for name in names.into_iter().chain(lookalikes.iter().map(String::as_str)) {
+            store.insert(&format!("{root}/{name}"));
+        }
+        let foreign = store.paths();
+        back_up(url, &s3(&store.url, &[("GOOGLE_BASE_URL", &store.url), ("GOOGLE_BEARER_TOKEN", "token")])).await;
+        let paths = store.paths();
+        assert!(foreign.iter().all(|path| paths.contains(path)) && paths.iter().all(|path| path.starts_with(root)));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redirected_requests_keep_their_body_and_are_signed_again() {
+    let (first, second) = (BucketServer::start(1), BucketServer::start(1));
+    first.redirect_to(&second.url);
+    back_up("s3://b", &s3(&first.url, &[])).await;
+    let original = first.heads().concat();
+    for head in second.heads() {
+        let signature = head.lines().find(|line| line.starts_with("authorization: AWS4")).unwrap();
+        assert!(!original.contains(signature), "{head}");
+    }
+}
+
+#[test]
+fn proxy_variables_are_honoured() {
+    for (variable, excluded, is_proxied) in [
+        ("HTTP_PROXY", "", true),
+        ("all_proxy", "", true),
+        ("AWS_PROXY_URL", "", true),
+        ("HTTP_PROXY", "127.0.0.1", false),
+    ] {
+        let (store, proxy) = (BucketServer::start(1), BucketServer::start(1));
+        // Plain HTTP needs no CA certificates.
+        let environment =
+            s3(&store.url, &[(variable, &proxy.url), ("NO_PROXY", excluded), ("SSL_CERT_FILE", "/dev/null")]);
+        let (_, text) = kelson_knowing(&environment, &["backup", "list", "--from", "s3://b"]);
+        assert_eq!([store.heads().is_empty(), !proxy.heads().is_empty()], [is_proxied; 2], "{variable}: {text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_private_ca_is_trusted_directly_and_through_a_tunnel() {
+    let (store, authority, dir) = (BucketServer::start(1), Authority::new("ca"), tempfile::tempdir().unwrap());
+    store.insert(&format!("b/{BASE}"));
+    let (dir, file) = (dir.path().to_str().unwrap(), format!("{}/ca.pem", dir.path().display()));
+    std::fs::write(&file, authority.pem()).unwrap();
+    let leaf = authority.issue("store", &["127.0.0.1"]);
+    let chain = vec![CertificateDer::from_pem_slice(leaf.cert.as_bytes()).unwrap()];
+    let key = PrivateKeyDer::from_pem_slice(leaf.key.as_bytes()).unwrap();
+    let config = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+    let address = listen(move |socket| {
+        let (client, server) = (acceptor.accept(socket), TcpStream::connect(store.url.replace("http://", "")));
+        async { copy_bidirectional(&mut client.await?, &mut server.await?).await }
+    })
+    .await;
+    let (endpoint, tunnels) = (format!("https://{address}"), Arc::new(AtomicUsize::new(0)));
+    let counter = tunnels.clone();
+    let proxy = listen(move |mut client| {
+        counter.fetch_add(1, Ordering::Relaxed);
+        let server = TcpStream::connect(address.clone());
+        async move {
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n") {
+                head.push(client.read_u8().await?);
+            }
+            client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?;
+            copy_bidirectional(&mut client, &mut server.await?).await
+        }
+    })
+    .await;
+    let cases: [(&[(&str, &str)], &str); 6] = [
+        (&[], "UnknownIssuer"),
+        (&[("AWS_CA_BUNDLE", "/dev/null")], "AWS_CA_BUNDLE: /dev/null holds no PEM certificate"),
+        (&[("AWS_CA_BUNDLE", &file)], "revision 1 "),
+        (&[("SSL_CERT_FILE", &file)], "revision 1 "),
+        (&[("SSL_CERT_DIR", dir)], "revision 1 "),
+        (&[("AWS_CA_BUNDLE", &file), ("HTTPS_PROXY", &proxy)], "revision 1 "),
+    ];
+    for (variables, expected) in cases {
+        let (_, text) = kelson_knowing(&s3(&endpoint, variables), &["backup", "list", "--from", "s3://b"]);
+        assert!(text.contains(expected), "{variables:?}: {text}");
+    }
+    assert!(tunnels.load(Ordering::Relaxed) > 0);
+}
