@@ -162,7 +162,9 @@ fn unwrap_with(key: &LessSafeKey, wrapped: &WrappedKey) -> Option<[u8; KEY_BYTES
 
 fn kms(address: &str) -> Option<Keeper> {
     let path = address.strip_prefix(UNIX).filter(|path| path.starts_with('/'))?;
-    Some(Keeper::Kms(Kms::new(address, Path::new(path))))
+    // Kubernetes writes an abstract socket as `unix:///@name`. Tokio expects a leading NUL byte.
+    let path = path.strip_prefix("/@").map_or_else(|| path.to_owned(), |name| format!("\0{name}"));
+    Some(Keeper::Kms(Kms::new(address, Path::new(&path))))
 }
 
 fn read_file(path: &Path) -> Result<Vec<Keeper>, Error> {

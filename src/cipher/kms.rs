@@ -19,6 +19,8 @@ use crate::proto::kms::{DecryptRequest, EncryptRequest, StatusRequest};
 /// For a connection and an answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const HEALTHY: &str = "ok";
+/// Limit for the ciphertext, key ID and annotations together, which every encrypted file repeats.
+const WRAPPED_BYTES_MAX: usize = 34 << 10;
 
 /// Where the plugin listens.
 pub struct Kms {
@@ -44,12 +46,14 @@ impl Kms {
     pub fn key_id(&self) -> Result<String, Error> {
         let status = self.ask(async |mut client| client.status(StatusRequest {}).await)?;
         match status.healthz == HEALTHY {
+            true if status.key_id.is_empty() => Err(self.failed("returned an empty key ID from Status")),
             true => Ok(status.key_id),
             false => Err(self.failed(format!("is not well: {}", status.healthz))),
         }
     }
 
-    /// Encrypts a data key, whose id and keeper are for the caller to add.
+    /// Encrypts a data key, whose id and keeper are for the caller to add. The result is decrypted
+    /// once, so that a faulty plugin is detected before any data depends on it.
     ///
     /// # Errors
     /// [`Error::Kms`]
@@ -57,7 +61,22 @@ impl Kms {
         let request = EncryptRequest { plaintext: data_key.to_vec().into(), uid: uid() };
         let answer = self.ask(async |mut client| client.encrypt(request).await)?;
         let (wrapped_by, wrapped, annotations) = (answer.key_id, answer.ciphertext, answer.annotations);
-        Ok(WrappedKey { wrapped_by, wrapped, annotations, ..WrappedKey::default() })
+        if wrapped.is_empty() {
+            return Err(self.failed("returned an empty ciphertext from Encrypt"));
+        }
+        if wrapped_by.is_empty() {
+            return Err(self.failed("returned an empty key ID from Encrypt"));
+        }
+        let annotation_bytes: usize = annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let bytes = wrapped.len() + wrapped_by.len() + annotation_bytes;
+        if bytes > WRAPPED_BYTES_MAX {
+            return Err(self.failed(format!("returned {bytes} bytes from Encrypt; the limit is {WRAPPED_BYTES_MAX}")));
+        }
+        let key = WrappedKey { wrapped_by, wrapped, annotations, ..WrappedKey::default() };
+        if self.decrypt(&key, "a new data key must be decrypted once with its key")? != data_key {
+            return Err(self.failed("decrypts a new data key to different bytes"));
+        }
+        Ok(key)
     }
 
     /// Decrypts it.
@@ -65,13 +84,16 @@ impl Kms {
     /// # Errors
     /// [`Error::Kms`], with the id of its key.
     pub fn unwrap(&self, wrapped: &WrappedKey) -> Result<Vec<u8>, Error> {
+        self.decrypt(wrapped, "the data is encrypted with its key")
+    }
+
+    /// An error ends with `context` and the key ID.
+    fn decrypt(&self, wrapped: &WrappedKey, context: &str) -> Result<Vec<u8>, Error> {
         let WrappedKey { wrapped_by, wrapped, annotations, .. } = wrapped.clone();
         let id = wrapped_by.clone();
         let request = DecryptRequest { ciphertext: wrapped, uid: uid(), key_id: wrapped_by, annotations };
         let answer = self.ask(async |mut client| client.decrypt(request).await).map_err(|error| match error {
-            Error::Kms { address, reason } => {
-                Error::Kms { address, reason: format!("{reason}; the data is encrypted with its key {id}") }
-            }
+            Error::Kms { address, reason } => Error::Kms { address, reason: format!("{reason}; {context} {id}") },
             error => error,
         })?;
         Ok(answer.plaintext.into())

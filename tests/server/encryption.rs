@@ -1,6 +1,7 @@
 //! Encryption at rest, as operators meet it: nothing in clear on the disk, keys that are wrong, missing and changed, and a KMS that
 //! comes and goes.
 
+mod kms;
 mod repair;
 
 use std::fs;
@@ -562,18 +563,21 @@ impl Plugin {
         if socket.exists() {
             fs::remove_file(socket).unwrap();
         }
-        let listener = UnixListener::bind(socket).unwrap();
-        let service = TowerToHyperService::new(KeyManagementServiceServer::new(self));
-        let mut serving = JoinSet::new();
-        serving.spawn(async move {
-            let mut connections = JoinSet::new();
-            while let Ok((socket, _)) = listener.accept().await {
-                let connection = http2::Builder::new(TokioExecutor::new());
-                connections.spawn(connection.serve_connection(TokioIo::new(socket), service.clone()));
-            }
-        });
-        serving
+        serve_plugin(UnixListener::bind(socket).unwrap(), self)
     }
+}
+
+fn serve_plugin(listener: UnixListener, plugin: impl KeyManagementService) -> JoinSet<()> {
+    let service = TowerToHyperService::new(KeyManagementServiceServer::new(plugin));
+    let mut serving = JoinSet::new();
+    serving.spawn(async move {
+        let mut connections = JoinSet::new();
+        while let Ok((socket, _)) = listener.accept().await {
+            let connection = http2::Builder::new(TokioExecutor::new());
+            connections.spawn(connection.serve_connection(TokioIo::new(socket), service.clone()));
+        }
+    });
+    serving
 }
 
 #[tonic::async_trait]
