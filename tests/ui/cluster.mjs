@@ -115,7 +115,6 @@ export function answer(url, body, hasFaults) {
     });
     case '/v3/cluster/member/list': return json({ header, members: MEMBERS });
     case '/v3/maintenance/status': return json({ header, version: '3.7.3', dbSize: '391000000', dbSizeInUse: '242400000', dbSizeQuota: '2147483648', leader: LEADER.ID, raftTerm: '7', raftIndex: '911000', raftAppliedIndex: '911000' });
-    case '/v3/maintenance/alarm': return json({ header });
     case '/readyz': return { type: 'text/plain', body: 'ok' };
     case '/metrics': return { type: 'text/plain', body: [
       'etcd_debugging_mvcc_compact_revision 1790114', `etcd_debugging_mvcc_db_compaction_last ${NOW / 1000 - 130}`, `process_start_time_seconds ${NOW / 1000 - 1.1e6}`,

@@ -7,9 +7,10 @@ import { age, bytes, count, make, plotsIn, rowsIn, seconds } from './plots.js';
 const SAMPLES_MAX = 360;
 /** A member that is asked may be the one that hangs. */
 const FIRST_PATIENCE = 1500;
+const NO_LEADER = 'running, no leader';
 
 /** What the parts of the page found out last. */
-const known = { members: [], leader: null, history: null, metrics: {}, alarms: [] };
+const known = { members: [], leader: null, history: null, metrics: {}, metricsFrom: null };
 
 // ---- Members. ----
 
@@ -40,14 +41,43 @@ function lookAt(url) {
   again();
 }
 
+/** Polls overlap when a member hangs. The result of an older one must not replace a newer one. */
+const polls = { started: 0, shown: 0 };
+function isOutdated(poll) {
+  polls.shown = Math.max(polls.shown, poll);
+  return poll < polls.shown;
+}
+
+const leaderOf = (status) => (status?.leader && status.leader !== '0' ? status.leader : null);
+
+/** The leader of the highest term, unless that member itself reports that it no longer leads. */
+function findLeader(members) {
+  const hasSteppedDown = (id) => members.some(({ ID, status }) => ID === id && status && leaderOf(status) !== id);
+  const statuses = members.map(({ status }) => status).filter((status) => leaderOf(status) && !hasSteppedDown(status.leader));
+  return leaderOf(statuses.toSorted((a, b) => Number(b.raftTerm) - Number(a.raftTerm))[0]);
+}
+
+/** Active alarms as [alarm, member name]. They come from Status, because the Alarm call needs a quorum. */
+function activeAlarms() {
+  const errors = new Set(known.members.flatMap(({ status }) => status?.errors ?? []));
+  return [...errors].map((error) => /^(?:memberID:(\d+)\s+)?alarm:(\w+)/.exec(error.trim())).filter(Boolean)
+    .map(([, id = '0', alarm]) => [alarm, known.members.find(({ ID }) => ID === id)?.name ?? id]);
+}
+
 export async function lookAtMembers() {
+  const poll = ++polls.started;
   let answer;
   try {
     answer = await listed();
     complain(null);
   } catch (error) {
     if (error.code === 404 && !isElsewhere()) return askForPlace();
-    tellState(error.code === 16 ? 'not logged in' : 'no answer', error.code !== 16);
+    if (isOutdated(poll)) return;
+    known.leader = null;
+    known.members = error.code === 16 ? [] : known.members.map((member) => ({ ...member, status: null, trouble: 'no answer' }));
+    showMembers();
+    showFacts();
+    tellState(error.code === 16 ? 'not logged in' : 'no answer', true);
     if (error.code === 16) return;
     complain(error);
     // What was given may be wrong.
@@ -55,16 +85,18 @@ export async function lookAtMembers() {
     return;
   }
   const own = answer.header.member_id;
-  known.members = await Promise.all((answer.members ?? []).map((member) => look(member, member.ID === own)));
-  const statuses = known.members.filter(({ status }) => status);
-  // Who was asked last knows best.
-  const newest = statuses.reduce((best, one) => (Number(one.status.raftTerm) > Number(best?.status.raftTerm ?? -1) ? one : best), null);
-  known.leader = newest?.status.leader && newest.status.leader !== '0' ? newest.status.leader : null;
+  const members = await Promise.all((answer.members ?? []).map((member) => look(member, member.ID === own)));
+  if (isOutdated(poll)) return;
+  known.members = members;
+  known.leader = findLeader(members);
+  if (!known.leader) for (const member of members) member.trouble ??= NO_LEADER;
+  if (known.metricsFrom !== (reachableLeader()?.ID ?? null)) lookAtMetrics();
   showMembers();
   showFacts();
   const well = known.members.filter(({ trouble }) => !trouble).length;
   const all = known.members.length;
-  tellState(known.leader ? `${well} of ${all} members well` : 'no leader: nothing can be written', !known.leader || well < all);
+  const alarms = [...new Set(activeAlarms().map(([alarm]) => `, alarm ${alarm}`))].join('');
+  tellState(known.leader ? `${well} of ${all} members well${alarms}` : 'no leader: nothing can be written', !known.leader || well < all || alarms);
 }
 
 function tellState(text, isBad) {
@@ -83,17 +115,31 @@ async function look(member, isHere) {
   // One that is cut off from the others still answers.
   if (fault && states.get(member.name).state !== 'running') return { ...found, trouble: fault };
   try {
-    found.status = await ask('maintenance/status', {}, { member: found.url });
-    const ready = await fetched(`${found.url}/readyz?verbose&exclude=non_learner`);
-    if (!ready.ok) {
-      const failed = (await ready.text()).split('\n').filter((line) => line.startsWith('[-]'));
-      found.trouble = failed.map((line) => line.slice(3)).join('\n') || `not ready (${ready.status})`;
-    }
+    const status = () => ask('maintenance/status', {}, { member: found.url });
+    found.status = await status();
+    // Without a leader, /readyz blocks until its linearizable read times out.
+    if (leaderOf(found.status)) found.trouble = await readinessProblem(found.url);
+    // The member may have lost its leader during that check.
+    if (found.trouble) found.status = await status();
+    if (!leaderOf(found.status)) found.trouble = NO_LEADER;
     if (fault) found.trouble = fault;
   } catch (error) {
+    found.status = null;
     found.trouble = error.message;
   }
   return found;
+}
+
+/** The reason why a running member is not ready, or null. */
+async function readinessProblem(url) {
+  try {
+    const ready = await fetched(`${url}/readyz?verbose&exclude=non_learner`);
+    if (ready.ok) return null;
+    const failed = (await ready.text()).split('\n').filter((line) => line.startsWith('[-]'));
+    return failed.map((line) => line.slice(3)).join('\n') || `not ready (${ready.status})`;
+  } catch {
+    return 'running, but its readiness check does not finish';
+  }
 }
 
 /** What was done to a member, with the page's own buttons or otherwise. */
@@ -135,9 +181,9 @@ function showMembers() {
     // The members are asked one after the other, and the others go on meanwhile.
     const facts = status && !trouble ? [lag > 1000 ? `${count(lag)} entries behind` : 'up to date', `${bytes(Number(status.dbSizeInUse ?? 0))} of data`] : [];
     card.url = member.url;
-    card.place.className = `panel member ${trouble ? 'bad' : lag > 1000 || status?.errors?.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
+    card.place.className = `panel member ${trouble === NO_LEADER ? 'slow' : trouble ? 'bad' : lag > 1000 || status?.errors?.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
     card.name.textContent = member.name || 'not started';
-    card.name.disabled = Boolean(trouble) || isHere;
+    card.name.disabled = !status || isHere;
     card.role.textContent = trouble && member.ID !== known.leader ? '' : roleOf(member);
     card.role.className = `role ${roleOf(member)}`;
     card.role.hidden = !card.role.textContent;
@@ -169,16 +215,19 @@ function askForPlace() {
 
 // ---- Figures. ----
 
+const reachableLeader = () => known.members.find(({ ID, status }) => ID === known.leader && status);
+
 /** Those of `/metrics` that are told by nobody else; backups are the leader's. */
 export async function lookAtMetrics() {
-  const leader = known.members.find(({ ID, trouble }) => ID === known.leader && !trouble);
+  const leader = reachableLeader();
   try {
     const text = await (await fetched(`${leader?.url ?? here()}/metrics`)).text();
-    known.metrics = Object.fromEntries(text.split('\n').filter((line) => /^(kelson_backup|etcd_debugging_mvcc_(compact|db_compaction_last)|process_start)/.test(line)).map((line) => {
+    if (leader?.ID !== reachableLeader()?.ID) return;
+    known.metrics = Object.fromEntries(text.split('\n').filter((line) => /^(kelson_backup|etcd_debugging_mvcc_(compact|db_compaction_last))/.test(line)).map((line) => {
       const end = line.lastIndexOf(' ');
       return [line.slice(0, end), Number(line.slice(end + 1))];
     }));
-    known.alarms = (await ask('maintenance/alarm', { action: 'GET' })).alarms ?? [];
+    known.metricsFrom = leader?.ID ?? null;
     showFacts();
   } catch {
     // The members' part of the page says what is wrong.
@@ -192,28 +241,32 @@ const ADVICE = {
 
 function showFacts() {
   const status = known.members.find(({ isHere }) => isHere)?.status;
+  at('facts').hidden = !status;
   if (!status) return;
   const now = Date.now() / 1000;
   const newest = (name) => known.history?.figures[name]?.at(-1) ?? null;
   const figure = (name) => (newest(name) === null ? '–' : count(newest(name)));
-  const { metrics, alarms } = known;
+  const { metrics, leader } = known;
   const since = (name) => (metrics[name] > 0 ? now - metrics[name] : null);
   const revision = Number(status.header.revision ?? 0);
   const compacted = metrics.etcd_debugging_mvcc_compact_revision ?? 0;
   const compaction = since('etcd_debugging_mvcc_db_compaction_last');
   const [size, quota] = [Number(status.dbSizeInUse ?? 0), Number(status.dbSizeQuota ?? 0)];
   const [snapshot, kept] = [since('kelson_backup_snapshot_timestamp_seconds'), since('kelson_backup_kept_timestamp_seconds')];
-  const start = since('process_start_time_seconds');
-  const named = alarms.map(({ alarm, memberID }) => [alarm, known.members.find(({ ID }) => ID === memberID)?.name ?? memberID]);
+  const named = activeAlarms();
+  const advice = named.map(([alarm, name]) => `${name}: ${ADVICE[alarm] ?? ''}`).join('; ');
+  const backup = leader && known.metricsFrom === leader
+    ? [snapshot === null ? 'none' : `${age(snapshot)} ago`, kept === null ? 'keep some with --backup-dir' : `and every write until ${age(kept)} ago`]
+    : ['unknown', 'only the leader reports backups'];
   const facts = [
     ['Keys', figure('keys'), `revision ${revision.toLocaleString('en')}`],
     ['Database', bytes(size), quota ? `${((size / quota) * 100).toFixed(size * 10 < quota ? 1 : 0)} % of ${bytes(quota)}` : 'no limit', quota && size > quota * 0.9],
     ['Watchers', figure('watchers'), `${figure('slow_watchers')} behind`],
     ['Leases', figure('leases'), `${figure('proposals_pending')} writes waiting`],
     ['Last compaction', compaction === null ? 'none' : `${age(compaction)} ago`, `${count(revision - compacted)} revisions kept`],
-    ['Last backup', snapshot === null ? 'none' : `${age(snapshot)} ago`, kept === null ? 'keep some with --backup-dir' : `and every write until ${age(kept)} ago`],
-    ['Alarms', named.length ? named.map(([alarm]) => alarm).join(', ') : 'none', named.map(([alarm, name]) => `${name}: ${ADVICE[alarm] ?? ''}`).join('; ') || 'nothing is refused', named.length],
-    ['Leader running', start === null ? '–' : `for ${age(start)}`, `term ${status.raftTerm}, as etcd ${status.version}`],
+    ['Last backup', ...backup],
+    ['Alarms', named.map(([alarm]) => alarm).join(', ') || (leader ? 'none' : 'none known'), advice || (leader ? 'nothing is refused' : 'writes fail without a leader'), named.length],
+    ['Leader', leader ? known.members.find(({ ID }) => ID === leader)?.name || leader : 'none', `term ${status.raftTerm}, as etcd ${status.version}`, !leader],
   ];
   at('facts').replaceChildren(...facts.map(([name, value, more, isBad]) =>
     make('div', { className: isBad ? 'bad' : '' }, make('dt', {}, name), make('dd', {}, value, make('small', {}, more)))));

@@ -1,0 +1,107 @@
+// Checks in headless Chromium that the status page stays true while three real members lose quorum,
+// regain it, raise an alarm and stop.
+//
+//   node tests/ui/outage.mjs target/debug/kelson [screenshot.png]
+
+import assert from 'node:assert/strict';
+import { spawn } from 'node:child_process';
+import { once } from 'node:events';
+import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { createServer } from 'node:net';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { open, pause } from './browser.mjs';
+
+const [kelson = 'target/debug/kelson', screenshot] = process.argv.slice(2);
+const POLLS_MAX = 900;
+
+async function freeUrls(count) {
+  const servers = Array.from({ length: count }, () => createServer().listen(0, '127.0.0.1'));
+  await Promise.all(servers.map((server) => once(server, 'listening')));
+  const urls = servers.map((server) => `http://127.0.0.1:${server.address().port}`);
+  await Promise.all(servers.map((server) => once(server.close(), 'close')));
+  return urls;
+}
+
+/** Polls `read` until `accept` holds for its result, and returns that result. */
+async function until(read, accept) {
+  let value;
+  for (let poll = 0; poll < POLLS_MAX; poll++) {
+    value = await read();
+    if (accept(value)) return value;
+    await pause(100);
+  }
+  assert.fail(`${accept} never held for ${JSON.stringify(value)}`);
+}
+
+/** Runs in the browser. */
+function readPage() {
+  const pairs = (item, name, value) => Object.fromEntries([...document.querySelectorAll(item)]
+    .filter((element) => element.checkVisibility())
+    .map((element) => [element.querySelector(name).textContent, element.querySelector(value).innerText]));
+  return {
+    banner: document.getElementById('state')?.textContent ?? '',
+    problems: pairs('.member', '.name', '.reason'),
+    roles: pairs('.member', '.name', '.role'),
+    tiles: pairs('#facts > div', 'dt', 'dd'),
+  };
+}
+
+const scriptErrors = [];
+const browser = await open(scriptErrors);
+const page = () => browser.evaluate(`(${readPage})()`);
+// Skips the rest of the page's polling interval.
+const refresh = () => browser.evaluate("import('/ui/ask.js').then(({ again }) => again())");
+
+const directory = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
+const urls = await freeUrls(6);
+const names = ['a', 'b', 'c'];
+const cluster = names.map((name, number) => `${name}=${urls[3 + number]}`).join();
+const members = names.map((name, number) => spawn(kelson, [
+  '--enable-ui', '--name', name, '--data-dir', join(directory, name), '--initial-cluster', cluster,
+  '--listen-client-urls', urls[number], '--advertise-client-urls', urls[number],
+  '--listen-peer-urls', urls[3 + number], '--initial-advertise-peer-urls', urls[3 + number],
+], { stdio: 'ignore' }));
+const exits = members.map((member) => once(member, 'exit'));
+const succeeds = (url, options) => until(() => fetch(url, options).then(({ ok }) => ok, () => false), Boolean);
+
+try {
+  for (const url of urls.slice(0, 3)) await succeeds(`${url}/readyz`);
+  await browser.resize([1280, 860]);
+  await browser.tell('Page.navigate', { url: `${urls[0]}/ui` });
+  await until(page, ({ banner }) => banner.startsWith('3 of 3'));
+
+  members[1].kill('SIGKILL');
+  members[2].kill('SIGSTOP');
+  await refresh();
+  const outage = await until(page, ({ banner }) => banner.startsWith('no leader'));
+  if (screenshot) writeFileSync(screenshot, await browser.picture());
+  assert.equal(outage.problems.a, 'running, no leader');
+  assert.match(outage.problems.b, /cannot reach/);
+  assert.match(outage.problems.c, /no answer/);
+  assert.deepEqual(outage.roles, { a: '', b: '', c: '' });
+  assert.match(outage.tiles.Leader, /^none/);
+  assert.match(outage.tiles.Alarms, /writes fail/);
+  assert.match(outage.tiles['Last backup'], /^unknown/);
+
+  members[2].kill('SIGCONT');
+  const body = JSON.stringify({ action: 'ACTIVATE', memberID: '1', alarm: 'NOSPACE' });
+  await succeeds(`${urls[0]}/v3/maintenance/alarm`, { method: 'POST', body });
+  await refresh();
+  const recovered = await until(page, ({ banner }) => /^2 of 3.*alarm NOSPACE/.test(banner));
+  assert.equal(recovered.roles[recovered.tiles.Leader.split('\n')[0]], 'leader');
+  assert.match(recovered.tiles.Alarms, /^NOSPACE/);
+  await until(page, ({ tiles }) => tiles['Last backup']?.startsWith('none'));
+
+  for (const member of members) member.kill('SIGKILL');
+  await refresh();
+  const stopped = await until(page, ({ banner }) => banner === 'no answer');
+  assert.deepEqual(stopped.problems, { a: 'no answer', b: 'no answer', c: 'no answer' });
+  assert.deepEqual(stopped.tiles, {});
+  assert.deepEqual(scriptErrors, []);
+  console.log('ok');
+} finally {
+  for (const member of members) member.kill('SIGKILL');
+  await Promise.all([...exits, browser.close()]);
+  rmSync(directory, { recursive: true, force: true });
+}
