@@ -36,6 +36,8 @@ mod notify;
 mod pages;
 #[path = "main/parent.rs"]
 mod parent;
+#[path = "main/printable.rs"]
+mod printable;
 #[path = "main/programs.rs"]
 mod programs;
 #[path = "main/recover.rs"]

@@ -18,8 +18,9 @@ use tokio::time::sleep;
 
 use crate::ctl::json::message;
 use crate::line::{Command, ExitError, Given, duration, exit, print, text};
+use crate::printable::printable;
 use crate::top;
-use crate::vitals::{Cluster, Observer};
+use crate::vitals::{Cluster, Observer, require_status};
 use diagnosis::{Finding, MemberReport, diagnose, has_backups};
 
 /// `explain`.
@@ -84,9 +85,9 @@ async fn explain(given: Given) -> Result<(), ExitError> {
             print(format!("All that was read is in {path}\n"))?;
         }
     }
-    match is_silent(&now) {
-        true => Err(ExitError::silent(exit::CONNECTION)),
-        false if findings.iter().any(|finding| finding.is_problem) => Err(ExitError::silent(exit::ERROR)),
+    require_status(&now)?;
+    match findings.iter().any(|finding| finding.is_problem) {
+        true => Err(ExitError::silent(exit::ERROR)),
         false => Ok(()),
     }
 }
@@ -148,9 +149,7 @@ fn warnings(cluster: &Cluster, pages: &BTreeMap<String, MemberReport>) -> String
         names.sort();
         text += &format!("Recent warnings of {}:\n", names.join(", "));
         for line in lines[lines.len().saturating_sub(WARNINGS_SHOWN)..].iter().filter_map(Value::as_str) {
-            let line = in_words(line);
-            let line = line.chars().filter(|letter| !letter.is_control()).take(WARNING_LETTERS);
-            text += &format!("  {}\n", line.collect::<String>());
+            text += &format!("  {}\n", printable(&in_words(line), WARNING_LETTERS));
         }
     }
     text

@@ -7,10 +7,11 @@ use std::time::Duration;
 use kelson::config::number::byte_size;
 use tokio::time::sleep;
 
-use crate::line::{Command, ExitError, Given, duration, exit, print, switch};
+use crate::line::{Command, ExitError, Given, duration, print, switch};
+use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable};
 use crate::screen::{self, Screen};
 use crate::table::table;
-use crate::vitals::{Cluster, Observer, Seen, Vitals};
+use crate::vitals::{Cluster, Observer, Seen, Vitals, require_status};
 
 /// `top`.
 pub const TOP: Command = Command {
@@ -64,8 +65,7 @@ async fn top(given: Given) -> Result<(), ExitError> {
         sleep(interval).await;
         let now = observer.look().await;
         print(frame(&now, &before))?;
-        let is_anybody_there = now.iter().flat_map(|cluster| &cluster.members).any(|seen| seen.vitals.is_ok());
-        return if is_anybody_there { Ok(()) } else { Err(ExitError::silent(exit::CONNECTION)) };
+        return require_status(&now);
     }
     let _screen = Screen::open()?;
     let mut left = Box::pin(screen::left());
@@ -117,16 +117,20 @@ pub fn describe(cluster: &Cluster, before: &[Cluster]) -> String {
         match &seen.vitals {
             Ok(vitals) => rows.push([vec![seen.name()], row(vitals, earlier(before, vitals), index)].concat()),
             Err(reason) => {
-                rows.push([vec![seen.name(), "absent".to_owned()], vec!["-".to_owned(); TITLES.len() - 2]].concat());
-                missing += &format!("{}: {reason}\n", seen.name());
+                let state = if seen.authentication_advice().is_some() { "running" } else { "absent" };
+                rows.push([vec![seen.name(), state.to_owned()], vec!["-".to_owned(); TITLES.len() - 2]].concat());
+                missing += &format!("{}: {}\n", seen.name(), printable(reason, MESSAGE_CHARS_MAX));
             }
         }
     }
     let alarms = cluster.alarms();
-    let alarms = if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") };
+    let alarms = if alarms.is_empty() { "none".to_owned() } else { printable(&alarms.join(", "), MESSAGE_CHARS_MAX) };
     let title = match cluster.id {
         0 if cluster.vitals().next().is_some() => "who else is in the cluster is not known here".to_owned(),
-        0 => "nobody answers".to_owned(),
+        0 => match cluster.members.iter().find_map(Seen::authentication_advice) {
+            Some(advice) => format!("authentication required. {advice}"),
+            None => "nobody answers".to_owned(),
+        },
         id => format!("cluster {id:x}: leader {leader}, revision {revision}, alarms {alarms}"),
     };
     format!("{title}\n{}{missing}", table(&TITLES, &rows))
@@ -187,7 +191,7 @@ fn prefixes(cluster: &Cluster, before: &[Cluster]) -> String {
     let row = |(rate, bytes, prefix): &(f64, f64, &String)| {
         let number = |value: f64| format!("{value:.0}");
         vec![
-            if prefix.is_empty() { "(others)".to_owned() } else { prefix.escape_debug().to_string() },
+            if prefix.is_empty() { "(others)".to_owned() } else { printable(prefix, NAME_CHARS_MAX) },
             number(at(&keys, prefix)),
             byte_size(*bytes as u64),
             number(*rate),
@@ -211,6 +215,19 @@ mod tests {
         let vitals = Ok(Vitals { status: StatusResponse::default(), at, metrics, ahead_seconds: None });
         let seen = Seen { member: Member::default(), endpoint: "here".to_owned(), vitals };
         [Cluster { id: 9, members: vec![seen] }]
+    }
+
+    #[test]
+    fn text_from_clients_and_servers_is_escaped_and_capped() {
+        let text = format!("\x1b[2J\u{9b}\u{202e}{}", "x".repeat(5000));
+        let mut clusters = cluster(Duration::ZERO, Ok(&format!("kelson_prefix_keys{{prefix=\"{text}\"}} 1\n")));
+        let status = &mut clusters[0].members[0].vitals.as_mut().unwrap().status;
+        (status.version, status.errors) = (text.clone(), vec![format!("memberID:1 alarm:{text}")]);
+        let member = Member { id: 7, name: text.clone(), ..Default::default() };
+        clusters[0].members.push(Seen { member, endpoint: String::new(), vitals: Err(text) });
+        let shown = frame(&clusters, &[]);
+        assert_eq!(shown.matches(r"\u{1b}[2J\u{9b}\u{202e}x").count(), 6, "{shown}");
+        assert!(!shown.contains('\x1b') && shown.lines().all(|line| line.chars().count() < 700), "{shown}");
     }
 
     #[test]

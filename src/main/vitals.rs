@@ -11,13 +11,37 @@ use http::header::DATE;
 use kelson::clock::Clock;
 use kelson::metrics::Spread;
 use kelson::proto::etcdserverpb::{Member, StatusResponse};
+use tokio::io::AsyncReadExt;
 
+use crate::client::Remote;
 use crate::ctl::client::{Client, Settings};
-use crate::line::{ExitError, Given};
+use crate::line::{ExitError, Given, exit};
+use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable};
 use crate::scrape::Scrape;
 
 /// Why a member is not seen whose clients are sent to another one.
 pub const NOT_ITS_OWN: &str = "another member answers at";
+
+/// The name that rustls gives this TLS alert.
+const CERTIFICATE_REQUIRED: &str = "CertificateRequired";
+/// Parts of the errors with which a running member rejects a client, each with the next step.
+const AUTHENTICATION_ERRORS: [(&str, &str); 5] = [
+    ("etcdserver: user name is empty", "Pass --user NAME:PASSWORD"),
+    ("etcdserver: authentication failed", "Check the name and password given with --user"),
+    ("etcdserver: invalid auth token", "Pass --user NAME:PASSWORD, or a valid token"),
+    ("etcdserver: permission denied", "Pass --user with a user that has the root role"),
+    (CERTIFICATE_REQUIRED, "Pass a client certificate with --cert and --key"),
+];
+
+/// Fails if no member returned its status. The exit code tells rejection from unreachability.
+pub fn require_status(clusters: &[Cluster]) -> Result<(), ExitError> {
+    let members = || clusters.iter().flat_map(|cluster| &cluster.members);
+    if members().any(|seen| seen.vitals.is_ok()) {
+        return Ok(());
+    }
+    let is_rejected = members().any(|seen| seen.authentication_advice().is_some());
+    Err(ExitError::silent(if is_rejected { exit::ERROR } else { exit::CONNECTION }))
+}
 
 /// Finds members and asks them.
 pub struct Observer {
@@ -105,10 +129,15 @@ impl Seen {
     pub fn name(&self) -> String {
         match self.member.name.as_str() {
             "" if self.member.id != 0 => format!("{:x}", self.member.id),
-            "" => self.endpoint.clone(),
-            // A terminal would obey what is in it.
-            name => name.chars().filter(|letter| !letter.is_control()).collect(),
+            "" => printable(&self.endpoint, MESSAGE_CHARS_MAX),
+            name => printable(name, NAME_CHARS_MAX),
         }
+    }
+
+    /// The next step, if the member is running but rejected this client's credentials.
+    pub fn authentication_advice(&self) -> Option<&'static str> {
+        let reason = self.vitals.as_ref().err()?;
+        AUTHENTICATION_ERRORS.iter().find(|(error, _)| reason.contains(error)).map(|(_, advice)| *advice)
     }
 }
 
@@ -126,7 +155,8 @@ impl Vitals {
     /// What it runs; kelson by its own version, for as etcd's each of them speaks.
     pub fn version(&self) -> String {
         let own = self.metrics.iter().flat_map(|metrics| metrics.by_label("kelson_build_info", "version")).next();
-        own.map_or_else(|| self.status.version.clone(), |(version, _)| format!("kelson {version}"))
+        let version = own.map_or_else(|| self.status.version.clone(), |(version, _)| format!("kelson {version}"));
+        printable(&version, NAME_CHARS_MAX)
     }
 
     /// Whether it is no etcd.
@@ -312,7 +342,12 @@ async fn vitals(client: &Client, clock: &Clock) -> Result<Vitals, String> {
         // That is an answer, too, and waiting would not make it another.
         () = client.refused() => Err("nothing listens there".to_owned()),
     };
-    let status = status.map_err(|error| client.trouble().unwrap_or(error))?;
+    let status = match status {
+        Ok(status) => status,
+        Err(error) => {
+            return Err(certificate_alert(client.remote()).await.or_else(|| client.trouble()).unwrap_or(error));
+        }
+    };
     let begin = clock.now();
     let (page, at) = (client.page("/metrics").await, clock.now());
     let ahead_seconds =
@@ -322,6 +357,18 @@ async fn vitals(client: &Client, clock: &Clock) -> Result<Vitals, String> {
         status => Err(format!("/metrics answers {status}")),
     });
     Ok(Vitals { status, at, metrics, ahead_seconds })
+}
+
+/// The alert of a member that demands a client certificate. TLS 1.3 sends it after the handshake,
+/// so a request often sees only a broken pipe. A connection that writes nothing receives it.
+async fn certificate_alert(remote: &Remote) -> Option<String> {
+    const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+    if !remote.is_tls() {
+        return None;
+    }
+    let probe = async { remote.dial().await?.read_u8().await };
+    let error = tokio::time::timeout(PROBE_TIMEOUT, probe).await.ok()?.err()?.to_string();
+    error.contains(CERTIFICATE_REQUIRED).then_some(error)
 }
 
 /// By how many seconds a member's clock is ahead of ours, give or take one, as the date of a page says that has just come and `took` so

@@ -9,6 +9,7 @@ use kelson::proto::etcdserverpb::kv_client::KvClient;
 use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson::proto::etcdserverpb::{AlarmRequest, AlarmType};
 
+use crate::authority::Authority;
 use crate::common;
 use crate::common::put;
 use crate::process::{first_line, start};
@@ -42,6 +43,38 @@ fn nobody_who_answers_is_an_exit_code_of_its_own() {
         let text = String::from_utf8(output.stdout).unwrap();
         assert!(text.contains("127.0.0.1:1 is not reached"), "an address without its flag: {text}");
     }
+}
+
+#[test]
+fn missing_or_wrong_credentials_are_not_reported_as_an_outage() {
+    let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
+    let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().to_owned();
+    for args in [&["user", "add", "root:secret"][..], &["user", "grant-role", "root", "root"], &["auth", "enable"]] {
+        let (text, code) = ask("ctl", &endpoint, args);
+        assert_eq!(code, Some(0), "{text}");
+    }
+    for (command, quick) in [("explain", "--time=10ms"), ("top", "--interval=100ms")] {
+        for (args, advice) in [(&[quick][..], "Pass --user"), (&[quick, "--user=unknown:wrong"], "Check the name")] {
+            let (text, code) = ask(command, &endpoint, args);
+            assert!(text.starts_with(&format!("authentication required. {advice}")), "{text}");
+            assert!(!text.contains("absent") && code == Some(1), "{code:?}: {text}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_missing_client_certificate_is_not_reported_as_an_outage() {
+    let (directory, authority) = (tempfile::tempdir().unwrap(), Authority::new("ca"));
+    let (cert, key) = authority.issue("m", &["127.0.0.1"]).write(directory.path(), "m");
+    let ca = directory.path().join("ca.pem");
+    std::fs::write(&ca, authority.pem()).unwrap();
+    let files = [("cert", &cert), ("key", &key), ("trusted-ca", &ca)];
+    let mut member =
+        Member::new(directory.path(), "m").with(&files.map(|(flag, path)| format!("--{flag}-file={}", path.display())));
+    member.client_url = member.client_url.replace("http:", "https:");
+    member.start(&initial_cluster([&member]), "new");
+    let explain = || ask("explain", &member.client_url, &["--insecure-skip-tls-verify", "--command-timeout=300ms"]).0;
+    common::until("the diagnosis", async || explain().starts_with("authentication required. Pass a client")).await;
 }
 
 /// It asked twice, for five seconds each time, and said nothing meanwhile.

@@ -384,6 +384,11 @@ impl Client {
         if unlimited { FIRST_RENEWAL_TIMEOUT } else { self.access.dial_timeout + Duration::from_secs(1) }
     }
 
+    /// The member that receives the next request.
+    pub fn remote(&self) -> &Remote {
+        self.members.current()
+    }
+
     /// Why nobody was reached the last time.
     pub fn trouble(&self) -> Option<String> {
         self.members.trouble.lock().clone()

@@ -8,6 +8,7 @@ use kelson::clock::Clock;
 use kelson::config::number::{byte_size, go_duration};
 use serde_json::Value;
 
+use crate::printable::{MESSAGE_CHARS_MAX, printable, shell_word};
 use crate::top::{earlier, milliseconds};
 use crate::vitals::{Cluster, NOT_ITS_OWN, Seen, Vitals};
 
@@ -22,7 +23,7 @@ pub struct Finding {
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}. {}", self.what, self.way_out)
+        write!(f, "{}. {}", printable(&self.what, MESSAGE_CHARS_MAX), self.way_out)
     }
 }
 
@@ -101,18 +102,19 @@ pub fn diagnose(cluster: &Cluster, before: &[Cluster], pages: &BTreeMap<String, 
 /// Members that do not answer, and what that means for the others.
 fn find_absent(cluster: &Cluster, findings: &mut Findings) {
     let voters: Vec<_> = cluster.members.iter().filter(|seen| !seen.member.is_learner && seen.member.id != 0).collect();
-    let present = voters.iter().filter(|seen| seen.vitals.is_ok()).count();
+    let present = voters.iter().filter(|seen| seen.vitals.is_ok() || seen.authentication_advice().is_some()).count();
     let quorum = voters.len() / 2 + 1;
     // A leader is one only as long as a quorum answers it, whomever we reach.
     let is_led = cluster.leader().is_some();
     // Without a quorum nobody can be removed or added.
     let can_change = present >= quorum || is_led;
-    for Seen { member, vitals, endpoint, .. } in cluster.members.iter().filter(|seen| seen.vitals.is_err()) {
+    for seen @ Seen { member, vitals, endpoint, .. } in cluster.members.iter().filter(|seen| seen.vitals.is_err()) {
         let (id, reason) = (member.id, vitals.as_ref().err().cloned().unwrap_or_default());
+        if let Some(advice) = seen.authentication_advice() {
+            findings.problem(format!("authentication required by {}: {reason}", seen.name()), advice);
+            continue;
+        }
         match member {
-            _ if id == 0 && ["user name", "authentication", "auth token", "permission"].iter().any(|word| reason.contains(word)) => {
-                findings.problem(format!("{endpoint}: {reason}"), "Give --user NAME:PASSWORD of somebody who may ask");
-            }
             _ if id == 0 && reason.contains("Connection refused") => findings.problem(
                 reason,
                 "Nothing listens there: start a member, or give the address at which one has its clients: kelson explain HOST:PORT",
@@ -122,7 +124,7 @@ fn find_absent(cluster: &Cluster, findings: &mut Findings) {
                 "Is a member running there? Over TLS write https:// before the address, and give --cacert, --cert and --key",
             ),
             _ if reason.starts_with(NOT_ITS_OWN) => findings.problem(
-                format!("{} is not seen, nor by clients: {reason}", member.name),
+                format!("{} is not seen, nor by clients: {reason}", seen.name()),
                 "Give it --advertise-client-urls that lead to it alone, from wherever clients are",
             ),
             _ if member.name.is_empty() => {
@@ -140,11 +142,11 @@ fn find_absent(cluster: &Cluster, findings: &mut Findings) {
                     way_out += &format!(
                         ". If its machine is gone for good: kelson ctl member remove {id:x}, then kelson ctl member add {} \
                          {learner}--peer-urls {}",
-                        member.name,
-                        member.peer_ur_ls.join(",")
+                        shell_word(&member.name),
+                        shell_word(&member.peer_ur_ls.join(","))
                     );
                 }
-                findings.problem(format!("{} does not answer: {reason}", member.name), way_out);
+                findings.problem(format!("{} does not answer: {reason}", seen.name()), way_out);
             }
         }
     }
@@ -492,6 +494,23 @@ mod tests {
         let mut members = vec![member(1, ""), member(2, ""), member(3, "")];
         change(&mut members);
         diagnose(&Cluster { id: 9, members }, &[], pages)
+    }
+
+    #[test]
+    fn names_and_errors_are_escaped_capped_and_quoted() {
+        let change = |members: &mut Vec<Seen>| {
+            members[2].member.name = "a;b\x1b".into();
+            members[2].vitals = Err("\n\u{202e}".repeat(5000));
+        };
+        let text = findings(change, &BTreeMap::new())[0].to_string();
+        assert!(text.starts_with(r"a;b\u{1b} does not answer: \n\u{202e}") && text.len() < 1000, "{text}");
+        assert!(text.contains(r"member add 'a;b\u{1b}' "), "{text}");
+    }
+
+    #[test]
+    fn a_member_that_rejects_the_client_counts_as_running() {
+        let found = found(|members| members[2].vitals = Err("etcdserver: invalid auth token".into()));
+        assert_eq!(found, ["! authentication required by m3: etcdserver: invalid auth token"]);
     }
 
     #[test]
