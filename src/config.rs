@@ -5,7 +5,10 @@
 
 mod args;
 mod audit;
+mod cluster;
 mod draft;
+#[doc(hidden)]
+pub mod endpoint;
 mod file;
 mod flag;
 #[doc(hidden)]
@@ -22,8 +25,10 @@ pub mod logging;
 pub mod near;
 #[doc(hidden)]
 pub mod number;
+pub(crate) mod text;
 pub mod tls;
 pub mod url;
+mod yaml;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -353,6 +358,13 @@ impl Default for Discovery {
 }
 
 impl Discovery {
+    /// True if the settings select TLS for an endpoint whose scheme leaves the choice open.
+    pub fn implies_tls(&self) -> bool {
+        self.insecure_skip_tls_verify
+            || !self.insecure_transport
+            || [&self.cert_file, &self.key_file, &self.ca_file].into_iter().any(Option::is_some)
+    }
+
     /// Whether members are to be found.
     pub fn is_asked_for(&self) -> bool {
         !self.srv.is_empty() || !self.endpoints.is_empty()

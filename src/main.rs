@@ -253,7 +253,7 @@ fn start(
 ) -> ExitCode {
     let whole = || print(&format!("{help}\nFlags:\n{}", flags::describe(known)));
     let has_flags = args.iter().any(|arg| arg.as_encoded_bytes().starts_with(b"-"));
-    let outcome = match flags::Given::parse(args, known) {
+    let outcome = match flags::Given::parse_with_lists(args, known, &["endpoints", "listen-cipher-suites"]) {
         Ok(None) => return whole(),
         Ok(Some(given)) if given.positional.first().is_some_and(|first| first == "start") => run(&given),
         // Whoever gives flags wants more than to read about them.
@@ -267,13 +267,14 @@ fn start(
 /// `kelson [server] [flags]`.
 fn serve(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
     let shown = config::without_passwords(&args);
-    let (config, warnings) = match Config::from_args(args, std::env::vars_os()) {
+    let (mut config, warnings) = match Config::from_args(args, std::env::vars_os()) {
         Ok(Parsed::Run { config, warnings, .. }) => (config, warnings),
         Ok(Parsed::Help) => return print(&help()),
         Ok(Parsed::Print(text)) => return print(&text),
         Err(error) => return end_with(&error),
     };
     programs::hide();
+    config.resolve_initial_cluster();
     if let Err(error) = init_log(&config.log) {
         return complain(&error.to_string());
     }

@@ -1,12 +1,13 @@
 //! From arguments and environment to a [`Config`], by the rules of etcd's command line.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::Path;
 
 use super::Config;
 use super::draft::Draft;
 use super::flag::Flag;
+use super::text::excerpt;
 use super::{file, flags, gates, help, near};
 use crate::mutants::{Mutant, planted};
 
@@ -53,6 +54,8 @@ const CONFIG_FILE: &str = "config-file";
 const CONFIG_FILE_VARIABLE: &str = "ETCD_CONFIG_FILE";
 /// Variables of etcd that are no flag's; `ETCD_UNSUPPORTED_ARCH` is for machines that we do not tell apart.
 const OTHER_VARIABLES: [&str; 2] = [CONFIG_FILE_VARIABLE, "ETCD_UNSUPPORTED_ARCH"];
+/// Flags that etcd validates after parsing: only the last value, and none if a file is given.
+const DEFERRED_FLAGS: [&str; 5] = ["auth-token", "log-format", "log-level", "log-outputs", "logger"];
 
 impl Config {
     /// Reads the arguments after the program's name, and the environment. A given file replaces both.
@@ -63,6 +66,7 @@ impl Config {
         let env: Vec<_> = env.into_iter().filter_map(|(name, value)| own_variable(&name, value)).collect();
         let mut draft = Draft::default();
         let mut config_file = None;
+        let mut deferred = BTreeMap::new();
         for given in split_args(args)? {
             match (given.name.as_str(), given.value) {
                 ("help" | "h", _) => return Ok(Parsed::Help),
@@ -71,20 +75,39 @@ impl Config {
                         return Ok(Parsed::Print(help::version()));
                     }
                 }
-                (CONFIG_FILE, value) => config_file = Some(value.unwrap_or_default()),
+                (CONFIG_FILE, value) => config_file = value.filter(|path| !path.is_empty()),
+                (name, value) if DEFERRED_FLAGS.contains(&name) => drop(deferred.insert(name.to_owned(), value)),
                 (name, value) => set_from_args(&mut draft, name, value)?,
             }
         }
         let from_env = || env.iter().find(|(name, _)| name == CONFIG_FILE_VARIABLE).map(|(_, value)| value.clone());
-        if let Some(path) = config_file.or_else(from_env).filter(|path| !path.is_empty()) {
+        let config_file = config_file.or_else(from_env).filter(|path| !path.is_empty());
+        if let Some(path) = &config_file {
             draft = file::read(Path::new(&path)).map_err(Error::Invalid)?;
             draft.warn(format!("flags and environment are ignored, because the file {path} is given"));
         } else {
+            for (name, value) in deferred {
+                set_from_args(&mut draft, &name, value)?;
+            }
             set_from_env(&mut draft, &env)?;
         }
         let given = draft.given().clone();
-        let (config, warnings) = draft.finish().map_err(Error::Invalid)?;
+        let origins = draft.origins().clone();
+        let locate = |error| with_origins(error, config_file.as_deref(), &origins);
+        let (mut config, warnings) = draft.finish().map_err(locate).map_err(Error::Invalid)?;
+        config.initial_refusal = config.initial_refusal.map(locate);
         Ok(Parsed::Run { config: Box::new(config), warnings, given })
+    }
+}
+
+/// Extends an error with the file, and with the line or variable behind each flag that it names.
+fn with_origins(error: String, file: Option<&str>, origins: &BTreeMap<&str, String>) -> String {
+    let words = error.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
+    let named: BTreeSet<_> = words.filter_map(|word| origins.get(word.strip_prefix("--")?)).cloned().collect();
+    let error = if named.is_empty() { error } else { format!("{error} ({})", Vec::from_iter(named).join("; ")) };
+    match file {
+        Some(file) => format!("{file}: {error}"),
+        None => error,
     }
 }
 
@@ -172,7 +195,12 @@ fn set_from_args(draft: &mut Draft, name: &str, value: Option<String>) -> Result
     }
     draft.note_given(flag.name);
     let value = value.unwrap_or_else(|| "true".into());
+    // Later errors print numbers in decimal, which may not be how they were typed.
+    if flag.is_integer() && (value.parse::<i64>().is_err() || value.len() > 1 && value.starts_with('0')) {
+        draft.note_origin(flag.name, format!("given as --{name}={}", excerpt(&value)));
+    }
     flag.set(draft, &value).map_err(|error| {
+        let value = excerpt(&value);
         Error::Usage(if flag.is_bool() {
             format!("invalid boolean value \"{value}\" for -{name}: {error}")
         } else {
@@ -209,8 +237,10 @@ fn set_from_env(draft: &mut Draft, env: &[(String, String)]) -> Result<(), Error
                 flag.name
             )));
         }
+        let shown = if super::is_secret(flag.name) { "***".into() } else { excerpt(value) };
         flag.set(draft, value)
-            .map_err(|error| Error::Invalid(format!("invalid value \"{value}\" for {name}: {error}")))?;
+            .map_err(|error| Error::Invalid(format!("invalid value \"{shown}\" for {name}: {error}")))?;
+        draft.note_origin(flag.name, format!("{name} is \"{shown}\""));
     }
     Ok(())
 }

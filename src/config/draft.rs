@@ -13,7 +13,7 @@ use super::number::{parse_bytes, parse_duration, parse_int, parse_uint};
 use super::tls::{self, TlsVersion};
 use super::{
     AuditFilter, AuthToken, AutoCompaction, ClusterState, CompactionPauses, Config, DiskReserve, JwtOptions, LogFormat,
-    LogLevel, LogOutput, MetricsLevel, QUOTA_BYTES_DEFAULT, Url, is_secret,
+    LogLevel, LogOutput, MetricsLevel, QUOTA_BYTES_DEFAULT, Scheme, Url, cluster, is_secret,
 };
 
 /// A message between members has 64 MiB, and more than a request in it.
@@ -31,8 +31,10 @@ const SAMPLES_ALL: u32 = 1_000_000;
 /// etcd's pauses in a compaction, which are there because one without them is felt.
 const COMPACTION_PAUSES: CompactionPauses = CompactionPauses { revisions: 1000, time: Duration::from_millis(10) };
 
-/// Schemes of URLs, as etcd has them.
-const SCHEMES: [&str; 4] = ["http://", "https://", "unix://", "unixs://"];
+/// etcd's lower bound for `--watch-progress-notify-interval`.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// Further warnings are dropped.
+const WARNINGS_MAX: usize = 1000;
 
 /// The stages of etcd's way out of version 2 that it still takes.
 const V2_DEPRECATIONS: [&str; 4] = ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
@@ -65,6 +67,10 @@ pub struct Draft {
     given: BTreeSet<&'static str>,
     /// What they said.
     settings: BTreeMap<&'static str, String>,
+    /// The line or variable that set each flag, for error messages.
+    origins: BTreeMap<&'static str, String>,
+    /// All values of `--feature-gates` so far, joined.
+    gates: String,
     warnings: Vec<String>,
     refusals: Vec<String>,
 }
@@ -85,6 +91,8 @@ impl Default for Draft {
             compaction_pauses: COMPACTION_PAUSES,
             given: BTreeSet::new(),
             settings: BTreeMap::new(),
+            origins: BTreeMap::new(),
+            gates: String::new(),
             warnings: Vec::new(),
             refusals: Vec::new(),
         }
@@ -109,6 +117,16 @@ impl Draft {
         }
     }
 
+    /// Records the line or variable that set a flag.
+    pub fn note_origin(&mut self, name: &'static str, origin: String) {
+        self.origins.insert(name, origin);
+    }
+
+    /// The recorded origins, by flag.
+    pub fn origins(&self) -> &BTreeMap<&'static str, String> {
+        &self.origins
+    }
+
     /// Whether a flag was given.
     pub fn is_given(&self, name: &str) -> bool {
         self.given.contains(name)
@@ -121,7 +139,7 @@ impl Draft {
 
     /// Notes something to tell the operator once the log is open.
     pub fn warn(&mut self, warning: String) {
-        if !self.warnings.contains(&warning) {
+        if self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&warning) {
             self.warnings.push(warning);
         }
     }
@@ -152,6 +170,18 @@ impl Draft {
         Ok(())
     }
 
+    /// `--max-learners`, which is a signed flag in etcd.
+    pub fn set_max_learners(&mut self, text: &str) -> Result<(), String> {
+        self.config.max_learners = usize::try_from(parse_int(text)?).map_err(|_| "expected 0 or more")?;
+        Ok(())
+    }
+
+    /// `--compaction-batch-limit`; 0 or less is the default.
+    pub fn set_compaction_batch_limit(&mut self, text: &str) -> Result<(), String> {
+        self.compaction_pauses.revisions = parse_int(text)?.try_into().unwrap_or(0);
+        Ok(())
+    }
+
     /// `--max-snapshots`: a number, of no use but to be warned of.
     pub fn set_max_snapshots(&mut self, text: &str) -> Result<(), String> {
         parse_uint(text)?;
@@ -161,8 +191,9 @@ impl Draft {
 
     /// `--v2-deprecation`: one of etcd's stages, of no use but to be warned of.
     pub fn set_v2_deprecation(&mut self, text: &str) -> Result<(), String> {
-        if !V2_DEPRECATIONS.contains(&text) {
-            return Err(format!("invalid value \"{text}\""));
+        // etcd does not validate the value in a file.
+        if !self.is_of_file && !text.split(',').all(|stage| V2_DEPRECATIONS.contains(&stage)) {
+            return Err(format!("expected one of {}", V2_DEPRECATIONS.join(", ")));
         }
         self.warn(
             "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user \
@@ -180,18 +211,19 @@ impl Draft {
                 self.refuse("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"".into());
                 Ok(())
             }
-            _ => Err("invalid value".into()),
+            _ => Err("expected exit".into()),
         }
     }
 
     /// `--cors`: origins, of which etcd looks at the scheme, too.
     pub fn set_cors(&mut self, text: &str) -> Result<(), String> {
-        let origins = split_list(text);
-        let is_url = |origin: &str| SCHEMES.iter().any(|scheme| origin.starts_with(scheme));
-        if let Some(origin) = origins.iter().find(|origin| *origin != "*" && !is_url(origin)) {
-            return Err(format!("URL scheme must be http, https, unix, or unixs: {origin}"));
-        }
-        self.config.cors = origins;
+        let normalize = |origin: String| match origin.split_once("://").map(|(name, rest)| (Scheme::parse(name), rest))
+        {
+            Some((Some(scheme), rest)) => Ok(format!("{}://{rest}", scheme.name())),
+            _ if origin == "*" => Ok(origin),
+            _ => Err(format!("URL scheme must be http, https, unix, or unixs: {origin}")),
+        };
+        self.config.cors = split_list(text).into_iter().map(normalize).collect::<Result<_, _>>()?;
         Ok(())
     }
 
@@ -300,7 +332,9 @@ impl Draft {
 
     /// `--feature-gates`; a gate that changes nothing here is told.
     pub fn set_feature_gates(&mut self, text: &str) -> Result<(), String> {
-        self.config.feature_gates.set(text)?;
+        // A gate that an earlier flag named takes precedence over a later AllAlpha or AllBeta.
+        self.gates = format!("{},{text}", self.gates);
+        self.config.feature_gates.set(&self.gates)?;
         let is_vain = |gate: &Gate, on: bool| on != gate.default && !gate.is_honoured;
         let changed: Vec<_> = self.config.feature_gates.iter().filter(|(gate, on)| is_vain(gate, *on)).collect();
         for (gate, on) in changed {
@@ -312,7 +346,7 @@ impl Draft {
     /// `--initial-cluster`. What is wrong with it is told by a member that needs it.
     pub fn set_initial_cluster(&mut self, text: &str) -> Result<(), String> {
         let config = &mut self.config;
-        (config.initial_cluster, config.initial_refusal) = match parse_cluster(text) {
+        (config.initial_cluster, config.initial_refusal) = match cluster::parse(text) {
             Ok(members) => (members, None),
             Err(error) => (BTreeMap::new(), Some(format!("--initial-cluster={text}: {error}"))),
         };
@@ -324,7 +358,7 @@ impl Draft {
         self.config.initial_cluster_state = match text {
             "new" => ClusterState::New,
             "existing" => ClusterState::Existing,
-            _ => return Err("invalid value".into()),
+            _ => return Err("expected new or existing".into()),
         };
         Ok(())
     }
@@ -346,20 +380,21 @@ impl Draft {
     pub fn set_logger(&mut self, text: &str) -> Result<(), String> {
         match text {
             "zap" => {}
-            "capnslog" => self.refuse("--logger=capnslog is removed in v3.5".into()),
-            _ => self.refuse(format!("unknown logger option \"{text}\"")),
+            "capnslog" => self.refuse("--logger=capnslog is removed in v3.5; expected zap".into()),
+            _ => self.refuse(format!("unknown logger option \"{text}\"; expected zap for --logger")),
         }
         Ok(())
     }
 
     /// `--log-outputs`.
     pub fn set_log_outputs(&mut self, text: &str) -> Result<(), String> {
-        let names = split_list(text);
+        let (mut names, mut seen) = (split_list(text), BTreeSet::new());
+        names.retain(|name| seen.insert(name.clone()));
         if names.is_empty() {
             return Err("expected at least one output".into());
         }
         if names.len() > 1 && names.iter().any(|name| name == "default") {
-            self.refuse("multi logoutput for \"default\" is not supported yet".into());
+            self.refuse("multi logoutput for \"default\" is not supported yet; use stderr in --log-outputs".into());
         }
         self.config.log.outputs = names
             .into_iter()
@@ -367,7 +402,7 @@ impl Draft {
                 "default" | "stderr" => LogOutput::Stderr,
                 "stdout" => LogOutput::Stdout,
                 "systemd/journal" => LogOutput::Journal,
-                _ => LogOutput::File(name.into()),
+                _ => LogOutput::File(log_path(&name).into()),
             })
             .collect();
         Ok(())
@@ -378,11 +413,11 @@ impl Draft {
         self.config.log.level = match text.to_ascii_lowercase().as_str() {
             "debug" => LogLevel::Debug,
             "info" | "" => LogLevel::Info,
-            "warn" => LogLevel::Warn,
+            "warn" | "warning" => LogLevel::Warn,
             "error" => LogLevel::Error,
             "panic" | "dpanic" => LogLevel::Panic,
             "fatal" => LogLevel::Fatal,
-            _ => return Err(format!("unrecognized level: \"{text}\"")),
+            _ => return Err("unrecognized level: expected debug, info, warn, error, panic or fatal".into()),
         };
         Ok(())
     }
@@ -393,7 +428,7 @@ impl Draft {
             "json" | "" => LogFormat::Json,
             "console" => LogFormat::Console,
             _ => {
-                self.refuse(format!("unknown log format: {text}, supported values json, console"));
+                self.refuse(format!("unknown log format: {text}, supported values json, console for --log-format"));
                 return Ok(());
             }
         });
@@ -421,12 +456,13 @@ impl Draft {
         self.check_tls()?;
         self.check_discovery()?;
         if self.config.initial_refusal.is_none() && !self.config.discovery.is_asked_for() {
-            self.config.initial_refusal = self.check_cluster().err();
+            self.config.initial_refusal = cluster::check(&self.config).err();
         }
         self.check_timing()?;
         let gates = &self.config.feature_gates;
         if gates.is_on("LeaseCheckpointPersist") && !gates.is_on("LeaseCheckpoint") {
-            let text = "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint";
+            let text = "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint \
+                        in --feature-gates";
             return Err(text.into());
         }
         if self.config.max_request_bytes > REQUEST_BYTES_LIMIT {
@@ -448,6 +484,13 @@ impl Draft {
                 *count = default;
             }
         }
+        if config.max_concurrent_streams == 0 {
+            config.max_concurrent_streams = defaults.max_concurrent_streams;
+        }
+        config.watch_progress_notify_interval = match config.watch_progress_notify_interval {
+            Duration::ZERO => defaults.watch_progress_notify_interval,
+            interval => interval.max(PROGRESS_INTERVAL_MIN),
+        };
         if config.warning_unary_request_duration.is_zero() {
             config.warning_unary_request_duration = defaults.warning_unary_request_duration;
         }
@@ -497,6 +540,13 @@ impl Draft {
                 *advertised = urls;
             }
         }
+        // etcd cannot tell the default cluster from the same text given explicitly.
+        let defaults = Config::default();
+        let is_discovered = config.discovery.is_asked_for();
+        let is_replaced = if is_discovered { self.is_of_file } else { config.name != defaults.name };
+        if is_replaced && config.initial_cluster == defaults.initial_cluster {
+            self.given.remove("initial-cluster");
+        }
         if !self.given.contains("initial-cluster") {
             let urls = config.initial_advertise_peer_urls.clone();
             config.initial_cluster = BTreeMap::from([(config.name.clone(), urls)]);
@@ -530,16 +580,18 @@ impl Draft {
             ("listen-client-http-urls", &config.listen_client_http_urls),
             ("listen-metrics-urls", &config.listen_metrics_urls),
         ];
-        for url in listen.iter().flat_map(|(_, urls)| urls.iter()) {
-            url.listen_address()?;
+        for (flag, urls) in listen {
+            for url in urls {
+                url.listen_address().map_err(|error| format!("{error} in --{flag}"))?;
+            }
         }
         let advertised = [
             ("initial-advertise-peer-urls", &config.initial_advertise_peer_urls),
             ("advertise-client-urls", &config.advertise_client_urls),
         ];
-        for url in advertised.iter().flat_map(|(_, urls)| urls.iter()) {
-            if url.host().is_empty() {
-                return Err(format!("unexpected empty host ({url})"));
+        for (flag, urls) in advertised {
+            if let Some(url) = urls.iter().find(|url| url.host().is_empty()) {
+                return Err(format!("--{flag} must be \"host:port\": unexpected empty host ({url})"));
             }
         }
         Ok(())
@@ -581,33 +633,23 @@ impl Draft {
         Ok(())
     }
 
-    fn check_cluster(&self) -> Result<(), String> {
-        let config = &self.config;
-        let Some(urls) = config.initial_cluster.get(&config.name) else {
-            return Err(format!("couldn't find local name \"{}\" in the initial cluster configuration", config.name));
-        };
-        let advertised = &config.initial_advertise_peer_urls;
-        // A member that joins is known by what the cluster was told.
-        if config.initial_cluster_state == ClusterState::New && !is_same_hosts(urls, advertised) {
-            return Err(format!(
-                "--initial-cluster has {} but missing from --initial-advertise-peer-urls={}",
-                urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(","),
-                advertised.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
-            ));
-        }
-        Ok(())
-    }
-
     fn check_log_rotation(&mut self) -> Result<(), String> {
         if !self.rotates_log {
             return Ok(());
         }
         let log = &mut self.config.log;
-        if log.outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count() != 1 {
+        let files = log.outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
+        if files > 1 || files == 0 && log.outputs.len() == 1 {
             return Err("--log-outputs requires a single file path when --log-rotate-config-json is defined".into());
         }
         let rotation = serde_json::from_str(&self.log_rotation);
-        log.rotation = Some(rotation.map_err(|error| format!("improperly formatted log rotation config: {error}"))?);
+        log.rotation = Some(rotation.map_err(|error| {
+            format!(
+                "improperly formatted log rotation config: --log-rotation-config-json={}: {error}; expected JSON \
+                 such as {{\"maxsize\": 100, \"compress\": true}}",
+                self.log_rotation
+            )
+        })?);
         Ok(())
     }
 
@@ -619,8 +661,16 @@ impl Draft {
         let samples = u32::try_from(self.sampling_rate).ok().filter(|&samples| samples <= SAMPLES_ALL);
         tracing.samples_per_million = samples.ok_or_else(|| {
             let side = if self.sampling_rate < 0 { "positive".into() } else { format!("less than {SAMPLES_ALL}") };
-            format!("distributed tracing configurition is not valid: (tracing sampling rate must be {side})")
+            format!(
+                "distributed tracing configurition is not valid: (tracing sampling rate must be {side}): \
+                 --distributed-tracing-sampling-rate={}",
+                self.sampling_rate
+            )
         })?;
+        // The address is a gRPC target, which may name a resolver and omit the host.
+        let resolved = ["dns:///", "passthrough:///"].iter().find_map(|prefix| tracing.address.strip_prefix(prefix));
+        let address = resolved.unwrap_or(&tracing.address);
+        tracing.address = format!("{}{address}", if address.starts_with(':') { "localhost" } else { "" });
         let address = &tracing.address;
         let is_address = format!("http://{address}/")
             .parse::<http::Uri>()
@@ -630,7 +680,8 @@ impl Draft {
 
     fn check_timing(&self) -> Result<(), String> {
         if self.config.compact_hash_check_time.is_zero() {
-            return Err("--compact-hash-check-time must be >0 (set to 0s)".into());
+            let typed = self.settings.get("compact-hash-check-time").map_or("0s", String::as_str);
+            return Err(format!("--compact-hash-check-time must be >0 (set to {typed})"));
         }
         let (heartbeat, election) = (self.config.heartbeat_interval_ms, self.config.election_timeout_ms);
         if heartbeat == 0 {
@@ -653,30 +704,10 @@ impl Draft {
     }
 }
 
-/// `name=url`, a name once for each of its URLs.
-fn parse_cluster(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
-    let mut members = BTreeMap::<String, Vec<Url>>::new();
-    for part in split_list(text) {
-        let (name, url) = part
-            .split_once('=')
-            .filter(|(name, url)| !name.is_empty() && !url.is_empty())
-            .ok_or_else(|| format!("expected name=url instead of {part}"))?;
-        members.entry(name.to_owned()).or_default().extend(parse_urls(url)?);
-    }
-    for urls in members.values_mut() {
-        urls.sort();
-        urls.dedup();
-    }
-    Ok(members)
-}
-
-/// Whether two lists name the same places. As etcd looks names up, `localhost` and 127.0.0.1 are one; other names are
-/// compared as they are written.
-fn is_same_hosts(left: &[Url], right: &[Url]) -> bool {
-    let places = |urls: &[Url]| -> BTreeSet<String> {
-        urls.iter().map(|url| url.to_string().replace("://localhost:", "://127.0.0.1:")).collect()
-    };
-    places(left) == places(right)
+/// The path of a log output, which zap also accepts as a `file:` URL.
+fn log_path(output: &str) -> &str {
+    let path = |prefix| output.strip_prefix(prefix).filter(|path: &&str| path.starts_with('/'));
+    ["file://localhost", "file://", "file:"].into_iter().find_map(path).unwrap_or(output)
 }
 
 /// From where this machine reaches others. Nothing is sent.
@@ -689,17 +720,24 @@ fn own_address() -> Option<IpAddr> {
 /// The meaning of mode and retention: a bare number is hours, or revisions. A time is its nanoseconds where revisions are
 /// asked for, as with etcd.
 fn parse_retention(mode: &str, retention: &str) -> Result<AutoCompaction, String> {
+    const EXPECTED_MODE: &str = "expected periodic or revision for --auto-compaction-mode";
     const SECONDS_PER_HOUR: u64 = 3600;
     let retention = if retention.is_empty() { "0" } else { retention };
-    let wrong = |error: String| format!("error parsing CompactionRetention: \"{retention}\": {error}");
+    let wrong = |error: String| {
+        format!(
+            "error parsing CompactionRetention: --auto-compaction-retention=\"{retention}\": {error}, or a whole number \
+             of hours or revisions"
+        )
+    };
     match mode {
         "revision" => {
             let nanoseconds =
                 |_| parse_duration(retention).map(|time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
-            match parse_int(retention).or_else(nanoseconds).map_err(wrong)? {
+            // A leading zero does not mean octal here.
+            match retention.parse().or_else(|_| parse_int(retention)).or_else(nanoseconds).map_err(wrong)? {
                 0 => Ok(AutoCompaction::Off),
                 revisions if revisions > 0 => Ok(AutoCompaction::Revision(revisions)),
-                _ => Err(wrong("negative".into())),
+                _ => Err(wrong("expected a value that is not negative".into())),
             }
         }
         "periodic" => {
@@ -709,8 +747,8 @@ fn parse_retention(mode: &str, retention: &str) -> Result<AutoCompaction, String
             };
             Ok(if period.is_zero() { AutoCompaction::Off } else { AutoCompaction::Periodic(period) })
         }
-        "" => Err("undefined auto-compaction-mode".into()),
-        _ => Err(format!("unknown auto-compaction-mode \"{mode}\"")),
+        "" => Err(format!("undefined auto-compaction-mode; {EXPECTED_MODE}")),
+        _ => Err(format!("unknown auto-compaction-mode \"{mode}\"; {EXPECTED_MODE}")),
     }
 }
 
@@ -731,7 +769,7 @@ mod tests {
         ] {
             assert_eq!(parse_retention(mode, retention), Ok(expected), "{mode} {retention}");
         }
-        assert_eq!(parse_retention("foo", "1"), Err("unknown auto-compaction-mode \"foo\"".into()));
+        assert!(parse_retention("foo", "1").unwrap_err().starts_with("unknown auto-compaction-mode \"foo\""));
         for (mode, retention) in [("periodic", "x"), ("revision", "x"), ("revision", "-1"), ("periodic", "-1")] {
             assert!(parse_retention(mode, retention).is_err(), "{mode} {retention}");
         }

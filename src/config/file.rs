@@ -1,62 +1,151 @@
-//! The file of `--config-file`: YAML or JSON, with the flags' names as keys and some of them in blocks, as etcd's.
+//! The file of `--config-file`: maps the keys of a YAML or JSON document to flags. As in Go's
+//! `encoding/json`, keys match in any case, and null leaves a setting unchanged.
 
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 
-use serde_yaml_ng::{Mapping, Value};
-
 use super::draft::Draft;
-use super::flag::{Flag, Kind, Syntax};
-use super::flags;
+use super::flag::{Flag, Kind};
+use super::number::parse_duration;
+use super::text::{excerpt, fold_case};
+use super::yaml::{self, Node, Scalar, Value};
+use super::{flags, is_secret};
 
-/// Blocks of settings, and the prefix that makes a key inside the name of a flag.
-const BLOCKS: [(&str, &str); 4] = [
-    ("client-transport-security", ""),
-    ("peer-transport-security", "peer-"),
-    ("socket-options", "socket-"),
-    (DISCOVERY, "discovery-"),
-];
-/// The block that has others inside; none of their names is part of a flag's.
+/// Limit on the file, and on a list after aliases are expanded.
+const FILE_BYTES_MAX: usize = 16 << 20;
+
+const CLIENT_TLS: &str = "client-transport-security";
+const PEER_TLS: &str = "peer-transport-security";
+/// The only block that contains other blocks.
 const DISCOVERY: &str = "discovery-config";
 
-/// Keys of the blocks whose flag is called otherwise: (block, key, flag).
-const NAMES: [(&str, &str, &str); 5] = [
-    (DISCOVERY, "username", "discovery-user"),
-    ("client-transport-security", "allowed-cn", "client-cert-allowed-cn"),
-    ("client-transport-security", "allowed-hostname", "client-cert-allowed-hostname"),
-    ("peer-transport-security", "allowed-cn", "peer-cert-allowed-cn"),
-    ("peer-transport-security", "allowed-hostname", "peer-cert-allowed-hostname"),
+/// Keys of both TLS blocks, with the client flag and the peer flag.
+const TLS_KEYS: [(&str, &str, &str); 10] = [
+    ("cert-file", "cert-file", "peer-cert-file"),
+    ("key-file", "key-file", "peer-key-file"),
+    ("client-cert-file", "client-cert-file", "peer-client-cert-file"),
+    ("client-key-file", "client-key-file", "peer-client-key-file"),
+    ("client-cert-auth", "client-cert-auth", "peer-client-cert-auth"),
+    ("trusted-ca-file", "trusted-ca-file", "peer-trusted-ca-file"),
+    ("auto-tls", "auto-tls", "peer-auto-tls"),
+    ("allowed-cn", "client-cert-allowed-cn", "peer-cert-allowed-cn"),
+    ("allowed-hostname", "client-cert-allowed-hostname", "peer-cert-allowed-hostname"),
+    ("skip-client-san-verification", "skip-client-san-verification", "peer-skip-client-san-verification"),
 ];
+
+/// Keys of the other blocks: (block, key, flag).
+const BLOCK_KEYS: [(&str, &str, &str); 17] = [
+    ("socket-options", "reuse-port", "socket-reuse-port"),
+    ("socket-options", "reuse-address", "socket-reuse-address"),
+    (DISCOVERY, "token", "discovery-token"),
+    ("discovery-config.client", "endpoints", "discovery-endpoints"),
+    ("discovery-config.client", "request-timeout", "discovery-request-timeout"),
+    ("discovery-config.client", "dial-timeout", "discovery-dial-timeout"),
+    ("discovery-config.client", "keepalive-time", "discovery-keepalive-time"),
+    ("discovery-config.client", "keepalive-timeout", "discovery-keepalive-timeout"),
+    ("discovery-config.client.secure", "cert", "discovery-cert"),
+    ("discovery-config.client.secure", "key", "discovery-key"),
+    ("discovery-config.client.secure", "cacert", "discovery-cacert"),
+    ("discovery-config.client.secure", "insecure-transport", "discovery-insecure-transport"),
+    ("discovery-config.client.secure", "insecure-skip-tls-verify", "discovery-insecure-skip-tls-verify"),
+    ("discovery-config.client.auth", "username", "discovery-user"),
+    ("discovery-config.client.auth", "password", "discovery-password"),
+    // Go field names, which are the only way to name a revocation list in etcd's file.
+    ("clienttlsinfo", "crlfile", "client-crl-file"),
+    ("peertlsinfo", "crlfile", "peer-crl-file"),
+];
+
+/// A key that sets a flag.
+struct Entry<'a> {
+    flag: &'static Flag,
+    /// The key as typed, after the names of its blocks.
+    path: String,
+    node: &'a Node<'a>,
+}
+
+/// The last entry for each flag.
+#[derive(Default)]
+struct Entries<'a> {
+    standard: BTreeMap<&'static str, Entry<'a>>,
+    /// Keys that etcd ignores. They never override a standard key, and an unreadable value only warns.
+    legacy: BTreeMap<&'static str, Entry<'a>>,
+}
 
 /// Reads a file. The error names the file and what is wrong with it.
 pub fn read(path: &Path) -> Result<Draft, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    parse(&text).map_err(|error| format!("{}: {error}", path.display()))
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(format!("{}: expected a configuration file of at most {FILE_BYTES_MAX} bytes", path.display()));
+    }
+    yaml::decode(&bytes).and_then(|text| parse(&text)).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Reads a file's text. Keys that are no flag's only warn, as etcd ignores them.
 fn parse(text: &str) -> Result<Draft, String> {
     let mut draft = Draft::of_file();
-    for (key, value) in read_mapping(serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?)? {
-        match BLOCKS.iter().find(|(block, _)| *block == key) {
-            Some((block, prefix)) => read_block(&mut draft, block, prefix, value)?,
-            None => set(&mut draft, flags::find(&key).filter(|flag| !is_in_block(flag)), &key, &value)?,
+    let Some(root) = yaml::parse(text)? else { return Ok(draft) };
+    let mut entries = Entries::default();
+    entries.collect(&mut draft, "", &root)?;
+    for entry in entries.standard.values() {
+        entry.apply(&mut draft)?;
+    }
+    for entry in entries.legacy.values() {
+        let (path, name) = (&entry.path, entry.flag.name);
+        if draft.is_given(name) {
+            draft.warn(format!("ignoring {path} in the configuration file, because another key sets --{name}"));
+        } else if let Err(error) = entry.apply(&mut draft) {
+            draft.warn(format!("ignoring a key of the configuration file, as etcd does: {error}"));
+        } else if path != name && draft.is_given(name) {
+            draft.warn(format!("{path} in the configuration file sets --{name}; etcd ignores this key"));
         }
     }
     Ok(draft)
 }
 
-fn read_block(draft: &mut Draft, block: &str, prefix: &str, value: Value) -> Result<(), String> {
-    for (key, value) in read_mapping(value)? {
-        if block == DISCOVERY && value.is_mapping() {
-            read_block(draft, block, prefix, value)?;
-        } else {
-            set(draft, flag_in_block(block, prefix, &key), &format!("{block}.{key}"), &value)?;
+impl<'a> Entries<'a> {
+    /// Adds the entries of a block. `block_path` is empty at the top level.
+    fn collect(&mut self, draft: &mut Draft, block_path: &str, node: &'a Node<'a>) -> Result<(), String> {
+        let mapping = match &node.value {
+            Value::Scalar(_, Scalar::Null) => return Ok(()),
+            Value::Mapping(mapping) => mapping,
+            _ => {
+                let name = if block_path.is_empty() { "the document" } else { block_path };
+                let (line, value) = (node.line, yaml::quote(node.source));
+                return Err(format!(
+                    "line {line}: invalid value {value} for {name}: expected keys and values, written as key: value"
+                ));
+            }
+        };
+        let block = fold_case(block_path);
+        for (key, node) in mapping.iter().filter(|(_, node)| !matches!(node.value, Value::Scalar(_, Scalar::Null))) {
+            let key = excerpt(key);
+            let path = if block.is_empty() { key.clone() } else { format!("{block_path}.{key}") };
+            let key = fold_case(&key);
+            if let Some(flag) = standard_flag(&block, &key) {
+                self.standard.insert(flag.name, Entry { flag, path, node });
+            } else if !key.contains('.') && is_block(&fold_case(&path))
+                || block == DISCOVERY && matches!(node.value, Value::Mapping(_))
+            {
+                self.collect(draft, &path, node)?;
+            } else if let Some(flag) = legacy_flag(&block, &key) {
+                self.legacy.insert(flag.name, Entry { flag, path, node });
+            } else {
+                draft.warn(format!("unrecognized key {path} in the configuration file"));
+            }
         }
+        Ok(())
     }
-    Ok(())
 }
 
-/// Whether a flag has its place in a block, or none at all: etcd then does not look at a key of its name.
+fn is_block(path: &str) -> bool {
+    [CLIENT_TLS, PEER_TLS].contains(&path) || BLOCK_KEYS.iter().any(|(block, ..)| *block == path)
+}
+
+/// True for a flag whose name is not a top-level key in etcd's file.
 fn is_in_block(flag: &Flag) -> bool {
     let is_of_discovery = flag.name.starts_with("discovery-") && !flag.name.starts_with("discovery-srv");
     is_of_discovery
@@ -64,75 +153,101 @@ fn is_in_block(flag: &Flag) -> bool {
         || ["cert-file", "key-file", "trusted-ca-file", "auto-tls"].contains(&flag.name)
 }
 
-fn read_mapping(value: Value) -> Result<Vec<(String, Value)>, String> {
-    let mapping = match value {
-        Value::Null => Mapping::new(),
-        Value::Mapping(mapping) => mapping,
-        _ => return Err("expected keys and values".into()),
-    };
-    mapping
-        .into_iter()
-        .map(|(key, value)| match key {
-            Value::String(key) => Ok((key, value)),
-            _ => Err("expected the name of a flag as key".into()),
-        })
-        .collect()
+fn find(name: &str) -> Option<&'static Flag> {
+    flags::find(name).or_else(|| flags::FILE_ONLY.iter().find(|flag| flag.name == name))
 }
 
-fn flag_in_block(block: &str, prefix: &str, key: &str) -> Option<&'static Flag> {
-    let renamed = NAMES.iter().find(|(of, name, _)| *of == block && *name == key).map(|(_, _, flag)| *flag);
-    let name = renamed.map_or_else(|| format!("{prefix}{key}"), str::to_owned);
-    flags::find(&name).or_else(|| flags::FILE_ONLY.iter().find(|flag| flag.name == name))
-}
-
-fn set(draft: &mut Draft, flag: Option<&'static Flag>, key: &str, value: &Value) -> Result<(), String> {
-    if value.is_null() {
-        return Ok(());
+/// The flag of a key that etcd reads, or of one of kelson's own keys.
+fn standard_flag(block: &str, key: &str) -> Option<&'static Flag> {
+    let tls = TLS_KEYS.iter().find(|(name, ..)| *name == key);
+    match block {
+        "" => flags::find(key).filter(|flag| flag.name == key && !is_in_block(flag) && !flags::is_old(flag)),
+        CLIENT_TLS => find(tls?.1),
+        PEER_TLS => find(tls?.2),
+        _ => find(BLOCK_KEYS.iter().find(|(of, name, _)| *of == block && *name == key)?.2),
     }
-    let Some(flag) = flag else {
-        draft.warn(format!("unrecognized key {key} in the configuration file"));
-        return Ok(());
-    };
-    let text = scalar(flag, value).map_err(|error| format!("{key}: {error}"))?;
-    if text.is_empty() {
-        return Ok(());
-    }
-    draft.note_given(flag.name);
-    flag.set(draft, &text).map_err(|error| format!("invalid value \"{text}\" for {key}: {error}"))
 }
 
-/// The value as the flag's text. Durations are whole nanoseconds in a file; lists may be lists.
-fn scalar(flag: &Flag, value: &Value) -> Result<String, String> {
-    let is_number =
-        matches!(flag.kind, Kind::U32(_) | Kind::U64(_) | Kind::Usize(_) | Kind::Unused(Syntax::Int | Syntax::Uint));
-    match value {
-        Value::Number(number) if flag.is_duration() => {
-            let nanos = number.as_i64().ok_or("expected a duration in whole nanoseconds")?;
-            Ok(format!("{nanos}ns"))
+/// The flag of a key that etcd ignores, but on which existing kelson configurations may rely.
+fn legacy_flag(block: &str, key: &str) -> Option<&'static Flag> {
+    match (block, key) {
+        ("", _) => flags::find(key).filter(|flag| !is_in_block(flag)),
+        (CLIENT_TLS, _) => find(key).filter(|flag| is_in_block(flag) || flags::is_security(flag)),
+        (PEER_TLS, _) => find(&format!("peer-{key}")),
+        // This token is a credential, not the discovery token.
+        ("discovery-config.client.auth", "token") => None,
+        _ if !block.starts_with(DISCOVERY) => None,
+        (_, "username") => find("discovery-user"),
+        _ => find(&format!("discovery-{key}")),
+    }
+}
+
+impl Entry<'_> {
+    fn apply(&self, draft: &mut Draft) -> Result<(), String> {
+        let Self { flag, path, node } = self;
+        let value = yaml::quote(if is_secret(flag.name) { "***" } else { node.source });
+        let invalid = |error| format!("line {}: invalid value {value} for {path}: {error}", node.line);
+        let text = flag_text(flag, &node.value).map_err(invalid)?;
+        // An empty string selects the default, except for the token, which is hashed into IDs.
+        if text.is_empty() && flag.name != "initial-cluster-token" {
+            return Ok(());
         }
-        _ if flag.is_duration() => Err("expected a duration in whole nanoseconds, such as 600000000000 for 10m".into()),
-        _ if flag.is_bool() => truth(value).map(|on| on.to_string()).ok_or("expected true or false".into()),
-        Value::Bool(on) => Ok(on.to_string()),
-        Value::Number(number) => Ok(number.to_string()),
-        _ if is_number => Err("expected a number".into()),
-        Value::String(text) => Ok(text.clone()),
-        Value::Sequence(parts) => {
-            let parts: Option<Vec<_>> = parts.iter().map(Value::as_str).collect();
-            Ok(parts.ok_or("expected a list of texts")?.join(","))
+        flag.set(draft, &text).map_err(invalid)?;
+        // A common name may contain a comma.
+        if let (Kind::List(field), Value::Sequence(items)) = (&flag.kind, &node.value)
+            && flag.name.ends_with("allowed-cn")
+        {
+            *field(draft) = items.iter().filter_map(|item| item_text(item)).map(str::to_owned).collect();
         }
-        Value::Null | Value::Mapping(_) | Value::Tagged(_) => Err("expected one value".into()),
+        draft.note_given(flag.name);
+        draft.note_origin(flag.name, format!("line {} sets {path} to {value}", node.line));
+        Ok(())
     }
 }
 
-/// What is true or false for etcd, which reads YAML 1.1: some words are no texts there.
-fn truth(value: &Value) -> Option<bool> {
-    match value {
-        Value::Bool(on) => Some(*on),
-        Value::String(word) => match word.to_ascii_lowercase().as_str() {
-            "y" | "yes" | "on" => Some(true),
-            "n" | "no" | "off" => Some(false),
-            _ => None,
+/// Converts a value to the flag's command-line syntax.
+fn flag_text(flag: &Flag, value: &Value<'_>) -> Result<String, String> {
+    const NANOSECONDS: &str = "expected a duration in whole nanoseconds, without quotes";
+    let (text, scalar) = match value {
+        Value::Scalar(text, scalar) => (&**text, Some(*scalar)),
+        _ => ("", None),
+    };
+    match (scalar, value) {
+        (Some(Scalar::Integer(nanos)), _) if flag.is_duration() => Ok(format!("{nanos}ns")),
+        _ if flag.is_duration() => Err(match parse_duration(text) {
+            Ok(duration) => format!("{NANOSECONDS}: write {}", duration.as_nanos()),
+            Err(_) => format!("{NANOSECONDS}, such as 600000000000 for 10m"),
+        }),
+        (Some(Scalar::Bool(on)), _) if flag.is_bool() => Ok(on.to_string()),
+        _ if flag.is_bool() => match text.to_ascii_lowercase().as_str() {
+            "y" | "yes" | "on" => Ok("true".into()),
+            "n" | "no" | "off" => Ok("false".into()),
+            _ => Err("expected true or false, without quotes".into()),
         },
+        (Some(Scalar::Integer(integer)), _) if flag.is_integer() => Ok(integer.to_string()),
+        // Flags with their own parser also take strings, such as 2GiB.
+        _ if flag.is_integer() && !matches!(flag.kind, Kind::Custom(_)) => {
+            Err(format!("expected a number without quotes, a fraction or a unit, such as {}", flag.default))
+        }
+        (_, Value::Scalar(..)) => Ok(text.to_owned()),
+        (_, Value::Sequence(items)) => {
+            if items.iter().any(|item| !matches!(item.value, Value::Scalar(..))) {
+                return Err("expected a list of strings".into());
+            }
+            let items: Vec<_> = items.iter().filter_map(|item| item_text(item)).collect();
+            if items.iter().map(|item| item.len()).sum::<usize>() > FILE_BYTES_MAX {
+                return Err(format!("expected a list of at most {FILE_BYTES_MAX} bytes"));
+            }
+            Ok(items.join(","))
+        }
+        (_, Value::Mapping(_)) => Err("expected one value; put it in quotes if it contains braces or colons".into()),
+    }
+}
+
+/// The text of a list item that is neither null nor empty.
+fn item_text<'a>(item: &'a Node<'_>) -> Option<&'a str> {
+    match &item.value {
+        Value::Scalar(text, scalar) if *scalar != Scalar::Null && !text.is_empty() => Some(text),
         _ => None,
     }
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::draft::Draft;
 use super::list::{parse_urls, split_list};
-use super::number::{PARSE_ERROR, parse_bool, parse_duration, parse_int, parse_uint};
+use super::number::{
+    parse_bool, parse_duration, parse_duration_or_zero, parse_int, parse_uint, parse_uint_up_to, without_leading_zeros,
+};
 use super::url::Url;
 
 /// One flag. The same row serves the command line, the environment, the file and `--help`.
@@ -99,6 +101,11 @@ impl Flag {
         matches!(self.kind, Kind::Duration(_) | Kind::Unused(Syntax::Duration))
     }
 
+    /// True if the value is an integer.
+    pub fn is_integer(&self) -> bool {
+        !matches!(self.kind, Kind::Text(_)) && self.default.parse::<i64>().is_ok()
+    }
+
     /// The name of the flag's environment variable.
     pub fn variable(&self) -> String {
         let prefix = if self.is_own { "KELSON_" } else { "ETCD_" };
@@ -107,14 +114,15 @@ impl Flag {
 
     /// Puts `text` where it belongs. The error is what is wrong with `text`, without the flag's name.
     pub fn set(&self, draft: &mut Draft, text: &str) -> Result<(), String> {
+        // Only etcd's flags have octal numbers.
+        let text = if self.is_own && self.is_integer() { without_leading_zeros(text) } else { text };
         match &self.kind {
             Kind::Bool(field) => *field(draft) = parse_bool(text)?,
-            Kind::U32(field) => *field(draft) = parse_uint(text)?.try_into().map_err(|_| super::number::RANGE_ERROR)?,
+            Kind::U32(field) => *field(draft) = parse_uint_up_to(text, u32::MAX.into())? as u32,
             Kind::U64(field) => *field(draft) = parse_uint(text)?,
-            Kind::Usize(field) => {
-                *field(draft) = parse_uint(text)?.try_into().map_err(|_| super::number::RANGE_ERROR)?;
-            }
-            Kind::Duration(field) => *field(draft) = parse_duration(text)?,
+            Kind::Usize(field) => *field(draft) = parse_uint_up_to(text, usize::MAX as u64)? as usize,
+            Kind::Duration(field) if self.is_own => *field(draft) = parse_duration(text)?,
+            Kind::Duration(field) => *field(draft) = parse_duration_or_zero(text)?,
             Kind::Text(field) => *field(draft) = text.to_owned(),
             Kind::Path(field) => *field(draft) = (!text.is_empty()).then(|| text.into()),
             Kind::List(field) => *field(draft) = split_list(text),
@@ -123,7 +131,7 @@ impl Flag {
             Kind::Urls(field) => {
                 let urls = parse_urls(text)?;
                 if urls.is_empty() {
-                    return Err("no valid URLs given".into());
+                    return Err("no valid URLs given; expected a list such as http://127.0.0.1:2379".into());
                 }
                 *field(draft) = urls;
             }
@@ -159,10 +167,8 @@ impl Syntax {
             Self::Bool => parse_bool(text).map(drop),
             Self::Int => parse_int(text).map(drop),
             Self::Uint => parse_uint(text).map(drop),
-            // Without effect, a negative duration is as good as any.
-            Self::Duration => parse_duration(text.strip_prefix('-').unwrap_or(text)).map(drop),
+            Self::Duration => parse_duration_or_zero(text).map(drop),
             Self::Text => Ok(()),
         }
-        .map_err(|_| PARSE_ERROR.into())
     }
 }

@@ -231,7 +231,7 @@ const CLUSTERING: &[Flag] = &[
         "discovery-insecure-transport",
         "true",
         Kind::Bool(|d| &mut d.config.discovery.insecure_transport),
-        "Discovery: without TLS, unless an endpoint says https://.",
+        "Discovery: without TLS, unless an endpoint says https:// or has no scheme and TLS flags are set.",
     ),
     Flag::new(
         "discovery-insecure-skip-tls-verify",
@@ -500,7 +500,7 @@ const LOGGING: &[Flag] = &[
         "log-rotation-config-json",
         r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#,
         Kind::Text(|d| &mut d.log_rotation),
-        "At how many megabytes, and for how many days and files those put aside are kept. They are named in UTC.",
+        "At how many megabytes, and for how many days and files those put aside are kept. Names use UTC unless localtime is true.",
     ),
     Flag::new(
         "warning-unary-request-duration",
@@ -559,7 +559,7 @@ const FEATURES: &[Flag] = &[
     Flag::new(
         "compaction-batch-limit",
         "1000",
-        Kind::Usize(|d| &mut d.compaction_pauses.revisions),
+        Kind::Custom(Draft::set_compaction_batch_limit),
         "Revisions that a compaction drops between two pauses. At the defaults there are no pauses: it goes in slices \
          that are too short to be felt.",
     ),
@@ -588,7 +588,7 @@ const FEATURES: &[Flag] = &[
         "Defragment at the start when it frees at least this much. There is never anything to free so: compaction gives \
          space back by itself.",
     ),
-    Flag::new("max-learners", "1", Kind::Usize(|d| &mut d.config.max_learners), "Most learners in the cluster."),
+    Flag::new("max-learners", "1", Kind::Custom(Draft::set_max_learners), "Most learners in the cluster."),
     Flag::new(
         "compaction-sleep-interval",
         "10ms",
@@ -835,6 +835,11 @@ pub fn find(name: &str) -> Option<&'static Flag> {
     let is_gone = |flag: &Flag| matches!(flag.honour, Honour::Gone(_));
     let by_name = |name: &str| all().chain(OLD).find(|flag| flag.name == name && !is_gone(flag));
     by_name(name).or_else(|| name.strip_prefix("experimental-").and_then(by_name))
+}
+
+/// True for a flag of the Security group.
+pub fn is_security(flag: &Flag) -> bool {
+    SECURITY.iter().any(|other| other.name == flag.name)
 }
 
 /// Whether a flag of an older release, which may stand without a value, whatever it was then.

@@ -92,13 +92,21 @@ impl FeatureGates {
         let mut named = BTreeMap::new();
         let mut stages = Vec::new();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            let (name, value) = part.split_once('=').ok_or_else(|| format!("missing bool value for {part}"))?;
+            let (name, value) = part
+                .split_once('=')
+                .ok_or_else(|| format!("missing bool value for {part}; expected {part}=true or {part}=false"))?;
             let (name, value) = (name.trim(), value.trim());
             let on = parse_bool(value).map_err(|_| {
-                format!("invalid value of {name}={value}, err: strconv.ParseBool: parsing \"{value}\": invalid syntax")
+                format!(
+                    "invalid value of {name}={value}, err: strconv.ParseBool: parsing \"{value}\": invalid syntax; \
+                     expected true or false"
+                )
             })?;
             let gate = GATES.iter().find(|gate| gate.name == name);
-            named.insert(gate.ok_or_else(|| format!("unrecognized feature gate: {name}"))?.name, on);
+            let gate = gate.ok_or_else(|| {
+                format!("unrecognized feature gate: {name}; expected one of {}", GATES.map(|gate| gate.name).join(", "))
+            })?;
+            named.insert(gate.name, on);
             match name {
                 ALL_ALPHA => stages.push((Stage::Alpha, on)),
                 ALL_BETA => stages.push((Stage::Beta, on)),
@@ -156,8 +164,8 @@ mod tests {
     #[test]
     fn what_is_no_gate_is_refused() {
         let mut gates = FeatureGates::default();
-        assert_eq!(gates.set("Nope=true").unwrap_err(), "unrecognized feature gate: Nope");
-        assert_eq!(gates.set("LeaseCheckpoint").unwrap_err(), "missing bool value for LeaseCheckpoint");
+        assert!(gates.set("Nope=true").unwrap_err().starts_with("unrecognized feature gate: Nope; expected"));
+        assert!(gates.set("LeaseCheckpoint").unwrap_err().starts_with("missing bool value for LeaseCheckpoint"));
         assert!(gates.set("LeaseCheckpoint=maybe").unwrap_err().starts_with("invalid value of LeaseCheckpoint=maybe"));
     }
 }

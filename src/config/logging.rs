@@ -113,7 +113,11 @@ where
                     let file = OpenOptions::new().create(true).append(true).open(path).map_err(unopened)?;
                     BoxMakeWriter::new(Mutex::new(file))
                 }
-                Some(rotation) => BoxMakeWriter::new(Mutex::new(Rotating::open(path, rotation).map_err(unopened)?)),
+                Some(rotation) => {
+                    // etcd creates the directory only for a rotated log.
+                    path.parent().map_or(Ok(()), std::fs::create_dir_all).map_err(unopened)?;
+                    BoxMakeWriter::new(Mutex::new(Rotating::open(path, rotation).map_err(unopened)?))
+                }
             };
             (writer, false)
         }

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-/// Go's text for what it could not read.
-pub const PARSE_ERROR: &str = "parse error";
+const EXPECTED_DURATION: &str = "expected a duration with a unit (ns, us, ms, s, m or h), such as 30s or 1h30m";
 /// Go's text for a number that does not fit.
 pub const RANGE_ERROR: &str = "value out of range";
 
@@ -15,31 +14,56 @@ pub fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(PARSE_ERROR.into()),
+        _ => Err("expected true or false".into()),
     }
 }
 
-/// A signed number, decimal or with the prefix 0x, 0o or 0b.
+/// A signed integer in the syntax of [`parse_uint`].
 pub fn parse_int(text: &str) -> Result<i64, String> {
-    let (negative, digits) = match text.strip_prefix(['-', '+']) {
-        Some(rest) => (text.starts_with('-'), rest),
-        None => (false, text),
-    };
-    let magnitude = i128::from(parse_uint(digits)?);
-    i64::try_from(if negative { -magnitude } else { magnitude }).map_err(|_| RANGE_ERROR.into())
+    let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let magnitude = magnitude(digits).ok_or("expected an integer without a unit, such as 1000")?;
+    i64::try_from(if text.starts_with('-') { -magnitude } else { magnitude })
+        .map_err(|_| format!("{RANGE_ERROR}: expected {} to {}", i64::MIN, i64::MAX))
 }
 
-/// An unsigned number, decimal or with the prefix 0x, 0o or 0b.
+/// An unsigned Go integer literal: decimal, or with the prefix 0x, 0b, 0o or 0 (octal). Underscores
+/// may separate digits.
 pub fn parse_uint(text: &str) -> Result<u64, String> {
+    parse_uint_up_to(text, u64::MAX)
+}
+
+/// As [`parse_uint`], with an upper bound.
+pub fn parse_uint_up_to(text: &str, max: u64) -> Result<u64, String> {
+    let magnitude = magnitude(text).ok_or("expected an integer without a sign or a unit, such as 1000")?;
+    u64::try_from(magnitude)
+        .ok()
+        .filter(|&number| number <= max)
+        .ok_or_else(|| format!("{RANGE_ERROR}: expected 0 to {max}"))
+}
+
+/// The value of an unsigned literal, saturating; `None` for invalid syntax.
+fn magnitude(text: &str) -> Option<i128> {
     let lower = text.to_ascii_lowercase();
+    // 08 is not octal, so it can only mean 8.
+    let is_octal = text.starts_with('0') && !text.contains(['8', '9']);
     let (digits, radix) = [("0x", 16), ("0o", 8), ("0b", 2)]
         .into_iter()
         .find_map(|(prefix, radix)| lower.strip_prefix(prefix).map(|digits| (digits, radix)))
-        .unwrap_or((&lower, 10));
-    if digits.is_empty() || !digits.chars().all(|digit| digit.is_digit(radix)) {
-        return Err(PARSE_ERROR.into());
+        .unwrap_or((&lower, if is_octal { 8 } else { 10 }));
+    if digits.is_empty() || text.split('_').any(str::is_empty) {
+        return None;
     }
-    u64::from_str_radix(digits, radix).map_err(|_| RANGE_ERROR.into())
+    digits.chars().filter(|&c| c != '_').try_fold(0_i128, |number, digit| {
+        Some(number.saturating_mul(radix.into()).saturating_add(digit.to_digit(radix)?.into()))
+    })
+}
+
+/// Removes leading zeros from a number that must not be read as octal.
+pub fn without_leading_zeros(mut text: &str) -> &str {
+    while let [b'0', b'0'..=b'9', ..] = text.as_bytes() {
+        text = &text[1..];
+    }
+    text
 }
 
 /// Bytes as in `GOMEMLIMIT`, such as `2GiB`, `500MiB` or `4194304`.
@@ -49,30 +73,36 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         .into_iter()
         .find_map(|(unit, shift)| text.strip_suffix(unit).map(|digits| (digits, shift)))
         .unwrap_or((text, 0));
-    parse_uint(digits)?.checked_mul(1 << shift).ok_or_else(|| RANGE_ERROR.into())
+    Ok(parse_uint_up_to(without_leading_zeros(digits), u64::MAX >> shift)? << shift)
 }
 
-/// A duration such as `1h30m` or `1.5s`; a number without unit is refused, but for 0.
+/// A non-negative duration such as `1h30m` or `1.5s`. Only 0 needs no unit.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let digits = text.strip_prefix('+').unwrap_or(text);
-    if digits.starts_with('-') {
-        return Err("a negative duration makes no sense here".into());
+    let nanos =
+        u64::try_from(parse_nanos(text)?).map_err(|_| "expected a duration that is not negative, such as 30s")?;
+    Ok(Duration::from_nanos(nanos))
+}
+
+/// As [`parse_duration`], for settings where etcd treats a negative duration like 0.
+pub fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
+    Ok(Duration::from_nanos(parse_nanos(text)?.max(0).cast_unsigned()))
+}
+
+/// The syntax of Go's `time.ParseDuration`.
+fn parse_nanos(text: &str) -> Result<i64, String> {
+    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
+    if rest == "0" {
+        return Ok(0);
     }
-    if digits == "0" {
-        return Ok(Duration::ZERO);
+    let mut total = 0_i128;
+    loop {
+        let (nanos, after) = split_term(rest).ok_or(EXPECTED_DURATION)?;
+        (total, rest) = (total.saturating_add(nanos), after);
+        if rest.is_empty() {
+            return i64::try_from(if text.starts_with('-') { -total } else { total })
+                .map_err(|_| format!("{RANGE_ERROR}: expected a duration of at most 2562047h"));
+        }
     }
-    let mut rest = digits;
-    let mut total_nanos = 0f64;
-    while !rest.is_empty() {
-        let (amount, after) = split_amount(rest).ok_or(PARSE_ERROR)?;
-        let (unit_nanos, after) = split_unit(after).ok_or(PARSE_ERROR)?;
-        total_nanos += amount * unit_nanos;
-        rest = after;
-    }
-    if digits.is_empty() || total_nanos > i64::MAX as f64 {
-        return Err(PARSE_ERROR.into());
-    }
-    Ok(Duration::from_nanos(total_nanos.round() as u64))
 }
 
 /// Bytes for people, as etcd prints them: one digit behind the point below ten, none from there on.
@@ -103,15 +133,28 @@ pub fn go_duration(duration: Duration) -> String {
     format!("{hours}{minutes}m{}s", rest.as_secs_f64())
 }
 
-fn split_amount(text: &str) -> Option<(f64, &str)> {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    text[..end].parse().ok().map(|amount| (amount, &text[end..]))
-}
-
-fn split_unit(text: &str) -> Option<(f64, &str)> {
-    const UNITS: [(&str, f64); 8] =
-        [("ns", 1.0), ("us", 1e3), ("µs", 1e3), ("μs", 1e3), ("ms", 1e6), ("s", 1e9), ("m", 60e9), ("h", 3600e9)];
-    UNITS.into_iter().find_map(|(name, nanos)| text.strip_prefix(name).map(|rest| (nanos, rest)))
+/// Splits off one number with its unit, in nanoseconds.
+fn split_term(text: &str) -> Option<(i128, &str)> {
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let (amount, rest) = text.split_at(text.find(|c| !is_numeric(c))?);
+    let (unit, rest) = rest.split_at(rest.find(is_numeric).unwrap_or(rest.len()));
+    let unit: i128 = match unit {
+        "ns" => 1,
+        "us" | "µs" | "μs" => 1_000,
+        "ms" => 1_000_000,
+        "s" => 1_000_000_000,
+        "m" => 60_000_000_000,
+        "h" => 3_600_000_000_000,
+        _ => return None,
+    };
+    let (whole, fraction) = amount.split_once('.').unwrap_or((amount, ""));
+    if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
+        return None;
+    }
+    let scaled = |digit: u8| i128::from(digit - b'0') * unit;
+    let whole = whole.bytes().fold(0_i128, |nanos, digit| nanos.saturating_mul(10).saturating_add(scaled(digit)));
+    let fraction = fraction.bytes().rfold(0, |nanos, digit| (nanos + scaled(digit)) / 10);
+    Some((whole.saturating_add(fraction), rest))
 }
 
 #[cfg(test)]
@@ -161,9 +204,9 @@ mod tests {
     fn numbers_may_have_a_base_and_must_fit() {
         assert_eq!(parse_uint("0x10"), Ok(16));
         assert_eq!(parse_int("-1"), Ok(-1));
-        assert_eq!(parse_uint("-1"), Err(PARSE_ERROR.into()));
-        assert_eq!(parse_uint("18446744073709551616"), Err(RANGE_ERROR.into()));
-        assert_eq!(parse_int("9223372036854775808"), Err(RANGE_ERROR.into()));
+        assert!(parse_uint("-1").unwrap_err().contains("without a sign"));
+        assert!(parse_uint("18446744073709551616").unwrap_err().starts_with(RANGE_ERROR));
+        assert!(parse_int("9223372036854775808").unwrap_err().starts_with(RANGE_ERROR));
         assert_eq!(parse_int("-9223372036854775808"), Ok(i64::MIN));
     }
 }

@@ -21,7 +21,7 @@ const FILE: &str = "
 
 `--config-file FILE` reads everything from a YAML or JSON file; other flags and the environment are then ignored. Keys are the flags' names,
 durations are whole nanoseconds, and what belongs to TLS stands in blocks, as in etcd's file: `client-transport-security` and
-`peer-transport-security`.
+`peer-transport-security`. [Input formats](input.md) has the syntax.
 ";
 
 /// Fails unless a page below `docs/src/reference` is this text.

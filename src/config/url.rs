@@ -20,6 +20,11 @@ pub enum Scheme {
 impl Scheme {
     const ALL: [Self; 4] = [Self::Http, Self::Https, Self::Unix, Self::Unixs];
 
+    /// The scheme of this name, in any case.
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|scheme| scheme.name().eq_ignore_ascii_case(name))
+    }
+
     /// As it is written.
     pub fn name(self) -> &'static str {
         match self {
@@ -36,6 +41,8 @@ impl Scheme {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
     scheme: Scheme,
+    /// The text after the scheme's colon. Member IDs are computed from it.
+    written: String,
     /// `host:port`, or for Unix sockets the whole path.
     address: String,
 }
@@ -53,26 +60,35 @@ impl Url {
     /// Reads one URL. The error is etcd's text.
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
-        let parts = text.split_once("://");
-        let known = |name: &str| Scheme::ALL.into_iter().find(|scheme| scheme.name().eq_ignore_ascii_case(name));
-        let Some((scheme, address)) = parts.and_then(|(scheme, address)| Some((known(scheme)?, address))) else {
+        let parts = text.split_once(':').and_then(|(name, written)| Some((Scheme::parse(name)?, written)));
+        let Some((scheme, written)) = parts else {
             return Err(format!("URL scheme must be http, https, unix, or unixs: {text}"));
         };
-        if address.contains(char::is_whitespace) {
-            return Err(format!("invalid character \" \" in host name: {text}"));
-        }
         if matches!(scheme, Scheme::Unix | Scheme::Unixs) {
-            if address.is_empty() {
+            let path = written.strip_prefix("//").unwrap_or(written);
+            if path.is_empty() {
                 return Err(format!("a Unix socket's URL needs a path: {text}"));
             }
-            return Ok(Self { scheme, address: address.to_owned() });
+            if path.contains(|c: char| c.is_whitespace() && c != ' ') {
+                return Err(format!("a Unix socket's path must not contain tabs or line breaks: {text:?}"));
+            }
+            return Ok(Self { scheme, written: written.to_owned(), address: path.to_owned() });
         }
-        let address = address.strip_suffix('/').unwrap_or(address);
-        if address.contains('/') {
+        if written.contains(char::is_whitespace) {
+            return Err(format!("invalid character \" \" in host name: {text}; expected commas between URLs"));
+        }
+        let malformed = || format!("URL address does not have the form \"host:port\": {text}");
+        let written = written.strip_suffix('/').filter(|rest| !rest.contains(['?', '#'])).unwrap_or(written);
+        let rest = written.strip_prefix("//").ok_or_else(malformed)?;
+        let authority = rest.split(['?', '#']).next().unwrap_or_default();
+        if authority.contains('/') {
             return Err(format!("URL must not contain a path: {text}"));
         }
-        let url = Self { scheme, address: address.to_owned() };
-        url.split_port().ok_or_else(|| format!("URL address does not have the form \"host:port\": {text}"))?;
+        // %25 introduces the zone of an IPv6 address (RFC 6874).
+        let address = authority.rsplit('@').next().unwrap_or_default();
+        let address = if address.contains("%25]") { address.to_owned() } else { address.replacen("%25", "%", 1) };
+        let url = Self { scheme, written: written.to_owned(), address };
+        url.split_port().ok_or_else(malformed)?;
         Ok(url)
     }
 
@@ -122,7 +138,8 @@ impl Url {
     pub fn peer_address(&self) -> Result<Address, String> {
         match self.listen_address()? {
             Address::Unix(path) => {
-                let name = self.address.split('/').next().filter(|name| !name.is_empty());
+                let name =
+                    self.address.split('/').next().filter(|name| !name.is_empty() && self.written.starts_with("//"));
                 Ok(Address::Unix(name.map_or(path, PathBuf::from)))
             }
             address @ Address::Tcp(_) => Ok(address),
@@ -145,13 +162,14 @@ impl Url {
             None if host.contains(':') => return None,
             None => host,
         };
-        Some((host, port.parse().ok()?))
+        // Go reads an empty port as 0.
+        Some((host, if port.is_empty() { 0 } else { port.parse().ok()? }))
     }
 }
 
 impl fmt::Display for Url {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}://{}", self.scheme.name(), self.address)
+        write!(formatter, "{}:{}", self.scheme.name(), self.written)
     }
 }
 

@@ -24,12 +24,13 @@ The flags are those of a member, as kelson server --help has them; variables and
 
 /// Runs it.
 pub fn run(args: Vec<OsString>) -> ExitCode {
-    let (config, warnings) = match Config::from_args(args, std::env::vars_os()) {
+    let (mut config, warnings) = match Config::from_args(args, std::env::vars_os()) {
         Ok(Parsed::Run { config, warnings, .. }) => (config, warnings),
         Ok(Parsed::Help) => return crate::print(HELP),
         Ok(Parsed::Print(text)) => return crate::print(&text),
         Err(error) => return crate::end_with(&error),
     };
+    config.resolve_initial_cluster();
     match check(&config) {
         Ok(()) => {
             let warnings: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
@@ -60,7 +61,10 @@ fn check(config: &Config) -> Result<(), String> {
     }
     for output in &config.log.outputs {
         if let LogOutput::File(path) = output {
-            check_file("log-outputs", path)?;
+            match path.parent().filter(|parent| config.log.rotation.is_some() && !parent.as_os_str().is_empty()) {
+                Some(directory) => check_directory("log-outputs", directory)?,
+                None => check_file("log-outputs", path)?,
+            }
         }
     }
     config.audit_log.path.as_deref().map_or(Ok(()), |path| check_file("audit-log", path))

@@ -10,7 +10,8 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kelson::Config;
-use kelson::config::{Discovery, Url};
+use kelson::config::Url;
+use kelson::config::endpoint::Target;
 use kelson::raft::peers::{self, Io};
 use kelson::tls::Dialer;
 use tonic::codegen::StdError;
@@ -31,21 +32,11 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// The scheme of `endpoint` says whether there is TLS; without one there is, if `config.discovery` names anything for it.
+    /// The scheme of `endpoint` says whether there is TLS; without one, or with `unix:`, there is if `config.discovery` names anything for it.
     /// The files are those of `--cacert`, `--cert` and `--key`. With `config.discovery.srv` the certificate must be that domain's.
     pub fn new(config: &Config, endpoint: &str) -> Result<Self, String> {
-        let Discovery { cert_file, key_file, ca_file, insecure_skip_tls_verify, insecure_transport, .. } =
-            &config.discovery;
-        let (url, is_tls) = if endpoint.contains("://") {
-            let url = Url::parse(endpoint)?;
-            let is_tls = url.is_tls();
-            (url, is_tls)
-        } else {
-            let is_tls = *insecure_skip_tls_verify
-                || !*insecure_transport
-                || [cert_file, key_file, ca_file].into_iter().any(Option::is_some);
-            (Url::parse(&format!("http://{endpoint}"))?, is_tls)
-        };
+        let Target { url, tls } = Target::parse(endpoint)?;
+        let is_tls = tls.unwrap_or_else(|| config.discovery.implies_tls());
         let dialer = match is_tls {
             true => Some(Arc::new(Dialer::for_cluster(config, "--").map_err(|error| error.to_string())?)),
             false => None,

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
+use kelson::config::endpoint;
 use kelson::config::number::parse_bool;
 use kelson::config::{Encryption, near};
 
@@ -63,6 +64,11 @@ impl Given {
 
     /// Takes the arguments apart; `None` when help is asked for.
     pub fn parse(args: Vec<OsString>, flags: &[Flag]) -> Result<Option<Self>, String> {
+        Self::parse_with_lists(args, flags, &[])
+    }
+
+    /// As [`Self::parse`], but the flags named in `lists` accumulate when repeated, as pflag's do.
+    pub fn parse_with_lists(args: Vec<OsString>, flags: &[Flag], lists: &[&str]) -> Result<Option<Self>, String> {
         let mut given = Self::default();
         let mut args = args
             .into_iter()
@@ -96,6 +102,11 @@ impl Given {
                 (Some(value), _) => value,
                 (None, None) => "true".to_owned(),
                 (None, Some(_)) => args.next().transpose()?.ok_or_else(|| format!("flag needs an argument: {name}"))?,
+            };
+            let value = if lists.contains(&flag.name) {
+                endpoint::split(&format!("{},{value}", given.value(flag.name).unwrap_or_default())).join(",")
+            } else {
+                value
             };
             given.values.insert(flag.name, value);
         }

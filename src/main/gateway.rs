@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use kelson::config::Log;
+use kelson::config::endpoint::Target;
 use kelson::config::logging::list;
 use kelson::config::number::parse_duration;
 use kelson::dns::{self, Srv};
@@ -114,9 +115,12 @@ fn address(Srv { target, port, .. }: &Srv) -> String {
 
 /// Runs until it is stopped.
 pub fn run(given: &Given) -> Result<ExitCode, String> {
-    let retry_delay = parse_duration(given.value("retry-delay").unwrap_or("1m0s"))
-        .map_err(|error| format!("invalid value for --retry-delay: {error}"))?;
-    let listen = given.value("listen-addr").unwrap_or("127.0.0.1:23790").to_owned();
+    let retry_delay = given.value("retry-delay").unwrap_or("1m0s");
+    let retry_delay = parse_duration(retry_delay)
+        .map_err(|error| format!("invalid value {retry_delay:?} for --retry-delay: {error}"))?;
+    let listen = given.value("listen-addr").unwrap_or("127.0.0.1:23790");
+    // An empty host means all interfaces.
+    let listen = format!("{}{listen}", if listen.starts_with(':') { "0.0.0.0" } else { "" });
     crate::init_log(&Log { ..kelson::Config::default().log }).map_err(|error| error.to_string())?;
     let given = Given::clone(given);
     Ok(crate::block_on(async move {
@@ -151,11 +155,10 @@ async fn endpoints(given: &Given) -> Result<Vec<Srv>, String> {
 
 /// A host and its port, with or without a scheme.
 fn parse(endpoint: &str) -> Result<Srv, String> {
-    let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address).trim_end_matches('/');
-    let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = parts.ok_or_else(|| format!("error parsing endpoint {endpoint:?}"))?;
-    let target = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-    Ok(Srv { target, port, priority: 0, weight: 0 })
+    let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address);
+    let url = Target::parse(&format!("http://{address}")).ok().map(|target| target.url);
+    url.and_then(|url| Some(Srv { target: url.host().to_owned(), port: url.port()?, priority: 0, weight: 0 }))
+        .ok_or_else(|| format!("error parsing endpoint {endpoint:?} in --endpoints: expected HOST:PORT"))
 }
 
 async fn discover(domain: &str, name: &str) -> Result<Vec<Srv>, String> {

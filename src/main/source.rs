@@ -8,7 +8,8 @@ use std::time::Duration;
 use kelson::Config;
 use kelson::clock::Clock;
 use kelson::config::Discovery;
-use kelson::config::number::{byte_size, parse_duration};
+use kelson::config::endpoint;
+use kelson::config::number::{byte_size, parse_duration_or_zero};
 use kelson::proto::etcdserverpb::auth_client::AuthClient;
 use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson::proto::etcdserverpb::{AuthenticateRequest, SnapshotRequest};
@@ -125,6 +126,13 @@ pub enum Identity {
     Token(String),
 }
 
+/// The value of a duration flag, if it was given.
+fn duration(given: &Given, name: &str) -> Result<Option<Duration>, String> {
+    let parse =
+        |text| parse_duration_or_zero(text).map_err(|error| format!("invalid value {text:?} for --{name}: {error}"));
+    given.value(name).map(parse).transpose()
+}
+
 impl Access {
     /// As the flags say; `ask` is for a password that is not given.
     pub fn new(given: &Given, ask: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
@@ -143,10 +151,7 @@ impl Access {
         if discovery.cert_file.is_some() != discovery.key_file.is_some() {
             return Err("--cert and --key belong together: give both or neither".to_owned());
         }
-        let time = |name: &str| {
-            let time = given.value(name).map(parse_duration).transpose();
-            time.map_err(|error| format!("--{name} is a time such as 5s: {error}"))
-        };
+        let time = |name: &str| duration(given, name);
         let how = Endpoint::from_static("http://member")
             .max_frame_size(FRAME_BYTES_MAX)
             .http2_keep_alive_interval(keepalive_interval(time("keepalive-time")?))
@@ -162,25 +167,25 @@ impl Access {
 impl Source {
     /// The member at `endpoint`, met as the flags say.
     pub fn new(given: &Given, endpoint: &str) -> Result<Self, String> {
-        let endpoint = endpoint.trim();
-        if endpoint.contains(',') {
+        if endpoint::split(endpoint).len() > 1 {
             return Err(format!("a snapshot is one member's: give one of the endpoints {endpoint}"));
         }
-        let (access, timeout) = Self::how(given)?;
-        Self::with(access, endpoint, timeout)
+        Ok(Self::each(given, endpoint)?.remove(0))
     }
 
     /// The members at `endpoints`, which commas part; at least one.
     pub fn each(given: &Given, endpoints: &str) -> Result<Vec<Self>, String> {
         let (access, timeout) = Self::how(given)?;
-        endpoints.split(',').map(|endpoint| Self::with(access.clone(), endpoint.trim(), timeout)).collect()
+        let list = endpoint::split(endpoints);
+        if list.is_empty() {
+            return Err(format!("no endpoint in {endpoints:?}: expected HOST:PORT or a URL"));
+        }
+        list.iter().map(|endpoint| Self::with(access.clone(), endpoint, timeout)).collect()
     }
 
     fn how(given: &Given) -> Result<(Access, Option<Duration>), String> {
         let access = Access::new(given, || ask_for_password(io::stderr(), "Password: "))?;
-        let timeout = given.value("command-timeout").map(parse_duration).transpose();
-        let timeout = timeout.map_err(|error| format!("--command-timeout is a time such as 5s: {error}"))?;
-        Ok((access, timeout))
+        Ok((access, duration(given, "command-timeout")?))
     }
 
     /// The member at `endpoint`, met like others before.

@@ -71,7 +71,7 @@ fn directory(given: &Given) -> Result<(String, bool), String> {
 }
 
 fn members(given: &Given, endpoints: &str) -> Result<(String, bool), String> {
-    let sources = endpoints.split(',').map(|endpoint| Source::new(given, endpoint)).collect::<Result<Vec<_>, _>>()?;
+    let sources = Source::each(given, endpoints)?;
     if sources.len() < 2 {
         return Err("one member cannot be compared: give the --endpoints of all".to_owned());
     }

@@ -13,6 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 use super::Error;
+use crate::config::endpoint::Target;
 use crate::config::{Config, Discovery, Url, ids};
 use crate::dns;
 use crate::proto::etcdserverpb as pb;
@@ -150,33 +151,31 @@ struct Service {
 impl Service {
     fn new(config: &Config) -> Result<Self, String> {
         let discovery = &config.discovery;
-        let is_tls = |endpoint: &str| endpoint.starts_with("https://") || !discovery.insecure_transport;
-        let dialer = match discovery.endpoints.iter().any(|endpoint| is_tls(endpoint)) {
+        let targets: Result<Vec<_>, _> = discovery.endpoints.iter().map(|endpoint| Target::parse(endpoint)).collect();
+        let targets = targets.map_err(|error| format!("--discovery-endpoints: {error}"))?;
+        let is_tls = |target: &Target| target.tls.unwrap_or_else(|| discovery.implies_tls());
+        let dialer = match targets.iter().any(is_tls) {
             true => Some(Arc::new(Dialer::for_cluster(config, "--discovery-").map_err(|error| error.to_string())?)),
             false => None,
         };
-        let channel = |endpoint: &String| {
-            let address = endpoint.split_once("://").map_or(endpoint.as_str(), |(_, address)| address);
-            let url =
-                Url::parse(&format!("http://{address}")).map_err(|error| format!("--discovery-endpoints: {error}"))?;
-            let dialer = dialer.clone().filter(|_| is_tls(endpoint));
+        let channel = |target: &Target| {
+            let (url, dialer) = (target.url.clone(), dialer.clone().filter(|_| is_tls(target)));
             let connector = tower::service_fn(move |_: http::Uri| {
                 let (url, dialer) = (url.clone(), dialer.clone());
                 async move { dial(&url, dialer.as_deref()).await.map(TokioIo::new) }
             });
-            let channel = Endpoint::from_static("http://discovery")
+            Endpoint::from_static("http://discovery")
                 .connect_timeout(discovery.dial_timeout)
                 .http2_keep_alive_interval(discovery.keepalive_time)
                 .keep_alive_timeout(discovery.keepalive_timeout)
-                .connect_with_connector_lazy(connector);
-            Ok::<_, String>(channel)
+                .connect_with_connector_lazy(connector)
         };
         let (user, password) = match discovery.user.split_once(':') {
             Some((user, password)) if discovery.password.is_empty() => (user, password),
             _ => (discovery.user.as_str(), discovery.password.as_str()),
         };
         Ok(Self {
-            channels: discovery.endpoints.iter().map(channel).collect::<Result<_, _>>()?,
+            channels: targets.iter().map(channel).collect(),
             user: (!user.is_empty()).then(|| (user.to_owned(), password.to_owned())),
             request_timeout: discovery.request_timeout,
         })

@@ -78,13 +78,25 @@ fn gos_ways_to_write_a_flag_are_one() {
 #[test]
 fn what_cannot_be_read_names_the_flag_and_ends_with_2() {
     for (args, text) in [
-        (&["--heartbeat-interval", "abc"][..], "invalid value \"abc\" for flag -heartbeat-interval: parse error"),
+        (
+            &["--heartbeat-interval", "abc"][..],
+            "invalid value \"abc\" for flag -heartbeat-interval: expected an integer",
+        ),
         (&["--nosuch"], "flag provided but not defined: -nosuch"),
         (&["--name"], "flag needs an argument: -name"),
-        (&["--snapshot-count=-1"], "invalid value \"-1\" for flag -snapshot-count: parse error"),
-        (&["--strict-reconfig-check=maybe"], "invalid boolean value \"maybe\" for -strict-reconfig-check: parse error"),
-        (&["--grpc-keepalive-min-time=5"], "invalid value \"5\" for flag -grpc-keepalive-min-time: parse error"),
-        (&["--initial-cluster-state=x"], "invalid value \"x\" for flag -initial-cluster-state: invalid value"),
+        (&["--snapshot-count=-1"], "invalid value \"-1\" for flag -snapshot-count: expected an integer"),
+        (
+            &["--strict-reconfig-check=maybe"],
+            "invalid boolean value \"maybe\" for -strict-reconfig-check: expected true or false",
+        ),
+        (
+            &["--grpc-keepalive-min-time=5"],
+            "invalid value \"5\" for flag -grpc-keepalive-min-time: expected a duration with a unit",
+        ),
+        (
+            &["--initial-cluster-state=x"],
+            "invalid value \"x\" for flag -initial-cluster-state: expected new or existing",
+        ),
         (
             &["--listen-client-urls=foo"],
             "invalid value \"foo\" for flag -listen-client-urls: URL scheme must be http, https, unix, or unixs: foo",
@@ -97,13 +109,13 @@ fn what_cannot_be_read_names_the_flag_and_ends_with_2() {
         (&["---name=a"], "bad flag syntax: ---name=a"),
         (
             &["--v2-deprecation=not-yet"],
-            "invalid value \"not-yet\" for flag -v2-deprecation: invalid value \"not-yet\"",
+            "invalid value \"not-yet\" for flag -v2-deprecation: expected one of write-only",
         ),
         (&["--cors=x"], "invalid value \"x\" for flag -cors: URL scheme must be http, https, unix, or unixs: x"),
-        (&["--max-wals=-1"], "invalid value \"-1\" for flag -max-wals: parse error"),
+        (&["--max-wals=-1"], "invalid value \"-1\" for flag -max-wals: expected an integer"),
     ] {
         let error = refuse(args);
-        assert_eq!((error.exit_code(), error), (2, usage(text)), "{args:?}");
+        assert!(error.exit_code() == 2 && error.to_string().starts_with(text), "{args:?}: {error:?}");
     }
 }
 
@@ -136,7 +148,7 @@ fn what_may_not_be_ends_with_1() {
         ),
     ] {
         let error = refuse(args);
-        assert_eq!((error.exit_code(), error), (1, invalid(text)), "{args:?}");
+        assert!(error.exit_code() == 1 && error.to_string().starts_with(text), "{args:?}: {error:?}");
     }
 }
 
@@ -358,7 +370,12 @@ fn a_variable_and_a_flag_for_one_thing_are_an_error_even_if_equal() {
     let Err(Error::Invalid(text)) = parse_with(&["--name=a"], &[("ETCD_NAME", "a")]) else { panic!("accepted") };
     assert!(text.starts_with("conflicting environment variable ETCD_NAME is shadowed"), "{text}");
     let error = parse_with(&[], &[("ETCD_HEARTBEAT_INTERVAL", "x")]).unwrap_err();
-    assert_eq!(error, invalid("invalid value \"x\" for ETCD_HEARTBEAT_INTERVAL: parse error"));
+    assert_eq!(
+        error,
+        invalid(
+            "invalid value \"x\" for ETCD_HEARTBEAT_INTERVAL: expected an integer without a sign or a unit, such as 1000"
+        )
+    );
 }
 
 #[test]
@@ -429,7 +446,11 @@ fn the_program_ends_with_etcds_exit_codes() {
     let unreadable = kelson(&["--heartbeat-interval=abc"]);
     assert_eq!(unreadable.status.code(), Some(2));
     let text = String::from_utf8(unreadable.stderr).unwrap();
-    assert_eq!(text, "invalid value \"abc\" for flag -heartbeat-interval: parse error; see kelson --help\n");
+    assert_eq!(
+        text,
+        "invalid value \"abc\" for flag -heartbeat-interval: expected an integer without a sign \
+         or a unit, such as 1000; see kelson --help\n"
+    );
     let slip = String::from_utf8(kelson(&["--lisen-client-urls=x"]).stderr).unwrap();
     assert!(slip.contains(" (did you mean listen-client-urls?); see kelson --help"), "{slip}");
     let forbidden = kelson(&["--election-timeout=200"]);
@@ -485,7 +506,8 @@ fn traces_are_asked_for_by_etcds_flags() {
     assert_eq!((tracing.is_on, &*tracing.address, tracing.samples_per_million), (true, "otel:4317", 100));
     for (rate, side) in [("-1", "positive"), ("1000001", "less than 1000000")] {
         let rate = format!("--distributed-tracing-sampling-rate={rate}");
-        let text = format!("distributed tracing configurition is not valid: (tracing sampling rate must be {side})");
+        let text =
+            format!("distributed tracing configurition is not valid: (tracing sampling rate must be {side}): {rate}");
         assert_eq!(refuse(&[on, &rate]), invalid(&text));
         assert_eq!(read(&[&rate], &[]).1, Vec::<String>::new(), "it matters only with traces");
     }

@@ -2,6 +2,7 @@
 //! `kelson-2026-12-18T16-41-37.906.log`, as with etcd's library, and a new one begins.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -11,9 +12,10 @@ use std::time::Duration;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use serde::Deserialize;
-use tracing_subscriber::fmt::format::Writer;
-use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
+use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
+use serde_json::Value;
+
+use crate::config::text::fold_case;
 
 const MEGABYTE: u64 = 1 << 20;
 const SIZE_MEGABYTES_DEFAULT: u64 = 100;
@@ -23,20 +25,55 @@ const STAMP: &str = "0000-00-00T00-00-00.000";
 const COMPRESSED: &str = ".gz";
 
 /// `--log-rotation-config-json`.
-#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
-#[serde(default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rotation {
     /// Megabytes after which a file is put aside; 0 is 100.
-    #[serde(rename = "maxsize")]
     pub size_megabytes: u64,
     /// Days after which one that was put aside is removed; 0 is never.
-    #[serde(rename = "maxage")]
     pub age_days: u32,
     /// How many of those are kept; 0 is all.
-    #[serde(rename = "maxbackups")]
     pub files: usize,
     /// Whether they are compressed.
     pub compress: bool,
+    /// Names rotated files in local time instead of UTC.
+    pub local_time: bool,
+}
+
+/// Follows Go's `encoding/json`: keys match in any case, the last duplicate wins, null is skipped.
+impl<'de> Deserialize<'de> for Rotation {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(RotationVisitor)
+    }
+}
+
+struct RotationVisitor;
+
+impl<'de> Visitor<'de> for RotationVisitor {
+    type Value = Rotation;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Rotation, A::Error> {
+        let mut rotation = Rotation::default();
+        while let Some((key, value)) = map.next_entry::<String, Value>()? {
+            let invalid = |expected| A::Error::custom(format!("{key} must be {expected}"));
+            // A negative limit counts as 0.
+            let limit = || value.as_u64().or(value.is_i64().then_some(0)).ok_or_else(|| invalid("an integer"));
+            let switch = || value.as_bool().ok_or_else(|| invalid("true or false"));
+            match fold_case(&key).as_str() {
+                _ if value.is_null() => {}
+                "maxsize" => rotation.size_megabytes = limit()?,
+                "maxage" => rotation.age_days = limit()?.try_into().unwrap_or(u32::MAX),
+                "maxbackups" => rotation.files = limit()?.try_into().unwrap_or(usize::MAX),
+                "compress" => rotation.compress = switch()?,
+                "localtime" => rotation.local_time = switch()?,
+                _ => {}
+            }
+        }
+        Ok(rotation)
+    }
 }
 
 /// A file that is put aside when it has grown.
@@ -85,7 +122,7 @@ impl Rotating {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        let aside = aside(&self.path);
+        let aside = aside(&self.path, self.rotation.local_time);
         fs::rename(&self.path, &aside)?;
         self.begin()?;
         if self.tidying.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -130,10 +167,9 @@ fn split(path: &Path) -> (String, String) {
     (text(path.file_stem()), extension.unwrap_or_default())
 }
 
-fn aside(path: &Path) -> PathBuf {
-    let mut now = String::new();
-    SystemTime.format_time(&mut Writer::new(&mut now)).expect("a string takes any text");
-    let stamp: String = now.chars().take(STAMP.len()).map(|letter| if letter == ':' { '-' } else { letter }).collect();
+fn aside(path: &Path, local_time: bool) -> PathBuf {
+    let now = if local_time { chrono::Local::now().naive_local() } else { chrono::Utc::now().naive_utc() };
+    let stamp = now.format("%Y-%m-%dT%H-%M-%S%.3f");
     let (name, extension) = split(path);
     path.with_file_name(format!("{name}-{stamp}{extension}"))
 }

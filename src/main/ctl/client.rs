@@ -15,6 +15,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::{Request, Response};
 use hyper_util::rt::TokioIo;
+use kelson::config::endpoint::{self, Target};
 use kelson::dns;
 use kelson::raft::peers::Io;
 use parking_lot::Mutex;
@@ -252,9 +253,7 @@ async fn endpoints(given: &Given) -> Result<Vec<String>, ExitError> {
         }
     }
     if found.is_empty() {
-        // Loops of shells leave a comma at the end.
-        found = given.list("endpoints").iter().map(|endpoint| endpoint.trim().to_owned()).collect();
-        found.retain(|endpoint| !endpoint.is_empty());
+        found = endpoint::split(&given.list("endpoints").join(","));
     }
     Ok(found)
 }
@@ -321,8 +320,15 @@ impl Client {
         if endpoints.is_empty() {
             return Err(ExitError::new(exit::CONNECTION, "etcdclient: no available endpoints"));
         }
+        // etcd's client works as long as one endpoint does.
+        let errors: Vec<_> = endpoints.iter().filter_map(|endpoint| Target::parse(endpoint).err()).collect();
+        if errors.len() == endpoints.len() {
+            return Err(ExitError::args(format!("--endpoints: {}", errors[0])));
+        }
+        errors.iter().for_each(|error| note(&format!("Warning: --endpoints: ignoring {error}")));
+        let valid = endpoints.iter().filter(|endpoint| Target::parse(endpoint).is_ok());
         let remote = |endpoint: &String| Ok((endpoint.clone(), Remote::new(&access.config, endpoint)?));
-        let all: Result<Vec<_>, String> = endpoints.iter().map(remote).collect();
+        let all: Result<Vec<_>, String> = valid.map(remote).collect();
         let all = all.map_err(ExitError::args)?;
         let (trouble, refusal) = (Mutex::new(None), Notify::new());
         let members = Arc::new(Members { all, next: AtomicUsize::new(0), trouble, refusal });

@@ -3,7 +3,7 @@
 use std::num::IntErrorKind;
 use std::time::Duration;
 
-use kelson::config::number::{RANGE_ERROR, parse_bool, parse_duration, parse_int, parse_uint};
+use kelson::config::number::{RANGE_ERROR, parse_bool, parse_duration_or_zero, parse_int, parse_uint};
 
 use super::quote::quote;
 
@@ -35,13 +35,14 @@ fn reason(kind: &IntErrorKind) -> &'static str {
 
 /// A flag's number, which may have a prefix such as 0x.
 pub fn any_int(text: &str) -> Result<i64, String> {
-    parse_int(text).map_err(|error| refused("ParseInt", text, if error == RANGE_ERROR { RANGE_ERROR } else { SYNTAX }))
+    parse_int(text)
+        .map_err(|error| refused("ParseInt", text, if error.starts_with(RANGE_ERROR) { RANGE_ERROR } else { SYNTAX }))
 }
 
 /// As [`any_int`], without a sign.
 pub fn any_uint(text: &str) -> Result<u64, String> {
     parse_uint(text)
-        .map_err(|error| refused("ParseUint", text, if error == RANGE_ERROR { RANGE_ERROR } else { SYNTAX }))
+        .map_err(|error| refused("ParseUint", text, if error.starts_with(RANGE_ERROR) { RANGE_ERROR } else { SYNTAX }))
 }
 
 /// A truth value.
@@ -51,10 +52,7 @@ pub fn switch(text: &str) -> Result<bool, String> {
 
 /// A time; one below zero is over.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    if let Some(size) = text.strip_prefix('-') {
-        return parse_duration(size).map(|_| Duration::ZERO).map_err(|_| unreadable(text));
-    }
-    parse_duration(text).map_err(|_| unreadable(text))
+    parse_duration_or_zero(text).map_err(|_| unreadable(text))
 }
 
 /// A time, in seconds where no unit is given.

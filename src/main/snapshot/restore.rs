@@ -139,7 +139,10 @@ pub fn config(given: &Given) -> Result<Config, String> {
     let args = SERVER_FLAGS.iter().filter_map(|name| Some(OsString::from(format!("--{name}={}", given.value(name)?))));
     // As etcdutl: what is in the environment is meant for the server.
     match Config::from_args(args, []) {
-        Ok(Parsed::Run { config, .. }) => Ok(*config),
+        Ok(Parsed::Run { mut config, .. }) => {
+            config.resolve_initial_cluster();
+            Ok(*config)
+        }
         Ok(Parsed::Help | Parsed::Print(_)) => Err("these flags are no member's".to_owned()),
         Err(error) => Err(error.to_string()),
     }

@@ -1,0 +1,65 @@
+//! `--initial-cluster`: its syntax, and the check that it agrees with the advertised peer URLs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::ToSocketAddrs;
+
+use super::list::{parse_urls, split_list};
+use super::{ClusterState, Config, Url};
+
+/// Parses `name=url,…`. A name appears once for each of its URLs.
+pub fn parse(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
+    let mut members = BTreeMap::<String, Vec<Url>>::new();
+    for part in split_list(text) {
+        let (name, url) = part
+            .split_once('=')
+            .filter(|(name, url)| !name.is_empty() && !url.is_empty())
+            .ok_or_else(|| format!("expected name=url instead of {part}"))?;
+        members.entry(name.to_owned()).or_default().extend(parse_urls(url)?);
+    }
+    for urls in members.values_mut() {
+        urls.sort();
+        urls.dedup();
+    }
+    Ok(members)
+}
+
+/// Checks that the cluster lists this member at its advertised URLs, without DNS lookups.
+pub fn check(config: &Config) -> Result<(), String> {
+    let Some(urls) = config.initial_cluster.get(&config.name) else {
+        return Err(format!("couldn't find local name \"{}\" in the initial cluster configuration", config.name));
+    };
+    let advertised = &config.initial_advertise_peer_urls;
+    let normalized = |urls: &[Url]| -> BTreeSet<String> {
+        urls.iter().map(|url| url.to_string().replace("://localhost:", "://127.0.0.1:")).collect()
+    };
+    // A joining member is identified by the existing cluster's membership instead.
+    if config.initial_cluster_state == ClusterState::New && normalized(urls) != normalized(advertised) {
+        return Err(format!(
+            "--initial-cluster has {} but missing from --initial-advertise-peer-urls={}",
+            urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(","),
+            advertised.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
+        ));
+    }
+    Ok(())
+}
+
+impl Config {
+    /// Clears `initial_refusal` if this member's URLs in `initial_cluster` resolve to the same
+    /// addresses as its advertised peer URLs, which etcd accepts. Blocks on DNS if their text differs.
+    pub fn resolve_initial_cluster(&mut self) {
+        let Some(listed) = self.initial_cluster.get(&self.name) else { return };
+        let advertised = &self.initial_advertise_peer_urls;
+        let covers = |all: &[Url], by: &[Url]| all.iter().all(|url| by.iter().any(|other| share_address(url, other)));
+        if self.initial_refusal.is_some() && covers(listed, advertised) && covers(advertised, listed) {
+            self.initial_refusal = None;
+        }
+    }
+}
+
+fn share_address(left: &Url, right: &Url) -> bool {
+    // A failed lookup leaves the mismatch in place, and that is reported.
+    let resolve = |url: &Url| Some((url.host(), url.port()?).to_socket_addrs().ok()?.collect::<BTreeSet<_>>());
+    left == right
+        || (left.scheme(), left.port()) == (right.scheme(), right.port())
+            && resolve(left).zip(resolve(right)).is_some_and(|(left, right)| !left.is_disjoint(&right))
+}
