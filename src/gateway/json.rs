@@ -9,9 +9,9 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use prost::DecodeError;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
+use tonic::Status;
 
 use super::deep::{self, skip};
-use super::duplicates;
 use super::paths::PATHS;
 use crate::proto::loggable::POOL;
 
@@ -55,14 +55,16 @@ pub fn request(input: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String
     if json.trim_ascii_start().is_empty() {
         return Ok(Vec::new());
     }
-    if let Some(refusal) = duplicates::refusal(input, json) {
-        return Err(refusal);
+    super::request::encode(input, json)
+}
+
+/// Cuts an error of [`request`] off after its position, for the audit log. The rest quotes the
+/// request, which may hold values and passwords.
+pub fn without_input(error: &Status) -> Status {
+    match error.message().split_once("): ") {
+        Some((position, _)) => Status::new(error.code(), format!("{position}): invalid JSON request")),
+        None => error.clone(),
     }
-    deep::encode_shallow(input, json).or_else(|error| match error.to_string() {
-        // Of all that is asked, only transactions hold their like. serde_json reads 42 of them.
-        text if text.starts_with("recursion limit exceeded") => deep::encode(input, json),
-        text => Err(format!("proto: {text}")),
-    })
 }
 
 /// Writes one answer as a JSON object, from parts of its encoding.
@@ -161,6 +163,7 @@ pub fn whole_fields(bytes: &[u8], bytes_max: usize) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use prost::Message;
+    use prost_reflect::Kind;
 
     use super::*;
     use crate::proto::{Put, Record, etcdserverpb as pb};
@@ -205,6 +208,52 @@ mod tests {
         assert_eq!(ask("lease/grant", r#"{"TTL":"5","ID":-1}"#), Ok(pb::LeaseGrantRequest { ttl: 5, id: -1 }));
         assert!(ask::<pb::RangeRequest>("kv/range", r#"{"key":5}"#).is_err());
         assert!(ask::<pb::RangeRequest>("kv/range", "garbage").is_err());
+    }
+
+    /// A JSON object that sets one field, and recursively the first field of nested messages.
+    fn sample(field: &prost_reflect::FieldDescriptor) -> String {
+        let value = match field.kind() {
+            Kind::Message(message) => message.fields().next().map_or("{}".into(), |field| sample(&field)),
+            Kind::Bool => "true".into(),
+            Kind::String | Kind::Bytes => r#""YQ==""#.into(),
+            _ => "1".into(),
+        };
+        format!(r#"{{"{}":{}}}"#, field.name(), if field.is_list() { format!("[{value},{value}]") } else { value })
+    }
+
+    #[test]
+    fn every_request_field_is_encoded_as_prost_reflect_encodes_it() {
+        let mut pending: Vec<_> = methods().into_values().map(|method| method.input).collect();
+        let mut seen = std::collections::HashSet::new();
+        while let Some(message) = pending.pop() {
+            for field in message.fields().filter(|field| seen.insert(field.full_name().to_owned())) {
+                pending.extend(field.kind().as_message().cloned());
+                let text = sample(&field);
+                let expected =
+                    DynamicMessage::deserialize(message.clone(), &mut serde_json::Deserializer::from_str(&text));
+                let encoded = request(&message, text.as_bytes()).unwrap();
+                assert_eq!(DynamicMessage::decode(message.clone(), &*encoded).unwrap(), expected.unwrap(), "{text}");
+            }
+        }
+        assert!(seen.contains("etcdserverpb.WatchCreateRequest.filters"));
+    }
+
+    #[test]
+    fn a_mutated_request_is_rejected_or_encoded_to_valid_protobuf() {
+        let input = of("kv/txn").input;
+        let valid =
+            br#"{"x":[{"\"":"\\"},-1e3],"compare":[{"key":"YQ","version":1.0,"target":"MOD"},{}],"failure":null}"#;
+        assert!(request(&input, valid).is_ok());
+        for at in 1..valid.len() {
+            assert!(request(&input, &valid[..at]).is_err());
+            for byte in 0..=u8::MAX {
+                let mut mutated = *valid;
+                mutated[at - 1] = byte;
+                if let Ok(encoded) = request(&input, &mutated) {
+                    pb::TxnRequest::decode(&*encoded).unwrap();
+                }
+            }
+        }
     }
 
     #[test]

@@ -7,10 +7,11 @@
 mod answer;
 mod deep;
 mod documents;
-mod duplicates;
 mod json;
 mod paths;
 mod plain;
+mod request;
+mod scalar;
 pub mod websocket;
 
 pub use plain::plain;
@@ -137,7 +138,7 @@ impl Gateway {
             match requests.next().await.unwrap_or_else(|| frame(method, b"")) {
                 Ok(request) => Body::new(Full::new(request)),
                 Err(refusal) => {
-                    self.services.refused(call(method, head), &refusal);
+                    self.services.refused(call(method, head), &json::without_input(&refusal));
                     return Err(refusal);
                 }
             }
