@@ -38,6 +38,7 @@ mod gateway;
 mod grpc_proxy;
 mod http_access;
 mod image;
+mod input;
 mod kv;
 mod leaderless;
 mod lease;
