@@ -591,7 +591,7 @@ impl Draft {
         ];
         for (flag, urls) in advertised {
             if let Some(url) = urls.iter().find(|url| url.host().is_empty()) {
-                return Err(format!("--{flag} must be \"host:port\": unexpected empty host ({url})"));
+                return Err(format!("unexpected empty host ({url}): --{flag} must be \"host:port\""));
             }
         }
         Ok(())
