@@ -23,6 +23,7 @@ mod stores;
 mod audit;
 mod auth;
 mod backup;
+mod certificates;
 mod cluster;
 mod cluster_guards;
 mod corrupt;
