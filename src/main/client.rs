@@ -18,6 +18,9 @@ use tonic::codegen::StdError;
 use tonic::transport::{Channel, Endpoint, Error};
 use tower::Service;
 
+/// gRPC metadata that makes `grpc-proxy` forward a MemberList request instead of listing itself.
+pub const REAL_MEMBERS: &str = "kelson-real-members";
+
 /// The longest page that is taken.
 const PAGE_BYTES_MAX: usize = 64 << 20;
 

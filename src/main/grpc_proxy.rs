@@ -331,7 +331,9 @@ impl Proxy {
             if let Some(method) = self.metrics.grpc.method(request.uri().path()) {
                 method.started.inc();
             }
-            return match self.advertisement.as_ref().filter(|_| request.uri().path() == advertise::MEMBER_LIST) {
+            let lists_itself = request.uri().path() == advertise::MEMBER_LIST
+                && !request.headers().contains_key(crate::client::REAL_MEMBERS);
+            return match self.advertisement.as_ref().filter(|_| lists_itself) {
                 Some(advertisement) => advertisement.member_list(request, local).await,
                 None => self.relay(request).await,
             };

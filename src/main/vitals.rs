@@ -260,7 +260,7 @@ impl Observer {
             let cluster = vitals.status.header.unwrap_or_default().cluster_id;
             // A learner does not say it.
             if !lists.contains_key(&cluster)
-                && let Ok(list) = self.clients[endpoint].client.members(false).await
+                && let Ok(list) = self.clients[endpoint].client.real_members().await
             {
                 lists.insert(cluster, list.members);
             }

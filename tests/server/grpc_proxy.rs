@@ -102,3 +102,13 @@ async fn neither_a_namespace_nor_the_metrics_listener_exposes_keys() {
     assert!(KvClient::new(plain.channel(&metrics)).put(put("k", "v")).await.is_err());
     assert_eq!(member.get("k").await, None);
 }
+
+#[tokio::test]
+async fn top_shows_the_members_behind_the_proxy() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut member = processes::Member::new(directory.path(), "real-member");
+    processes::start_all(std::slice::from_mut(&mut member)).await;
+    let (_proxy, url) = start(&member.client_url, &[]).await;
+    let top = || Command::new(KELSON).args(["top", "--endpoints", &url]).output().unwrap().stdout;
+    until("top names the member", async || String::from_utf8_lossy(&top()).contains("real-member")).await;
+}

@@ -12,6 +12,7 @@ use kelson::proto::etcdserverpb::{
 };
 use prost::Message;
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 
 use super::client::{Client, Error};
@@ -91,6 +92,16 @@ impl Client {
     pub async fn members(&self, linearizable: bool) -> Result<MemberListResponse, Error> {
         let request = MemberListRequest { linearizable };
         self.repeat(async |session| session.cluster().member_list(session.ask(request)).await).await
+    }
+
+    /// Lists the members without a quorum, even through a `grpc-proxy`, which would list itself.
+    pub async fn real_members(&self) -> Result<MemberListResponse, Error> {
+        self.repeat(async |session| {
+            let mut request = session.ask(MemberListRequest { linearizable: false });
+            request.metadata_mut().insert(crate::client::REAL_MEMBERS, MetadataValue::from_static("true"));
+            session.cluster().member_list(request).await
+        })
+        .await
     }
 
     /// What a member says of itself.
