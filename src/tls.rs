@@ -30,7 +30,7 @@ use std::time::Duration;
 
 pub use acceptor::{Acceptor, Visitor};
 pub use begun::Begun;
-pub use dialer::{Dialer, for_web};
+pub use dialer::Dialer;
 pub use identity::{ClientIdentity, Encrypted, name_shown};
 pub use provider::provider;
 use rustls::AlertDescription;

@@ -4,10 +4,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
-use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -121,22 +121,4 @@ fn verifier(material: Material, allowed: &Allowed) -> Result<Verifier, Error> {
         return Err(Error::Settings(reason.into()));
     }
     Ok(Verifier::new(anchors, allowed.clone(), material.revoked))
-}
-
-/// For servers that are no members: believes whom the system believes, and shows nothing.
-///
-/// # Errors
-/// When there is nothing to speak.
-pub fn for_web() -> Result<Arc<ClientConfig>, Error> {
-    let config = Config::default();
-    let builder = ClientConfig::builder_with_provider(provider(&config)).with_protocol_versions(&versions(&config));
-    let builder = builder.map_err(|error| unusable(&error))?;
-    Ok(Arc::new(builder.with_root_certificates(system_roots()).with_no_client_auth()))
-}
-
-/// The CAs that the system trusts; none if it has no file of them, and then nobody is believed.
-fn system_roots() -> RootCertStore {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(anchors::system().into_iter().map(|anchor| anchor.der.into()));
-    roots
 }
