@@ -172,6 +172,8 @@ fn standard_flag(block: &str, key: &str) -> Option<&'static Flag> {
 fn legacy_flag(block: &str, key: &str) -> Option<&'static Flag> {
     match (block, key) {
         ("", _) => flags::find(key).filter(|flag| !is_in_block(flag)),
+        // Ignoring one of these would start an empty member in another directory.
+        (CLIENT_TLS, "name" | "data-dir" | "wal-dir") => find(key),
         (CLIENT_TLS, _) => find(key).filter(|flag| is_in_block(flag) || flags::is_security(flag)),
         (PEER_TLS, _) => find(&format!("peer-{key}")),
         // This token is a credential, not the discovery token.
@@ -229,6 +231,10 @@ fn flag_text(flag: &Flag, value: &Value<'_>) -> Result<String, String> {
         _ if flag.is_integer() && !matches!(flag.kind, Kind::Custom(_)) => {
             Err(format!("expected a number without quotes, a fraction or a unit, such as {}", flag.default))
         }
+        // The name selects the default data directory, so `1.10` must stay the name `1.1`.
+        (Some(Scalar::Float), _) if flag.name == "name" => {
+            Ok(text.parse::<f64>().map_or_else(|_| text.to_owned(), |number| format!("{number:?}")))
+        }
         (_, Value::Scalar(..)) => Ok(text.to_owned()),
         (_, Value::Sequence(items)) => {
             if items.iter().any(|item| !matches!(item.value, Value::Scalar(..))) {
@@ -272,6 +278,13 @@ mod tests {
         assert_eq!(config.auto_compaction, super::super::AutoCompaction::Periodic(Duration::from_secs(3600)));
         assert_eq!(config.log.outputs.len(), 2);
         assert!(!config.pre_vote && config.initial_cluster.contains_key("a"));
+    }
+
+    #[test]
+    fn keys_that_select_the_data_directory_keep_their_released_meaning() {
+        let draft = parse("name: 1.10\nclient-transport-security:\n  data-dir: /d\n").unwrap();
+        let config = draft.finish().unwrap().0;
+        assert_eq!((config.name.as_str(), config.data_dir), ("1.1", Some("/d".into())));
     }
 
     #[test]

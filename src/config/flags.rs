@@ -500,7 +500,7 @@ const LOGGING: &[Flag] = &[
         "log-rotation-config-json",
         r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#,
         Kind::Text(|d| &mut d.log_rotation),
-        "At how many megabytes, and for how many days and files those put aside are kept. Names use UTC unless localtime is true.",
+        "At how many megabytes, and for how many days and files those put aside are kept. Names use UTC; localtime has no effect.",
     ),
     Flag::new(
         "warning-unary-request-duration",

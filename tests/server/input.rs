@@ -207,7 +207,7 @@ async fn run(mut command: Command) -> Output {
 }
 
 #[tokio::test]
-async fn log_rotation_keys_match_in_any_case_and_select_local_time() {
+async fn log_rotation_keys_match_in_any_case() {
     let directory = tempfile::tempdir().unwrap();
     let logs = directory.path().join("logs");
     let start = || {
@@ -216,17 +216,16 @@ async fn log_rotation_keys_match_in_any_case_and_select_local_time() {
         for flag in ["--listen-client-urls", "--advertise-client-urls", "--listen-peer-urls"] {
             command.args([flag, &free_url()]);
         }
-        Running(command.env("TZ", "EAST-12").spawn().unwrap())
+        Running(command.spawn().unwrap())
     };
     let first = start();
     until("the log directory is created", || async { logs.join("k").exists() }).await;
     drop(first);
     fs::write(logs.join("k"), vec![b'\n'; 1 << 20]).unwrap();
-    let earliest = (chrono::Utc::now() + Duration::from_secs(11 * 3600)).format("k-%Y-%m-%dT%H").to_string();
     let _second = start();
     let names = || fs::read_dir(&logs).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     until("the log is rotated", || async { names().count() == 2 }).await;
-    assert!(names().max().unwrap() > earliest);
+    assert!(names().max().unwrap().starts_with("k-"));
 }
 
 #[tokio::test]

@@ -14,6 +14,8 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
 use serde_json::Value;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 use crate::config::text::fold_case;
 
@@ -35,8 +37,6 @@ pub struct Rotation {
     pub files: usize,
     /// Whether they are compressed.
     pub compress: bool,
-    /// Names rotated files in local time instead of UTC.
-    pub local_time: bool,
 }
 
 /// Follows Go's `encoding/json`: keys match in any case, the last duplicate wins, null is skipped.
@@ -68,7 +68,8 @@ impl<'de> Visitor<'de> for RotationVisitor {
                 "maxage" => rotation.age_days = limit()?.try_into().unwrap_or(u32::MAX),
                 "maxbackups" => rotation.files = limit()?.try_into().unwrap_or(usize::MAX),
                 "compress" => rotation.compress = switch()?,
-                "localtime" => rotation.local_time = switch()?,
+                // Names always use UTC, so that they sort by age across daylight saving changes.
+                "localtime" => switch().map(drop)?,
                 _ => {}
             }
         }
@@ -122,7 +123,7 @@ impl Rotating {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        let aside = aside(&self.path, self.rotation.local_time);
+        let aside = aside(&self.path);
         fs::rename(&self.path, &aside)?;
         self.begin()?;
         if self.tidying.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -167,9 +168,10 @@ fn split(path: &Path) -> (String, String) {
     (text(path.file_stem()), extension.unwrap_or_default())
 }
 
-fn aside(path: &Path, local_time: bool) -> PathBuf {
-    let now = if local_time { chrono::Local::now().naive_local() } else { chrono::Utc::now().naive_utc() };
-    let stamp = now.format("%Y-%m-%dT%H-%M-%S%.3f");
+fn aside(path: &Path) -> PathBuf {
+    let mut now = String::new();
+    SystemTime.format_time(&mut Writer::new(&mut now)).expect("a string takes any text");
+    let stamp: String = now.chars().take(STAMP.len()).map(|letter| if letter == ':' { '-' } else { letter }).collect();
     let (name, extension) = split(path);
     path.with_file_name(format!("{name}-{stamp}{extension}"))
 }
