@@ -5,18 +5,13 @@ pub const NAME_CHARS_MAX: usize = 48;
 /// Characters shown of an error or another sentence.
 pub const MESSAGE_CHARS_MAX: usize = 600;
 
-/// Escapes control, bidirectional and invisible characters, and truncates the result with `…`.
+/// Escapes control and bidirectional characters, and truncates the result with `…`.
 pub fn printable(text: &str, chars_max: usize) -> String {
-    let (mut shown, mut length) = (String::new(), 0);
-    for c in text.chars() {
-        let escaped = if c.is_ascii_graphic() { c.to_string() } else { c.escape_debug().to_string() };
-        length += escaped.chars().count();
-        if length > chars_max {
-            return shown + "…";
-        }
-        shown += &escaped;
+    let escaped = kelson::escape::text(text);
+    match escaped.char_indices().nth(chars_max) {
+        Some((end, _)) => format!("{}…", &escaped[..end]),
+        None => escaped,
     }
-    shown
 }
 
 /// Quotes an argument of a suggested command, so that pasting the command runs nothing else.

@@ -226,7 +226,7 @@ mod tests {
         let member = Member { id: 7, name: text.clone(), ..Default::default() };
         clusters[0].members.push(Seen { member, endpoint: String::new(), vitals: Err(text) });
         let shown = frame(&clusters, &[]);
-        assert_eq!(shown.matches(r"\u{1b}[2J\u{9b}\u{202e}x").count(), 6, "{shown}");
+        assert_eq!(shown.matches(r"\x1b[2J\u{9b}\u{202e}x").count(), 6, "{shown}");
         assert!(!shown.contains('\x1b') && shown.lines().all(|line| line.chars().count() < 700), "{shown}");
     }
 

@@ -503,8 +503,8 @@ mod tests {
             members[2].vitals = Err("\n\u{202e}".repeat(5000));
         };
         let text = findings(change, &BTreeMap::new())[0].to_string();
-        assert!(text.starts_with(r"a;b\u{1b} does not answer: \n\u{202e}") && text.len() < 1000, "{text}");
-        assert!(text.contains(r"member add 'a;b\u{1b}' "), "{text}");
+        assert!(text.starts_with(r"a;b\x1b does not answer: \n\u{202e}") && text.len() < 1000, "{text}");
+        assert!(text.contains(r"member add 'a;b\x1b' "), "{text}");
     }
 
     #[test]
