@@ -185,7 +185,7 @@ fn a_peers_series_are_there_before_anything_went_wrong_and_a_transfer_is_counted
 const REFERENCE_HEAD: &str = "# Metrics
 
 Made from what `/metrics` answers. Names, labels and buckets are etcd's; its dashboards and alerts go on working. What etcd does not have
-begins with `kelson_`. [What to look at first](../run/monitoring.md#metrics).
+begins with `kelson_`. Series that begin with `kelson_prefix_` contain key names. [What to look at first](../run/monitoring.md#metrics).
 ";
 
 /// Titles of the page, and how the names below them begin. The first one that fits counts.
