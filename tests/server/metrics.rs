@@ -362,8 +362,10 @@ async fn the_size_is_near_the_quota_when_writes_are_refused_and_compaction_lower
 
 #[tokio::test]
 async fn the_whole_size_is_that_of_the_files_and_falls_behind_a_compaction() {
-    const VALUE_BYTES: usize = 256 << 10;
-    const VALUES: usize = 96;
+    // Each value is large enough for a blob file, however slowly the writes arrive. Less than 1 MiB
+    // per checkpoint goes into sled's own files, whose space is reused but may not be returned.
+    const VALUE_BYTES: usize = 1200 << 10;
+    const VALUES: usize = 20;
     let dir = tempfile::tempdir().unwrap();
     let member = Member::start_with(Config { data_dir: Some(dir.path().join("m")), ..Config::for_test() }).await;
     for key in 0..VALUES {
