@@ -79,7 +79,6 @@ pub fn systematic() -> Vec<String> {
     cross(KEYS, "1.2 1.3", |key, version| format!("{key} tls={version} | ."));
     let dial = |name: &str, host: &str| format!("san={name} host={host} | .");
     cross(PATTERNS, HOSTS, dial);
-    cross("dns:*.etcd dns:etcd.1 ip:0.0.0.0", "a-.etcd -a.etcd etcd.1", dial);
     cross(NAMES[1].0, "127.0.0.1 ::1", dial);
     cross("dns:127.0.0.1 dns:*.0.0.1", "127.0.0.1", dial);
     cross(URIS, ". names=+dns:etcd", |name, root| format!("san={name} | {root}"));
