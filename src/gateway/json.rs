@@ -262,7 +262,7 @@ mod tests {
         let refused = |place, name| format!(r#"proto: (line {place}): duplicate field "{name}""#);
         assert_eq!(range(r#"{"key":"YQ==","key":"Yg=="}"#), Err(refused("1:15", "key")));
         assert_eq!(range("\n {\"range_end\":\"\",\n  \"rangeEnd\" : null}"), Err(refused("2:3", "rangeEnd")));
-        let txn = r#"{"success":[{"request_put":{"key":"}\""}},{"request_put":{"value":"YQ==","x":[{}],"value":""}}]}"#;
+        let txn = r#"{"success":[{"request_put":{"any":"}\""}},{"request_put":{"value":"YQ==","x":[{}],"value":""}}]}"#;
         assert_eq!(ask::<pb::TxnRequest>("kv/txn", txn), Err(refused("1:83", "value")));
         // Of a field that nobody knows nothing is looked at.
         assert!(range(r#"{"x":{"key":1,"key":-2.5e3},"key":"YQ==","x":[[true, "]"]]}"#).is_ok());

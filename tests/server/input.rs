@@ -33,6 +33,8 @@ const LENIENT_SETTINGS: &[&str] = &[
     "auto-compaction-retention: +5",
     "auto-compaction-retention: -0",
 ];
+/// A file whose misplaced name etcd ignores. kelson applies it, because it selects the data directory.
+const MISPLACED_NAME: &str = "client-transport-security: {name: a, snapshot-count: x}";
 /// Parts of requests that etcd rejects and kelson accepts.
 const LENIENT_JSON: &[&str] = &[r#""+7000""#, r#""07000""#, r#""08000""#, r#""YQ=""#, r#""YQ==\n""#, r#""YQ\r\n""#];
 /// Quoted numbers that etcd truncates at the first delimiter, and kelson rejects.
@@ -108,6 +110,7 @@ fn configuration_is_read_as_etcd_reads_it() {
     let mut differences = Vec::new();
     for case in &cases {
         match (load(case), case["etcd"].as_object()) {
+            (Ok(config), Some(_)) if case["file"] == MISPLACED_NAME => assert_eq!(config.name, "a"),
             (Ok(config), Some(changed)) => {
                 for (key, actual) in settings(config).as_object().unwrap() {
                     let expected = changed.get(key).unwrap_or(&cases[0]["etcd"][key]);
