@@ -137,7 +137,10 @@ impl Messages {
         loop {
             let here = self.bytes.len().min(left);
             let whole = whole_fields(&self.bytes[..here], PART_BYTES);
-            if let Some(whole) = whole.filter(|&whole| whole >= PART_BYTES / 2 || here == left) {
+            // A short part cannot grow if the next field is complete and did not fit into it.
+            let is_full =
+                |whole| whole >= PART_BYTES / 2 || whole_fields(&self.bytes[whole..here], PART_BYTES).is_some();
+            if let Some(whole) = whole.filter(|&whole| here == left || is_full(whole)) {
                 return Ok(self.bytes.split_to(whole).freeze());
             }
             if here > FIELD_BYTES_MAX {

@@ -439,6 +439,17 @@ async fn a_long_list_is_one_document() {
 }
 
 #[tokio::test]
+async fn a_list_of_large_values_may_exceed_the_limit_of_one_field() {
+    let member = Member::start().await;
+    for key in 0..20 {
+        member.put(&key.to_string(), &"v".repeat(1 << 20)).await;
+    }
+    let (head, body) = ask(&member, "POST /v3/kv/range", &[], r#"{"key":"AA==","range_end":"AA=="}"#).await;
+    assert_eq!(head.status, 200, "{body}");
+    assert_eq!(serde_json::from_str::<Value>(&body).unwrap()["kvs"].as_array().unwrap().len(), 20);
+}
+
+#[tokio::test]
 async fn the_gateway_can_be_switched_off_and_obeys_the_lists_of_hosts_and_origins() {
     let off = Member::start_with(kelson::Config { enable_grpc_gateway: false, ..kelson::Config::for_test() }).await;
     let (head, body) = ask(&off, "POST /v3/kv/range", &[], r#"{"key":"YQ=="}"#).await;
