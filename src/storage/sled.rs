@@ -1002,9 +1002,13 @@ fn await_maker(unfinished: &Path) -> Result<(), Error> {
 
 /// A store whose process died between writing the metadata snapshot and making the next log has a snapshot and no log.
 /// sled then writes the snapshot again, under the same name, and deletes it as the old one. An empty log prevents it.
+///
+/// # Errors
+/// [`Error::Corrupt`] if the snapshot or a log after it is missing. sled would open such a store
+/// without some of its leaves, and then spin on the first lookup.
 fn mend_metadata(sled_dir: &Path) -> Result<(), Error> {
     let dir = sled_dir.join("metadata");
-    let (mut snapshot, mut log) = (None, None);
+    let (mut snapshot, mut logs) = (None, Vec::new());
     for entry in fs::read_dir(&dir).map_err(io("list", &dir))? {
         let name = entry.map_err(io("list", &dir))?.file_name();
         let number = |prefix: &str| {
@@ -1012,9 +1016,15 @@ fn mend_metadata(sled_dir: &Path) -> Result<(), Error> {
             u64::from_str_radix(hex, 16).ok()
         };
         snapshot = snapshot.max(number("snapshot_"));
-        log = log.max(number("log_"));
+        logs.extend(number("log_"));
     }
-    if let Some(number) = snapshot.filter(|_| log <= snapshot) {
+    // Logs are numbered from 1, and a snapshot has the number of the last log that it includes.
+    let included = snapshot.unwrap_or(0);
+    logs.retain(|log| *log > included);
+    if logs.iter().max().is_some_and(|last| last - included != logs.len() as u64) {
+        return Err(Error::Corrupt { path: dir, reason: "a metadata snapshot or log is missing".to_owned() });
+    }
+    if let Some(number) = snapshot.filter(|_| logs.is_empty()) {
         let path = dir.join(format!("log_{:016x}", number + 1));
         fs::File::create(&path).map_err(io("create", &path))?;
         sync_dir(&dir)?;

@@ -261,6 +261,18 @@ fn a_lost_metadata_log_is_noticed() {
 }
 
 #[test]
+fn a_lost_metadata_snapshot_is_noticed_before_sled_opens() {
+    let aside = is_set_aside(|dir| {
+        // Opening the store merges the first log into a snapshot.
+        drop(open(dir.parent().unwrap()));
+        let logs = logs(dir);
+        let files = fs::read_dir(dir.join("sled-1/metadata")).unwrap().map(|entry| entry.unwrap().path());
+        files.filter(|file| !logs.contains(file)).for_each(|file| fs::remove_file(file).unwrap());
+    });
+    assert!(aside.reason.contains("a metadata snapshot or log is missing"), "{}", aside.reason);
+}
+
+#[test]
 fn a_cut_metadata_log_is_noticed() {
     is_set_aside(|dir| {
         for log in logs(dir) {
