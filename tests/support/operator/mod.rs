@@ -16,7 +16,7 @@ mod member;
 mod model;
 mod oracle;
 #[path = "../random.rs"]
-pub mod random;
+pub(crate) mod random;
 pub mod report;
 mod restore;
 mod sequence;
