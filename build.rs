@@ -1,4 +1,4 @@
-//! Finds git's log of what was checked out here, from whose last line the program has its commit: see `src/main/commit.rs`.
+//! Finds git's log of what was checked out here, from whose last line the program has its commit: see `src/bin/kelson/process/build_info.rs`.
 //!
 //! The commit itself is not looked up here. Whenever this script runs again the library is compiled again, so it runs once; a file
 //! that the program includes is watched for the program alone.
@@ -12,7 +12,7 @@ fn main() -> io::Result<()> {
         Some(Checkout { log, witness }) => {
             println!("cargo::rerun-if-changed={}", witness.display());
             // As seen from the file that includes it, so that a checkout may be moved.
-            Path::new("../..").join(log)
+            Path::new("../../../..").join(log)
         }
         None => {
             let empty = Path::new(&env::var_os("OUT_DIR").ok_or(io::ErrorKind::NotFound)?).join("no-checkout");

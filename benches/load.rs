@@ -28,7 +28,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson::clock::Clock;
+use kelson::internal::base::clock::Clock;
 
 use client::Client;
 use grpc::Channel;

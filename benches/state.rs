@@ -4,9 +4,9 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use kelson::clock::Clock;
+use kelson::internal::base::clock::Clock;
+use kelson::internal::state::{Command, Store};
 use kelson::proto::etcdserverpb as pb;
-use kelson::state::{Command, Store};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

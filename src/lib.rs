@@ -27,64 +27,38 @@
 
 #![deny(unsafe_code)]
 
-#[doc(hidden)]
-pub mod backup;
-mod blocking;
-#[doc(hidden)]
-pub mod cipher;
+mod api;
+mod backup;
+mod base;
+mod bootstrap;
 pub mod client;
-#[doc(hidden)]
-pub mod clock;
-#[doc(hidden)]
-pub mod compactor;
 pub mod config;
+mod embed;
 #[doc(hidden)]
-pub mod corrupt;
-#[doc(hidden)]
-pub mod dns;
-#[doc(hidden)]
-pub mod escape;
-#[cfg_attr(not(feature = "full"), path = "gateway/absent.rs")]
-mod gateway;
-#[doc(hidden)]
-pub mod http;
-#[doc(hidden)]
-pub mod lessor;
-#[doc(hidden)]
-pub mod metrics;
-#[doc(hidden)]
-pub mod mutants;
-mod paging;
+pub mod internal;
+mod lease;
+mod logging;
+mod maintenance;
+mod metrics;
+mod net;
+mod offline;
+mod persist;
 #[doc(hidden)]
 pub mod proto;
+mod state;
+pub mod testing;
+mod watch;
+
+// These three are public only because `Error` wraps their error types.
 #[doc(hidden)]
 pub mod raft;
 #[doc(hidden)]
-pub mod reserve;
-#[doc(hidden)]
-pub mod rpc;
-mod server;
-mod shares;
-#[doc(hidden)]
-pub mod state;
-#[doc(hidden)]
 pub mod storage;
-pub mod testing;
 #[cfg_attr(not(feature = "full"), path = "tls/absent.rs")]
 #[doc(hidden)]
 pub mod tls;
-#[doc(hidden)]
-pub mod watch;
 
 #[doc(hidden)]
-pub use blocking::set_tidy;
+pub use bootstrap::restore;
 pub use config::Config;
-#[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub use paging::set_hot_bytes_max;
-pub use server::{Error, Server};
-#[doc(hidden)]
-pub use server::{LenientHttp, export, inspect, migrate, restore, salvage, standby, verify};
-#[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub use server::{Opened, open_simulated};
+pub use embed::{Error, Server};

@@ -26,7 +26,7 @@ mod http;
 mod leaders;
 #[path = "differential/options.rs"]
 mod options;
-#[path = "../src/gateway/paths.rs"]
+#[path = "../src/api/gateway/paths.rs"]
 mod paths;
 #[path = "common/port.rs"]
 mod port;

@@ -15,7 +15,7 @@ mod client;
 mod diff;
 #[path = "support/http.rs"]
 mod http;
-#[path = "../src/gateway/paths.rs"]
+#[path = "../src/api/gateway/paths.rs"]
 mod paths;
 #[path = "support/schema.rs"]
 mod schema;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kelson::clock::Clock;
+use kelson::internal::base::clock::Clock;
 
 use super::grpc::{Channel, Error, Method, Receiver, Sender};
 use super::measure::{Counter, Stage, Turn};

@@ -4,9 +4,9 @@
 use std::io;
 use std::sync::Arc;
 
-use super::depot::{Depot, Item, Local};
-use crate::cipher::{self, Cipher};
-use crate::storage::encrypted;
+use super::store::{Depot, Item, Local};
+use crate::storage::encryption::{self, Cipher};
+use crate::storage::fs::encrypted;
 use crate::storage::fs::{Disk, RealDisk};
 
 /// Encrypts what is put into the depot below it, if there is a current key, and reads what is there whether it is or not.
@@ -52,9 +52,9 @@ impl Depot for Encrypted {
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         let bytes = self.depot.get(name)?;
         encrypted::decode(self.cipher.as_ref(), bytes).map_err(|error| {
-            let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<cipher::Error>());
+            let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<encryption::Error>());
             let (kind, text) = (error.kind(), format!("{name}: {error}"));
-            match cause.is_some_and(cipher::Error::is_of_key) {
+            match cause.is_some_and(encryption::Error::is_of_key) {
                 true => io::Error::new(kind, Locked(text)),
                 false => io::Error::new(kind, text),
             }

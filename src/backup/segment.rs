@@ -12,8 +12,8 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::raft::copy::Instant;
-use crate::storage::log::LogEntry;
+use crate::backup::source::Instant;
+use crate::storage::wal::LogEntry;
 
 const MAGIC: &[u8; 8] = b"kelsonbk";
 const FORMAT: u32 = 1;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::catalogue::{Base, Catalogue, Segment, Timeline, parse_timeline};
-use super::depot::Depot;
+use super::catalog::{Base, Catalogue, Segment, Timeline, parse_timeline};
 use super::segment::{self, Record};
-use crate::storage::etcd_file::SnapshotReader;
+use super::store::Depot;
+use crate::storage::etcd_snapshot::SnapshotReader;
 
 /// What was read, and what is wrong.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,7 +92,7 @@ fn holes(timeline: &Timeline) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::depot::Directory;
+    use crate::backup::store::Directory;
     use crate::config::DiskReserve;
 
     #[test]

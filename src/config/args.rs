@@ -5,11 +5,11 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use super::Config;
-use super::draft::Draft;
+use super::builder::Draft;
 use super::flag::Flag;
 use super::text::excerpt;
-use super::{file, flags, gates, help, near};
-use crate::mutants::{Mutant, planted};
+use super::{file, flags, gates, help, suggest};
+use crate::base::mutants::{Mutant, planted};
 
 /// What the command line asked for.
 #[derive(Debug)]
@@ -167,7 +167,7 @@ fn find(name: &str) -> Result<&'static Flag, Error> {
     flags::find(name).ok_or_else(|| {
         let known = flags::GROUPS.iter().flat_map(|group| group.flags).map(|flag| flag.name);
         let known = known.filter(|name| flags::find(name).is_some());
-        Error::Usage(format!("flag provided but not defined: -{name}{}", near::meant(name, known)))
+        Error::Usage(format!("flag provided but not defined: -{name}{}", suggest::meant(name, known)))
     })
 }
 
@@ -179,7 +179,7 @@ fn gate_of_old_flag(name: &str) -> Option<&'static str> {
 
 fn read_switch(name: &str, value: Option<String>) -> Result<bool, Error> {
     let value = value.unwrap_or_else(|| "true".into());
-    super::number::parse_bool(&value)
+    super::go_parse::parse_bool(&value)
         .map_err(|error| Error::Usage(format!("invalid boolean value \"{value}\" for -{name}: {error}")))
 }
 

@@ -6,9 +6,9 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use super::draft::Draft;
+use super::builder::Draft;
 use super::flag::{Flag, Kind};
-use super::number::parse_duration;
+use super::go_parse::parse_duration;
 use super::text::{excerpt, fold_case};
 use super::yaml::{self, Node, Scalar, Value};
 use super::{flags, is_secret};
@@ -275,7 +275,7 @@ mod tests {
         assert_eq!(warnings, Vec::<String>::new());
         assert_eq!((config.heartbeat_interval_ms, config.election_timeout_ms), (500, 5000));
         assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(5));
-        assert_eq!(config.auto_compaction, super::super::AutoCompaction::Periodic(Duration::from_secs(3600)));
+        assert_eq!(config.auto_compaction, crate::config::AutoCompaction::Periodic(Duration::from_secs(3600)));
         assert_eq!(config.log.outputs.len(), 2);
         assert!(!config.pre_vote && config.initial_cluster.contains_key("a"));
     }
@@ -329,7 +329,7 @@ mod tests {
         assert_eq!((config.client_tls.cert_file, config.client_tls.allowed_cns.len()), (Some("/c".into()), 2));
         assert!(config.peer_tls.auto_tls && config.peer_tls.skip_client_san_verification);
         assert_eq!(config.cipher_suites, ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]);
-        assert_eq!(config.tls_max_version, Some(super::super::TlsVersion::Tls12));
+        assert_eq!(config.tls_max_version, Some(crate::config::TlsVersion::Tls12));
     }
 
     #[test]

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::draft::Draft;
-use super::list::{parse_urls, split_list};
-use super::number::{
+use super::builder::Draft;
+use super::go_parse::{
     parse_bool, parse_duration, parse_duration_or_zero, parse_int, parse_uint, parse_uint_up_to, without_leading_zeros,
 };
+use super::list::{parse_urls, split_list};
 use super::url::Url;
 
 /// One flag. The same row serves the command line, the environment, the file and `--help`.

@@ -1,7 +1,7 @@
 //! The table of all flags, in the groups of `--help`: every flag of etcd 3.7, those that older releases had, and
 //! kelson's own. A row says what the flag does here; `flag` says how rows are read.
 
-use super::draft::Draft;
+use super::builder::Draft;
 use super::flag::{Flag, Honour, Kind, Syntax};
 
 /// Flags under one title of `--help`.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::number::parse_bool;
+use super::go_parse::parse_bool;
 
 /// One gate, as etcd 3.7 knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use super::flag::{Flag, Honour};
 use super::gates::GATES;
 use super::{ETCD_VERSION, flags};
-use crate::mutants;
+use crate::base::mutants;
 
 const WIDTH: usize = 100;
 

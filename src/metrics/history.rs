@@ -9,7 +9,7 @@ use prometheus::Histogram;
 use prometheus::core::Metric;
 
 use super::{Metrics, Op};
-use crate::clock::Clock;
+use crate::base::clock::Clock;
 
 /// Between two samples.
 pub const INTERVAL: Duration = Duration::from_secs(10);

@@ -13,7 +13,7 @@ use prometheus::IntGaugeVec;
 use serde_json::json;
 
 use super::{Maker, Metrics};
-use crate::clock::Clock;
+use crate::base::clock::Clock;
 
 /// Looking takes a millisecond or so for a million keys, so that pages of metrics share what one has found.
 const FRESH_MILLISECONDS: u64 = 60_000;

@@ -4,7 +4,7 @@
 use prometheus::{IntCounterVec, IntGaugeVec};
 
 use super::Maker;
-use crate::escape;
+use crate::base::escape;
 
 const LABEL: &[&str] = &["prefix"];
 
@@ -46,8 +46,8 @@ impl Prefixes {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Metrics;
     use crate::config::Config;
+    use crate::metrics::Metrics;
 
     #[test]
     fn a_prefix_that_is_gone_has_no_series() {

@@ -189,7 +189,7 @@ impl ClientRequests {
             return known.count(streams);
         }
         let [unary, stream] =
-            ["unary", "stream"].map(|kind| self.family.with_label_values(&[kind, &crate::escape::name(name)]));
+            ["unary", "stream"].map(|kind| self.family.with_label_values(&[kind, &crate::base::escape::name(name)]));
         let version = Version { name: name.into(), unary, stream };
         version.count(streams);
         known.push(version);

@@ -221,7 +221,7 @@ fn the_reference_page_of_metrics_is_what_there_is() {
     metrics.health.checks.with_label_values(&["livez", "x", "success"]).inc();
     metrics.peers.peer(1, 2);
     metrics.prefixes.set([("/a", [1; 4])]);
-    metrics.set_measure(crate::clock::Clock::system(), Vec::new);
+    metrics.set_measure(crate::base::clock::Clock::system(), Vec::new);
     let text = metrics.render();
 
     let help: BTreeMap<&str, &str> =

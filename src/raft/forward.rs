@@ -13,10 +13,11 @@ use openraft::errors::{ClientWriteError, RaftError};
 use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
-use super::batch::Delivered;
+use super::batcher::Delivered;
 use super::error::Error;
-use super::types::{Proposal, TypeConfig, Vote};
-use super::{Leadership, Node, wire};
+use super::transport::codec;
+use super::{Leadership, Node};
+use crate::persist::raft_types::{Proposal, TypeConfig, Vote};
 use crate::proto::peer;
 
 /// Pause before a batch that was not accepted is tried again.
@@ -120,8 +121,8 @@ impl Node {
         if committed.is_none() {
             return;
         }
-        let told = peer::AppendRequest { vote: Some(wire::vote(&vote)), committed, ..peer::AppendRequest::default() };
-        if let Ok(told) = wire::to_append(told)
+        let told = peer::AppendRequest { vote: Some(codec::vote(&vote)), committed, ..peer::AppendRequest::default() };
+        if let Ok(told) = codec::to_append(told)
             && self.past.check_append(&told).is_ok()
         {
             // Raft has it when this returns. It answers when the disk has all that came before, and nobody waits for that.

@@ -9,10 +9,10 @@ use openraft::vote::RaftLeaderId as _;
 use openraft::{Instant as _, ServerState};
 use tokio::sync::watch as channel;
 
-use super::peers::REMOVED;
-use super::types::Membership;
+use super::transport::REMOVED;
 use super::{Node, POLL_INTERVAL};
-use crate::mutants::{Mutant, planted};
+use crate::base::mutants::{Mutant, planted};
+use crate::persist::raft_types::Membership;
 
 /// Who leads, as far as this member can tell: a leader that was not heard of for an election timeout, or that no quorum
 /// answers, is none.
@@ -281,7 +281,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
-    use crate::raft::types::MemberInfo;
+    use crate::persist::raft_types::MemberInfo;
 
     #[test]
     fn a_member_is_on_the_way_out_between_the_halves_of_its_removal() {

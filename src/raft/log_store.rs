@@ -16,12 +16,12 @@ use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::quickest::Feed;
-use super::receipts::Receipts;
-use super::types::{Entry, LogId, Membership, Payload, Proposal, TypeConfig, Vote, log_id};
-use crate::clock::Clock;
-use crate::mutants::{Mutant, planted};
-use crate::storage::log::{Done, Log, LogEntry, Recovered};
+use super::replication::lazy_replication::Feed;
+use super::replication::local_ack::Receipts;
+use crate::base::clock::Clock;
+use crate::base::mutants::{Mutant, planted};
+use crate::persist::raft_types::{Entry, LogId, Membership, Payload, Proposal, TypeConfig, Vote, log_id};
+use crate::storage::wal::{Done, Log, LogEntry, Recovered};
 
 /// What an entry holds; on disk, never reuse a number.
 const KIND_BLANK: u8 = 0;
@@ -46,7 +46,7 @@ pub struct LogStore {
     /// Where it is noted how long the disk takes.
     timing: Option<Arc<(Feed, Clock)>>,
     #[cfg(feature = "simulation")]
-    observer: Option<Arc<dyn super::observe::Observer>>,
+    observer: Option<Arc<dyn super::sim_observer::Observer>>,
 }
 
 struct Cache {
@@ -128,7 +128,7 @@ impl LogStore {
     /// Tells somebody of every append.
     #[cfg(feature = "simulation")]
     #[must_use]
-    pub fn observed_by(self, observer: Option<Arc<dyn super::observe::Observer>>) -> Self {
+    pub fn observed_by(self, observer: Option<Arc<dyn super::sim_observer::Observer>>) -> Self {
         Self { observer, ..self }
     }
 
@@ -256,7 +256,9 @@ impl LogStore {
             self.log.read(start, end, READ_BYTES_MAX)
         } else {
             let log = self.log.clone();
-            crate::blocking::spawn(move || log.read(start, end, READ_BYTES_MAX)).await.map_err(io::Error::other)?
+            crate::base::blocking::spawn(move || log.read(start, end, READ_BYTES_MAX))
+                .await
+                .map_err(io::Error::other)?
         };
         entries.map_err(io::Error::other)?.into_iter().map(from_log).collect()
     }
@@ -459,11 +461,11 @@ pub(super) fn to_log(entry: Entry) -> io::Result<LogEntry> {
 }
 
 /// Whether an entry holds commands.
-pub(super) fn is_proposal(entry: &LogEntry) -> bool {
+pub(crate) fn is_proposal(entry: &LogEntry) -> bool {
     entry.kind == KIND_PROPOSAL
 }
 
-pub(super) fn from_log(entry: LogEntry) -> io::Result<Entry> {
+pub(crate) fn from_log(entry: LogEntry) -> io::Result<Entry> {
     let payload: Payload = match entry.kind {
         KIND_BLANK => EntryPayload::Blank,
         KIND_PROPOSAL => EntryPayload::Normal(

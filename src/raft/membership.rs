@@ -22,12 +22,12 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Precondition};
 
 use super::error;
-use super::peers::CallError;
-use super::types::{LogId, MemberInfo, Membership};
+use super::transport::CallError;
 use super::{Leadership, Node};
-use crate::config::logging::list;
+use crate::base::mutants::{Mutant, planted};
 use crate::config::{Url, ids};
-use crate::mutants::{Mutant, planted};
+use crate::logging::list;
+use crate::persist::raft_types::{LogId, MemberInfo, Membership};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::peer;
 

@@ -2,63 +2,31 @@
 //!
 //! [`Node`] is all that the layers above see: propose, read barrier, status. openraft stays inside this module.
 
-pub mod acks;
-pub mod addresses;
-pub mod admission;
-pub mod alone;
-pub mod amnesia;
-pub mod applied_state;
-pub mod apply;
-pub mod batch;
-mod bootstrap;
-pub mod checkpoint;
-pub mod compaction;
-pub mod copy;
-mod dial;
-mod directories;
-mod disk_usage;
-mod entry_format;
+pub mod applier;
+pub mod batcher;
+mod change_logging;
 pub mod error;
-pub mod fetch;
+pub mod force_new_cluster;
 mod forward;
-mod handshake;
-pub mod haste;
-pub mod image;
+pub mod guards;
+mod initialize;
+mod leader_check;
+mod leader_transfer;
 mod leadership;
-pub mod line;
 pub mod log_store;
-mod lull;
-pub mod member_files;
 pub mod membership;
-pub mod meter;
-pub mod network;
-mod notices;
-#[cfg(feature = "simulation")]
-pub mod observe;
-pub mod origin;
-pub mod past;
-pub mod peers;
-mod proof;
-pub mod quickest;
+pub mod metrics;
+pub mod peer_handler;
 pub mod quota;
 mod read_index;
-mod receipts;
-mod renewal;
-pub mod replica;
-mod residence;
-mod retention;
-mod rollback;
-mod scrub;
-pub mod serve;
-pub mod shelving;
-pub mod snapshot;
-mod succession;
+pub mod replication;
+pub mod resync;
+#[cfg(feature = "simulation")]
+pub mod sim_observer;
+pub mod state_machine;
 #[cfg(test)]
 mod tests;
-pub mod types;
-#[doc(hidden)]
-pub mod wire;
-pub mod wires;
+pub mod transport;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -70,39 +38,47 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch as channel;
 use tokio::task::JoinHandle;
 
-pub use directories::Usage;
+pub use crate::maintenance::prefix_stats::Usage;
+pub use applier::LeaseObserver;
 pub use error::Error;
 pub use leadership::Leadership;
-pub use replica::LeaseObserver;
 
-use crate::clock::Clock;
+use crate::base::clock::Clock;
+use crate::base::mutants::{Mutant, planted, shows_once_in};
+use crate::maintenance::disk_usage;
+use crate::maintenance::retention;
+use crate::maintenance::scrub;
 use crate::metrics::Metrics;
-use crate::mutants::{Mutant, planted, shows_once_in};
+use crate::persist::applied_state::AppliedState;
+use crate::persist::checkpoint::Checkpoint;
+use crate::persist::evictor;
+use crate::persist::flush_policy;
+use crate::persist::raft_types;
+use crate::persist::raft_types::{MemberInfo, TypeConfig};
+use crate::persist::snapshot;
+use crate::persist::snapshot::Snapshots;
 use crate::proto::etcdserverpb as pb;
 use crate::state::auth::Caller;
 use crate::state::command::FIRST_ENTRY_FORMAT;
 use crate::state::{Applied, Command, Store};
-use crate::storage::log::Log;
-use crate::storage::room::Room;
-use crate::storage::workplace::Workplace;
+use crate::storage::disk_space::Room;
+use crate::storage::wal::Log;
+use crate::storage::write_gate::Workplace;
 use crate::watch::Hub;
-use amnesia::Amnesia;
-use applied_state::AppliedState;
-use apply::StateMachine;
-use batch::Batcher;
-use checkpoint::Checkpoint;
+use applier::Replica;
+use batcher::Batcher;
+use guards::divergence::Past;
+use guards::member_files::MemberFiles;
+use guards::restore_digest::Origin;
+use guards::restored_member::Amnesia;
 use log_store::LogStore;
-use member_files::MemberFiles;
-use meter::Meter;
-use network::Network;
-use origin::Origin;
-use past::Past;
-use peers::{Dial, Links, Peers};
+use metrics::Meter;
 use quota::Quota;
 use read_index::ReadIndex;
-use replica::Replica;
-use snapshot::Snapshots;
-use types::{MemberInfo, TypeConfig};
+use replication::network::Network;
+use state_machine::StateMachine;
+use transport::codec;
+use transport::{Dial, Links, Peers};
 
 /// openraft's handle.
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -198,11 +174,11 @@ impl Identity {
     ///
     /// # Errors
     /// [`Malformed`](wire::Malformed).
-    pub fn check_term(&self, vote: Option<&crate::proto::peer::Ballot>) -> Result<(), wire::Malformed> {
+    pub fn check_term(&self, vote: Option<&crate::proto::peer::Ballot>) -> Result<(), codec::Malformed> {
         let own = self.term.load(Ordering::Acquire);
         match vote.filter(|_| !planted(Mutant::TermUnbounded)) {
             Some(vote) if vote.term > own.max(TERM_USUAL_MAX).saturating_add(TERM_LEAP_MAX) => {
-                Err(wire::Malformed(format!("a vote in term {}, when this member is in term {own}", vote.term)))
+                Err(codec::Malformed(format!("a vote in term {}, when this member is in term {own}", vote.term)))
             }
             _ => Ok(()),
         }
@@ -226,7 +202,7 @@ pub struct Parts {
     /// The Raft log.
     pub log: Arc<Log>,
     /// What its recovery found.
-    pub recovered: crate::storage::log::Recovered,
+    pub recovered: crate::storage::wal::Recovered,
     /// The state as of `applied_state`.
     pub store: Arc<Store>,
     /// How far `store` has applied the log.
@@ -251,7 +227,7 @@ pub struct Parts {
     pub clock: Clock,
     /// Sees every step.
     #[cfg(feature = "simulation")]
-    pub observer: Option<Arc<dyn observe::Observer>>,
+    pub observer: Option<Arc<dyn sim_observer::Observer>>,
 }
 
 /// What a member knows of the cluster at one instant.
@@ -275,33 +251,33 @@ pub struct Status {
 
 /// One member's share of a Raft group.
 pub struct Node {
-    options: Options,
-    identity: Arc<Identity>,
-    raft: Raft,
-    replica: Arc<Replica>,
+    pub(crate) options: Options,
+    pub(crate) identity: Arc<Identity>,
+    pub(crate) raft: Raft,
+    pub(crate) replica: Arc<Replica>,
     /// What clients propose.
-    batcher: Arc<Batcher>,
+    pub(crate) batcher: Arc<Batcher>,
     /// What only a leader may propose.
     leaders_batcher: Arc<Batcher>,
-    log: Arc<Log>,
+    pub(crate) log: Arc<Log>,
     log_store: LogStore,
-    checkpoint: Checkpoint,
-    places: disk_usage::Places,
-    snapshots: Snapshots,
+    pub(crate) checkpoint: Checkpoint,
+    pub(crate) places: disk_usage::Places,
+    pub(crate) snapshots: Snapshots,
     /// Rung when a snapshot is wanted before it is due.
-    snapshot_asked: Arc<tokio::sync::Notify>,
-    room: Arc<Room>,
-    fetches: fetch::Fetches,
+    pub(crate) snapshot_asked: Arc<tokio::sync::Notify>,
+    pub(crate) room: Arc<Room>,
+    fetches: resync::Fetches,
     /// Held while a snapshot that has come is read and installed: each is a whole state in memory.
     installing: Arc<tokio::sync::Semaphore>,
     /// Last entry of the last file of the log that the disk has damaged; 0 = none.
-    damaged_index: AtomicU64,
+    pub(crate) damaged_index: AtomicU64,
     /// Whether backups are made of the log.
-    is_backed_up: std::sync::atomic::AtomicBool,
-    peers: Arc<Peers>,
+    pub(crate) is_backed_up: std::sync::atomic::AtomicBool,
+    pub(crate) peers: Arc<Peers>,
     past: Past,
     read_index: ReadIndex,
-    proofs: proof::Proofs,
+    proofs: leader_check::Proofs,
     leadership: channel::Sender<Leadership>,
     /// When a leader was heard last, milliseconds of the clock, plus one; 0 = never.
     heard_ms: Arc<AtomicU64>,
@@ -367,7 +343,7 @@ impl Node {
             .await
             .map_err(|error| fatal(&error))?;
         let (read_index, reads) = ReadIndex::new();
-        let (proofs, unproven) = proof::Proofs::new();
+        let (proofs, unproven) = leader_check::Proofs::new();
         let past = Past::new(replica.clone(), log_store.clone());
         let node = Arc::new(Self {
             raft,
@@ -381,7 +357,7 @@ impl Node {
             snapshots: parts.snapshots,
             snapshot_asked: Arc::default(),
             room: parts.room,
-            fetches: fetch::Fetches::default(),
+            fetches: resync::Fetches::default(),
             installing: Arc::new(tokio::sync::Semaphore::new(1)),
             damaged_index: AtomicU64::new(0),
             is_backed_up: false.into(),
@@ -404,7 +380,11 @@ impl Node {
         Ok(node)
     }
 
-    fn spawn_tasks(self: &Arc<Self>, reads: tokio::sync::mpsc::Receiver<read_index::Waiting>, unproven: proof::Queue) {
+    fn spawn_tasks(
+        self: &Arc<Self>,
+        reads: tokio::sync::mpsc::Receiver<read_index::Waiting>,
+        unproven: leader_check::Queue,
+    ) {
         let proposer = {
             let node = self.clone();
             tokio::spawn(async move {
@@ -422,7 +402,7 @@ impl Node {
             tokio::spawn(retention::run(node, self.snapshot_asked.clone()))
         };
         let scrub = tokio::spawn(scrub::run(Arc::downgrade(self)));
-        let residence = tokio::spawn(residence::run(self.checkpoint.shelf(), self.meter().clock.clone()));
+        let residence = tokio::spawn(evictor::run(self.checkpoint.shelf(), self.meter().clock.clone()));
         let begin = tokio::spawn(self.clone().begin());
         let status = tokio::spawn(self.clone().run_leadership());
         let reads = tokio::spawn(self.clone().run_read_rounds(reads));
@@ -507,7 +487,7 @@ impl Node {
     /// # Errors
     /// [`Error`]; which of them leave the outcome unknown is said there.
     pub async fn propose(&self, command: Command) -> Result<Applied, Error> {
-        let (op, started) = (meter::op(&command), self.meter().clock.now());
+        let (op, started) = (metrics::op(&command), self.meter().clock.now());
         let format = command.entry_format();
         if format > FIRST_ENTRY_FORMAT {
             // Boxed, as the pause below.
@@ -536,9 +516,9 @@ impl Node {
     /// there, until both are equally fast.
     fn pace(&self) -> Option<Duration> {
         let (most, heap_bytes) = (self.options.history_bytes?, self.store().history_heap_bytes());
-        let allowed = shelving::history_bytes(most, heap_bytes, self.replica.spare_bytes.load(Ordering::Relaxed));
+        let allowed = flush_policy::history_bytes(most, heap_bytes, self.replica.spare_bytes.load(Ordering::Relaxed));
         let excess = heap_bytes.checked_sub(allowed)?;
-        if heap_bytes >= shelving::HISTORY_BYTES_MIN {
+        if heap_bytes >= flush_policy::HISTORY_BYTES_MIN {
             // Worth a round of its own: nobody is to wait while the checkpoint does.
             self.checkpoint.hurry();
         }
@@ -558,7 +538,7 @@ impl Node {
         debug_assert_eq!(command.entry_format(), FIRST_ENTRY_FORMAT, "every member reads what only a leader proposes");
         let is_guarded = self.store().auth().is_enabled();
         let command = if is_guarded { Command::For(Box::new((Caller::Cluster, command))) } else { command };
-        let (op, started) = (meter::op(&command), self.meter().clock.now());
+        let (op, started) = (metrics::op(&command), self.meter().clock.now());
         let result = self.leaders_batcher.add(&command, self.store().work(&command))?;
         let fate = self.await_result(result).await;
         self.meter().proposed(op, started, &fate);
@@ -629,7 +609,7 @@ impl Node {
         self.members_of(self.replica.roster().membership.membership())
     }
 
-    fn members_of(&self, membership: &types::Membership) -> Vec<pb::Member> {
+    fn members_of(&self, membership: &raft_types::Membership) -> Vec<pb::Member> {
         let published: BTreeMap<u64, pb::Member> =
             self.store().members().into_iter().map(|member| (member.id, member)).collect();
         let voters: Vec<u64> = membership.voter_ids().collect();
@@ -662,7 +642,7 @@ impl Node {
     }
 
     /// The way to the leader, when another member leads.
-    pub fn leader_peer(&self) -> Option<Arc<peers::Peer>> {
+    pub fn leader_peer(&self) -> Option<Arc<transport::Peer>> {
         self.peers.get(self.leadership().leader?)
     }
 

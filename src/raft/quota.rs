@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 use super::Node;
-use crate::config::number::byte_size;
+use crate::config::go_parse::byte_size;
 use crate::proto::etcdserverpb as pb;
 use crate::state::{self, Command, Store};
 use pb::request_op::Request;

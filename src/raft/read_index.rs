@@ -48,9 +48,9 @@ use openraft::vote::RaftLeaderId as _;
 use tokio::sync::{mpsc, oneshot};
 
 use super::error::Error;
-use super::types::{Membership, StoredMembership, Vote};
 use super::{Leadership, Node};
-use crate::mutants::{Mutant, planted};
+use crate::base::mutants::{Mutant, planted};
+use crate::persist::raft_types::{Membership, StoredMembership, Vote};
 use crate::proto::peer;
 
 /// Reads that may wait for their round.
@@ -265,7 +265,7 @@ pub fn is_quorum(membership: &Membership, members: &BTreeSet<u64>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::MemberInfo;
+    use crate::persist::raft_types::MemberInfo;
 
     fn membership(configs: &[&[u64]]) -> Membership {
         let configs: Vec<BTreeSet<u64>> = configs.iter().map(|ids| ids.iter().copied().collect()).collect();

@@ -1,17 +1,17 @@
 //! Applying commands: the only way the state changes. Deterministic and total: whatever was committed gets an answer,
 //! the same on every member. Called by `raft`.
 
-use super::answer::{Answers, LongTxn};
+use super::auth::permission;
 use super::auth::{self, Change, Login};
 use super::command::{Applied, Command, Effects, LeaseChange, Response};
-use super::draft::{Draft, Outcome};
 use super::error::Error;
-use super::guard;
-use super::key_index::{KeyRange, NEWEST};
 use super::lease;
-use super::store::{Data, Store};
-use super::txn;
-use crate::mutants::{Mutant, planted};
+use super::mvcc::key_index::{KeyRange, NEWEST};
+use super::mvcc::store::{Data, Store};
+use super::mvcc::txn;
+use super::mvcc::write_txn::{Draft, Outcome};
+use super::response::{Answers, LongTxn};
+use crate::base::mutants::{Mutant, planted};
 use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
 use pb::AlarmType;
@@ -43,7 +43,7 @@ impl Store {
         let _writer = self.writer.lock();
         let (caller, command) = command.parts();
         if self.auth.is_enabled()
-            && let Err(refused) = guard::check(&self.auth.load(), caller, command, &self.leases)
+            && let Err(refused) = permission::check(&self.auth.load(), caller, command, &self.leases)
         {
             return self.change(|_| Err(refused.into()));
         }

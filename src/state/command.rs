@@ -14,11 +14,11 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 
-use super::answer::LongTxn;
 use super::auth::{Caller, Change, Login};
-use super::draft::OpCounts;
 use super::error::Error;
-use super::event::SharedBatch;
+use super::mvcc::event::SharedBatch;
+use super::mvcc::write_txn::OpCounts;
+use super::response::LongTxn;
 use crate::proto::etcdserverpb as pb;
 
 /// Version of the batch format above.

@@ -5,8 +5,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::dormant::{Input, Output};
 use super::meta::LeaseMeta;
+use super::mvcc::image_codec::{Input, Output};
 use crate::proto::Record;
 
 /// The longest lease, in seconds, as etcd's. The state holds none that is longer, whoever granted it: what a peer, the log,

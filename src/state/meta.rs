@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::event::Revision;
+use super::mvcc::event::Revision;
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::proto::{authpb, etcdserverpb as pb};
 

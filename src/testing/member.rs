@@ -10,11 +10,11 @@ use tonic::transport::{Channel, Endpoint};
 use super::builder::Builder;
 use super::port::Port;
 use super::{Error, State};
+use crate::base::clock::Clock;
 use crate::client::{Client, Route, Way};
-use crate::clock::Clock;
 use crate::config::{ClusterState, Config, Url};
-use crate::raft::peers::Links;
-use crate::server::{MemoryDisk, Pause, Plumbing, Server};
+use crate::embed::{MemoryDisk, Pause, Plumbing, Server};
+use crate::raft::transport::Links;
 use crate::storage::fs::SimDisk;
 
 /// The share of unsynced changes that chance leaves on a disk in memory.

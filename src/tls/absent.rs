@@ -1,15 +1,15 @@
 //! In place of TLS where it is left out: who asks for it is refused, and nobody else is met by it.
 
-mod begun;
+mod sniff;
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use begun::Begun;
+pub use sniff::Begun;
 
-use crate::clock::Clock;
+use crate::base::clock::Clock;
 use crate::config::{self, Config, TlsConfig};
 
 /// Why there is no encrypted connection.

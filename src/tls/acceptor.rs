@@ -12,11 +12,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::begun::Begun;
 use super::files::{Material, Reloading, Sources};
 use super::provider::{provider, unusable, versions};
+use super::sniff::Begun;
 use super::verify::{Allowed, Verifier, with_reason};
-use super::{Error, HANDSHAKE_TIMEOUT, names, resolver};
+use super::{Error, HANDSHAKE_TIMEOUT, resolver, san_check};
 use crate::config::Config;
 use crate::config::tls::Side;
 
@@ -128,7 +128,7 @@ impl Acceptor {
         if let Some(certificate) = certificates.and_then(<[_]>::first).filter(|_| self.checks_addresses)
             && let Some(address) = visitor.address.as_ref().map(SocketAddr::ip)
         {
-            names::check(certificate, address, &resolver::System).await?;
+            san_check::check(certificate, address, &resolver::System).await?;
         }
         Ok(stream)
     }

@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
 
-use super::revoked::Revoked;
+use super::crl::Revoked;
 use super::x509::Certificate;
 use super::{Error, anchors, key_file};
-use crate::blocking::Pool;
+use crate::base::blocking::Pool;
 use crate::config::TlsConfig;
 use crate::config::tls::Side;
 

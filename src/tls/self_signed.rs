@@ -25,7 +25,7 @@ use super::Error;
 use super::files::{self, File, Pair};
 use super::provider::provider;
 use super::x509::Certificate;
-use crate::clock::Clock;
+use crate::base::clock::Clock;
 use crate::config::tls::Side;
 use crate::config::{Config, Url};
 

@@ -10,7 +10,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
 
 use super::Error;
-use super::revoked::Revoked;
+use super::crl::Revoked;
 use super::x509::{self, Certificate, PathError, RSA_BITS, SignatureAlgorithm, Usage};
 use crate::config::{TlsConfig, TlsVersion};
 

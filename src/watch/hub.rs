@@ -18,7 +18,7 @@ use tonic::Status;
 use super::group::{Counters, Entry, Group, Inbox};
 use super::range_index::{KeyRange, RangeIndex};
 use super::{History, Options, WatchStream};
-use crate::mutants::{Mutant, planted};
+use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::state::EventBatch;
 

@@ -12,14 +12,14 @@
 //! The way of an event: `Hub::publish` → [`range_index`] (which groups) → `Group::push` → the stream's inbox (one
 //! wake-up) → `WatchStream::poll_next` (when HTTP/2 has room) → client.
 
-mod catch_up;
 mod group;
 mod hub;
 pub mod range_index;
 mod stream;
+mod synced;
 #[cfg(test)]
 mod tests;
-mod tip;
+mod unsynced;
 mod watch_set;
 mod watcher;
 

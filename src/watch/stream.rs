@@ -16,14 +16,14 @@ use futures_util::Stream;
 use tokio::time::Sleep;
 use tonic::Status;
 
-use super::catch_up::{self, CatchUp};
 use super::group::Inbox;
 use super::hub::{Guard, Hub};
 use super::range_index::KeyRange;
-use super::tip::{self, Tip};
+use super::synced::{self, Tip};
+use super::unsynced::{self, CatchUp};
 use super::watch_set::WatchSet;
 use super::watcher::{Progress, Watcher};
-use crate::mutants::{Mutant, planted};
+use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::mvccpb::Event;
@@ -268,15 +268,15 @@ impl ServerSide {
         }
         self.catch_up_next = !self.set.is_synced();
         match self.tip.step(&self.hub, &self.inbox, &mut self.set, &mut self.catch_up)? {
-            tip::Step::Idle(covered) => {
+            synced::Step::Idle(covered) => {
                 if self.tell_progress(covered) {
                     return Ok(WORK_PER_STEP);
                 }
                 self.catch_up_next = false;
                 Ok(self.step_catch_up())
             }
-            tip::Step::Moved => Ok(WORK_PER_STEP),
-            tip::Step::Events { at, events, revision } => {
+            synced::Step::Moved => Ok(WORK_PER_STEP),
+            synced::Step::Events { at, events, revision } => {
                 self.send(at, events, revision);
                 Ok(WORK_PER_STEP)
             }
@@ -285,13 +285,13 @@ impl ServerSide {
 
     fn step_catch_up(&mut self) -> usize {
         match self.catch_up.step(&self.hub, &mut self.set, &mut self.tip.todo) {
-            catch_up::Step::Idle => 0,
-            catch_up::Step::Moved(changes) => WORK_PER_STEP + changes,
-            catch_up::Step::Events { at, events, revision, changes } => {
+            unsynced::Step::Idle => 0,
+            unsynced::Step::Moved(changes) => WORK_PER_STEP + changes,
+            unsynced::Step::Events { at, events, revision, changes } => {
                 self.send(at, events, revision);
                 WORK_PER_STEP + changes
             }
-            catch_up::Step::Compacted { id, compacted } => {
+            unsynced::Step::Compacted { id, compacted } => {
                 self.set.end(id);
                 self.ready.push_back(self.compacted(id, compacted.0));
                 WORK_PER_STEP

@@ -6,7 +6,7 @@ use std::ops::{Deref, DerefMut};
 use prost::Message;
 
 use super::group::Entry;
-use crate::mutants::{Mutant, planted};
+use crate::base::mutants::{Mutant, planted};
 use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use http::{Response, StatusCode};
+use kelson::internal::state::Command;
 use kelson::proto::peer;
-use kelson::state::Command;
 use kelson::testing::State;
 use peer::peer_client::PeerClient;
 use prost::Message;
@@ -41,10 +41,10 @@ impl Stranger {
 
 fn grant_for_ever() -> bytes::Bytes {
     let mut payload = bytes::BytesMut::new();
-    kelson::raft::types::Proposal::begin(77, &mut payload);
+    kelson::internal::persist::raft_types::Proposal::begin(77, &mut payload);
     Command::begin_batch(&mut payload);
     Command::LeaseGrant(pb::LeaseGrantRequest { id: 9, ttl: i64::MAX }).encode(&mut payload);
-    kelson::raft::types::Proposal::finish(payload, 1).bytes().clone()
+    kelson::internal::persist::raft_types::Proposal::finish(payload, 1).bytes().clone()
 }
 
 /// Each of these did what it says: deposed the leader, gave a follower entries that no other has, raised the term so far that

@@ -2,9 +2,9 @@
 //! a panic, to the same effect everywhere, and so that the state can be rebuilt from its records.
 
 use bytes::{Buf, Bytes, BytesMut};
+use kelson::internal::state::auth::{Caller, Change, Login};
+use kelson::internal::state::{Command, Store};
 use kelson::proto::etcdserverpb as pb;
-use kelson::state::auth::{Caller, Change, Login};
-use kelson::state::{Command, Store};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
-use kelson::clock::Clock;
+use kelson::internal::base::clock::Clock;
 
 use super::mutate;
 use super::random::Random;

@@ -5,9 +5,10 @@
 use std::fs;
 use std::path::Path;
 
+use kelson::Config;
+use kelson::internal::bootstrap::etcd_import;
+use kelson::internal::storage::etcd_wal::{Entry, FIRST_FILE, HardState, Snapshot, encode};
 use kelson::proto::etcdserverpb as pb;
-use kelson::storage::etcd_wal::{Entry, FIRST_FILE, HardState, Snapshot, encode};
-use kelson::{Config, migrate};
 use prost::Message;
 use tempfile::TempDir;
 
@@ -115,7 +116,7 @@ impl Target for EtcdDirectory {
             fs::write(dir.join(name), bytes).unwrap();
         }
         let config = Config { data_dir: Some(data_dir.clone()), migrate_from_etcd: true, ..Config::default() };
-        let migrated = migrate::migrate(&config);
+        let migrated = etcd_import::migrate(&config);
         assert_eq!(migrated.is_ok(), data_dir.join("version").exists());
         assert!(migrated.is_ok() || what != 0, "{migrated:?}");
         let mut names = fs::read_dir(&snap).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());

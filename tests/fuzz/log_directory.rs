@@ -11,10 +11,12 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kelson::clock::Clock;
-use kelson::storage::fs::{self, Disk, Open, PAGE_BYTES, SimDisk};
-use kelson::storage::log::{Done, Log, LogEntry, LogOptions, Recovered};
-use kelson::storage::record::{Kind, Position, Record, SEGMENT_HEADER_BYTES, SegmentHeader, StreamState};
+use kelson::internal::base::clock::Clock;
+use kelson::internal::storage::fs::{self, Disk, Open, PAGE_BYTES, SimDisk};
+use kelson::internal::storage::wal::format::{
+    Kind, Position, Record, SEGMENT_HEADER_BYTES, SegmentHeader, StreamState,
+};
+use kelson::internal::storage::wal::{Done, Log, LogEntry, LogOptions, Recovered};
 
 use super::engine::{Target, Verdict};
 use super::log_records::mend_record;

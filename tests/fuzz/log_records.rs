@@ -1,7 +1,7 @@
 //! One record of the log, or one segment header, with and without a fitting CRC.
 
 use bytes::Bytes;
-use kelson::storage::record::{Kind, Position, RECORD_HEADER_BYTES, Record, SegmentHeader, StreamState};
+use kelson::internal::storage::wal::format::{Kind, Position, RECORD_HEADER_BYTES, Record, SegmentHeader, StreamState};
 
 use super::engine::{Target, Verdict};
 use super::mutate::{self, Script};

@@ -8,8 +8,8 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use kelson::internal::state::{Command, HashKv};
 use kelson::proto::etcdserverpb as pb;
-use kelson::state::{Command, HashKv};
 use kelson::{Config, Server};
 use tokio::runtime::{Builder, Runtime};
 

@@ -1,10 +1,10 @@
 //! The small state beside the records in checkpoints and snapshot files: the applied state and the state's meta.
 
+use kelson::internal::persist::applied_state::{AppliedState, LastBatch};
+use kelson::internal::persist::raft_types::{MemberInfo, Membership, StoredMembership, log_id};
+use kelson::internal::state::meta::{AuthMeta, FORMAT_WITH_AUTH, LeaseMeta, Meta, UserMeta};
+use kelson::internal::state::{Command, Store};
 use kelson::proto::{authpb, etcdserverpb as pb};
-use kelson::raft::applied_state::{AppliedState, LastBatch};
-use kelson::raft::types::{MemberInfo, Membership, StoredMembership, log_id};
-use kelson::state::meta::{AuthMeta, FORMAT_WITH_AUTH, LeaseMeta, Meta, UserMeta};
-use kelson::state::{Command, Store};
 
 use super::engine::{Target, Verdict};
 use super::mutate;

@@ -6,13 +6,14 @@
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use kelson::internal::persist::raft_types::Proposal;
+use kelson::internal::raft::Node;
+use kelson::internal::raft::peer_handler::RequestError;
+use kelson::internal::raft::transport::codec;
+use kelson::internal::state::Command;
+use kelson::internal::state::auth::{Caller, Change};
 use kelson::proto::etcdserverpb as pb;
 use kelson::proto::peer;
-use kelson::raft::serve::RequestError;
-use kelson::raft::types::Proposal;
-use kelson::raft::{Node, wire};
-use kelson::state::Command;
-use kelson::state::auth::{Caller, Change};
 use kelson::testing::Cluster;
 use prost::Message;
 use tokio::runtime::{Builder, Runtime};
@@ -239,13 +240,13 @@ async fn send(node: &Node, kind: Kind, message: &[u8], envelope: peer::Envelope,
             admit(&request.envelope)
         }
         Kind::Appended => {
-            let answer = wire::to_appended(decode(message)?).map_err(|error| error.to_string())?;
-            assert_eq!(wire::to_appended(wire::appended(answer.clone(), true)), Ok(answer));
+            let answer = codec::to_appended(decode(message)?).map_err(|error| error.to_string())?;
+            assert_eq!(codec::to_appended(codec::appended(answer.clone(), true)), Ok(answer));
             Ok(())
         }
         Kind::Voted => {
-            let answer = wire::to_vote_response(decode(message)?).map_err(|error| error.to_string())?;
-            assert_eq!(wire::to_vote_response(wire::vote_response(&answer)), Ok(answer));
+            let answer = codec::to_vote_response(decode(message)?).map_err(|error| error.to_string())?;
+            assert_eq!(codec::to_vote_response(codec::vote_response(&answer)), Ok(answer));
             Ok(())
         }
         Kind::HashKv => {

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kelson::Config;
-use kelson::raft::shelving;
-use kelson::raft::snapshot::{self, Snapshots, StateView};
+use kelson::internal::persist::flush_policy;
+use kelson::internal::persist::snapshot::{self, Snapshots, StateView};
+use kelson::internal::state::Store;
+use kelson::internal::storage::etcd_snapshot::SnapshotReader;
+use kelson::internal::storage::fs::{Disk, RealDisk};
 use kelson::restore::{Source, restore};
-use kelson::state::Store;
-use kelson::storage::etcd_file::SnapshotReader;
-use kelson::storage::fs::{Disk, RealDisk};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
@@ -118,7 +118,7 @@ impl Target for SnapshotFile {
         }
         fs::write(self.path(), &file).unwrap();
         let read = read_all(&self.path());
-        let loaded = snapshot::load(&RealDisk, &self.path(), shelving::keep_on(None));
+        let loaded = snapshot::load(&RealDisk, &self.path(), flush_policy::keep_on(None));
         if let Ok(loaded) = &loaded {
             exercise(&loaded.store);
         }

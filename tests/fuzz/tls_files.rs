@@ -4,9 +4,9 @@
 use std::fs;
 
 use bytes::{Buf, BufMut};
-use kelson::clock::Clock;
 use kelson::config::TlsConfig;
-use kelson::tls::Transports;
+use kelson::internal::base::clock::Clock;
+use kelson::internal::tls::Transports;
 use kelson::{Config, config};
 use rustls::pki_types::pem::{PemObject, SectionKind};
 use tempfile::TempDir;

@@ -1,7 +1,7 @@
 //! URLs, as flags and member requests carry them.
 
 use kelson::config::Url;
-use kelson::rpc::check;
+use kelson::internal::api::grpc::validate;
 
 use super::engine::{Target, Verdict};
 
@@ -29,7 +29,7 @@ impl Target for Urls {
     fn run(&mut self, input: &[u8]) -> Verdict {
         let text = String::from_utf8_lossy(input);
         let urls: Vec<String> = text.split(',').map(str::to_owned).collect();
-        let of_members = check::peer_urls(&urls);
+        let of_members = validate::peer_urls(&urls);
         let list = Url::parse_list(&text);
         if list.as_ref().is_ok_and(|list| list.len() == urls.len()) {
             assert!(of_members.is_ok(), "{text:?}: a flag may be so, but a member not");

@@ -12,17 +12,17 @@ use std::time::Duration;
 use std::{fs, io};
 
 use kelson::Server;
-use kelson::backup::catalogue::{At, Base, Catalogue, Segment};
-use kelson::backup::depot::{Depot, Directory, Item, Local};
-use kelson::backup::rewind::rewind;
-use kelson::backup::segment::{self, Record};
-use kelson::backup::verify::verify;
-use kelson::backup::{self};
 use kelson::config::{Backup, DiskReserve, Encryption};
+use kelson::internal::backup;
+use kelson::internal::backup::catalog::{At, Base, Catalogue, Segment};
+use kelson::internal::backup::restore::rewind;
+use kelson::internal::backup::segment::{self, Record};
+use kelson::internal::backup::store::{Depot, Directory, Item, Local};
+use kelson::internal::backup::verify::verify;
+use kelson::internal::state::meta::Meta;
+use kelson::internal::state::{HashKv, Store};
+use kelson::internal::storage::fs::RealDisk;
 use kelson::proto::etcdserverpb as pb;
-use kelson::state::meta::Meta;
-use kelson::state::{HashKv, Store};
-use kelson::storage::fs::RealDisk;
 use kelson::testing::Cluster;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
@@ -798,7 +798,7 @@ async fn a_store_that_fails_and_tears_loses_nothing_and_holds_nothing_torn() {
         let at = revision.to_string();
         let (code, said) = ask(&["backup", "save", file.to_str().unwrap(), "--from", from, "--at", &at]);
         assert_eq!(code, 0, "{said}");
-        let found = kelson::raft::copy::Past::open(&RealDisk, &file).unwrap().store().hash_kv(0).unwrap();
+        let found = kelson::internal::backup::source::Past::open(&RealDisk, &file).unwrap().store().hash_kv(0).unwrap();
         assert_eq!((found.revision, found.hash), (revision, hash));
     }
     let damaged = store.paths().pop().unwrap();

@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use kelson::clock::Clock;
 use kelson::config::Url;
+use kelson::internal::base::clock::Clock;
+use kelson::internal::persist::raft_types::{Entry, Payload, log_id};
+use kelson::internal::raft::log_store;
+use kelson::internal::storage::backend::RevisionKey;
+use kelson::internal::storage::etcd_snapshot::{Bucket, Meta, SnapshotWriter};
+use kelson::internal::storage::fs::RealDisk;
+use kelson::internal::storage::wal::{Log, LogOptions};
 use kelson::proto::{Put, Record};
-use kelson::raft::log_store;
-use kelson::raft::types::{Entry, Payload, log_id};
-use kelson::storage::engine::RevisionKey;
-use kelson::storage::etcd_file::{Bucket, Meta, SnapshotWriter};
-use kelson::storage::fs::RealDisk;
-use kelson::storage::log::{Log, LogOptions};
 use kelson::{Config, Server};
 
 use crate::clients::{Client, assert_same};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use kelson::config::FeatureGates;
+use kelson::internal::state::Command;
 use kelson::proto::etcdserverpb as pb;
-use kelson::state::Command;
 use kelson::{Config, Server};
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;

@@ -518,7 +518,7 @@ async fn a_new_leader_goes_on_with_a_backup_that_another_key_has_encrypted() {
     drop(members);
 
     let from = backups.to_str().unwrap();
-    let (_, catalogue) = kelson::backup::open(from, &Encryption::default()).unwrap();
+    let (_, catalogue) = kelson::internal::backup::open(from, &Encryption::default()).unwrap();
     assert_eq!(catalogue.timelines.len(), 1, "{catalogue:#?}");
     let all = KeyFile::new(directory.path(), &KEYS).flag();
     let (is_whole, said) = run(&["backup", "verify", "--from", from, &all]);

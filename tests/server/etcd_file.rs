@@ -6,10 +6,12 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
+use kelson::internal::storage::backend::RevisionKey;
+use kelson::internal::storage::etcd_snapshot::{
+    Bucket, ConfState, Meta, STORAGE_VERSION, SnapshotReader, SnapshotWriter,
+};
 use kelson::proto::leasepb::Lease;
 use kelson::proto::{Put, Record};
-use kelson::storage::engine::RevisionKey;
-use kelson::storage::etcd_file::{Bucket, ConfState, Meta, STORAGE_VERSION, SnapshotReader, SnapshotWriter};
 
 use crate::port::free_url;
 use crate::stores::{peers, run, text};

@@ -82,7 +82,7 @@ async fn a_missing_client_certificate_is_not_reported_as_an_outage() {
 fn a_port_at_which_nothing_listens_is_not_waited_for() {
     for command in ["explain", "top"] {
         let long = if command == "explain" { "--time=1m" } else { "--once" };
-        let clock = kelson::clock::Clock::system();
+        let clock = kelson::internal::base::clock::Clock::system();
         let begin = clock.now();
         let (text, code) = ask(command, "127.0.0.1:1", &[long]);
         assert!((clock.now() - begin).as_secs() < 5, "{command} waited for an answer:\n{text}");

@@ -4,13 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kelson::internal::persist::applied_state::{AppliedState, Durable};
+use kelson::internal::persist::index_image::{self, Backend, FORMAT, Verify};
+use kelson::internal::state::{Command, Packing, Revision, Store};
+use kelson::internal::storage::blob_store::{IMAGE, Shelf};
+use kelson::internal::storage::fs::compressed;
+use kelson::internal::storage::fs::{Disk, Faults, Open, RealDisk, SimDisk};
 use kelson::proto::etcdserverpb as pb;
-use kelson::raft::applied_state::{AppliedState, Durable};
-use kelson::raft::image::{self, Backend, FORMAT, Verify};
-use kelson::state::{Command, Packing, Revision, Store};
-use kelson::storage::compressed;
-use kelson::storage::fs::{Disk, Faults, Open, RealDisk, SimDisk};
-use kelson::storage::shelf::{IMAGE, Shelf};
 
 use crate::common::{delete, put, put_op, then, until};
 use crate::processes::Member;
@@ -101,7 +101,7 @@ async fn the_images_of_816d222_serve_the_first_start_after_an_upgrade() {
         member.data = dir.path().join("a");
         assert!(records(&member).join(file).exists());
         let shelf = Shelf::open(Arc::new(RealDisk), records(&member)).unwrap();
-        let header = image::read_header(&shelf).unwrap().unwrap();
+        let header = index_image::read_header(&shelf).unwrap().unwrap();
         assert_eq!((header.format, header.backend.removals), (6, 1), "a compacted checkpoint is rebuilt once");
         for _ in 0..2 {
             member.restart();
@@ -167,7 +167,7 @@ fn sample_image() -> SimDisk {
     let (shelf, mut image) = (open(&disk), store.image());
     let mut flush = |packing: Packing| shelf.put(packing.as_bytes()).map(|bytes| packing.at(bytes));
     image.gather(&store, std::iter::empty(), 8 << 10, &mut flush).unwrap();
-    image::write(&shelf, &image, &AppliedState::default(), &sample_backend(), &|| true).unwrap();
+    index_image::write(&shelf, &image, &AppliedState::default(), &sample_backend(), &|| true).unwrap();
     disk
 }
 
@@ -193,8 +193,11 @@ fn the_encoding_does_not_change_without_the_format_number() {
     if !fixture(FORMAT).exists() {
         fs::create_dir(fixture(FORMAT)).unwrap();
         for name in disk.read_dir(dir).unwrap() {
-            fs::write(fixture(FORMAT).join(&name), kelson::storage::fs::read(&disk, &dir.join(&name)).unwrap())
-                .unwrap();
+            fs::write(
+                fixture(FORMAT).join(&name),
+                kelson::internal::storage::fs::read(&disk, &dir.join(&name)).unwrap(),
+            )
+            .unwrap();
         }
         panic!("recorded {}; commit it", fixture(FORMAT).display());
     }
@@ -206,9 +209,9 @@ fn the_encoding_does_not_change_without_the_format_number() {
 fn the_fixture_of_every_format_since_7_is_read() {
     for format in 7..=FORMAT {
         let shelf = Shelf::open(Arc::new(RealDisk), fixture(format)).unwrap();
-        let header = image::read_header(&shelf).unwrap().unwrap();
+        let header = index_image::read_header(&shelf).unwrap().unwrap();
         assert_eq!((header.format, header.backend), (format, sample_backend()));
-        let (store, expected) = (image::read(&shelf, Verify::All).unwrap().unwrap().loaded.store, sample_store());
+        let (store, expected) = (index_image::read(&shelf, Verify::All).unwrap().unwrap().loaded.store, sample_store());
         assert!(store.meta() == expected.meta() && store.view().records() == expected.view().records());
         assert_eq!(store.attached_keys(), expected.attached_keys());
         assert!(store.attached_keys() > 0);
@@ -221,12 +224,12 @@ fn a_crash_loop_ends_in_a_start_that_verifies_every_blob_file() {
     let disk = sample_image();
     disk.open(&Path::new(SAMPLE_DIR).join("0"), Open::Write).unwrap().write_at(100, b"corrupt").unwrap();
     disk.set_faults(Faults { read_only: true, ..Faults::default() });
-    assert!(image::read(&open(&disk), Verify::All).is_err());
-    assert!(image::read(&open(&disk), Verify::AsNeeded).unwrap().is_some());
+    assert!(index_image::read(&open(&disk), Verify::All).is_err());
+    assert!(index_image::read(&open(&disk), Verify::AsNeeded).unwrap().is_some());
     disk.set_faults(Faults::default());
     let start = |_: &u32| {
         let shelf = open(&disk);
-        let Ok(image) = image::read(&shelf, Verify::AsNeeded) else { return false };
+        let Ok(image) = index_image::read(&shelf, Verify::AsNeeded) else { return false };
         image.unwrap().adopt(&shelf).unwrap();
         shelf.sweep().unwrap();
         true

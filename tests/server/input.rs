@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kelson::Config;
 use kelson::config::endpoint::Target;
-use kelson::config::number::go_duration;
+use kelson::config::go_parse::go_duration;
 use kelson::config::{AutoCompaction, LogLevel, LogOutput, Parsed, Url};
 use serde_json::{Value, json};
 

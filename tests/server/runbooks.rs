@@ -10,8 +10,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use kelson::storage::etcd_wal;
-use kelson::storage::fs::RealDisk;
+use kelson::internal::storage::etcd_wal;
+use kelson::internal::storage::fs::RealDisk;
 use kelson::{Config, Server};
 
 use crate::common::Member;

@@ -6,11 +6,11 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use kelson::internal::storage::backend::RevisionKey;
+use kelson::internal::storage::etcd_snapshot::{Bucket, Meta, SnapshotWriter};
 use kelson::proto::etcdserverpb as pb;
 use kelson::proto::leasepb::Lease;
 use kelson::proto::{Put, Record};
-use kelson::storage::engine::RevisionKey;
-use kelson::storage::etcd_file::{Bucket, Meta, SnapshotWriter};
 use tonic::Code;
 
 use crate::authority::Authority;

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use kelson::internal::state::{Command, Error, Store};
 use kelson::proto::etcdserverpb as pb;
-use kelson::state::{Command, Error, Store};
 use pb::request_op::Request;
 
 const ACCOUNTS: u64 = 100;

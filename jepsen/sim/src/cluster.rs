@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use kelson::internal::raft::Node;
 use kelson::proto::etcdserverpb as pb;
-use kelson::raft::Node;
 
 use crate::clients::Clients;
 use crate::determinism::{self, EPOCH_SECONDS};
@@ -116,7 +116,7 @@ impl Cluster {
             cluster_id,
         };
         if mutant == Some(Mutant::LyingSync) {
-            (0..count).for_each(|slot| cluster.set_faults(slot, kelson::storage::fs::Faults::default()));
+            (0..count).for_each(|slot| cluster.set_faults(slot, kelson::internal::storage::fs::Faults::default()));
         }
         cluster
     }
@@ -226,7 +226,7 @@ impl Cluster {
         self.end(slot);
         self.slots[slot].disk.lock().inner.crash(keep, seed);
         self.slots[slot].engine.lock().crash();
-        self.set_faults(slot, kelson::storage::fs::Faults::default());
+        self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
         for &other in others.iter().filter(|&&other| !self.is_held(slot, other)) {
             self.sim.repair(host(slot), host(other));
             for (from, to) in [(slot, other), (other, slot)] {
@@ -254,7 +254,7 @@ impl Cluster {
         *self.slots[slot].seat.lock() = None;
         *self.slots[slot].disk.lock() = TracedDisk::new(slot as u32, self.world.witness.trace.clone());
         *self.slots[slot].engine.lock() = SharedEngine::default();
-        self.set_faults(slot, kelson::storage::fs::Faults::default());
+        self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
         self.world.clients.reseat(slot);
     }
 
@@ -305,9 +305,9 @@ impl Cluster {
     }
 
     /// What goes wrong on a disk from now on.
-    pub fn set_faults(&self, slot: usize, faults: kelson::storage::fs::Faults) {
+    pub fn set_faults(&self, slot: usize, faults: kelson::internal::storage::fs::Faults) {
         let lying_sync = self.world.plan.mutant == Some(Mutant::LyingSync);
-        self.slots[slot].disk.lock().inner.set_faults(kelson::storage::fs::Faults { lying_sync, ..faults });
+        self.slots[slot].disk.lock().inner.set_faults(kelson::internal::storage::fs::Faults { lying_sync, ..faults });
     }
 
     /// Moves a wall clock.

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kelson::storage::engine::{Engine, Error, Visitor, WriteBatch};
-use kelson::storage::fs::{Disk, File, Kind, Lock, Map, Open, SimDisk};
-use kelson::storage::memory::MemoryEngine;
+use kelson::internal::storage::backend::memory::MemoryEngine;
+use kelson::internal::storage::backend::{Engine, Error, Visitor, WriteBatch};
+use kelson::internal::storage::fs::{Disk, File, Kind, Lock, Map, Open, SimDisk};
 use parking_lot::Mutex;
 
 use crate::trace::Trace;
@@ -249,7 +249,7 @@ impl Engine for SharedEngine {
 
 #[cfg(test)]
 mod tests {
-    use kelson::storage::fs::Faults;
+    use kelson::internal::storage::fs::Faults;
 
     use super::*;
 

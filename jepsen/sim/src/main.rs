@@ -79,7 +79,7 @@ fn one(args: &Args, seed: u64) -> anyhow::Result<ExitCode> {
         println!("{plan}");
     }
     if args.cold {
-        kelson::set_hot_bytes_max(0);
+        kelson::internal::base::mmap::set_hot_bytes_max(0);
     }
     let prints = args.trace;
     note_panics();

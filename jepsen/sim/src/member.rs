@@ -7,25 +7,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kelson::Config;
-use kelson::clock::Clock;
-use kelson::lessor::{Lessor, ttl_seconds_min};
-use kelson::metrics::Metrics;
+use kelson::internal::api::grpc::Limits;
+use kelson::internal::api::grpc::authn::Access;
+use kelson::internal::api::grpc::authn::token::Tokens;
+use kelson::internal::api::grpc::kv::Kv;
+use kelson::internal::api::grpc::lease::Lease;
+use kelson::internal::api::grpc::limits::quota::Quota;
+use kelson::internal::api::grpc::limits::response_budget::Untaken;
+use kelson::internal::api::grpc::peer::Peer;
+use kelson::internal::base::clock::Clock;
+use kelson::internal::lease::{Lessor, ttl_seconds_min};
+use kelson::internal::metrics::Metrics;
+use kelson::internal::persist::raft_types::MemberInfo;
+use kelson::internal::raft::membership::Change;
+use kelson::internal::raft::{Identity, Node, Options, Parts};
+use kelson::internal::state::Command;
+use kelson::internal::storage::fs::Disk;
+use kelson::internal::storage::wal::LogOptions;
+use kelson::internal::watch::{self, Hub};
 use kelson::proto::etcdserverpb as pb;
-use kelson::raft::membership::Change;
-use kelson::raft::types::MemberInfo;
-use kelson::raft::{Identity, Node, Options, Parts};
-use kelson::rpc::Limits;
-use kelson::rpc::access::Access;
-use kelson::rpc::access::token::Tokens;
-use kelson::rpc::kv::Kv;
-use kelson::rpc::lease::Lease;
-use kelson::rpc::peer::Peer;
-use kelson::rpc::quota::Quota;
-use kelson::rpc::untaken::Untaken;
-use kelson::state::Command;
-use kelson::storage::fs::Disk;
-use kelson::storage::log::LogOptions;
-use kelson::watch::{self, Hub};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -243,8 +243,13 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
         ..LogOptions::in_memory(slot.clock.clone())
     };
     let engine = slot.engine.lock().clone();
-    let opened =
-        kelson::open_simulated(&disk, Path::new("/data"), options_log, &metrics, move || Box::new(engine.clone()))?;
+    let opened = kelson::internal::bootstrap::recover::open_simulated(
+        &disk,
+        Path::new("/data"),
+        options_log,
+        &metrics,
+        move || Box::new(engine.clone()),
+    )?;
     witness.starts(node_number, opened.applied_state.log_id.map_or(0, |id| id.index), &opened.store);
     let identity = Arc::new(Identity::new(seat.member_id, seat.cluster_id));
     let hub = {
@@ -284,7 +289,7 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
         served = serving => match served { Err(error) => error.to_string(), Ok(never) => match never {} },
         reason = node.failed() => reason,
         never = lessor.run(&node, grace) => match never {},
-        never = kelson::corrupt::run_periodic(&node, CORRUPT_CHECK_INTERVAL) => match never {},
+        never = kelson::internal::maintenance::corrupt::run_periodic(&node, CORRUPT_CHECK_INTERVAL) => match never {},
         error = working => error.to_string(),
         () = slot.is_told_to_stop() => {
             node.shutdown().await;

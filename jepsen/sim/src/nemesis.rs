@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jepsen::rng::Rng;
-use kelson::raft::membership::Change;
-use kelson::storage::fs::Faults;
+use kelson::internal::raft::membership::Change;
+use kelson::internal::storage::fs::Faults;
 
 use crate::cluster::{Cluster, Ended};
 use crate::member::{Ask, STOPPED};

@@ -214,8 +214,9 @@ fn agree(cluster: &Cluster, seats: &[usize]) -> bool {
     let all: Option<Vec<_>> =
         seats.iter().map(|&slot| Some(cluster.slots[slot].live.lock().as_ref()?.node.clone())).collect();
     let Some(nodes) = all else { return false };
-    let place =
-        |node: &kelson::raft::Node| (node.status().applied_index, node.store().revision(), node.store().hash_kv(0));
+    let place = |node: &kelson::internal::raft::Node| {
+        (node.status().applied_index, node.store().revision(), node.store().hash_kv(0))
+    };
     let first = place(&nodes[0]);
     nodes.iter().all(|node| node.proposals_pending() == 0 && place(node) == first)
 }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use jepsen::history::op::{Failure, Kv, Op, Outcome, Request};
 use jepsen::history::stream::{Entry as Revision, Event, Log, Message, Stream};
+use kelson::internal::persist::raft_types::Proposal;
+use kelson::internal::raft::sim_observer::Observer;
+use kelson::internal::state::{ChangeKind, Command, Store};
+use kelson::internal::storage::wal::LogEntry;
 use kelson::proto::Record;
-use kelson::raft::observe::Observer;
-use kelson::raft::types::Proposal;
-use kelson::state::{ChangeKind, Command, Store};
-use kelson::storage::log::LogEntry;
 use parking_lot::Mutex;
 
 use crate::invariant::applied::{Place, Progress};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::depot::Depot;
+use super::store::Depot;
 use crate::config::{self, DiskReserve};
 
 /// None can be had.

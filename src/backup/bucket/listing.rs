@@ -10,8 +10,8 @@ use object_store::path::Path;
 use quick_xml::events::Event;
 
 use super::error::permanent;
-use crate::backup::catalogue::parse_timeline;
-use crate::backup::depot::Item;
+use crate::backup::catalog::parse_timeline;
+use crate::backup::store::Item;
 
 /// Pages of one directory. A page usually has 1,000 entries.
 const PAGES_MAX: usize = 100_000;

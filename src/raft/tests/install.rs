@@ -8,11 +8,11 @@ use openraft::EntryPayload;
 use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine as _};
 
 use super::*;
-use crate::raft::snapshot::{Snapshot, SnapshotFile, StateView};
-use crate::raft::types::{Entry, Membership, Payload, Proposal, SnapshotMeta, StoredMembership, log_id};
+use crate::persist::raft_types::{Entry, Membership, Payload, Proposal, SnapshotMeta, StoredMembership, log_id};
+use crate::persist::snapshot::{Snapshot, SnapshotFile, StateView};
 use crate::state::{LeaseChange, Packing};
+use crate::storage::blob_store::{Blob, Shelf};
 use crate::storage::fs::{Faults, Open};
-use crate::storage::shelf::{Blob, Shelf};
 
 /// Bytes sent at a time: no divisor of a page.
 const PIECE_BYTES: usize = 777;
@@ -278,7 +278,7 @@ async fn a_snapshot_is_refused_whichever_read_of_it_fails_and_taken_when_it_come
     let file = snapshot.open().unwrap();
     let mut sent = vec![0; file.len().unwrap() as usize];
     assert_eq!(file.read_at(0, &mut sent).unwrap(), sent.len());
-    let (last, sent) = (meta.last_log_id.map(wire::id), bytes::Bytes::from(sent));
+    let (last, sent) = (meta.last_log_id.map(codec::id), bytes::Bytes::from(sent));
     let vote = Some(peer::Ballot { term: 3, member_id: 1, committed: true });
     let head = peer::SnapshotHead { envelope: None, vote, last, bytes: sent.len() as u64 };
 

@@ -6,9 +6,9 @@ use openraft::raft::VoteRequest;
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::persist::raft_types::{Membership, Vote};
 use crate::raft::membership::Change;
 use crate::raft::read_index::is_quorum;
-use crate::raft::types::{Membership, Vote};
 
 /// A member that leads, and adds one that is not there.
 async fn with_a_dead_learner(disk: Arc<SimDisk>) -> Arc<Node> {
@@ -35,7 +35,7 @@ async fn a_vote_is_known_here_before_its_candidate_has_it() {
     let node = with_a_dead_learner(Arc::new(SimDisk::new())).await;
     let term = node.status().term;
     for (term, id) in [(term + 1, 3), (term + 7, 4)] {
-        let mut request = VoteRequest::new(Vote::new(term, id), Some(types::log_id(term, 1000)));
+        let mut request = VoteRequest::new(Vote::new(term, id), Some(raft_types::log_id(term, 1000)));
         // Or it would refuse, having heard of a leader just now.
         request.leadership_transfer = true;
         let answer = node.raft.vote(request).await.unwrap();
@@ -52,7 +52,7 @@ async fn a_member_leads_no_longer_than_its_vote_is_its_own() {
     let node = with_a_dead_learner(Arc::new(SimDisk::new())).await;
     assert!(node.leads_alone() && node.leading().await.is_some());
     let term = node.status().term;
-    let last = Some(types::log_id(term + 1, 1000));
+    let last = Some(raft_types::log_id(term + 1, 1000));
     let mut request = VoteRequest::new(Vote::new(term + 1, 3), last);
     request.leadership_transfer = true;
     assert!(node.raft.vote(request).await.unwrap().vote_granted);
@@ -71,7 +71,7 @@ async fn whoever_had_voted_for_the_leader_when_he_asked_shows_that_it_led() {
     assert!(node.led_by_vote_of(8, vote(term, 7)));
     assert!(!node.led_by_vote_of(8, vote(term + 1, 7)) && !node.led_by_vote_of(8, vote(term, 8)));
     assert!(!node.led_by_vote_of(8, None));
-    let mut request = VoteRequest::new(Vote::new(term + 1, 3), Some(types::log_id(term + 1, 1000)));
+    let mut request = VoteRequest::new(Vote::new(term + 1, 3), Some(raft_types::log_id(term + 1, 1000)));
     request.leadership_transfer = true;
     assert!(node.raft.vote(request).await.unwrap().vote_granted);
     assert!(!node.led_by_vote_of(8, vote(term, 7)), "somebody else may have been elected, whatever that one knew");

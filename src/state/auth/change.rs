@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 
 use super::{Auth, Error, ROOT, User};
-use crate::mutants::{Mutant, planted};
+use crate::base::mutants::{Mutant, planted};
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
 

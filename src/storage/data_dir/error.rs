@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::{ETCD_DB, FORMAT};
-use crate::cipher;
+use crate::storage::encryption;
 
 /// Why a directory cannot be used. Each text says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -222,7 +222,7 @@ pub enum Error {
         /// The member's directory.
         data_dir: PathBuf,
         /// Which key, and why.
-        source: cipher::Error,
+        source: encryption::Error,
     },
     /// The disk refused otherwise.
     #[error("cannot {what} {}: {source}", .path.display())]

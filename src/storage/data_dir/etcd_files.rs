@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::error::at;
 use super::{ETCD_DB, ETCD_SNAP, Error, IDENTITY, IMPORTED, Paths, kind, list, set_marker};
-use crate::mutants::{Mutant, planted};
-use crate::storage::etcd_file::{Bucket, SnapshotReader};
+use crate::base::mutants::{Mutant, planted};
+use crate::storage::etcd_snapshot::{Bucket, SnapshotReader};
 use crate::storage::etcd_wal::{self, Tail};
 use crate::storage::fs::{self, Disk, Open};
 

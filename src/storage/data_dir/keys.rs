@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 use super::error::at;
 use super::{DataDir, Error, kind};
-use crate::cipher::{self, Cipher};
 use crate::config::Encryption;
+use crate::storage::encryption::{self, Cipher};
 use crate::storage::fs::{self, Disk};
 
 /// The two copies, below `member/`.
@@ -73,7 +73,7 @@ impl DataDir {
 
     /// Writes the list of data keys to where it is damaged, behind or missing: one day the other copy may be.
     fn restore_key_copies(&self) -> Result<(), Error> {
-        let Some(list) = self.key_list()?.filter(|list| cipher::is_list(list)) else { return Ok(()) };
+        let Some(list) = self.key_list()?.filter(|list| encryption::is_list(list)) else { return Ok(()) };
         for path in self.key_files() {
             if fs::read(&*self.disk, &path).is_ok_and(|copy| copy == list) {
                 continue;
@@ -95,13 +95,13 @@ impl DataDir {
     /// # Errors
     /// As [`DataDir::unlock`].
     pub fn unlock_to_read(self, encryption: &Encryption) -> Result<Self, Error> {
-        let list = self.key_list()?.filter(|list| cipher::is_list(list));
+        let list = self.key_list()?.filter(|list| encryption::is_list(list));
         self.unlock_with(encryption, list.as_deref(), Box::new(|_| Ok(())))
     }
 
     /// Renames the lists of data keys if both are damaged, so that there may be a new one: what they have encrypted is lost here.
     pub fn set_damaged_keys_aside(&self) -> Result<(), Error> {
-        if self.key_list()?.is_none_or(|list| cipher::is_list(&list)) {
+        if self.key_list()?.is_none_or(|list| encryption::is_list(&list)) {
             return Ok(());
         }
         for path in self.key_files() {
@@ -116,7 +116,7 @@ impl DataDir {
 
     /// The list of data keys, from the copy that is whole; if none is, a damaged one.
     fn key_list(&self) -> Result<Option<Vec<u8>>, Error> {
-        let is_whole = |list: Option<&[u8]>| list.is_some_and(cipher::is_list);
+        let is_whole = |list: Option<&[u8]>| list.is_some_and(encryption::is_list);
         let (mut list, mut unreadable): (Option<Vec<u8>>, _) = (None, None);
         for path in self.key_files() {
             if is_whole(list.as_deref()) || kind(&*self.disk, &path)?.is_none() {
@@ -133,7 +133,12 @@ impl DataDir {
         }
     }
 
-    fn unlock_with(mut self, encryption: &Encryption, list: Option<&[u8]>, keep: cipher::Keep) -> Result<Self, Error> {
+    fn unlock_with(
+        mut self,
+        encryption: &Encryption,
+        list: Option<&[u8]>,
+        keep: encryption::Keep,
+    ) -> Result<Self, Error> {
         let opened = Cipher::open(encryption, list, keep);
         self.cipher = opened.map_err(|source| Error::Encryption { data_dir: self.paths.root.clone(), source })?;
         Ok(self)

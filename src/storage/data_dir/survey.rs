@@ -14,7 +14,7 @@ use super::{
     RESTORING, UNSTARTED, VERSION, check_paths, checkpoint_of, identity, is_same_dir, is_segment, kind, list, log_of,
     snapshot_of,
 };
-use crate::mutants::{Mutant, planted};
+use crate::base::mutants::{Mutant, planted};
 use crate::storage::fs::{self, Disk, Kind, Open};
 
 /// Bytes at the start of a segment that hold its number and its random epoch.

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::*;
-use crate::clock::Clock;
+use crate::base::clock::Clock;
 use crate::config::Encryption;
 use crate::storage::fs::{Faults, RealDisk, SimDisk};
-use crate::storage::log::{Log, LogOptions};
+use crate::storage::wal::{Log, LogOptions};
 
 fn refusal(disk: &SimDisk, wal_dir: Option<&str>) -> String {
     let opened = DataDir::open(Arc::new(disk.clone()), Path::new("/data"), wal_dir.map(Path::new));

@@ -14,7 +14,7 @@ use prost::Message;
 use serde_json::Value;
 
 use super::message::Entry;
-use crate::storage::etcd_file::{Error, Member, io};
+use crate::storage::etcd_snapshot::{Error, Member, io};
 use crate::storage::fs::{self, Disk};
 
 const SUFFIX: &str = ".snap";

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::message::{CRC, Record};
-use crate::storage::etcd_file::Error;
+use crate::storage::etcd_snapshot::Error;
 
 /// Bytes of a frame before its record.
 const LENGTH_BYTES: usize = 8;

@@ -9,7 +9,7 @@ use prost::Message;
 use super::message::{CRC, ENTRY, Entry, HardState, METADATA, Metadata, SNAPSHOT, STATE, Snapshot};
 use super::parse_name;
 use super::segment::Segment;
-use crate::storage::etcd_file::{Error, io};
+use crate::storage::etcd_snapshot::{Error, io};
 use crate::storage::fs::{self, Disk};
 
 /// The end of a WAL.

@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock};
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags, fallocate, flock};
 use rustix::io::Errno;
 
-use super::long::LongFile;
+use super::direct_writer::LongFile;
 use super::{Disk, File, Kind, Lock, Map, Open, Space};
 
 /// Nobody but the owner reads a member's files, as with etcd.

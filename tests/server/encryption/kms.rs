@@ -1,6 +1,6 @@
 //! Validation of a KMS plugin's responses. The plugin listens on an abstract socket.
 
-use kelson::cipher::keepers::Keepers;
+use kelson::internal::storage::encryption::key_provider::Keepers;
 
 use super::*;
 

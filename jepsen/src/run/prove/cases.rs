@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     /// The table of kelson's mutants, as text: the two are not built together.
-    const MUTANTS: &str = include_str!("../../../../src/mutants.rs");
+    const MUTANTS: &str = include_str!("../../../../src/base/mutants.rs");
 
     fn planted() -> BTreeSet<&'static str> {
         let table = MUTANTS.split_once("\nmutants! {").and_then(|(_, rest)| rest.split_once("\n}")).unwrap().0;

@@ -1,0 +1,336 @@
+//! Protobuf to JSON and back, by the descriptors of `proto/` and protobuf's own rules as etcd's gateway applies them: fields
+//! by their names in the protocol, 64-bit numbers as text, bytes in base64, nothing where a field has its default.
+//!
+//! A long answer is turned part by part: fields that follow each other in a message are a message by themselves, and so the
+//! list of a hundred thousand keys never stands in memory as a tree.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use prost::DecodeError;
+use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
+use tonic::Status;
+
+use super::nested_txn::{self, skip};
+use super::paths::PATHS;
+use crate::proto::redact::POOL;
+
+/// One gRPC method as the gateway knows it.
+#[derive(Clone, Debug)]
+pub struct Method {
+    /// `/etcdserverpb.KV/Put`.
+    pub path: &'static str,
+    /// What is asked.
+    pub input: MessageDescriptor,
+    /// What is answered.
+    pub output: MessageDescriptor,
+    /// The client sends any number of requests.
+    pub client_streams: bool,
+    /// There is any number of answers.
+    pub server_streams: bool,
+}
+
+/// The methods by their paths below `/v3/`.
+pub fn methods() -> HashMap<&'static str, Method> {
+    let known = |path: &'static str| {
+        let (service, method) = path[1..].split_once('/').expect("a service and its method");
+        let service = POOL.get_service_by_name(service).expect("a service of the protocol");
+        let method = service.methods().find(|known| known.name() == method).expect("a method of the service");
+        Method {
+            path,
+            input: method.input(),
+            output: method.output(),
+            client_streams: method.is_client_streaming(),
+            server_streams: method.is_server_streaming(),
+        }
+    };
+    PATHS.into_iter().map(|(json, grpc)| (json, known(grpc))).collect()
+}
+
+/// Encodes a request. What follows the first value is not looked at, and nothing is an empty request, as for Go's decoder.
+///
+/// # Errors
+/// What is wrong with it, for the client.
+pub fn request(input: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
+    if json.trim_ascii_start().is_empty() {
+        return Ok(Vec::new());
+    }
+    super::request::encode(input, json)
+}
+
+/// Cuts an error of [`request`] off after its position, for the audit log. The rest quotes the
+/// request, which may hold values and passwords.
+pub fn without_input(error: &Status) -> Status {
+    match error.message().split_once("): ") {
+        Some((position, _)) => Status::new(error.code(), format!("{position}): invalid JSON request")),
+        None => error.clone(),
+    }
+}
+
+/// Writes one answer as a JSON object, from parts of its encoding.
+#[derive(Debug)]
+pub struct Object {
+    output: MessageDescriptor,
+    options: SerializeOptions,
+    /// The last field that was written, and whether it is a list, whose end is not written yet.
+    last: Option<(u32, bool)>,
+}
+
+impl Object {
+    /// An object of which nothing is written.
+    pub fn new(output: MessageDescriptor) -> Self {
+        let options = SerializeOptions::new()
+            .use_proto_field_name(true)
+            .stringify_64_bit_integers(true)
+            .skip_default_fields(true);
+        Self { output, options, last: None }
+    }
+
+    /// Writes some whole fields, which follow what was written.
+    ///
+    /// # Errors
+    /// When they are no such message.
+    pub fn write(&mut self, fields: Bytes, json: &mut Vec<u8>) -> Result<(), DecodeError> {
+        let Some((first, last)) = ends(&fields)? else { return Ok(()) };
+        let begin = json.len();
+        match DynamicMessage::decode(self.output.clone(), fields.clone()) {
+            Ok(message) => message
+                .serialize_with_options(&mut serde_json::Serializer::new(&mut *json), &self.options)
+                .expect("a vector takes all that is written, and every name is text"),
+            // To transactions in transactions, of which this reads 50.
+            Err(error) if error.to_string().ends_with("recursion limit reached") => {
+                nested_txn::show(&self.output, &fields, &self.options, json)?;
+            }
+            Err(error) => return Err(error),
+        }
+        // `{…}` loses its end, and its beginning unless it is the first part.
+        json.pop();
+        let name = |number| self.output.get_field(number).filter(|field| field.is_list());
+        let joint = match self.last {
+            None => None,
+            Some((before, true)) if before == first => {
+                let name = name(first).map_or(0, |field| field.name().len());
+                Some((r#"{"":["#.len() + name, ","))
+            }
+            Some((_, true)) => Some((1, "],")),
+            Some((_, false)) => Some((1, ",")),
+        };
+        if let Some((cut, joint)) = joint {
+            json.splice(begin..begin + cut, joint.bytes());
+        }
+        let is_list = name(last).is_some();
+        if is_list {
+            json.pop();
+        }
+        self.last = Some((last, is_list));
+        Ok(())
+    }
+
+    /// Writes the end.
+    pub fn end(self, json: &mut Vec<u8>) {
+        json.extend_from_slice(match self.last {
+            None => b"{}",
+            Some((_, true)) => b"]}",
+            Some((_, false)) => b"}",
+        });
+    }
+}
+
+/// The numbers of the first and the last field.
+fn ends(fields: &[u8]) -> Result<Option<(u32, u32)>, DecodeError> {
+    let (mut rest, mut ends) = (fields, None);
+    while !rest.is_empty() {
+        let number = skip(&mut rest)?;
+        ends = Some((ends.map_or(number, |(first, _)| first), number));
+    }
+    Ok(ends)
+}
+
+/// How many of these bytes are whole fields, `bytes_max` at most unless the first one has more; `None` if not even the first
+/// is whole.
+pub fn whole_fields(bytes: &[u8], bytes_max: usize) -> Option<usize> {
+    let (mut rest, mut whole) = (bytes, None);
+    while !rest.is_empty() && skip(&mut rest).is_ok() {
+        let end = bytes.len() - rest.len();
+        if end > bytes_max && whole.is_some() {
+            break;
+        }
+        whole = Some(end);
+    }
+    whole
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use prost_reflect::Kind;
+
+    use super::*;
+    use crate::api::grpc::limits::txn_depth::TOO_DEEP;
+    use crate::proto::{Put, Record, etcdserverpb as pb};
+    use pb::request_op::Request;
+
+    fn of(path: &str) -> Method {
+        methods().remove(path).unwrap()
+    }
+
+    /// The request that a text stands for.
+    fn ask<T: Message + Default>(path: &str, json: &str) -> Result<T, String> {
+        Ok(T::decode(&*request(&of(path).input, json.as_bytes())?).unwrap())
+    }
+
+    /// An answer in parts of at most so many bytes.
+    fn json(path: &str, answer: &impl Message, bytes_max: usize) -> String {
+        let (mut rest, mut json) = (Bytes::from(answer.encode_to_vec()), Vec::new());
+        let mut object = Object::new(of(path).output);
+        while !rest.is_empty() {
+            let part = rest.split_to(whole_fields(&rest, bytes_max).unwrap());
+            object.write(part, &mut json).unwrap();
+        }
+        object.end(&mut json);
+        String::from_utf8(json).unwrap()
+    }
+
+    #[test]
+    fn requests_are_read_as_people_write_them() {
+        let expected = pb::RangeRequest { key: "~~~".into(), revision: 7, serializable: true, ..Default::default() };
+        for text in [
+            r#"{"key":"fn5+","revision":"7","serializable":true}"#,
+            r#"{"key":"fn5-","revision":7,"serializable":true,"unknown":[1]}"#,
+            r#" {"revision":7.0,"key":"fn5+","limit":null,"serializable":true} trailing"#,
+        ] {
+            assert_eq!(ask("kv/range", text), Ok(expected.clone()), "{text}");
+        }
+        let sorted = pb::RangeRequest { key: "a".into(), sort_order: 2, sort_target: 9, ..Default::default() };
+        let text = r#"{"key":"YQ","sortOrder":"DESCEND","sort_target":9}"#;
+        assert_eq!(ask("kv/range", text), Ok(sorted));
+        assert_eq!(ask("lease/leases", ""), Ok(pb::LeaseLeasesRequest {}));
+        assert_eq!(ask("lease/grant", r#"{"TTL":"5","ID":-1}"#), Ok(pb::LeaseGrantRequest { ttl: 5, id: -1 }));
+        assert!(ask::<pb::RangeRequest>("kv/range", r#"{"key":5}"#).is_err());
+        assert!(ask::<pb::RangeRequest>("kv/range", "garbage").is_err());
+    }
+
+    /// A JSON object that sets one field, and recursively the first field of nested messages.
+    fn sample(field: &prost_reflect::FieldDescriptor) -> String {
+        let value = match field.kind() {
+            Kind::Message(message) => message.fields().next().map_or("{}".into(), |field| sample(&field)),
+            Kind::Bool => "true".into(),
+            Kind::String | Kind::Bytes => r#""YQ==""#.into(),
+            _ => "1".into(),
+        };
+        format!(r#"{{"{}":{}}}"#, field.name(), if field.is_list() { format!("[{value},{value}]") } else { value })
+    }
+
+    #[test]
+    fn every_request_field_is_encoded_as_prost_reflect_encodes_it() {
+        let mut pending: Vec<_> = methods().into_values().map(|method| method.input).collect();
+        let mut seen = std::collections::HashSet::new();
+        while let Some(message) = pending.pop() {
+            for field in message.fields().filter(|field| seen.insert(field.full_name().to_owned())) {
+                pending.extend(field.kind().as_message().cloned());
+                let text = sample(&field);
+                let expected =
+                    DynamicMessage::deserialize(message.clone(), &mut serde_json::Deserializer::from_str(&text));
+                let encoded = request(&message, text.as_bytes()).unwrap();
+                assert_eq!(DynamicMessage::decode(message.clone(), &*encoded).unwrap(), expected.unwrap(), "{text}");
+            }
+        }
+        assert!(seen.contains("etcdserverpb.WatchCreateRequest.filters"));
+    }
+
+    #[test]
+    fn a_mutated_request_is_rejected_or_encoded_to_valid_protobuf() {
+        let input = of("kv/txn").input;
+        let valid =
+            br#"{"x":[{"\"":"\\"},-1e3],"compare":[{"key":"YQ","version":1.0,"target":"MOD"},{}],"failure":null}"#;
+        assert!(request(&input, valid).is_ok());
+        for at in 1..valid.len() {
+            assert!(request(&input, &valid[..at]).is_err());
+            for byte in 0..=u8::MAX {
+                let mut mutated = *valid;
+                mutated[at - 1] = byte;
+                if let Ok(encoded) = request(&input, &mutated) {
+                    pb::TxnRequest::decode(&*encoded).unwrap();
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_field_that_is_given_twice_is_refused_in_gos_words() {
+        let range = |text| ask::<pb::RangeRequest>("kv/range", text);
+        let refused = |place, name| format!(r#"proto: (line {place}): duplicate field "{name}""#);
+        assert_eq!(range(r#"{"key":"YQ==","key":"Yg=="}"#), Err(refused("1:15", "key")));
+        assert_eq!(range("\n {\"range_end\":\"\",\n  \"rangeEnd\" : null}"), Err(refused("2:3", "rangeEnd")));
+        let txn = r#"{"success":[{"request_put":{"any":"}\""}},{"request_put":{"value":"YQ==","x":[{}],"value":""}}]}"#;
+        assert_eq!(ask::<pb::TxnRequest>("kv/txn", txn), Err(refused("1:83", "value")));
+        // Of a field that nobody knows nothing is looked at.
+        assert!(range(r#"{"x":{"key":1,"key":-2.5e3},"key":"YQ==","x":[[true, "]"]]}"#).is_ok());
+        let endless = r#"{"success":[{"request_txn":"#.repeat(50_000);
+        for broken in ["{", r#"{"key""#, r#"{"key":"#, r#"{"key":"\"#, r#"{"key" 1}"#, endless.as_str()] {
+            assert!(ask::<pb::TxnRequest>("kv/txn", broken).is_err(), "{}", &broken[..broken.len().min(20)]);
+        }
+    }
+
+    #[test]
+    fn a_transaction_that_is_nested_too_deeply_is_refused_in_etcds_words() {
+        let nested =
+            |levels| format!("{}{{}}{}", r#"{"success":[{"request_txn":"#.repeat(levels), "}]}".repeat(levels));
+        // As many as gRPC takes: the innermost is one, too.
+        for levels in [40, 50, 128] {
+            let mut txn = ask::<pb::TxnRequest>("kv/txn", &nested(levels)).unwrap();
+            let mut found = 0;
+            while let Some(pb::RequestOp { request: Some(Request::RequestTxn(within)) }) = txn.success.pop() {
+                (txn, found) = (within, found + 1);
+            }
+            assert_eq!(found, levels);
+        }
+        for levels in [200, 50_000] {
+            assert_eq!(ask::<pb::TxnRequest>("kv/txn", &nested(levels)), Err(TOO_DEEP.to_owned()));
+        }
+        let twice = nested(60).replace("{}", r#"{"compare":[],"compare":[]}"#);
+        assert!(ask::<pb::TxnRequest>("kv/txn", &twice).unwrap_err().contains("duplicate field"));
+    }
+
+    /// The transaction was done, and whoever had asked for it was told that it had failed.
+    #[test]
+    fn answers_are_as_deep_as_requests() {
+        let answer = (0..128).fold(pb::TxnResponse { succeeded: true, ..Default::default() }, |within, _| {
+            let within = pb::ResponseOp { response: Some(pb::response_op::Response::ResponseTxn(within)) };
+            pb::TxnResponse { responses: vec![within], ..Default::default() }
+        });
+        let expected =
+            format!(r#"{}{{"succeeded":true}}{}"#, r#"{"responses":[{"response_txn":"#.repeat(128), "}]}".repeat(128));
+        assert_eq!(json("kv/txn", &answer, 1000), expected);
+    }
+
+    #[test]
+    fn an_answer_is_the_same_in_parts_of_any_size() {
+        let record = |key: &str| {
+            let put =
+                Put { key: key.as_bytes(), value: b"v", create_revision: 1, mod_revision: 2, version: 1, lease: 0 };
+            Record::put(put)
+        };
+        let header = pb::ResponseHeader { cluster_id: u64::MAX, member_id: 1, revision: -1, raft_term: 2 };
+        let range = pb::RangeResponse {
+            header: Some(header),
+            kvs: vec![record("a"), record("b"), record("c")],
+            more: true,
+            count: 5,
+        };
+        let kv =
+            |key| format!(r#"{{"key":"{key}","create_revision":"1","mod_revision":"2","version":"1","value":"dg=="}}"#);
+        let expected = format!(
+            r#"{{"header":{{"cluster_id":"18446744073709551615","member_id":"1","revision":"-1","raft_term":"2"}},"kvs":[{},{},{}],"more":true,"count":"5"}}"#,
+            kv("YQ=="),
+            kv("Yg=="),
+            kv("Yw==")
+        );
+        for bytes_max in [1, 40, 60, 1000] {
+            assert_eq!(json("kv/range", &range, bytes_max), expected);
+        }
+        let bare = pb::RangeResponse { header: None, more: false, count: 0, ..range };
+        assert_eq!(json("kv/range", &bare, 1), format!(r#"{{"kvs":[{},{},{}]}}"#, kv("YQ=="), kv("Yg=="), kv("Yw==")));
+        assert_eq!(json("kv/range", &pb::RangeResponse::default(), 1), "{}");
+    }
+}

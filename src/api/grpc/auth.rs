@@ -1,0 +1,288 @@
+//! The Auth service: users, roles, and logging in. What changes them is hashed here, where it holds a password, and proposed;
+//! what they are is read behind a read barrier.
+
+use std::sync::Arc;
+
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::authn::password::Passwords;
+use super::authn::{Access, Credentials};
+use super::{Error, Limits, header, validate};
+use crate::proto::etcdserverpb as pb;
+use crate::raft::Node;
+use crate::state::auth::{self, Caller, Change};
+use crate::state::{self, Applied, Command};
+
+/// How often a login is tried that the user's change has overtaken.
+const ATTEMPTS: usize = 5;
+/// Of a name that failed to log in, so much stands in the log.
+const LOGGED_CHARS_MAX: usize = 128;
+
+/// etcd's `Auth` service.
+#[derive(Clone)]
+pub struct Auth {
+    node: Arc<Node>,
+    access: Arc<Access>,
+    passwords: Passwords,
+    limits: Limits,
+}
+
+type Header = Option<pb::ResponseHeader>;
+
+impl Auth {
+    /// Serves the node's users and roles; passwords are hashed at this cost.
+    pub fn new(access: Arc<Access>, bcrypt_cost: u32, limits: Limits) -> Self {
+        Self { node: access.node().clone(), access, passwords: Passwords::new(bcrypt_cost), limits }
+    }
+
+    /// Changes users and roles for a client.
+    async fn change<Q: Message>(
+        &self,
+        who: &Credentials,
+        request: Q,
+        change: impl FnOnce(Q) -> Change,
+    ) -> Result<Header, Error> {
+        validate::size(&request, &self.limits)?;
+        let Applied { revision, response } = self.access.propose(who, Command::Auth(change(request))).await?;
+        response?;
+        Ok(header::at(&self.node, revision))
+    }
+
+    async fn add_user(&self, who: &Credentials, mut request: pb::AuthUserAddRequest) -> Result<Header, Error> {
+        validate::name(&request.name)?;
+        let password = std::mem::take(&mut request.password);
+        if !request.options.is_some_and(|options| options.no_password) {
+            Passwords::look_at(&password)?;
+            // Nobody else makes this member hash.
+            self.access.root(who).await?;
+            request.hashed_password = self.passwords.hash(password).await?;
+        }
+        self.change(who, request, Change::UserAdd).await
+    }
+
+    async fn change_password(
+        &self,
+        who: &Credentials,
+        mut request: pb::AuthUserChangePasswordRequest,
+    ) -> Result<Header, Error> {
+        let password = std::mem::take(&mut request.password);
+        if !password.is_empty() {
+            Passwords::look_at(&password)?;
+            self.access.root(who).await?;
+            request.hashed_password = self.passwords.hash(password).await?;
+        }
+        self.change(who, request, Change::UserChangePassword).await
+    }
+
+    /// Checks a password and gives a token for it.
+    async fn authenticate(&self, request: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Error> {
+        let pb::AuthenticateRequest { name, password } = request;
+        self.node.read_barrier().await?;
+        let mut attempt = 1;
+        loop {
+            let checked = self.passwords.check(self.node.store(), &name, password.clone()).await;
+            let revision = checked.inspect_err(|error| {
+                if !matches!(error, Error::State(state::Error::Auth(auth::Error::NotEnabled))) {
+                    // Anybody may ask, with any name.
+                    let user: String = name.chars().take(LOGGED_CHARS_MAX).collect();
+                    tracing::warn!(user, error = %error.text(), "invalid authentication was requested");
+                }
+            })?;
+            match self.access.log_in(&name, revision).await {
+                Err(Error::State(state::Error::Auth(auth::Error::OldRevision))) if attempt < ATTEMPTS => attempt += 1,
+                answer => {
+                    let (revision, token) = answer?;
+                    return Ok(pb::AuthenticateResponse { header: header::at(&self.node, revision), token });
+                }
+            }
+        }
+    }
+
+    /// Users and roles as they are now, if the caller may see what he asks for.
+    async fn read<T>(
+        &self,
+        who: &Credentials,
+        read: impl FnOnce(&auth::Auth, Option<&Caller>) -> Result<T, auth::Error>,
+    ) -> Result<(Header, T), Error> {
+        self.node.read_barrier().await?;
+        let caller = self.access.identify(who)?;
+        let found = read(&self.node.store().auth().load(), caller.as_ref())?;
+        Ok((header::now(&self.node), found))
+    }
+}
+
+#[tonic::async_trait]
+impl pb::auth_server::Auth for Auth {
+    async fn auth_enable(
+        &self,
+        request: Request<pb::AuthEnableRequest>,
+    ) -> Result<Response<pb::AuthEnableResponse>, Status> {
+        let who = Credentials::from(&request);
+        let header = self.change(&who, request.into_inner(), Change::Enable).await?;
+        Ok(Response::new(pb::AuthEnableResponse { header }))
+    }
+
+    async fn auth_disable(
+        &self,
+        request: Request<pb::AuthDisableRequest>,
+    ) -> Result<Response<pb::AuthDisableResponse>, Status> {
+        let who = Credentials::from(&request);
+        let header = self.change(&who, request.into_inner(), Change::Disable).await?;
+        Ok(Response::new(pb::AuthDisableResponse { header }))
+    }
+
+    async fn user_delete(
+        &self,
+        request: Request<pb::AuthUserDeleteRequest>,
+    ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
+        let who = Credentials::from(&request);
+        let header = self.change(&who, request.into_inner(), Change::UserDelete).await?;
+        Ok(Response::new(pb::AuthUserDeleteResponse { header }))
+    }
+
+    async fn user_grant_role(
+        &self,
+        request: Request<pb::AuthUserGrantRoleRequest>,
+    ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
+        let who = Credentials::from(&request);
+        let header = self.change(&who, request.into_inner(), Change::UserGrantRole).await?;
+        Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: Request<pb::AuthUserRevokeRoleRequest>,
+    ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
+        let who = Credentials::from(&request);
+        let header = self.change(&who, request.into_inner(), Change::UserRevokeRole).await?;
+        Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<pb::AuthRoleAddRequest>,
+    ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
+        let who = Credentials::from(&request);
+        let request = request.into_inner();
+        validate::name(&request.name).map_err(Error::from)?;
+        let header = self.change(&who, request, Change::RoleAdd).await?;
+        Ok(Response::new(pb::AuthRoleAddResponse { header }))
+    }
+
+    async fn role_delete(
+        &self,
+        request: Request<pb::AuthRoleDeleteRequest>,
+    ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
+        let who = Credentials::from(&request);
+        let header = self.change(&who, request.into_inner(), Change::RoleDelete).await?;
+        Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
+    }
+
+    async fn role_grant_permission(
+        &self,
+        request: Request<pb::AuthRoleGrantPermissionRequest>,
+    ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
+        let who = Credentials::from(&request);
+        let header = self.change(&who, request.into_inner(), Change::RoleGrantPermission).await?;
+        Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: Request<pb::AuthRoleRevokePermissionRequest>,
+    ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
+        let who = Credentials::from(&request);
+        let header = self.change(&who, request.into_inner(), Change::RoleRevokePermission).await?;
+        Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
+    }
+
+    async fn user_add(
+        &self,
+        request: Request<pb::AuthUserAddRequest>,
+    ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
+        let who = Credentials::from(&request);
+        let header = self.add_user(&who, request.into_inner()).await?;
+        Ok(Response::new(pb::AuthUserAddResponse { header }))
+    }
+
+    async fn user_change_password(
+        &self,
+        request: Request<pb::AuthUserChangePasswordRequest>,
+    ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
+        let who = Credentials::from(&request);
+        let header = self.change_password(&who, request.into_inner()).await?;
+        Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
+    }
+
+    async fn authenticate(
+        &self,
+        request: Request<pb::AuthenticateRequest>,
+    ) -> Result<Response<pb::AuthenticateResponse>, Status> {
+        Ok(Response::new(Self::authenticate(self, request.into_inner()).await?))
+    }
+
+    async fn auth_status(
+        &self,
+        request: Request<pb::AuthStatusRequest>,
+    ) -> Result<Response<pb::AuthStatusResponse>, Status> {
+        let read = |auth: &auth::Auth, _: Option<&Caller>| Ok((auth.is_enabled(), auth.revision()));
+        let (header, (enabled, auth_revision)) = self.read(&Credentials::from(&request), read).await?;
+        Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
+    }
+
+    async fn user_list(
+        &self,
+        request: Request<pb::AuthUserListRequest>,
+    ) -> Result<Response<pb::AuthUserListResponse>, Status> {
+        let read = |auth: &auth::Auth, caller: Option<&Caller>| {
+            auth.check_root(caller).map(|()| auth.users().map(str::to_owned).collect())
+        };
+        let (header, users) = self.read(&Credentials::from(&request), read).await?;
+        Ok(Response::new(pb::AuthUserListResponse { header, users }))
+    }
+
+    async fn role_list(
+        &self,
+        request: Request<pb::AuthRoleListRequest>,
+    ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
+        let read = |auth: &auth::Auth, caller: Option<&Caller>| {
+            auth.check_root(caller).map(|()| auth.roles().map(str::to_owned).collect())
+        };
+        let (header, roles) = self.read(&Credentials::from(&request), read).await?;
+        Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
+    }
+
+    async fn user_get(
+        &self,
+        request: Request<pb::AuthUserGetRequest>,
+    ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
+        let (who, name) = (Credentials::from(&request), request.into_inner().name);
+        let read = |auth: &auth::Auth, caller: Option<&Caller>| {
+            // Everybody may see himself, and nobody has no name.
+            if caller.map_or("", Caller::name) != name {
+                auth.check_root(caller)?;
+            }
+            auth.user(&name).map(|user| user.roles().to_vec()).ok_or(auth::Error::UserNotFound)
+        };
+        let (header, roles) = self.read(&who, read).await?;
+        Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
+    }
+
+    async fn role_get(
+        &self,
+        request: Request<pb::AuthRoleGetRequest>,
+    ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
+        let (who, role) = (Credentials::from(&request), request.into_inner().role);
+        let read = |auth: &auth::Auth, caller: Option<&Caller>| {
+            // And what he may.
+            let user = caller.and_then(|caller| auth.user(caller.name()));
+            if !user.is_some_and(|user| user.roles().contains(&role)) {
+                auth.check_root(caller)?;
+            }
+            auth.role(&role).ok_or(auth::Error::RoleNotFound)
+        };
+        let (header, perm) = self.read(&who, read).await?;
+        Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
+    }
+}

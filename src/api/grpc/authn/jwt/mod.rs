@@ -1,0 +1,492 @@
+//! Tokens that carry who they are for, signed: `--auth-token jwt,…`. Members that share the keys need not remember them, and
+//! others may make them. With every change of users and roles they are old, as with etcd, and clients log in again.
+//!
+//! Key files and signatures come from `tls`. This file has the token format (RFC 7519).
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use hmac::{Hmac, Mac};
+use parking_lot::RwLock;
+use rustls::SignatureScheme;
+use rustls::crypto::CryptoProvider;
+use rustls::sign::SigningKey;
+use serde::{Deserialize, Serialize};
+use sha2::{Sha256, Sha384, Sha512};
+
+use super::claims::Found;
+use crate::base::clock::Clock;
+use crate::config::{Config, JwtOptions};
+use crate::tls::x509::der::Reader;
+use crate::tls::x509::{PublicKey, SignatureAlgorithm};
+use crate::tls::{self, key_file};
+
+/// Tokens whose signature is remembered, so that the next request with one is not verified again.
+const VERIFIED_MAX: usize = 1 << 14;
+
+/// Why tokens cannot be signed or verified as the configuration has it.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A key file cannot be read.
+    #[error("--auth-token: {}: {source}", .path.display())]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The system's own words.
+        source: std::io::Error,
+    },
+    /// A file holds no key, or one that the method cannot use.
+    #[error("--auth-token: {}: no key for sign-method={method}: {reason}", .path.display())]
+    Key {
+        /// The file.
+        path: PathBuf,
+        /// As it was given.
+        method: String,
+        /// What is wrong.
+        reason: String,
+    },
+    /// There is no such method.
+    #[error("--auth-token: auth: invalid auth signature method: sign-method={:?}; expected one of {}", .0, method_names())]
+    Method(String),
+    /// No file was named.
+    #[error("--auth-token: auth: missing key data: sign-method={} needs {}", .0, required_files(.0))]
+    Missing(String),
+    /// Two keys that do not belong together.
+    #[error("--auth-token: auth: public and private keys don't match; expected pub-key to belong to priv-key")]
+    Mismatch,
+}
+
+fn method_names() -> String {
+    METHODS.map(|(name, _)| name).join(", ")
+}
+
+fn required_files(method: &str) -> &'static str {
+    match method.starts_with("HS") {
+        true => "a non-empty priv-key file",
+        false => "a non-empty priv-key file, or a pub-key file to verify only",
+    }
+}
+
+/// How a token is signed.
+#[derive(Clone, Copy, Debug)]
+enum Method {
+    /// With a secret, and a hash of so many bits.
+    Secret(u32),
+    /// With a pair of keys. An elliptic curve's signature has two numbers of so many bytes; for others that is 0.
+    Pair(SignatureScheme, usize),
+}
+
+/// By the names that etcd's library gives them.
+const METHODS: [(&str, Method); 13] = [
+    ("HS256", Method::Secret(256)),
+    ("HS384", Method::Secret(384)),
+    ("HS512", Method::Secret(512)),
+    ("RS256", Method::Pair(SignatureScheme::RSA_PKCS1_SHA256, 0)),
+    ("RS384", Method::Pair(SignatureScheme::RSA_PKCS1_SHA384, 0)),
+    ("RS512", Method::Pair(SignatureScheme::RSA_PKCS1_SHA512, 0)),
+    ("PS256", Method::Pair(SignatureScheme::RSA_PSS_SHA256, 0)),
+    ("PS384", Method::Pair(SignatureScheme::RSA_PSS_SHA384, 0)),
+    ("PS512", Method::Pair(SignatureScheme::RSA_PSS_SHA512, 0)),
+    ("ES256", Method::Pair(SignatureScheme::ECDSA_NISTP256_SHA256, 32)),
+    ("ES384", Method::Pair(SignatureScheme::ECDSA_NISTP384_SHA384, 48)),
+    ("ES512", Method::Pair(SignatureScheme::ECDSA_NISTP521_SHA512, 66)),
+    ("EdDSA", Method::Pair(SignatureScheme::ED25519, 0)),
+];
+
+/// Signs and verifies.
+pub struct Jwt {
+    name: &'static str,
+    method: Method,
+    keys: Keys,
+    ttl: Duration,
+    clock: Clock,
+    // Guards tokens that were verified. Whoever shows one reads; a new one writes.
+    verified: RwLock<HashMap<String, Claims>>,
+}
+
+#[derive(Default)]
+struct Keys {
+    secret: Vec<u8>,
+    /// Absent where tokens are only verified.
+    private: Option<Arc<dyn SigningKey>>,
+    /// Absent for HMAC.
+    public: Option<PublicKey>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Head {
+    alg: String,
+    /// Not everybody writes it.
+    #[serde(default)]
+    typ: String,
+}
+
+/// What a token of ours says, in etcd's order. The numbers are whole: not everybody who reads them takes a point.
+#[derive(Serialize)]
+struct Issued<'a> {
+    /// Seconds since 1970.
+    exp: u64,
+    revision: u64,
+    username: &'a str,
+}
+
+/// What anybody's token says.
+#[derive(Clone, Debug, Deserialize)]
+struct Claims {
+    username: String,
+    /// A number that may have a point, as every number of JSON.
+    revision: f64,
+    /// Seconds since 1970, as in all of these.
+    exp: Option<f64>,
+    nbf: Option<f64>,
+}
+
+impl Jwt {
+    /// Reads the keys.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub fn open(options: &JwtOptions, config: &Config, clock: Clock) -> Result<Self, Error> {
+        let provider = tls::provider(config);
+        let asked = &options.sign_method;
+        let found = METHODS.into_iter().find(|(name, _)| name == asked);
+        let (name, method) = found.ok_or_else(|| Error::Method(asked.clone()))?;
+        let keys = match method {
+            Method::Secret(_) => {
+                let file = read("priv-key", options.private_key.as_deref())?;
+                let (_, secret) = file.ok_or_else(|| Error::Missing(asked.clone()))?;
+                Keys { secret, ..Keys::default() }
+            }
+            Method::Pair(scheme, _) => Keys::pair(options, scheme, &provider)?,
+        };
+        Ok(Self { name, method, keys, ttl: options.ttl, clock, verified: RwLock::default() })
+    }
+
+    /// A token for a user; `None` without a private key.
+    pub fn sign(&self, user: &str, revision: u64) -> Option<String> {
+        let exp = Duration::from_millis(self.clock.unix_millis()).saturating_add(self.ttl).as_secs();
+        let head = Head { alg: self.name.to_owned(), typ: "JWT".to_owned() };
+        let claims = Issued { exp, revision, username: user };
+        let part = |json: serde_json::Result<Vec<u8>>| BASE64.encode(json.expect("texts and numbers have JSON"));
+        let text = format!("{}.{}", part(serde_json::to_vec(&head)), part(serde_json::to_vec(&claims)));
+        let signature = self.signature(text.as_bytes())?;
+        Some(format!("{text}.{}", BASE64.encode(signature)))
+    }
+
+    fn signature(&self, text: &[u8]) -> Option<Vec<u8>> {
+        match self.method {
+            Method::Secret(bits) => Some(self.seal(bits, text)),
+            Method::Pair(scheme, number_bytes) => {
+                let signer = self.keys.private.as_ref()?.choose_scheme(&[scheme])?;
+                let signature = signer.sign(text).ok()?;
+                if number_bytes == 0 { Some(signature) } else { numbers_of(&signature, number_bytes) }
+            }
+        }
+    }
+
+    fn seal(&self, bits: u32, text: &[u8]) -> Vec<u8> {
+        macro_rules! seal {
+            ($hash:ty) => {{
+                let mut mac = Hmac::<$hash>::new_from_slice(&self.keys.secret).expect("any length will do");
+                mac.update(text);
+                mac.finalize().into_bytes().to_vec()
+            }};
+        }
+        match bits {
+            256 => seal!(Sha256),
+            384 => seal!(Sha384),
+            _ => seal!(Sha512),
+        }
+    }
+
+    /// Whose a token is, if it is signed with our key and its time has not passed.
+    pub fn find(&self, token: &str) -> Option<Found> {
+        let known = self.verified.read().get(token).cloned();
+        let claims = match known {
+            Some(claims) => claims,
+            None => {
+                let claims = self.verify(token)?;
+                let mut verified = self.verified.write();
+                if verified.len() >= VERIFIED_MAX {
+                    verified.clear();
+                }
+                verified.insert(token.to_owned(), claims.clone());
+                claims
+            }
+        };
+        let now = self.clock.unix_millis() as f64 / 1000.0;
+        let is_now = claims.exp.is_none_or(|end| now < end) && claims.nbf.is_none_or(|begin| now >= begin);
+        let revision = claims.revision as u64;
+        is_now.then(|| Found { user: claims.username.into(), revision, login: Some(revision) })
+    }
+
+    fn verify(&self, token: &str) -> Option<Claims> {
+        let (text, signature) = token.rsplit_once('.')?;
+        let (head, claims) = text.split_once('.')?;
+        let head: Head = serde_json::from_slice(&BASE64.decode(head).ok()?).ok()?;
+        let signature = BASE64.decode(signature).ok()?;
+        // A token does not choose how it is verified.
+        if head.alg != self.name || !self.is_signed(text.as_bytes(), &signature) {
+            return None;
+        }
+        serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()
+    }
+
+    fn is_signed(&self, text: &[u8], signature: &[u8]) -> bool {
+        match self.method {
+            Method::Secret(bits) => {
+                let expected = self.seal(bits, text);
+                // However much of it is right, this takes as long.
+                expected.len() == signature.len()
+                    && expected.iter().zip(signature).fold(0, |differing, (a, b)| differing | (a ^ b)) == 0
+            }
+            Method::Pair(scheme, number_bytes) => {
+                let signature = match number_bytes {
+                    0 => signature.to_vec(),
+                    bytes if signature.len() == 2 * bytes => sequence_of(signature),
+                    _ => return false,
+                };
+                let verifier = self.keys.public.as_ref().zip(SignatureAlgorithm::from_scheme(scheme));
+                verifier.is_some_and(|(key, algorithm)| key.verifies(algorithm, text, &signature))
+            }
+        }
+    }
+}
+
+impl Keys {
+    fn pair(options: &JwtOptions, scheme: SignatureScheme, provider: &CryptoProvider) -> Result<Self, Error> {
+        let method = &options.sign_method;
+        let invalid = |option: &str, path: &Path, reason: String| Error::Key {
+            path: path.to_owned(),
+            method: method.clone(),
+            reason: format!("{option} {reason}"),
+        };
+        let mut keys = Self::default();
+        if let Some((path, file)) = read("priv-key", options.private_key.as_deref())? {
+            let invalid = |reason| invalid("priv-key", path, reason);
+            let (private, public) = key_file::private_key(&file, provider).map_err(invalid)?;
+            check_key_type(&public, scheme).map_err(invalid)?;
+            (keys.private, keys.public) = (Some(private), Some(public));
+        }
+        if let Some((path, file)) = read("pub-key", options.public_key.as_deref())? {
+            let invalid = |reason| invalid("pub-key", path, reason);
+            let public = key_file::public_key(&file).map_err(invalid)?;
+            check_key_type(&public, scheme).map_err(invalid)?;
+            if keys.public.is_some_and(|derived| derived != public) {
+                return Err(Error::Mismatch);
+            }
+            keys.public = Some(public);
+        }
+        if keys.public.is_none() { Err(Error::Missing(method.clone())) } else { Ok(keys) }
+    }
+}
+
+/// Reads the file of an option. As in etcd, an empty file is the same as no option.
+fn read<'a>(option: &str, path: Option<&'a Path>) -> Result<Option<(&'a Path, Vec<u8>)>, Error> {
+    let Some(path) = path else { return Ok(None) };
+    let file = std::fs::read(path).map_err(|error| Error::Io {
+        path: path.to_owned(),
+        source: std::io::Error::new(error.kind(), format!("cannot read {option}: {error}")),
+    })?;
+    Ok((!file.is_empty()).then_some((path, file)))
+}
+
+fn check_key_type(key: &PublicKey, scheme: SignatureScheme) -> Result<(), String> {
+    if SignatureAlgorithm::from_scheme(scheme).is_some_and(|algorithm| key.fits(algorithm)) {
+        return Ok(());
+    }
+    let expected = match scheme {
+        SignatureScheme::ECDSA_NISTP256_SHA256 => "ECDSA on P-256",
+        SignatureScheme::ECDSA_NISTP384_SHA384 => "ECDSA on P-384",
+        SignatureScheme::ECDSA_NISTP521_SHA512 => "ECDSA on P-521",
+        SignatureScheme::ED25519 => "Ed25519",
+        _ => "RSA",
+    };
+    Err(format!("has {key}; expected {expected}"))
+}
+
+/// The two numbers of an elliptic curve's signature, each of so many bytes, from the sequence in which TLS has them.
+fn numbers_of(sequence: &[u8], bytes: usize) -> Option<Vec<u8>> {
+    let mut sequence = Reader(sequence).sequence()?;
+    let mut out = Vec::with_capacity(2 * bytes);
+    for number in [sequence.unsigned()?, sequence.unsigned()?] {
+        out.resize(out.len() + bytes.checked_sub(number.len())?, 0);
+        out.extend_from_slice(number);
+    }
+    Some(out)
+}
+
+/// The other way round.
+fn sequence_of(numbers: &[u8]) -> Vec<u8> {
+    let mut content = Vec::with_capacity(numbers.len() + 8);
+    for number in numbers.chunks(numbers.len() / 2) {
+        let number = &number[number.iter().position(|&byte| byte != 0).unwrap_or(number.len() - 1)..];
+        // One that begins with a bit set would be negative.
+        let sign = usize::from(number[0] >= 0x80);
+        content.extend_from_slice(&[2, (number.len() + sign) as u8]);
+        content.resize(content.len() + sign, 0);
+        content.extend_from_slice(number);
+    }
+    let len = content.len() as u8;
+    let head = if len < 0x80 { vec![0x30, len] } else { vec![0x30, 0x81, len] };
+    [head, content].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519};
+
+    use super::*;
+
+    fn open(method: &str, private: Option<&Path>, public: Option<&Path>) -> Result<Jwt, Error> {
+        let options = JwtOptions {
+            sign_method: method.into(),
+            private_key: private.map(Path::to_owned),
+            public_key: public.map(Path::to_owned),
+            ttl: Duration::from_secs(60),
+        };
+        Jwt::open(&options, &Config::default(), Clock::system())
+    }
+
+    #[test]
+    fn what_one_key_has_signed_only_it_verifies() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name: &str, text: &str| {
+            std::fs::write(dir.path().join(name), text).unwrap();
+            dir.path().join(name)
+        };
+        let secret = file("secret", "a secret");
+        let rsa = file("rsa", include_str!("../../../../../tests/fixtures/rsa-2048.pem"));
+        let p_521 = file("p-521", include_str!("../../../../../tests/fixtures/tls/p521.key"));
+        for (method, kind) in [
+            ("HS256", None),
+            ("HS384", None),
+            ("HS512", None),
+            ("ES256", Some(&PKCS_ECDSA_P256_SHA256)),
+            ("ES384", Some(&PKCS_ECDSA_P384_SHA384)),
+            ("ES512", None),
+            ("EdDSA", Some(&PKCS_ED25519)),
+            ("RS256", None),
+            ("RS384", None),
+            ("RS512", None),
+            ("PS256", None),
+            ("PS384", None),
+            ("PS512", None),
+        ] {
+            let pair = kind.map(|kind| KeyPair::generate_for(kind).unwrap());
+            let private = match &pair {
+                Some(pair) => file("private", &pair.serialize_pem()),
+                None if method.starts_with('H') => secret.clone(),
+                None if method == "ES512" => p_521.clone(),
+                None => rsa.clone(),
+            };
+            let jwt = open(method, Some(&private), None).unwrap();
+            // A number of the signature that begins with zeros is seldom.
+            for revision in 0..20 {
+                let token = jwt.sign("u", revision).unwrap();
+                let found = jwt.find(&token).unwrap_or_else(|| panic!("{method}: {token}"));
+                assert_eq!((&*found.user, found.revision), ("u", revision), "{method}");
+                let end = token.len() - 3;
+                let spoilt = format!(
+                    "{}{}{}",
+                    &token[..end],
+                    if &token[end..=end] == "A" { "B" } else { "A" },
+                    &token[end + 1..]
+                );
+                assert!(jwt.find(&spoilt).is_none(), "{method}");
+            }
+            if let Some(pair) = pair {
+                let public = file("public", &pair.public_key_pem());
+                let verifier = open(method, None, Some(&public)).unwrap();
+                assert!(verifier.find(&jwt.sign("u", 7).unwrap()).is_some() && verifier.sign("u", 7).is_none());
+                let other = file("other", &KeyPair::generate_for(kind.unwrap()).unwrap().public_key_pem());
+                assert!(open(method, None, Some(&other)).unwrap().find(&jwt.sign("u", 7).unwrap()).is_none());
+                assert!(matches!(open(method, Some(&private), Some(&other)), Err(Error::Mismatch)));
+            }
+        }
+    }
+
+    #[test]
+    fn a_token_ends_and_does_not_choose_how_it_is_verified() {
+        let dir = tempfile::tempdir().unwrap();
+        let secret = dir.path().join("secret");
+        std::fs::write(&secret, "a secret").unwrap();
+        let (jwt, other) = (open("HS256", Some(&secret), None).unwrap(), open("HS512", Some(&secret), None).unwrap());
+        assert!(jwt.find(&other.sign("u", 1).unwrap()).is_none());
+        let none = format!(
+            "{}.{}.",
+            BASE64.encode(r#"{"alg":"none","typ":"JWT"}"#),
+            BASE64.encode(r#"{"username":"root","revision":9}"#)
+        );
+        assert!(jwt.find(&none).is_none());
+        let ended = Jwt { ttl: Duration::ZERO, ..open("HS256", Some(&secret), None).unwrap() };
+        assert!(ended.find(&ended.sign("u", 1).unwrap()).is_none());
+    }
+
+    #[test]
+    fn numbers_are_written_without_a_point_and_read_with_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let secret = dir.path().join("secret");
+        std::fs::write(&secret, "a secret").unwrap();
+        let jwt = open("HS256", Some(&secret), None).unwrap();
+        let token = jwt.sign("u", 3).unwrap();
+        let said = String::from_utf8(BASE64.decode(token.split('.').nth(1).unwrap()).unwrap()).unwrap();
+        assert!(said.ends_with(r#","revision":3,"username":"u"}"#) && !said.contains('.'), "{said}");
+        let text =
+            [r#"{"alg":"HS256"}"#, r#"{"username":"u","revision":3.0}"#].map(|part| BASE64.encode(part)).join(".");
+        let signature = BASE64.encode(jwt.signature(text.as_bytes()).unwrap());
+        assert_eq!(jwt.find(&format!("{text}.{signature}")).unwrap().revision, 3);
+    }
+
+    fn fixture(name: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tls").join(name)
+    }
+
+    #[test]
+    fn a_public_key_may_be_pkcs1_or_a_certificate_and_empty_files_are_ignored() {
+        let empty = tempfile::NamedTempFile::new().unwrap();
+        let private = fixture("rsa-6144.key");
+        let token = open("RS256", Some(&private), Some(empty.path())).unwrap().sign("u", 1).unwrap();
+        for public in ["rsa-6144.pkcs1.pub", "rsa-6144.crt"].map(fixture) {
+            open("RS256", Some(&private), Some(&public)).unwrap();
+            assert!(open("RS256", Some(empty.path()), Some(&public)).unwrap().find(&token).is_some());
+        }
+    }
+
+    #[test]
+    fn an_empty_hmac_secret_is_rejected() {
+        let empty = tempfile::NamedTempFile::new().unwrap();
+        assert!(matches!(open("HS256", Some(empty.path()), None), Err(Error::Missing(_))));
+    }
+
+    #[test]
+    fn key_errors_name_the_option_the_file_and_the_expected_form() {
+        for (method, private, public, reason) in [
+            ("RS256", Some("rsa-1024.key"), None, "priv-key has an RSA key of 1024 bits, which is too short; expected"),
+            ("RS256", None, Some("rsa-1024.crt"), "pub-key has an RSA key of 1024 bits, which is too short; expected"),
+            ("RS256", None, Some("p521.crt"), "pub-key has an ECDSA key on P-521; expected RSA"),
+            ("ES256", Some("p521.key"), None, "priv-key has an ECDSA key on P-521; expected ECDSA on P-256"),
+            ("ES512", Some("p521.crt"), None, "priv-key has no private key (the first PEM block is \"CERTIFICATE\")"),
+            ("ES512", None, Some("p521.key"), "pub-key has no usable public key"),
+            ("ES512", None, Some("missing"), "cannot read pub-key"),
+            ("rs256", None, None, "sign-method=\"rs256\"; expected one of HS256, "),
+        ] {
+            let opened = open(method, private.map(fixture).as_deref(), public.map(fixture).as_deref());
+            let error = opened.map(drop).unwrap_err().to_string();
+            assert!(error.contains(reason) && error.contains(private.or(public).unwrap_or(method)), "{error}");
+        }
+    }
+
+    #[test]
+    fn what_cannot_sign_is_refused() {
+        let missing = Path::new("/nowhere");
+        assert!(matches!(open("none", None, None), Err(Error::Method(_))));
+        assert!(matches!(open("HS256", None, None), Err(Error::Missing(_))));
+        assert!(matches!(open("ES256", None, None), Err(Error::Missing(_))));
+        assert!(matches!(open("RS256", Some(missing), None), Err(Error::Io { .. })));
+    }
+}

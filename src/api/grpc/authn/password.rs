@@ -1,0 +1,152 @@
+//! Passwords: hashed with bcrypt, slowly on purpose, where nobody else waits for it. One that fitted is remembered, so that the
+//! same client logs in again at once.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use hmac::{Hmac, Mac};
+use parking_lot::Mutex;
+use sha2::Sha256;
+
+use crate::api::grpc::Error;
+use crate::base::blocking::Pool;
+use crate::state::Store;
+use crate::state::auth;
+
+/// What bcrypt looks at.
+const PASSWORD_BYTES_MAX: usize = 72;
+/// Threads that hash, and passwords that wait for them.
+const HASHERS: usize = 2;
+const WAITING_MAX: usize = 1024;
+/// By how much the threads give way to those that serve, which have 60 % of a core beside two of them. It is less than what helpers
+/// usually do: where other programs keep all processors busy, a login would take longer than clients wait.
+const HASHERS_NICE: i32 = 5;
+/// Users whose password is remembered.
+const REMEMBERED_MAX: usize = 1 << 16;
+
+/// Hashes and checks passwords.
+#[derive(Clone)]
+pub struct Passwords {
+    cost: u32,
+    hashers: Pool,
+    /// Drawn by this process: what is remembered is worth nothing to another.
+    key: [u8; 32],
+    // Guards, by user, a keyed hash of the password that fitted together with the bcrypt hash that it fitted.
+    remembered: Arc<Mutex<HashMap<String, [u8; 32]>>>,
+}
+
+impl Passwords {
+    /// With `--bcrypt-cost`.
+    pub fn new(cost: u32) -> Self {
+        let mut key = [0; 32];
+        getrandom::fill(&mut key).expect("the kernel has random numbers");
+        Self { cost, hashers: Pool::new(HASHERS, WAITING_MAX), key, remembered: Arc::default() }
+    }
+
+    /// Whether a password can be hashed at all.
+    ///
+    /// # Errors
+    /// [`Error::PasswordTooLong`].
+    pub fn look_at(password: &str) -> Result<(), Error> {
+        if password.len() > PASSWORD_BYTES_MAX { Err(Error::PasswordTooLong) } else { Ok(()) }
+    }
+
+    /// The hash of a new password, as it travels in requests.
+    ///
+    /// # Errors
+    /// [`Error::PasswordTooLong`]; too many requests.
+    pub async fn hash(&self, password: String) -> Result<String, Error> {
+        Self::look_at(&password)?;
+        let cost = self.cost;
+        let hash = move || bcrypt::hash_with_result(password, cost).map(|parts| parts.format_for_version(VERSION));
+        let hash = self.hashers.run_apart("bcrypt", HASHERS_NICE, hash).await?;
+        Ok(BASE64.encode(hash.map_err(|error| Error::Bcrypt(error.to_string()))?))
+    }
+
+    /// Whether a user has this password; gives back the revision by which that is so.
+    ///
+    /// # Errors
+    /// Authentication is off; he has not, or there is no such user; too many requests.
+    pub async fn check(&self, store: &Store, user: &str, password: String) -> Result<u64, Error> {
+        let (hash, revision) = {
+            let auth = store.auth().load();
+            if !auth.is_enabled() {
+                return Err(auth::Error::NotEnabled.into());
+            }
+            let known = auth.user(user).ok_or(auth::Error::Failed)?;
+            if known.has_no_password() {
+                return Err(auth::Error::NoPasswordUser.into());
+            }
+            (known.password().clone(), auth.revision())
+        };
+        let seen = self.seal(&hash, password.as_bytes());
+        if self.remembers(user, &seen) {
+            return Ok(revision);
+        }
+        let (passwords, name) = (self.clone(), user.to_owned());
+        let fits = self.hashers.run_apart("bcrypt", HASHERS_NICE, move || {
+            // Whoever had the turn before may have shown the same.
+            if passwords.remembers(&name, &seen) {
+                return true;
+            }
+            let fits = std::str::from_utf8(&hash).is_ok_and(|hash| bcrypt::verify(password, hash).unwrap_or(false));
+            if fits {
+                passwords.remember(name, seen);
+            }
+            fits
+        });
+        if fits.await? { Ok(revision) } else { Err(auth::Error::Failed.into()) }
+    }
+
+    /// What is remembered of a password. The bcrypt hash is in it, and with it the salt: a changed password makes it worthless.
+    fn seal(&self, hash: &[u8], password: &[u8]) -> [u8; 32] {
+        let mut mac = Hmac::<Sha256>::new_from_slice(&self.key).expect("any length will do");
+        mac.update(&(hash.len() as u64).to_le_bytes());
+        mac.update(hash);
+        mac.update(password);
+        mac.finalize().into_bytes().into()
+    }
+
+    fn remembers(&self, user: &str, seal: &[u8; 32]) -> bool {
+        // A seal tells nothing about the next byte of the password, so that it may be compared as it is.
+        self.remembered.lock().get(user) == Some(seal)
+    }
+
+    fn remember(&self, user: String, seal: [u8; 32]) {
+        let mut remembered = self.remembered.lock();
+        if remembered.len() >= REMEMBERED_MAX {
+            remembered.clear();
+        }
+        remembered.insert(user, seal);
+    }
+}
+
+/// As Go's bcrypt writes it.
+const VERSION: bcrypt::Version = bcrypt::Version::TwoA;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_remembered_password_counts_only_with_its_hash() {
+        let passwords = Passwords::new(4);
+        let seal = passwords.seal(b"$2a$1", b"secret");
+        passwords.remember("u".into(), seal);
+        assert!(passwords.remembers("u", &passwords.seal(b"$2a$1", b"secret")));
+        assert!(!passwords.remembers("u", &passwords.seal(b"$2a$1", b"other")));
+        assert!(!passwords.remembers("u", &passwords.seal(b"$2a$2", b"secret")), "the password was set anew");
+        assert!(!passwords.remembers("v", &seal));
+        assert_ne!(seal, Passwords::new(4).seal(b"$2a$1", b"secret"), "another process, another key");
+    }
+
+    #[tokio::test]
+    async fn hashes_are_those_of_go() {
+        let hash = BASE64.decode(Passwords::new(4).hash("x".repeat(72)).await.unwrap()).unwrap();
+        assert!(hash.starts_with(b"$2a$04$") && hash.len() == 60);
+        assert!(bcrypt::verify("x".repeat(72), std::str::from_utf8(&hash).unwrap()).unwrap());
+        assert_eq!(Passwords::new(4).hash("x".repeat(73)).await, Err(Error::PasswordTooLong));
+    }
+}

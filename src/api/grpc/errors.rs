@@ -1,0 +1,455 @@
+//! Every refusal in etcd's words: the only place where an error gets a gRPC code and the text that clients match
+//! byte by byte (etcd's `rpctypes/error.go`, and what really reaches the wire where that differs).
+
+use std::borrow::Cow;
+
+use tonic::{Code, Status};
+
+use super::validate;
+use crate::base::blocking::PoolError;
+use crate::raft::membership;
+use crate::state::auth;
+use crate::{raft, state};
+
+/// What etcd puts before nearly every text.
+const PREFIX: &str = "etcdserver: ";
+
+/// Why a call was refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// No store would accept the request.
+    #[error(transparent)]
+    Check(#[from] validate::Error),
+    /// The store refused it.
+    #[error(transparent)]
+    State(#[from] state::Error),
+    /// It could not be replicated, or a read not be confirmed.
+    #[error(transparent)]
+    Raft(#[from] raft::Error),
+    /// The rules of membership are against it.
+    #[error(transparent)]
+    Membership(#[from] membership::Error),
+    /// An alarm action that the API does not have; etcd 3.7.3 crashes here.
+    #[error("unknown alarm action")]
+    AlarmAction,
+    /// A downgrade action that the API does not have.
+    #[error("unknown method")]
+    DowngradeAction,
+    /// Not `major.minor` or `major.minor.patch`.
+    #[error("wrong downgrade target version format")]
+    DowngradeFormat,
+    /// Not one minor version below.
+    #[error("invalid downgrade target version")]
+    DowngradeTarget,
+    /// One at a time.
+    #[error("cluster has a downgrade job in progress")]
+    DowngradeInProgress,
+    /// A member without a vote does not do this.
+    #[error("rpc not supported for learner")]
+    Learner,
+    /// Nobody has this token, or not any more.
+    #[error("invalid auth token")]
+    InvalidToken,
+    /// bcrypt looks at so many bytes only, and etcd takes no more.
+    #[error("bcrypt: password length exceeds 72 bytes")]
+    PasswordTooLong,
+    /// Tokens are signed elsewhere.
+    #[error("auth: token signing attempted with verify-only key")]
+    VerifyOnly,
+    /// A password could not be hashed.
+    #[error("bcrypt: {0}")]
+    Bcrypt(String),
+    /// A copy of the data could not be made; the object and the cause.
+    #[error("snapshot: {0}")]
+    Snapshot(String),
+}
+
+impl Error {
+    /// The gRPC code, as etcd's answer has it on the wire.
+    pub fn code(&self) -> Code {
+        match self {
+            Self::Check(error) => check_code(*error),
+            Self::State(error) => state_code(*error),
+            Self::Raft(error) => raft_code(error),
+            Self::Membership(error) => membership_code(*error),
+            Self::Learner | Self::DowngradeInProgress => Code::FailedPrecondition,
+            // etcd maps this to an error of its client, which gRPC does not know.
+            Self::DowngradeAction | Self::PasswordTooLong | Self::VerifyOnly | Self::Bcrypt(_) => Code::Unknown,
+            Self::InvalidToken => Code::Unauthenticated,
+            Self::AlarmAction | Self::DowngradeFormat | Self::DowngradeTarget => Code::InvalidArgument,
+            Self::Snapshot(_) => Code::Internal,
+        }
+    }
+
+    /// The text, byte for byte.
+    pub fn text(&self) -> Cow<'static, str> {
+        match self {
+            Self::Check(validate::Error::StreamSort) => {
+                Cow::Borrowed("RangeStream does not support custom sort orders")
+            }
+            Self::Check(validate::Error::StreamFilter) => {
+                Cow::Borrowed("RangeStream does not support revision filters")
+            }
+            Self::Check(error) => Cow::Owned(format!("{PREFIX}{error}")),
+            Self::State(error) => state_text(*error),
+            Self::PasswordTooLong | Self::VerifyOnly | Self::Bcrypt(_) => Cow::Owned(self.to_string()),
+            Self::Raft(error) => raft_text(error),
+            Self::Membership(_)
+            | Self::AlarmAction
+            | Self::DowngradeAction
+            | Self::DowngradeFormat
+            | Self::DowngradeTarget
+            | Self::DowngradeInProgress
+            | Self::Learner
+            | Self::InvalidToken
+            | Self::Snapshot(_) => Cow::Owned(format!("{PREFIX}{self}")),
+        }
+    }
+
+    /// Whether the same request may succeed when it is sent again, here or to another member. For a write whose
+    /// outcome is unknown this says nothing about whether it was done.
+    pub fn may_retry(&self) -> bool {
+        match self {
+            Self::Raft(_) | Self::Snapshot(_) => true,
+            Self::Check(_)
+            | Self::State(_)
+            | Self::Membership(_)
+            | Self::AlarmAction
+            | Self::DowngradeAction
+            | Self::DowngradeFormat
+            | Self::DowngradeTarget
+            | Self::DowngradeInProgress
+            | Self::InvalidToken
+            | Self::PasswordTooLong
+            | Self::VerifyOnly
+            | Self::Bcrypt(_)
+            | Self::Learner => false,
+        }
+    }
+
+    /// Whether every member would answer the same at the same applied index.
+    pub fn is_same_everywhere(&self) -> bool {
+        match self {
+            Self::Raft(_) | Self::Snapshot(_) | Self::InvalidToken | Self::Bcrypt(_) => false,
+            Self::Check(_)
+            | Self::State(_)
+            | Self::Membership(_)
+            | Self::AlarmAction
+            | Self::DowngradeAction
+            | Self::DowngradeFormat
+            | Self::DowngradeTarget
+            | Self::DowngradeInProgress
+            | Self::PasswordTooLong
+            | Self::VerifyOnly
+            | Self::Learner => true,
+        }
+    }
+
+    /// Whether the process cannot go on.
+    pub fn must_stop(&self) -> bool {
+        match self {
+            Self::Raft(error) => match error {
+                raft::Error::Fatal(_) => true,
+                raft::Error::NoLeader
+                | raft::Error::NotLeader
+                | raft::Error::LeaderChanged
+                | raft::Error::Timeout
+                | raft::Error::TooManyRequests
+                | raft::Error::Unreadable(_)
+                | raft::Error::Stopped => false,
+            },
+            Self::Check(_)
+            | Self::State(_)
+            | Self::Membership(_)
+            | Self::AlarmAction
+            | Self::DowngradeAction
+            | Self::DowngradeFormat
+            | Self::DowngradeTarget
+            | Self::DowngradeInProgress
+            | Self::Learner
+            | Self::InvalidToken
+            | Self::PasswordTooLong
+            | Self::VerifyOnly
+            | Self::Bcrypt(_)
+            | Self::Snapshot(_) => false,
+        }
+    }
+}
+
+/// Why a call of Lock or Election was refused. etcd serves these by a client of its own, whose errors gRPC does not know, so
+/// that all of them are Unknown, with the text that they have elsewhere.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SessionError {
+    /// What the session did was refused.
+    #[error("{}", .0.text())]
+    Refused(#[from] Error),
+    /// The lease ended while its holder waited for a lock.
+    #[error("mutex: session is expired")]
+    Expired,
+    /// The caller does not lead, or not any more.
+    #[error("election: not leader")]
+    NotLeader,
+    /// Nobody leads.
+    #[error("election: no leader")]
+    NoLeader,
+    /// The request does not say by what the caller leads.
+    #[error("\"leader\" field must be provided")]
+    LeaderField,
+}
+
+impl From<SessionError> for Status {
+    fn from(error: SessionError) -> Self {
+        Self::unknown(error.to_string())
+    }
+}
+
+impl From<membership::ChangeError> for Error {
+    fn from(fate: membership::ChangeError) -> Self {
+        match fate {
+            membership::ChangeError::Refused(refused) => refused.into(),
+            membership::ChangeError::Raft(error) => error.into(),
+        }
+    }
+}
+
+impl From<auth::Error> for Error {
+    fn from(error: auth::Error) -> Self {
+        Self::State(error.into())
+    }
+}
+
+impl From<PoolError> for Error {
+    fn from(refused: PoolError) -> Self {
+        Self::Raft(match refused {
+            PoolError::Full => raft::Error::TooManyRequests,
+            PoolError::Ended => raft::Error::Stopped,
+        })
+    }
+}
+
+impl From<Error> for Status {
+    fn from(error: Error) -> Self {
+        Self::new(error.code(), error.text())
+    }
+}
+
+fn check_code(error: validate::Error) -> Code {
+    match error {
+        validate::Error::EmptyKey
+        | validate::Error::EmptyOperation
+        | validate::Error::ValueProvided
+        | validate::Error::LeaseProvided
+        | validate::Error::TooManyOperations
+        | validate::Error::DuplicateKey
+        | validate::Error::InvalidSortOption
+        | validate::Error::TooLarge
+        | validate::Error::MemberUrls
+        | validate::Error::ClientApiVersion => Code::InvalidArgument,
+        validate::Error::LeaseTtlTooLarge => Code::OutOfRange,
+        validate::Error::StreamSort | validate::Error::StreamFilter => Code::Unimplemented,
+    }
+}
+
+fn membership_code(error: membership::Error) -> Code {
+    match error {
+        membership::Error::NotFound => Code::NotFound,
+        membership::Error::UrlExists
+        | membership::Error::NotLearner
+        | membership::Error::LearnerNotReady
+        | membership::Error::TooManyLearners
+        | membership::Error::BadTransferee => Code::FailedPrecondition,
+        // etcd maps this to an error of its client, which gRPC does not know.
+        membership::Error::NotEnoughStarted => Code::Unknown,
+        membership::Error::Unhealthy => Code::Unavailable,
+    }
+}
+
+fn state_code(error: state::Error) -> Code {
+    match error {
+        state::Error::Compacted | state::Error::FutureRevision => Code::OutOfRange,
+        state::Error::KeyNotFound => Code::InvalidArgument,
+        state::Error::LeaseNotFound => Code::NotFound,
+        state::Error::LeaseExists => Code::FailedPrecondition,
+        state::Error::NoSpace | state::Error::AnswerTooLong => Code::ResourceExhausted,
+        state::Error::Corrupt => Code::DataLoss,
+        state::Error::Auth(error) => auth_code(error),
+    }
+}
+
+fn state_text(error: state::Error) -> Cow<'static, str> {
+    Cow::Borrowed(match error {
+        state::Error::Compacted => "etcdserver: mvcc: required revision has been compacted",
+        state::Error::FutureRevision => "etcdserver: mvcc: required revision is a future revision",
+        state::Error::KeyNotFound => "etcdserver: key not found",
+        state::Error::LeaseNotFound => "etcdserver: requested lease not found",
+        state::Error::LeaseExists => "etcdserver: lease already exists",
+        state::Error::NoSpace => "etcdserver: mvcc: database space exceeded",
+        state::Error::Corrupt => "etcdserver: corrupt cluster",
+        state::Error::AnswerTooLong => return Cow::Owned(format!("{PREFIX}{error}")),
+        // The one that etcd's table lacks.
+        state::Error::Auth(error @ auth::Error::NoPasswordUser) => return Cow::Owned(format!("auth: {error}")),
+        state::Error::Auth(error) => return Cow::Owned(format!("{PREFIX}{error}")),
+    })
+}
+
+fn auth_code(error: auth::Error) -> Code {
+    use crate::state::auth::Error as E;
+    match error {
+        E::UserEmpty | E::RoleEmpty | E::Failed | E::PermissionNotGiven | E::OldRevision | E::InvalidManagement => {
+            Code::InvalidArgument
+        }
+        E::Denied => Code::PermissionDenied,
+        // etcd has no code for this one.
+        E::NoPasswordUser => Code::Unknown,
+        E::RootUserMissing
+        | E::RootRoleMissing
+        | E::UserExists
+        | E::UserNotFound
+        | E::RoleExists
+        | E::RoleNotFound
+        | E::RoleNotGranted
+        | E::PermissionNotGranted
+        | E::NotEnabled => Code::FailedPrecondition,
+    }
+}
+
+fn raft_code(error: &raft::Error) -> Code {
+    match error {
+        raft::Error::NoLeader
+        | raft::Error::LeaderChanged
+        | raft::Error::Timeout
+        | raft::Error::Stopped
+        | raft::Error::Fatal(_) => Code::Unavailable,
+        raft::Error::NotLeader | raft::Error::Unreadable(_) => Code::FailedPrecondition,
+        // As for `NotEnoughStarted`.
+        raft::Error::TooManyRequests => Code::Unknown,
+    }
+}
+
+fn raft_text(error: &raft::Error) -> Cow<'static, str> {
+    Cow::Borrowed(match error {
+        raft::Error::NoLeader => "etcdserver: no leader",
+        raft::Error::NotLeader => "etcdserver: not leader",
+        raft::Error::LeaderChanged => "etcdserver: leader changed",
+        raft::Error::Timeout => "etcdserver: request timed out",
+        raft::Error::TooManyRequests => "etcdserver: too many requests",
+        // The cause is in this member's log; to a client the member is simply gone.
+        raft::Error::Stopped | raft::Error::Fatal(_) => "etcdserver: server stopped",
+        raft::Error::Unreadable(_) => return Cow::Owned(format!("{PREFIX}{error}")),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// etcd's `rpctypes` table, as far as this layer can produce its rows; codes as they are on the wire.
+    #[test]
+    fn every_refusal_has_the_code_and_the_text_that_etcd_gives_it() {
+        use crate::api::grpc::validate::Error as C;
+        use crate::raft::Error as R;
+        use crate::raft::membership::Error as M;
+        use crate::state::Error as S;
+        use crate::state::auth::Error as A;
+        let table: [(Error, Code, &str); 62] = [
+            (C::EmptyKey.into(), Code::InvalidArgument, "etcdserver: key is not provided"),
+            (C::EmptyOperation.into(), Code::InvalidArgument, "etcdserver: key not found"),
+            (C::ValueProvided.into(), Code::InvalidArgument, "etcdserver: value is provided"),
+            (C::LeaseProvided.into(), Code::InvalidArgument, "etcdserver: lease is provided"),
+            (C::TooManyOperations.into(), Code::InvalidArgument, "etcdserver: too many operations in txn request"),
+            (C::DuplicateKey.into(), Code::InvalidArgument, "etcdserver: duplicate key given in txn request"),
+            (C::InvalidSortOption.into(), Code::InvalidArgument, "etcdserver: invalid sort option"),
+            (C::TooLarge.into(), Code::InvalidArgument, "etcdserver: request is too large"),
+            (C::LeaseTtlTooLarge.into(), Code::OutOfRange, "etcdserver: too large lease TTL"),
+            (C::MemberUrls.into(), Code::InvalidArgument, "etcdserver: given member URLs are invalid"),
+            (C::ClientApiVersion.into(), Code::InvalidArgument, "etcdserver: invalid client api version"),
+            (C::StreamSort.into(), Code::Unimplemented, "RangeStream does not support custom sort orders"),
+            (C::StreamFilter.into(), Code::Unimplemented, "RangeStream does not support revision filters"),
+            (S::Compacted.into(), Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted"),
+            (S::FutureRevision.into(), Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision"),
+            (S::KeyNotFound.into(), Code::InvalidArgument, "etcdserver: key not found"),
+            (S::LeaseNotFound.into(), Code::NotFound, "etcdserver: requested lease not found"),
+            (S::LeaseExists.into(), Code::FailedPrecondition, "etcdserver: lease already exists"),
+            (S::NoSpace.into(), Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+            (S::Corrupt.into(), Code::DataLoss, "etcdserver: corrupt cluster"),
+            (R::NoLeader.into(), Code::Unavailable, "etcdserver: no leader"),
+            (R::NotLeader.into(), Code::FailedPrecondition, "etcdserver: not leader"),
+            (R::LeaderChanged.into(), Code::Unavailable, "etcdserver: leader changed"),
+            (R::Timeout.into(), Code::Unavailable, "etcdserver: request timed out"),
+            (R::TooManyRequests.into(), Code::Unknown, "etcdserver: too many requests"),
+            (R::Stopped.into(), Code::Unavailable, "etcdserver: server stopped"),
+            (R::Fatal("disk".into()).into(), Code::Unavailable, "etcdserver: server stopped"),
+            (M::NotFound.into(), Code::NotFound, "etcdserver: member not found"),
+            (M::UrlExists.into(), Code::FailedPrecondition, "etcdserver: Peer URLs already exists"),
+            (
+                M::NotEnoughStarted.into(),
+                Code::Unknown,
+                "etcdserver: re-configuration failed due to not enough started members",
+            ),
+            (M::Unhealthy.into(), Code::Unavailable, "etcdserver: unhealthy cluster"),
+            (M::NotLearner.into(), Code::FailedPrecondition, "etcdserver: can only promote a learner member"),
+            (
+                M::LearnerNotReady.into(),
+                Code::FailedPrecondition,
+                "etcdserver: can only promote a learner member which is in sync with leader",
+            ),
+            (M::TooManyLearners.into(), Code::FailedPrecondition, "etcdserver: too many learner members in cluster"),
+            (M::BadTransferee.into(), Code::FailedPrecondition, "etcdserver: bad leader transferee"),
+            (Error::Learner, Code::FailedPrecondition, "etcdserver: rpc not supported for learner"),
+            (Error::AlarmAction, Code::InvalidArgument, "etcdserver: unknown alarm action"),
+            (Error::DowngradeAction, Code::Unknown, "etcdserver: unknown method"),
+            (Error::DowngradeFormat, Code::InvalidArgument, "etcdserver: wrong downgrade target version format"),
+            (Error::DowngradeTarget, Code::InvalidArgument, "etcdserver: invalid downgrade target version"),
+            (
+                Error::DowngradeInProgress,
+                Code::FailedPrecondition,
+                "etcdserver: cluster has a downgrade job in progress",
+            ),
+            (A::RootUserMissing.into(), Code::FailedPrecondition, "etcdserver: root user does not exist"),
+            (A::RootRoleMissing.into(), Code::FailedPrecondition, "etcdserver: root user does not have root role"),
+            (A::UserExists.into(), Code::FailedPrecondition, "etcdserver: user name already exists"),
+            (A::UserEmpty.into(), Code::InvalidArgument, "etcdserver: user name is empty"),
+            (A::UserNotFound.into(), Code::FailedPrecondition, "etcdserver: user name not found"),
+            (A::RoleExists.into(), Code::FailedPrecondition, "etcdserver: role name already exists"),
+            (A::RoleNotFound.into(), Code::FailedPrecondition, "etcdserver: role name not found"),
+            (A::RoleEmpty.into(), Code::InvalidArgument, "etcdserver: role name is empty"),
+            (A::Failed.into(), Code::InvalidArgument, "etcdserver: authentication failed, invalid user ID or password"),
+            (A::PermissionNotGiven.into(), Code::InvalidArgument, "etcdserver: permission not given"),
+            (A::Denied.into(), Code::PermissionDenied, "etcdserver: permission denied"),
+            (A::RoleNotGranted.into(), Code::FailedPrecondition, "etcdserver: role is not granted to the user"),
+            (
+                A::PermissionNotGranted.into(),
+                Code::FailedPrecondition,
+                "etcdserver: permission is not granted to the role",
+            ),
+            (A::NotEnabled.into(), Code::FailedPrecondition, "etcdserver: authentication is not enabled"),
+            (A::OldRevision.into(), Code::InvalidArgument, "etcdserver: revision of auth store is old"),
+            (A::InvalidManagement.into(), Code::InvalidArgument, "etcdserver: invalid auth management"),
+            (
+                A::NoPasswordUser.into(),
+                Code::Unknown,
+                "auth: authentication failed, password was given for no password user",
+            ),
+            (Error::InvalidToken, Code::Unauthenticated, "etcdserver: invalid auth token"),
+            (Error::PasswordTooLong, Code::Unknown, "bcrypt: password length exceeds 72 bytes"),
+            (Error::VerifyOnly, Code::Unknown, "auth: token signing attempted with verify-only key"),
+            (Error::Bcrypt("x".into()), Code::Unknown, "bcrypt: x"),
+        ];
+        for (error, code, text) in table {
+            let status = Status::from(error.clone());
+            assert_eq!((status.code(), status.message()), (code, text), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_fatal_error_stops_the_process_and_only_passing_troubles_are_retried() {
+        let fatal = Error::from(raft::Error::Fatal("log: fdatasync failed".into()));
+        assert!(fatal.must_stop() && fatal.may_retry() && !fatal.is_same_everywhere());
+        let timeout = Error::from(raft::Error::Timeout);
+        assert!(!timeout.must_stop() && timeout.may_retry() && !timeout.is_same_everywhere());
+        let compacted = Error::from(state::Error::Compacted);
+        assert!(!compacted.must_stop() && !compacted.may_retry() && compacted.is_same_everywhere());
+        let too_large = Error::from(validate::Error::TooLarge);
+        assert!(!too_large.must_stop() && !too_large.may_retry());
+    }
+}

@@ -1,0 +1,417 @@
+//! The server side of what members say to each other: every message is looked at before it is acted upon, then it is
+//! `raft::serve`'s, `lessor`'s or the store's.
+
+mod lazy_decode;
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt};
+use prost::Message;
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::limits::slow_client::Lent;
+use crate::base::blocking::Pool;
+use crate::lease::Lessor;
+use crate::metrics::peers::Peer as Series;
+use crate::proto::etcdserverpb as pb;
+use crate::proto::peer::peer_server::{self, Peer as _};
+use crate::proto::peer::{self, Question, Reply};
+use crate::raft::peer_handler::{Rejection, RequestError};
+use crate::raft::{self, Node, resync};
+pub use lazy_decode::Sealed;
+
+/// Hashes of everything that wait for the one being computed.
+const HASHES_WAITING_MAX: usize = 16;
+/// Whoever takes hardly anything of a snapshot for so long is sent no more of it. One that needs the next one asks for longer.
+const FETCH_PATIENCE: Duration = Duration::from_secs(15);
+/// Questions of one call that are answered at the same time. For one of them this member may have to ask the other who it is, and the other
+/// may want to know the same: so none waits for those before it.
+const QUESTIONS_AT_ONCE: usize = 256;
+
+/// Whether a member has spoken on a connection to the peers' port. Clones are the same connection's.
+#[derive(Clone, Debug, Default)]
+pub struct Known(Arc<AtomicBool>);
+
+impl Known {
+    /// Notes that one has.
+    pub fn note(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether one has.
+    pub fn is_member(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// The `Peer` service.
+#[derive(Clone)]
+pub struct Peer {
+    node: Arc<Node>,
+    lessor: Arc<Lessor>,
+    /// Of the connection that is served, while nobody but strangers may have spoken there.
+    unknown: Option<Known>,
+    /// One hash at a time: it walks over everything, and whoever asks again does not wait for the first any more.
+    hashes: Pool,
+    /// One snapshot at a time is hashed before it is sent.
+    fetching: Arc<Semaphore>,
+}
+
+/// A snapshot being sent.
+pub type Parts = Pin<Box<dyn Stream<Item = Result<peer::SnapshotRequest, Status>> + Send>>;
+
+/// Log entries being answered.
+pub type Appends = Pin<Box<dyn Stream<Item = Result<peer::AppendResponse, Status>> + Send>>;
+
+/// Questions being answered.
+pub type Replies = Pin<Box<dyn Stream<Item = Result<Reply, Status>> + Send>>;
+
+impl Peer {
+    /// Serves the node's peers.
+    pub fn new(node: Arc<Node>, lessor: Arc<Lessor>) -> Self {
+        let (hashes, fetching) = (Pool::new(1, HASHES_WAITING_MAX), Arc::new(Semaphore::new(1)));
+        Self { node, lessor, unknown: None, hashes, fetching }
+    }
+
+    /// The same, for a call on a connection of which `known` is to tell when a member speaks there.
+    #[must_use]
+    pub fn telling(&self, known: Known) -> Self {
+        Self { unknown: Some(known), ..self.clone() }
+    }
+
+    /// Looks at a message before it is acted upon, and counts it.
+    async fn admit(&self, envelope: Option<&peer::Envelope>, message: &impl Message) -> Result<(), Status> {
+        let admitted = self.node.admit(envelope).await;
+        if let (Some(known), Ok(())) = (&self.unknown, &admitted) {
+            known.note();
+        }
+        let from = self.series(envelope);
+        match (&from, &admitted) {
+            (Some(from), Ok(())) => from.received_bytes.inc_by(message.encoded_len() as u64),
+            (Some(from), Err(_)) => from.received_failures.inc(),
+            // Strangers get no series.
+            (None, _) => {}
+        }
+        admitted.map_err(|refused| {
+            let from = envelope.map(|envelope| format!("{:x}", envelope.from));
+            tracing::debug!(%refused, from, "a peer's message is refused");
+            refusal(&refused)
+        })
+    }
+
+    /// What is counted of the sender.
+    fn series(&self, envelope: Option<&peer::Envelope>) -> Option<Arc<Series>> {
+        Some(self.node.peers().get(envelope?.from)?.metrics.clone())
+    }
+
+    /// Follows a leader's entries for as long as they come.
+    ///
+    /// # Errors
+    /// It is not listened to.
+    pub async fn follow(
+        &self,
+        mut requests: impl Stream<Item = Result<Sealed, Status>> + Send + Unpin + 'static,
+    ) -> Result<Appends, Status> {
+        let Some(first) = requests.next().await.transpose()? else {
+            return Ok(Box::pin(futures_util::stream::empty()));
+        };
+        let envelope = first.envelope();
+        self.admit(envelope.as_ref(), &first).await?;
+        let first = first.open::<peer::AppendRequest>()?;
+        let from = envelope.map_or(0, |envelope| envelope.from);
+        let rest = requests.map(|request| {
+            let request = request?;
+            Ok::<_, Status>((request.encoded_len(), request.open::<peer::AppendRequest>()?))
+        });
+        // A member removed while its stream is open is not listened to any longer.
+        let (node, series) = (self.node.clone(), self.series(envelope.as_ref()));
+        let rest = rest.take_while(move |request| {
+            match (request, &series) {
+                (Ok((bytes, _)), Some(series)) => series.received_bytes.inc_by(*bytes as u64),
+                (Ok(_), None) => {}
+                (Err(error), series) => {
+                    if let Some(series) = series {
+                        series.received_failures.inc();
+                    }
+                    tracing::debug!(%error, "a peer's stream of entries broke");
+                }
+            }
+            std::future::ready(request.is_ok() && !node.is_removed(from))
+        });
+        let rest = rest.filter_map(|request| std::future::ready(request.ok().map(|(_, request)| request)));
+        let requests = futures_util::stream::once(std::future::ready(first)).chain(rest);
+        let answers = self.node.follow(requests);
+        Ok(Box::pin(answers.map(|answer| answer.map_err(|error| failure(&error)))))
+    }
+
+    /// Puts a batch of another member into the log.
+    ///
+    /// # Errors
+    /// It is not listened to; the batch's fate is unknown.
+    pub async fn take_proposal(&self, request: Request<Sealed>) -> Result<Response<peer::ProposeResponse>, Status> {
+        let request = request.into_inner();
+        self.admit(request.envelope().as_ref(), &request).await?;
+        let proposed = self.node.propose_for_peer(request.open()?).await;
+        proposed.map(Response::new).map_err(|error| request_error(&error))
+    }
+
+    /// Answers questions for as long as they come, each as soon as there is an answer.
+    pub fn reply_to_all(&self, questions: impl Stream<Item = Result<Question, Status>> + Send + 'static) -> Replies {
+        let peer = Arc::new(self.clone());
+        let replies = questions.map(move |question| {
+            let peer = peer.clone();
+            async move { Ok::<_, Status>(peer.reply(question?).await) }
+        });
+        Box::pin(replies.buffer_unordered(QUESTIONS_AT_ONCE))
+    }
+
+    /// Answers as the method does that is named.
+    async fn reply(&self, question: Question) -> Reply {
+        let Question { number, method, message } = question;
+        let answer = match &*method {
+            "Confirm" => answer(message, |asked| self.confirm(asked)).await,
+            "ReadIndex" => answer(message, |asked| self.read_index(asked)).await,
+            "Renew" => answer(message, |asked| self.renew(asked)).await,
+            _ => Err(Status::unimplemented(method)),
+        };
+        match answer {
+            Ok(message) => Reply { number, message, ..Reply::default() },
+            Err(status) => {
+                Reply { number, code: status.code().into(), reason: status.message().to_owned(), ..Reply::default() }
+            }
+        }
+    }
+}
+
+/// The encoded answer to an encoded request.
+async fn answer<Q, A, R>(message: Bytes, answer: impl FnOnce(Request<Q>) -> R) -> Result<Bytes, Status>
+where
+    Q: Message + Default,
+    A: Message,
+    R: Future<Output = Result<Response<A>, Status>>,
+{
+    let asked = Q::decode(message).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    Ok(answer(Request::new(asked)).await?.into_inner().encode_to_vec().into())
+}
+
+/// The parts of a snapshot, and the only place for such, for as long as somebody takes them.
+fn lend(parts: resync::Parts, patience: Duration) -> Parts {
+    let lent = Lent::new(parts, patience, || false);
+    Box::pin(futures_util::stream::poll_fn(move |cx| {
+        let next = lent.take(|parts| {
+            let next = parts.poll_next_unpin(cx);
+            let bytes = if let Poll::Ready(Some(part)) = &next { part.chunk.len() as u64 } else { 0 };
+            (next, bytes)
+        });
+        match next {
+            Some(next) => next.map(|part| part.map(Ok)),
+            None => Poll::Ready(Some(Err(Status::aborted("the snapshot was not read for too long")))),
+        }
+    }))
+}
+
+fn refusal(refused: &Rejection) -> Status {
+    match refused {
+        Rejection::Removed => Status::permission_denied(refused.to_string()),
+        Rejection::Stranger(_) => Status::unauthenticated(refused.to_string()),
+        Rejection::RolledBack => Status::data_loss(refused.to_string()),
+        Rejection::Malformed(_) => Status::invalid_argument(refused.to_string()),
+        Rejection::Room { .. } => Status::resource_exhausted(refused.to_string()),
+        Rejection::Cluster
+        | Rejection::Member { .. }
+        | Rejection::Group(_)
+        | Rejection::Parted(_)
+        | Rejection::Origin => Status::failed_precondition(refused.to_string()),
+    }
+}
+
+fn failure(error: &raft::Error) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+fn request_error(error: &RequestError) -> Status {
+    match error {
+        RequestError::Rejected(refused) => refusal(refused),
+        RequestError::Failed(error) => failure(error),
+    }
+}
+
+#[tonic::async_trait]
+impl peer_server::Peer for Peer {
+    type AppendStream = Appends;
+    type FetchStream = Parts;
+    type TalkStream = Replies;
+
+    async fn append(&self, request: Request<Streaming<peer::AppendRequest>>) -> Result<Response<Appends>, Status> {
+        let requests = request.into_inner().map(|request| request.map(|request| Sealed::of(&request)));
+        self.follow(requests).await.map(Response::new)
+    }
+
+    async fn heartbeat(&self, request: Request<peer::AppendRequest>) -> Result<Response<peer::AppendResponse>, Status> {
+        let request = request.into_inner();
+        self.admit(request.envelope.as_ref(), &request).await?;
+        self.node.heartbeat(request).await.map(Response::new).map_err(|error| request_error(&error))
+    }
+
+    async fn vote(&self, request: Request<peer::VoteRequest>) -> Result<Response<peer::VoteResponse>, Status> {
+        let request = request.into_inner();
+        self.admit(request.envelope.as_ref(), &request).await?;
+        self.node.vote(request).await.map(Response::new).map_err(|error| request_error(&error))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<peer::TransferLeaderRequest>,
+    ) -> Result<Response<peer::TransferLeaderResponse>, Status> {
+        let request = request.into_inner();
+        self.admit(request.envelope.as_ref(), &request).await?;
+        self.node.hear_of_transfer(request).await.map(Response::new).map_err(|error| request_error(&error))
+    }
+
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<peer::SnapshotRequest>>,
+    ) -> Result<Response<peer::SnapshotResponse>, Status> {
+        let mut requests = request.into_inner();
+        let first = requests.message().await?.and_then(|first| first.head);
+        let head = first.ok_or_else(|| Status::invalid_argument("a snapshot without its head"))?;
+        self.admit(head.envelope.as_ref(), &head).await?;
+        let series = self.series(head.envelope.as_ref());
+        // A stream that breaks off is short of what its head promised, which is found out there.
+        let chunks = requests.take_while(|request| std::future::ready(request.is_ok()));
+        let chunks = chunks.filter_map(|request| std::future::ready(request.ok().map(|request| request.chunk)));
+        let chunks = chunks.inspect(move |chunk| {
+            if let Some(series) = &series {
+                series.received_bytes.inc_by(chunk.len() as u64);
+            }
+        });
+        let installed = self.node.install(head, Box::pin(chunks)).await;
+        installed.map(Response::new).map_err(|error| request_error(&error))
+    }
+
+    async fn fetch(&self, request: Request<peer::FetchRequest>) -> Result<Response<Parts>, Status> {
+        self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
+        // The whole file is hashed before it is sent.
+        let _one_at_a_time = self.fetching.acquire().await.map_err(|_| Status::unavailable("no hashes any more"))?;
+        let parts = self.node.snapshot_for_peer(request.get_ref().index).await.map_err(|error| failure(&error))?;
+        Ok(Response::new(lend(parts, FETCH_PATIENCE)))
+    }
+
+    async fn barrier(&self, request: Request<peer::BarrierRequest>) -> Result<Response<peer::BarrierResponse>, Status> {
+        self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
+        let index = self.node.barrier_for_peer().await.map_err(|error| failure(&error))?;
+        Ok(Response::new(peer::BarrierResponse { index }))
+    }
+
+    async fn confirm(&self, request: Request<peer::ConfirmRequest>) -> Result<Response<peer::ConfirmResponse>, Status> {
+        let request = request.get_ref();
+        if request.shown.is_some() {
+            // Whoever wants to know whom it hears is asked nothing in return, or both would wait for each other.
+            self.node.check_envelope(request.envelope.as_ref()).map_err(|refused| refusal(&refused))?;
+        } else {
+            self.admit(request.envelope.as_ref(), request).await?;
+            self.node.hear_of_acks(request);
+        }
+        Ok(Response::new(self.node.confirm_for_peer(request)))
+    }
+
+    async fn read_index(
+        &self,
+        request: Request<peer::ReadIndexRequest>,
+    ) -> Result<Response<peer::ReadIndexResponse>, Status> {
+        self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
+        self.node.read_index_for_peer(request.into_inner()).await.map(Response::new).map_err(|error| failure(&error))
+    }
+
+    async fn propose(&self, request: Request<peer::ProposeRequest>) -> Result<Response<peer::ProposeResponse>, Status> {
+        self.take_proposal(request.map(|request| Sealed::of(&request))).await
+    }
+
+    async fn renew(&self, request: Request<peer::RenewRequest>) -> Result<Response<peer::RenewResponse>, Status> {
+        let request = request.into_inner();
+        self.admit(request.envelope.as_ref(), &request).await?;
+        let from = request.envelope.map_or(0, |envelope| envelope.from);
+        // Whoever asks goes by its own clock whether the answer has come in time.
+        let leads = self.node.led_by_vote_of(from, request.vote) || self.node.prove_leadership().await.is_some();
+        let leases = std::iter::once(&request.lease).chain(&request.others);
+        let ttls = leases.map(|lease| self.lessor.renew(*lease).map(Option::unwrap_or_default));
+        Ok(Response::new(match ttls.collect::<Result<Vec<i64>, _>>() {
+            Ok(ttls) if leads => peer::RenewResponse { leading: true, ttl: ttls[0], others: ttls[1..].to_vec() },
+            Ok(_) | Err(_) => peer::RenewResponse::default(),
+        }))
+    }
+
+    async fn talk(&self, request: Request<Streaming<Question>>) -> Result<Response<Replies>, Status> {
+        Ok(Response::new(self.reply_to_all(request.into_inner())))
+    }
+
+    async fn remaining(
+        &self,
+        request: Request<peer::RemainingRequest>,
+    ) -> Result<Response<peer::RemainingResponse>, Status> {
+        let request = request.into_inner();
+        self.admit(request.envelope.as_ref(), &request).await?;
+        let leads = self.node.prove_leadership().await.is_some();
+        Ok(Response::new(match self.lessor.remaining(request.lease) {
+            Ok(remaining) if leads => peer::RemainingResponse {
+                leading: true,
+                found: remaining.is_some(),
+                remaining_ms: remaining.map_or(0, |left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
+            },
+            Ok(_) | Err(_) => peer::RemainingResponse::default(),
+        }))
+    }
+
+    async fn change(&self, request: Request<peer::ChangeRequest>) -> Result<Response<peer::ChangeResponse>, Status> {
+        let request = request.into_inner();
+        self.admit(request.envelope.as_ref(), &request).await?;
+        self.node.change_for_peer(request).await.map(Response::new).map_err(|error| request_error(&error))
+    }
+
+    async fn members(&self, request: Request<peer::MembersRequest>) -> Result<Response<peer::MembersResponse>, Status> {
+        let envelope = request.get_ref().envelope.as_ref();
+        // Whoever asks does not know the cluster yet, unless it does.
+        if envelope.is_some_and(|envelope| envelope.cluster_id != 0) {
+            self.admit(envelope, request.get_ref()).await?;
+        }
+        Ok(Response::new(self.node.members_for_peer(request.get_ref().linearizable).await))
+    }
+
+    async fn hash_kv(&self, request: Request<peer::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
+        let request = request.into_inner();
+        self.admit(request.envelope.as_ref(), &request).await?;
+        let store = Arc::clone(self.node.store());
+        let hash = self.hashes.run(move || store.hash_kv(request.revision)).await.map_err(super::Error::from)?;
+        let hash = hash.map_err(super::Error::from)?;
+        Ok(Response::new(pb::HashKvResponse {
+            header: super::header::now(&self.node),
+            hash: hash.hash,
+            compact_revision: hash.compact_revision,
+            hash_revision: hash.revision,
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Nobody else got a snapshot then, and `--resync-from-peers` gave up.
+    #[tokio::test]
+    async fn who_asks_for_a_snapshot_and_does_not_read_it_makes_room_for_others() {
+        let places = Arc::new(Semaphore::new(1));
+        let place = places.clone().try_acquire_owned().unwrap();
+        let endless = futures_util::stream::repeat((peer::SnapshotRequest::default(), Arc::new(place)));
+        let mut parts = lend(Box::pin(endless.map(|(part, _place)| part)), Duration::from_millis(1));
+        assert!(parts.next().await.unwrap().is_ok());
+        let free = tokio::time::timeout(Duration::from_secs(60), places.acquire()).await;
+        drop(free.expect("it is taken back").unwrap());
+        assert!(parts.next().await.unwrap().is_err());
+    }
+}

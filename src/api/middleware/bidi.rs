@@ -1,0 +1,180 @@
+//! gRPC calls with messages both ways, answered without tonic's streams, as `unary` answers those with one each way.
+//!
+//! By such a call a follower gets every write. Where clients are few its thread wakes for single messages of some ten bytes, and nothing that it
+//! runs through then is in the processor's cache any more. So there is little to run through here.
+
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Bytes, BytesMut};
+use futures_util::Stream;
+use http::{Response, header};
+use http_body::Frame;
+use prost::Message;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::StdError;
+
+use super::response_body::HEAD_BYTES;
+use super::watch_body::trailers;
+use crate::raft::transport::connection::framed;
+
+/// The messages of a request. None may be compressed, for members do not do that.
+pub struct Messages<Q, B> {
+    body: B,
+    bytes_max: usize,
+    /// What has come and was not read yet.
+    waiting: BytesMut,
+    message: PhantomData<fn() -> Q>,
+}
+
+impl<Q: Message + Default, B> Messages<Q, B> {
+    /// Of this body, each of at most `bytes_max` bytes.
+    pub fn new(body: B, bytes_max: usize) -> Self {
+        Self { body, bytes_max, waiting: BytesMut::new(), message: PhantomData }
+    }
+
+    /// The next message, if all of it has come.
+    fn take_message(&mut self) -> Result<Option<Q>, Status> {
+        let Some((head, rest)) = self.waiting.split_first_chunk::<HEAD_BYTES>() else { return Ok(None) };
+        let [compressed, len @ ..] = *head;
+        let (len, come) = (u32::from_be_bytes(len) as usize, rest.len());
+        if compressed != 0 || len > self.bytes_max {
+            return Err(Status::internal(format!("a message of {len} bytes, compression {compressed}")));
+        }
+        if come < len {
+            return Ok(None);
+        }
+        // Entries stay in memory for a while, and what they lie in with them: usually that is theirs alone.
+        let message =
+            if come == len { std::mem::take(&mut self.waiting) } else { self.waiting.split_to(HEAD_BYTES + len) };
+        let message = message.freeze().slice(HEAD_BYTES..);
+        Q::decode(message).map(Some).map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+impl<Q, B> Stream for Messages<Q, B>
+where
+    Q: Message + Default,
+    B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Unpin,
+{
+    type Item = Result<Q, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(message) = self.take_message()? {
+                return Poll::Ready(Some(Ok(message)));
+            }
+            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+                Some(Ok(frame)) => self.waiting.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
+                Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(error.into())))),
+                None if self.waiting.is_empty() => return Poll::Ready(None),
+                None => {
+                    self.waiting.clear();
+                    return Poll::Ready(Some(Err(Status::internal("the last message is cut off"))));
+                }
+            }
+        }
+    }
+}
+
+/// The answer: its messages as they come, and how they end.
+pub fn answer<A: Message>(answers: impl Stream<Item = Result<A, Status>> + Send + Unpin + 'static) -> Response<Body> {
+    let mut response = Response::new(Body::new(Answers { answers, is_over: false }));
+    response.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+    response
+}
+
+/// The body of such an answer.
+struct Answers<S> {
+    answers: S,
+    is_over: bool,
+}
+
+impl<S, A> http_body::Body for Answers<S>
+where
+    S: Stream<Item = Result<A, Status>> + Unpin,
+    A: Message,
+{
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.is_over {
+            return Poll::Ready(None);
+        }
+        let status = match ready!(Pin::new(&mut self.answers).poll_next(cx)) {
+            Some(Ok(answer)) => return Poll::Ready(Some(Ok(Frame::data(framed(&answer))))),
+            Some(Err(status)) => status,
+            None => Status::ok(""),
+        };
+        self.is_over = true;
+        Poll::Ready(Some(Ok(Frame::trailers(trailers(&status)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.is_over
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use futures_util::{StreamExt, stream};
+    use http_body_util::{BodyExt, StreamBody};
+    use tonic::Code;
+
+    use super::*;
+    use crate::proto::peer::ReadIndexResponse as Number;
+
+    const BYTES_MAX: usize = 100;
+
+    /// What is read of a request that comes in such frames.
+    async fn read(frames: Vec<Vec<u8>>) -> Vec<Result<u64, Code>> {
+        let frames = frames.into_iter().map(|bytes| Ok::<_, Infallible>(Frame::data(Bytes::from(bytes))));
+        let messages = Messages::<Number, _>::new(StreamBody::new(stream::iter(frames)), BYTES_MAX);
+        messages
+            .map(|message| message.map(|number| number.index).map_err(|status| status.code()))
+            .take(9)
+            .collect()
+            .await
+    }
+
+    fn numbers() -> Vec<u8> {
+        [1 << 40, 0, 7].map(|index| framed(&Number { index }).to_vec()).concat()
+    }
+
+    #[tokio::test]
+    async fn messages_are_read_in_whatever_frames_they_come() {
+        let all: [Result<u64, Code>; 3] = [Ok(1 << 40), Ok(0), Ok(7)];
+        for frame_bytes in 1..=numbers().len() {
+            assert_eq!(read(numbers().chunks(frame_bytes).map(<[u8]>::to_vec).collect()).await, all, "{frame_bytes}");
+        }
+        assert_eq!(read(vec![vec![], numbers(), vec![]]).await, all);
+        assert!(read(Vec::new()).await.is_empty());
+    }
+
+    #[tokio::test]
+    async fn what_is_no_message_of_a_member_is_refused() {
+        let first = |frames: Vec<Vec<u8>>| async { read(frames).await.into_iter().find(Result::is_err) };
+        let refused = Some(Err(Code::Internal));
+        assert_eq!(first(vec![numbers()[..7].to_vec()]).await, refused, "cut off");
+        assert_eq!(first(vec![vec![1, 0, 0, 0, 0]]).await, refused, "compressed");
+        assert_eq!(first(vec![vec![0, 0, 0, 0, BYTES_MAX as u8 + 1]]).await, refused, "too long");
+        assert_eq!(first(vec![vec![0, 0, 0, 0, 1, 0xff]]).await, refused, "nonsense");
+    }
+
+    #[tokio::test]
+    async fn an_answer_says_how_it_ended_behind_its_messages() {
+        for (last, code) in [(None, "0"), (Some(Err(Status::unavailable("gone"))), "14")] {
+            let answers = [Ok(Number { index: 1 << 40 }), Ok(Number { index: 0 }), Ok(Number { index: 7 })];
+            let response = answer(stream::iter(answers.into_iter().chain(last)));
+            assert_eq!(response.headers()["content-type"], "application/grpc");
+            let body = response.into_body().collect().await.unwrap();
+            assert_eq!(body.trailers().unwrap()["grpc-status"], code);
+            assert_eq!(body.to_bytes(), numbers());
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! Traces of calls, for a collector that speaks OpenTelemetry's protocol (`--enable-distributed-tracing`). As with etcd each
+//! call is a span: whoever calls decides by `traceparent` whether it is kept, and where nobody has, chance does. Called by
+//! `services` at both ends of a call; a task sends what has ended.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use http::HeaderMap;
+use tokio::sync::mpsc;
+use tonic::Code;
+use tonic::transport::Endpoint;
+
+use crate::base::clock::Clock;
+use crate::config::{DistributedTracing, ETCD_VERSION};
+use crate::proto::traces as pb;
+use pb::any_value::Value;
+use pb::trace_service_client::TraceServiceClient;
+
+/// Where a caller says which trace his call belongs to, and whether that is kept.
+const PARENT: &str = "traceparent";
+/// Spans that wait to be sent; more are dropped.
+const WAITING_MAX: usize = 2048;
+/// A batch is exported when it has this many spans, as in the OpenTelemetry SDK, …
+const BATCH_SPANS_MAX: usize = 512;
+/// … or this long after its first span.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the collector may take for them.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const SAMPLES_ALL: u64 = 1_000_000;
+/// Of a span that was called by somebody else.
+const SERVER: i32 = 2;
+const ERROR: i32 = 2;
+
+/// Begins and ends spans.
+pub struct Traces {
+    clock: Clock,
+    samples_per_million: u64,
+    ended: mpsc::Sender<pb::Span>,
+}
+
+/// A call whose span is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Open {
+    trace: [u8; 16],
+    span: [u8; 8],
+    parent: Option<[u8; 8]>,
+}
+
+/// Sends spans to the collector.
+pub struct Exporter {
+    ended: mpsc::Receiver<pb::Span>,
+    choices: DistributedTracing,
+}
+
+impl Traces {
+    /// By these choices, with the task that sends.
+    pub fn new(choices: &DistributedTracing, clock: Clock) -> (Self, Exporter) {
+        let (sender, ended) = mpsc::channel(WAITING_MAX);
+        let samples_per_million = u64::from(choices.samples_per_million);
+        (Self { clock, samples_per_million, ended: sender }, Exporter { ended, choices: choices.clone() })
+    }
+
+    /// The span of a call with these headers, if it is kept.
+    pub fn begin(&self, headers: &HeaderMap) -> Option<Open> {
+        let parent = headers.get(PARENT).and_then(|value| parse_parent(value.to_str().ok()?));
+        let (trace, parent) = match parent {
+            Some((_, _, false)) => return None,
+            Some((trace, parent, true)) => (trace, Some(parent)),
+            None if self.samples_per_million == 0 => return None,
+            None => (random(), None),
+        };
+        // As OpenTelemetry's sampler: members that see the same trace decide alike.
+        let [.., a, b, c, d, e, f, g, h] = trace;
+        let chance = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 1;
+        let is_kept = parent.is_some()
+            || u128::from(chance) * u128::from(SAMPLES_ALL) < u128::from(self.samples_per_million) << 63;
+        is_kept.then(|| Open { trace, span: random(), parent })
+    }
+
+    /// Notes that the call of a span has ended; drops it when too many wait.
+    pub fn end(&self, open: Open, path: &str, code: Code, took: Duration) {
+        let end = u64::try_from(self.clock.unix_time().as_nanos()).unwrap_or(u64::MAX);
+        let name = path.trim_start_matches('/');
+        let (service, method) = name.rsplit_once('/').unwrap_or((name, ""));
+        let is_fault = matches!(
+            code,
+            Code::Unknown
+                | Code::DeadlineExceeded
+                | Code::Unimplemented
+                | Code::Internal
+                | Code::Unavailable
+                | Code::DataLoss
+        );
+        let span = pb::Span {
+            trace_id: open.trace.to_vec().into(),
+            span_id: open.span.to_vec().into(),
+            parent_span_id: open.parent.map(|parent| parent.to_vec().into()).unwrap_or_default(),
+            name: name.to_owned(),
+            kind: SERVER,
+            start_time_unix_nano: end.saturating_sub(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)),
+            end_time_unix_nano: end,
+            attributes: vec![
+                text("rpc.system", "grpc"),
+                text("rpc.service", service),
+                text("rpc.method", method),
+                attribute("rpc.grpc.status_code", Value::IntValue(i64::from(code as i32))),
+            ],
+            status: Some(pb::Status { code: if is_fault { ERROR } else { 0 } }),
+        };
+        if self.ended.try_send(span).is_err() {
+            tracing::warn!("more spans than the collector takes; some are dropped");
+        }
+    }
+}
+
+impl Exporter {
+    async fn next_batch(&mut self) -> Vec<pb::Span> {
+        let Some(first) = self.ended.recv().await else { std::future::pending().await };
+        let mut spans = vec![first];
+        let mut timeout = std::pin::pin!(tokio::time::sleep(BATCH_TIMEOUT));
+        while spans.len() < BATCH_SPANS_MAX {
+            tokio::select! {
+                biased;
+                Some(span) = self.ended.recv() => spans.push(span),
+                () = &mut timeout => break,
+            }
+        }
+        spans
+    }
+
+    /// Sends what has ended, for ever.
+    pub async fn run(mut self) -> Infallible {
+        let DistributedTracing { address, service_name, instance_id, .. } = &self.choices.clone();
+        tracing::debug!(
+            address,
+            "service-name" = service_name,
+            "service-instance-id" = instance_id,
+            "distributed tracing enabled"
+        );
+        let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("the configuration was checked");
+        let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(EXPORT_TIMEOUT).connect_lazy();
+        let mut collector = TraceServiceClient::new(channel);
+        let mut attributes = vec![text("service.name", service_name)];
+        if !instance_id.is_empty() {
+            attributes.push(text("service.instance.id", instance_id));
+        }
+        loop {
+            let spans = self.next_batch().await;
+            let scope = pb::Scope { name: "kelson".into(), version: ETCD_VERSION.into() };
+            let resource_spans = vec![pb::ResourceSpans {
+                resource: Some(pb::Resource { attributes: attributes.clone() }),
+                scope_spans: vec![pb::ScopeSpans { scope: Some(scope), spans }],
+            }];
+            if let Err(error) = collector.export(pb::ExportTraceServiceRequest { resource_spans }).await {
+                tracing::warn!(%error, address, "the collector did not take the traces");
+            }
+        }
+    }
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).expect("the kernel has random numbers");
+    bytes
+}
+
+fn text(key: &str, value: &str) -> pb::Attribute {
+    attribute(key, Value::StringValue(value.to_owned()))
+}
+
+fn attribute(key: &str, value: Value) -> pb::Attribute {
+    pb::Attribute { key: key.to_owned(), value: Some(pb::AnyValue { value: Some(value) }) }
+}
+
+/// Trace, span and whether it is kept, of `00-<trace>-<span>-<flags>` in hexadecimal; `None` for what is not so.
+fn parse_parent(text: &str) -> Option<([u8; 16], [u8; 8], bool)> {
+    let mut parts = text.split('-');
+    let (version, trace, span, flags) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+    let [version] = hex(version)?;
+    let (trace, span, [flags]) = (hex(trace)?, hex(span)?, hex::<1>(flags)?);
+    let is_whole = version != 0xff && (version != 0 || parts.next().is_none());
+    (is_whole && trace != [0; 16] && span != [0; 8]).then_some((trace, span, flags & 1 == 1))
+}
+
+fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+    let mut bytes = [0; N];
+    if text.len() != 2 * N || !text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
+        return None;
+    }
+    for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks(2)) {
+        *byte = u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?;
+    }
+    Some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEPT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+
+    fn traces(samples_per_million: u32) -> (Traces, Exporter) {
+        Traces::new(&DistributedTracing { samples_per_million, ..Default::default() }, Clock::system())
+    }
+
+    fn headers(parent: &'static str) -> HeaderMap {
+        HeaderMap::from_iter([(http::HeaderName::from_static(PARENT), http::HeaderValue::from_static(parent))])
+    }
+
+    #[test]
+    fn the_caller_decides_and_else_chance_does() {
+        let ((never, _none), (always, _all)) = (traces(0), traces(1_000_000));
+        let open = never.begin(&headers(KEPT)).unwrap();
+        assert_eq!((open.trace[0], open.parent.unwrap()[0]), (0x0a, 0xb7));
+        assert_eq!(always.begin(&headers("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00")), None);
+        assert_eq!(never.begin(&HeaderMap::new()), None);
+        assert!(always.begin(&HeaderMap::new()).is_some_and(|open| open.parent.is_none()));
+        let (half, _half) = traces(500_000);
+        let kept = (0..1000).filter(|_| half.begin(&HeaderMap::new()).is_some()).count();
+        assert!((300..700).contains(&kept), "{kept} of 1000");
+    }
+
+    #[test]
+    fn what_is_no_parent_counts_for_nothing() {
+        for text in [
+            "",
+            "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331",
+            "00-00000000000000000000000000000000-b7ad6b7169203331-01",
+            "00-0AF7651916CD43DD8448EB211C80319C-b7ad6b7169203331-01",
+            "ff-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+            "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01-x",
+        ] {
+            assert_eq!(parse_parent(text), None, "{text}");
+        }
+        assert!(parse_parent(&KEPT.replacen("00", "01", 1)).is_some(), "a later version may say more");
+    }
+
+    #[tokio::test]
+    async fn a_full_batch_is_ready_at_once_and_its_times_are_not_rounded() {
+        let (traces, mut exporter) = traces(0);
+        let open = traces.begin(&headers(KEPT)).unwrap();
+        for _ in 0..=BATCH_SPANS_MAX {
+            traces.end(open, "/etcdserverpb.KV/Put", Code::Ok, Duration::ZERO);
+        }
+        let batch = futures_util::FutureExt::now_or_never(tokio::task::unconstrained(exporter.next_batch())).unwrap();
+        assert_eq!(batch.len(), BATCH_SPANS_MAX);
+        assert!(batch.iter().any(|span| span.end_time_unix_nano % 1_000_000 != 0));
+        assert_eq!(exporter.next_batch().await.len(), 1);
+    }
+
+    #[test]
+    fn more_than_can_wait_is_dropped() {
+        let (traces, exporter) = traces(0);
+        let open = traces.begin(&headers(KEPT)).unwrap();
+        for _ in 0..=WAITING_MAX {
+            traces.end(open, "/etcdserverpb.KV/Put", Code::Ok, Duration::ZERO);
+        }
+        assert_eq!(exporter.ended.len(), WAITING_MAX);
+    }
+}

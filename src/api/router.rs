@@ -1,0 +1,139 @@
+//! One request to whoever answers it: gRPC calls to the services, all else to the pages.
+
+use std::future::Future;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures_util::FutureExt;
+use futures_util::future::Either;
+use http::uri::PathAndQuery;
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use hyper::body::Incoming;
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::api::http::path;
+use crate::base::clock::Clock;
+use crate::net::listener::Handler;
+use crate::tls::Encrypted;
+
+/// A boxed answer, as tonic's generated services give it.
+pub type Answer = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+
+/// The gRPC services of one member.
+pub trait Services: Send + Sync + 'static {
+    /// The answer of the service that the path names, or that there is none of that name.
+    fn call(&self, request: Request<Incoming>, from: Option<SocketAddr>) -> Answer;
+}
+
+/// The HTTP pages of one member.
+pub trait PageHandler: Send + Sync + 'static {
+    /// Answers.
+    fn call(&self, request: Request<Incoming>) -> Answer;
+}
+
+/// What one listener serves.
+#[derive(Clone)]
+pub struct Dispatch {
+    /// gRPC, unless the listener is for pages only.
+    pub services: Option<Arc<dyn Services>>,
+    /// Pages, unless the listener is for gRPC only.
+    pub pages: Option<Arc<dyn PageHandler>>,
+}
+
+impl Handler for Dispatch {
+    fn call(
+        &self,
+        request: Request<Incoming>,
+        from: Option<SocketAddr>,
+    ) -> impl Future<Output = Response<Body>> + Send + use<> {
+        let is_clear = request.version() == http::Version::HTTP_2 && request.extensions().get::<Encrypted>().is_none();
+        match (is_grpc(&request), &self.services, &self.pages) {
+            (true, Some(services), _) => Either::Left(services.call(request, from)),
+            (false, Some(_), _) if is_clear => Either::Right(std::future::ready(not_grpc(&request))),
+            (false, _, Some(pages)) if request.version() == http::Version::HTTP_2 => {
+                Either::Left(dated(pages.call(path::decoded(request))))
+            }
+            (false, _, Some(pages)) => Either::Left(pages.call(path::decoded(request))),
+            (true, None, _) => Either::Right(std::future::ready(unknown(&request, false).into_http())),
+            (false, _, None) => Either::Right(std::future::ready(not_found())),
+        }
+    }
+}
+
+/// Whether it says so, or asks for a service, whose names have dots: pages' have none.
+fn is_grpc(request: &Request<Incoming>) -> bool {
+    let says_so = |content_type: &HeaderValue| content_type.as_bytes().starts_with(b"application/grpc");
+    request.version() == http::Version::HTTP_2
+        && (request.headers().get(header::CONTENT_TYPE).is_some_and(says_so)
+            || service_name(request.uri().path()).contains('.'))
+}
+
+/// The service that a path such as `/etcdserverpb.KV/Put` names.
+pub fn service_name(path: &str) -> &str {
+    let Some((_, rest)) = path.split_once('/') else { return "" };
+    rest.split_once('/').map_or(rest, |(service, _)| service)
+}
+
+/// Nothing is where the request goes, in grpc-go's words. `is_service` says whether the service is there, and only has no
+/// such method.
+pub fn unknown<B>(request: &Request<B>, is_service: bool) -> Status {
+    // A query is part of the method's name.
+    let path = request.uri().path_and_query().map_or("", PathAndQuery::as_str);
+    let text = match path.strip_prefix('/').and_then(|path| path.rsplit_once('/')) {
+        None => format!("malformed method name: \"{path}\""),
+        Some((service, method)) if is_service && service == service_name(path) => {
+            format!("unknown method {method} for service {service}")
+        }
+        Some((service, _)) => format!("unknown service {service}"),
+    };
+    Status::unimplemented(text)
+}
+
+/// Over HTTP/2 in the clear there is nothing but gRPC, as with etcd: this is grpc-go's answer to all else.
+fn not_grpc(request: &Request<Incoming>) -> Response<Body> {
+    let asked = request.headers().get(header::CONTENT_TYPE).map_or("", |name| name.to_str().unwrap_or_default());
+    let text = format!("invalid gRPC request content-type {asked:?}");
+    let response = Response::builder()
+        .status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
+        .header(header::CONTENT_TYPE, "application/grpc")
+        .header("grpc-status", "3")
+        .header("grpc-message", text);
+    response.body(Body::empty()).expect("what a header held fits into another")
+}
+
+/// The answer with the time, which HTTP asks of whoever has a clock.
+fn dated(answer: Answer) -> Answer {
+    Box::pin(answer.map(|mut answer| {
+        let now = UNIX_EPOCH + Duration::from_millis(Clock::system().unix_millis());
+        let date = HeaderValue::try_from(httpdate::fmt_http_date(now)).expect("a date has letters, digits and colons");
+        answer.headers_mut().insert(header::DATE, date);
+        answer
+    }))
+}
+
+fn not_found() -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_not_there_is_named_as_go_names_it() {
+        let unknown = |path: &str| {
+            let request = Request::builder().uri(path).body(()).unwrap();
+            unknown(&request, service_name(path) == "etcdserverpb.KV").message().to_owned()
+        };
+        assert_eq!(unknown("/etcdserverpb.KV/Range?x=1"), "unknown method Range?x=1 for service etcdserverpb.KV");
+        assert_eq!(unknown("/etcdserverpb.KV/Range/"), "unknown service etcdserverpb.KV/Range");
+        assert_eq!(unknown("/nope/Range"), "unknown service nope");
+        assert_eq!(unknown("/etcdserverpb.KV"), "malformed method name: \"/etcdserverpb.KV\"");
+        assert_eq!(unknown("*"), "malformed method name: \"*\"");
+    }
+}

@@ -1,0 +1,10 @@
+//! Foundations with no knowledge of the store: the clock, thread pools, mmap, memory budgets, DNS
+//! and the mutants that the test harness injects.
+
+pub mod blocking;
+pub mod clock;
+pub mod dns;
+pub mod escape;
+pub mod memory_budget;
+pub mod mmap;
+pub mod mutants;

@@ -1,0 +1,84 @@
+//! Completion of words in a shell: `completion SHELL` prints a script that asks `__complete` what may stand at the
+//! cursor.
+
+use std::ffi::OsString;
+
+use super::{Command, ExitError, Given, Kind, help, print, resolve};
+
+/// What the scripts call, with the words up to the cursor; the last one is to be completed.
+pub const ASK: &str = "__complete";
+/// The shells.
+pub const SHELLS: &[&str] = &["bash", "zsh", "fish", "powershell"];
+
+const BASH: &str = r#"_TOOL() {
+    local IFS=$'\n'
+    COMPREPLY=($(compgen -W "$("${COMP_WORDS[0]}" __complete "${COMP_WORDS[@]:1:COMP_CWORD}" 2>/dev/null | cut -f1)" \
+        -- "${COMP_WORDS[COMP_CWORD]}"))
+}
+complete -o default -F _TOOL TOOL
+"#;
+const ZSH: &str = r#"#compdef TOOL
+_TOOL() {
+    local -a found
+    found=("${(@f)$("${words[1]}" __complete "${(@)words[2,CURRENT]}" 2>/dev/null | sed 's/:/\\:/g; s/\t/:/')}")
+    [[ -n "$found" ]] && _describe TOOL found || _files
+}
+if [[ "${funcstack[1]}" = _TOOL ]]; then _TOOL "$@"; else compdef _TOOL TOOL; fi
+"#;
+const FISH: &str = r#"complete -c TOOL -a '(set -l words (commandline -opc); $words[1] __complete $words[2..-1] (commandline -ct) 2>/dev/null)'
+"#;
+const POWERSHELL: &str = r#"Register-ArgumentCompleter -Native -CommandName 'TOOL' -ScriptBlock {
+    param($word, $line, $cursor)
+    $words = @($line.CommandElements | Select-Object -Skip 1 | ForEach-Object { "$_" })
+    if ($word -eq '') { $words += '""' }
+    & 'TOOL' __complete @words 2>$null | ForEach-Object {
+        $name, $about = $_ -split "`t", 2
+        [System.Management.Automation.CompletionResult]::new($name, $name, 'ParameterValue', "$about ")
+    }
+}
+"#;
+
+/// `completion SHELL`.
+pub async fn script(given: Given) -> Result<(), ExitError> {
+    let script = match &given.args[0][..] {
+        b"bash" => BASH,
+        b"zsh" => ZSH,
+        b"fish" => FISH,
+        _ => POWERSHELL,
+    };
+    print(script.replace("TOOL", given.path[0].name))
+}
+
+/// What may stand at the cursor, one a line, with a tabulator and what it is for.
+pub fn answer(root: &'static Command, mut words: Vec<OsString>) -> String {
+    let last = words.pop().unwrap_or_default().to_string_lossy().into_owned();
+    let before = words.last().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
+    let Ok((path, _)) = resolve::find(root, words) else { return String::new() };
+    let (command, flags) = (path[path.len() - 1], resolve::flags(&path));
+    let is_value = |name: &str| flags.iter().any(|flag| flag.name == name && flag.kind != Kind::Switch);
+    let mut found: Vec<(String, &str)> = match last.starts_with('-') {
+        _ if before.strip_prefix("--").is_some_and(is_value) => Vec::new(),
+        true => flags.iter().map(|flag| (format!("--{}", flag.name), flag.help)).collect(),
+        false => {
+            let below = command.commands.iter().map(|below| (below.name.to_owned(), below.short));
+            below.chain(command.choices.iter().map(|choice| (choice.to_string(), ""))).collect()
+        }
+    };
+    found.retain(|(name, _)| name.starts_with(&last));
+    found.sort();
+    found.iter().map(|(name, about)| format!("{name}\t{about}\n")).collect()
+}
+
+/// `help [command]`.
+pub async fn help_about(given: Given) -> Result<(), ExitError> {
+    let root = given.path[0];
+    let words = given.args.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect::<Vec<_>>();
+    match resolve::find(root, words.iter().map(OsString::from).collect()) {
+        Ok((path, _)) => print(help::help(&path)),
+        Err(_) => {
+            let words: Vec<_> = words.iter().map(|word| format!("`{word}`")).collect();
+            super::note(&format!("Unknown help topic [{}]\n{}", words.join(" "), help::usage(&[root]).trim_end()));
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! What a member's page of metrics says, kelson's or etcd's: the text that Prometheus reads, taken apart.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use kelson::internal::metrics::Spread;
+
+/// One page.
+#[derive(Clone, Debug, Default)]
+pub struct Scrape(BTreeMap<String, Vec<Series>>);
+
+#[derive(Clone, Debug)]
+struct Series {
+    /// As they stand on the page, `a="b",c="d"`.
+    labels: String,
+    value: f64,
+}
+
+impl Scrape {
+    /// Reads a page; what is no series is passed over.
+    pub fn parse(page: &str) -> Self {
+        let mut scrape = Self::default();
+        for line in page.lines().filter(|line| !line.starts_with('#')) {
+            let Some((series, value)) = line.rsplit_once(' ') else { continue };
+            let Ok(value) = value.parse() else { continue };
+            let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+            let labels = labels.strip_suffix('}').unwrap_or(labels).to_owned();
+            scrape.0.entry(name.to_owned()).or_default().push(Series { labels, value });
+        }
+        scrape
+    }
+
+    fn series(&self, name: &str) -> &[Series] {
+        self.0.get(name).map_or(&[], |series| series)
+    }
+
+    /// The sum of a metric's series; `None` if there are none.
+    pub fn sum(&self, name: &str) -> Option<f64> {
+        let series = self.series(name);
+        (!series.is_empty()).then(|| series.iter().map(|series| series.value).sum())
+    }
+
+    /// A metric's series by the value of a label.
+    pub fn by_label<'a>(&'a self, name: &str, label: &'a str) -> impl Iterator<Item = (String, f64)> {
+        self.series(name).iter().filter_map(move |series| Some((series.label(label)?, series.value)))
+    }
+
+    /// A histogram, whatever its labels.
+    pub fn spread(&self, name: &str) -> Spread {
+        let mut spread = Spread::default();
+        for (bound, count) in self.by_label(&format!("{name}_bucket"), "le") {
+            let bound = if bound == "+Inf" { Some(f64::INFINITY) } else { bound.parse().ok() };
+            if let Some(bound) = bound {
+                spread.add(bound, count as u64);
+            }
+        }
+        spread
+    }
+}
+
+impl fmt::Display for Scrape {
+    /// The series without comments, by name.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().flat_map(|(name, all)| all.iter().map(move |series| (name, series))).try_for_each(
+            |(name, series)| match series.labels.as_str() {
+                "" => writeln!(f, "{name} {}", series.value),
+                labels => writeln!(f, "{name}{{{labels}}} {}", series.value),
+            },
+        )
+    }
+}
+
+impl Series {
+    fn label(&self, name: &str) -> Option<String> {
+        let mut rest = self.labels.as_str();
+        loop {
+            let (known, value) = rest.split_once("=\"")?;
+            let (mut text, mut letters) = (String::new(), value.char_indices());
+            let end = loop {
+                match letters.next()? {
+                    (at, '"') => break at,
+                    (_, '\\') => match letters.next()? {
+                        (_, 'n') => text.push('\n'),
+                        (_, letter) => text.push(letter),
+                    },
+                    (_, letter) => text.push(letter),
+                }
+            };
+            if known == name {
+                return Some(text);
+            }
+            rest = value[end + 1..].trim_start_matches(',');
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PAGE: &str = r#"# HELP a A.
+a 3
+b{x="1",prefix="/a \"}\\ b"} 2
+b{x="2",prefix="/c"} 5e+00
+t_bucket{op="put",le="0.001"} 90
+t_bucket{op="put",le="+Inf"} 100
+t_bucket{op="txn",le="0.001"} 100
+t_bucket{op="txn",le="+Inf"} 100
+nonsense
+"#;
+
+    #[test]
+    fn a_page_is_taken_apart() {
+        let scrape = Scrape::parse(PAGE);
+        assert_eq!([scrape.sum("a"), scrape.sum("b"), scrape.sum("c")], [Some(3.0), Some(7.0), None]);
+        let prefixes: Vec<_> = scrape.by_label("b", "prefix").collect();
+        assert_eq!(prefixes, [("/a \"}\\ b".to_owned(), 2.0), ("/c".to_owned(), 5.0)]);
+        let spread = scrape.spread("t");
+        assert_eq!((spread.count(), spread.quantile_since(&Spread::default(), 0.95)), (200, Some(0.001)));
+    }
+}

@@ -1,0 +1,495 @@
+//! A running member, kelson or etcd, that a command takes its data from: where it is, and who asks, by the flags of etcdctl.
+
+use std::error::Error;
+use std::io::{self, BufRead, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use kelson::Config;
+use kelson::config::Discovery;
+use kelson::config::endpoint;
+use kelson::config::go_parse::{byte_size, parse_duration_or_zero};
+use kelson::internal::api::grpc::maintenance::UNLESS_ENCRYPTED;
+use kelson::internal::base::clock::Clock;
+use kelson::internal::storage::etcd_snapshot::SnapshotReader;
+use kelson::internal::storage::fs::{Disk, File};
+use kelson::proto::etcdserverpb::auth_client::AuthClient;
+use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kelson::proto::etcdserverpb::{AuthenticateRequest, SnapshotRequest};
+use ring::digest::{Context, SHA256};
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
+
+use crate::client::dial::Remote;
+use crate::flags::{Flag, Given};
+
+/// The flags; the first says where it is.
+pub const FLAGS: &[Flag] = &[
+    Flag::text("endpoints", "URL", "The member to ask: one client URL. Default: 127.0.0.1:2379"),
+    Flag::text("cacert", "FILE", "CAs of the member's certificate, PEM. Default: those of the system"),
+    Flag::text("cert", "FILE", "Certificate to show to the member, PEM."),
+    Flag::text("key", "FILE", "Its key."),
+    Flag::switch("insecure-skip-tls-verify", "Speak TLS, and believe whoever answers."),
+    Flag::switch("insecure-transport", "With =false, speak TLS also to an endpoint without https://."),
+    Flag::text(
+        "user",
+        "NAME[:PASSWORD]",
+        "Who asks, where there are users. The password is asked for if it is not given.",
+    ),
+    Flag::text("password", "PASSWORD", "His password, if it does not stand behind his name."),
+    Flag::text("auth-jwt-token", "TOKEN", "A token instead of both."),
+    Flag::text("dial-timeout", "TIME", "How long a connection may take. Default: 5s"),
+    Flag::text("command-timeout", "TIME", "How long all of it may take. Default: for ever"),
+    Flag::text(
+        "keepalive-time",
+        "TIME",
+        "Silence after which the connection is tried for life. Default, and least: 10s",
+    ),
+    Flag::text("keepalive-timeout", "TIME", "How long that may take. Default: 6s"),
+];
+
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Who asks for signs of life more often is sent away by servers. So Go's client does not, whatever it is told.
+const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(10);
+/// As long as etcdctl waits for one.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(6);
+/// A member without users says so to whoever names one; he needs no token then.
+const NO_USERS: &str = "authentication is not enabled";
+const BAR_COLUMNS: usize = 30;
+/// Frames are read one by one, which is felt with the 16 KiB that HTTP/2 begins with.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
+/// How often a terminal is told how far a snapshot has come.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The member to ask, and how.
+#[derive(Clone)]
+pub struct Source {
+    /// As it was given.
+    pub endpoint: String,
+    remote: Remote,
+    how: Endpoint,
+    identity: Identity,
+    /// For all of it.
+    timeout: Option<Duration>,
+    /// Whether a member that encrypts its data is to refuse a snapshot.
+    pub unless_encrypted: bool,
+}
+
+/// How members are met: with or without TLS, for how long, and by whom.
+#[derive(Clone)]
+pub struct Access {
+    /// Has the files for TLS.
+    pub config: Config,
+    /// How connections are kept.
+    pub how: Endpoint,
+    /// How long one may take.
+    pub dial_timeout: Duration,
+    /// Who asks.
+    pub identity: Identity,
+}
+
+/// A connection to it.
+#[derive(Clone)]
+pub struct Session {
+    /// Which is connected.
+    pub channel: Channel,
+    /// What shows who asks.
+    pub token: Option<MetadataValue<Ascii>>,
+}
+
+impl Session {
+    /// A request of who has logged in.
+    pub fn ask<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
+    }
+}
+
+/// Who asks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Identity {
+    /// Nobody in particular.
+    Nobody,
+    /// A user.
+    User {
+        /// Of the cluster's.
+        name: String,
+        /// His.
+        password: String,
+    },
+    /// Whoever was given this.
+    Token(String),
+}
+
+/// The value of a duration flag, if it was given.
+fn duration(given: &Given, name: &str) -> Result<Option<Duration>, String> {
+    let parse =
+        |text| parse_duration_or_zero(text).map_err(|error| format!("invalid value {text:?} for --{name}: {error}"));
+    given.value(name).map(parse).transpose()
+}
+
+impl Access {
+    /// As the flags say; `ask` is for a password that is not given.
+    pub fn new(given: &Given, ask: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
+        let path = |name: &str| match given.value(name) {
+            Some("") => Err(format!("empty string is passed to --{name} option")),
+            path => Ok(path.map(PathBuf::from)),
+        };
+        let discovery = Discovery {
+            cert_file: path("cert")?,
+            key_file: path("key")?,
+            ca_file: path("cacert")?,
+            insecure_skip_tls_verify: given.is_on("insecure-skip-tls-verify")?,
+            insecure_transport: given.value("insecure-transport").is_none() || given.is_on("insecure-transport")?,
+            ..Discovery::default()
+        };
+        if discovery.cert_file.is_some() != discovery.key_file.is_some() {
+            return Err("--cert and --key belong together: give both or neither".to_owned());
+        }
+        let time = |name: &str| duration(given, name);
+        let how = Endpoint::from_static("http://member")
+            .max_frame_size(FRAME_BYTES_MAX)
+            .http2_keep_alive_interval(keepalive_interval(time("keepalive-time")?))
+            .keep_alive_timeout(time("keepalive-timeout")?.unwrap_or(KEEPALIVE_TIMEOUT));
+        let identity = Identity::new(given, ask)?;
+        // 0 is no limit.
+        let dial_timeout = time("dial-timeout")?.unwrap_or(DIAL_TIMEOUT);
+        let dial_timeout = if dial_timeout.is_zero() { Duration::MAX } else { dial_timeout };
+        Ok(Self { config: Config { discovery, ..Config::default() }, how, dial_timeout, identity })
+    }
+}
+
+impl Source {
+    /// The member at `endpoint`, met as the flags say.
+    pub fn new(given: &Given, endpoint: &str) -> Result<Self, String> {
+        if endpoint::split(endpoint).len() > 1 {
+            return Err(format!("a snapshot is one member's: give one of the endpoints {endpoint}"));
+        }
+        Ok(Self::each(given, endpoint)?.remove(0))
+    }
+
+    /// The members at `endpoints`, which commas part; at least one.
+    pub fn each(given: &Given, endpoints: &str) -> Result<Vec<Self>, String> {
+        let (access, timeout) = Self::how(given)?;
+        let list = endpoint::split(endpoints);
+        if list.is_empty() {
+            return Err(format!("no endpoint in {endpoints:?}: expected HOST:PORT or a URL"));
+        }
+        list.iter().map(|endpoint| Self::with(access.clone(), endpoint, timeout)).collect()
+    }
+
+    fn how(given: &Given) -> Result<(Access, Option<Duration>), String> {
+        let access = Access::new(given, || ask_for_password(io::stderr(), "Password: "))?;
+        Ok((access, duration(given, "command-timeout")?))
+    }
+
+    /// The member at `endpoint`, met like others before.
+    pub fn with(access: Access, endpoint: &str, timeout: Option<Duration>) -> Result<Self, String> {
+        let Access { config, how, dial_timeout, identity } = access;
+        let (remote, how) = (Remote::new(&config, endpoint)?, how.connect_timeout(dial_timeout));
+        Ok(Self { endpoint: endpoint.to_owned(), remote, how, identity, timeout, unless_encrypted: false })
+    }
+
+    /// Name and password, if these were given.
+    pub fn credentials(&self) -> Option<(&str, &str)> {
+        match &self.identity {
+            Identity::User { name, password } => Some((name, password)),
+            Identity::Nobody | Identity::Token(_) => None,
+        }
+    }
+
+    /// A connection, and whatever shows who asks.
+    pub async fn log_in(&self) -> Result<Session, String> {
+        let endpoint = &self.endpoint;
+        let channel = self.remote.connect(&self.how).await.map_err(|error| {
+            let reason = innermost(&error);
+            match reason.ends_with("unknown authority") || reason.starts_with("no trusted CA") {
+                true => {
+                    format!("{endpoint} shows a certificate of an unknown CA: give the CA it comes from with --cacert")
+                }
+                false if reason.contains("failed to verify certificate") => {
+                    format!("cannot trust {endpoint}: {reason}")
+                }
+                false => format!("cannot reach {endpoint} ({reason}): is a member running there?"),
+            }
+        })?;
+        let token = self.identity.token(&channel).await.map_err(|status| self.refusal(&status))?;
+        let token = token.map(|token| token.parse().map_err(|_| "the token is no text".to_owned())).transpose()?;
+        Ok(Session { channel, token })
+    }
+
+    /// Takes the member's snapshot into a file of `disk`, checked and durable; returns the version of the data.
+    pub async fn save(&self, disk: &dyn Disk, path: &Path) -> Result<String, String> {
+        let at = |error: io::Error| format!("cannot write {}: {error}", path.display());
+        let out = disk.create_long(path).map_err(at)?;
+        let mut hashing = Hashing::new();
+        let fetched = self.fetch(&*out, path, &mut hashing);
+        let version = match self.timeout {
+            None => fetched.await,
+            Some(timeout) => tokio::time::timeout(timeout, fetched)
+                .await
+                .unwrap_or_else(|_| Err(format!("{} did not send all of it within {timeout:?}", self.endpoint))),
+        }?;
+        out.sync_all().map_err(at)?;
+        let damaged =
+            |reason: &dyn std::fmt::Display| format!("what {} sent is damaged ({reason}): try again", self.endpoint);
+        SnapshotReader::open_on(disk, path).map_err(|error| damaged(&error))?;
+        if hashing.fits() { Ok(version) } else { Err(damaged(&"the SHA-256 does not match")) }
+    }
+
+    async fn fetch(&self, out: &dyn File, path: &Path, hashing: &mut Hashing) -> Result<String, String> {
+        let session = self.log_in().await?;
+        let mut client = MaintenanceClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut request = session.ask(SnapshotRequest {});
+        if self.unless_encrypted {
+            request.metadata_mut().insert(UNLESS_ENCRYPTED, MetadataValue::from_static("true"));
+        }
+        let stream = client.snapshot(request).await;
+        let mut stream = stream.map_err(|status| self.refusal(&status))?.into_inner();
+        let (mut version, mut progress, mut at) = (String::new(), Progress::new(), 0_u64);
+        while let Some(piece) = stream.message().await.map_err(|status| self.refusal(&status))? {
+            // Nothing else runs here that a write could hold up.
+            out.write_at(at, &piece.blob).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+            at += piece.blob.len() as u64;
+            progress.note(at, at.saturating_add(piece.remaining_bytes));
+            if !piece.version.is_empty() {
+                version = piece.version;
+            }
+            hashing.add(&piece.blob);
+        }
+        Ok(version)
+    }
+
+    /// Why there is no answer: what the member says, or what became of the connection.
+    pub fn refusal(&self, status: &Status) -> String {
+        let endpoint = &self.endpoint;
+        let Some(cause) = status.source() else {
+            return format!("{endpoint} refuses: {}", status.message());
+        };
+        let way_out = match self.remote.is_tls() {
+            true => "a member that asks for a certificate needs --cert and --key",
+            false => "if it speaks TLS, write https:// before the address, and give --cacert, --cert and --key",
+        };
+        format!("{endpoint} does not answer ({}): {way_out}", innermost(cause))
+    }
+}
+
+impl Identity {
+    /// By etcdctl's rules; `ask` is for a password that is not given.
+    fn new(given: &Given, ask: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
+        let value = |name: &str| given.value(name).unwrap_or_default();
+        let (user, password, token) = (value("user"), value("password"), value("auth-jwt-token"));
+        if !token.is_empty() {
+            return Ok(Self::Token(token.to_owned()));
+        }
+        let (name, password) = match user.split_once(':') {
+            _ if user.is_empty() => return Ok(Self::Nobody),
+            _ if !password.is_empty() => (user, password.to_owned()),
+            Some((name, password)) => (name, password.to_owned()),
+            None => (user, ask().map_err(|error| format!("no password for {user}: {error}"))?),
+        };
+        // As etcdctl has it, nobody logs in without a password: a certificate's name may count.
+        Ok(if password.is_empty() { Self::Nobody } else { Self::User { name: name.to_owned(), password } })
+    }
+
+    /// What to show from now on; nothing where there are no users.
+    pub async fn token(&self, channel: &Channel) -> Result<Option<String>, Status> {
+        match self {
+            Self::Nobody => Ok(None),
+            Self::Token(token) => Ok(Some(token.clone())),
+            Self::User { name, password } => {
+                let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
+                match AuthClient::new(channel.clone()).authenticate(request).await {
+                    Ok(answer) => Ok(Some(answer.into_inner().token)),
+                    Err(status) if status.message().contains(NO_USERS) => Ok(None),
+                    Err(status) => Err(status),
+                }
+            }
+        }
+    }
+}
+
+/// Reads a line from standard input, which a terminal does not show; the question is written to `out`.
+pub fn ask_for_password(mut out: impl Write, question: &str) -> io::Result<String> {
+    let input = io::stdin();
+    write!(out, "{question}")?;
+    out.flush()?;
+    let shown = if input.is_terminal() { Some(tcgetattr(&input)?) } else { None };
+    if let Some(shown) = &shown {
+        let mut hidden = shown.clone();
+        hidden.local_modes.remove(LocalModes::ECHO);
+        tcsetattr(&input, OptionalActions::Flush, &hidden)?;
+    }
+    let mut line = String::new();
+    let read = input.lock().read_line(&mut line);
+    if let Some(shown) = &shown {
+        tcsetattr(&input, OptionalActions::Now, shown)?;
+    }
+    writeln!(out)?;
+    read?;
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+/// Compares a snapshot with the hash at its end while it comes. On a thread of its own that would cost more, for the bytes are in this
+/// processor's cache.
+struct Hashing {
+    hash: Context,
+    /// The last bytes so far, which are the hash if no more come.
+    last: Vec<u8>,
+}
+
+impl Hashing {
+    fn new() -> Self {
+        Self { hash: Context::new(&SHA256), last: Vec::new() }
+    }
+
+    fn add(&mut self, piece: &[u8]) {
+        let length = SHA256.output_len();
+        let (image, end) = piece.split_at(piece.len().saturating_sub(length));
+        let passed = (self.last.len() + end.len()).saturating_sub(length);
+        self.hash.update(self.last.drain(..passed).as_slice());
+        self.hash.update(image);
+        self.last.extend_from_slice(end);
+    }
+
+    fn fits(self) -> bool {
+        self.hash.finish().as_ref() == self.last
+    }
+}
+
+/// Tells a terminal how far something long has come; what is no terminal, nothing.
+pub struct Progress {
+    clock: Clock,
+    is_shown: bool,
+    next: Duration,
+}
+
+impl Progress {
+    /// Of what begins now.
+    pub fn new() -> Self {
+        Self { clock: Clock::system(), is_shown: io::stderr().is_terminal(), next: PROGRESS_INTERVAL }
+    }
+
+    /// Notes how many bytes are done, and of how many. It may be called for each of a million records.
+    pub fn note(&mut self, bytes: u64, of: u64) {
+        if self.is_shown && self.clock.now() >= self.next {
+            self.next = self.clock.now() + PROGRESS_INTERVAL;
+            self.show(&bar(bytes, of));
+        }
+    }
+
+    /// Says at once what is being done, of which nobody knows how much it is.
+    pub fn say(&mut self, text: &str) {
+        if self.is_shown {
+            self.next += PROGRESS_INTERVAL;
+            self.show(text);
+        }
+    }
+
+    /// Writes over the line; a terminal that is gone is told no more.
+    fn show(&mut self, text: &str) {
+        self.is_shown = write!(io::stderr(), "\r{text}\x1b[K").is_ok();
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        if self.is_shown && self.next > PROGRESS_INTERVAL {
+            self.show("");
+        }
+    }
+}
+
+/// How much of something is done, at a glance and in numbers.
+fn bar(bytes: u64, of: u64) -> String {
+    let filled = (u128::from(bytes.min(of)) * BAR_COLUMNS as u128 / u128::from(of.max(1))) as usize;
+    format!("[{:BAR_COLUMNS$}] {} of {}", "=".repeat(filled), byte_size(bytes), byte_size(of))
+}
+
+/// The operating system's words; what is around them says nothing.
+pub fn innermost(error: &dyn Error) -> String {
+    let mut error = error;
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
+}
+
+fn keepalive_interval(told: Option<Duration>) -> Duration {
+    told.unwrap_or_default().max(KEEPALIVE_INTERVAL_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+
+    use super::*;
+
+    fn given(args: &[&str]) -> Given {
+        Given::parse(args.iter().map(OsString::from).collect(), FLAGS).unwrap().unwrap()
+    }
+
+    /// A member that had nothing to send for eight seconds, as before a large snapshot, ended the connection.
+    #[test]
+    fn nobody_is_asked_for_signs_of_life_more_often_than_he_bears() {
+        let seconds = Duration::from_secs;
+        let intervals = [None, Some(seconds(2)), Some(seconds(30))].map(keepalive_interval);
+        assert_eq!(intervals, [seconds(10), seconds(10), seconds(30)]);
+    }
+
+    #[test]
+    fn a_bar_is_as_full_as_the_work_is_done() {
+        assert_eq!(bar(1000, 3000), "[==========                    ] 1.0 kB of 3.0 kB");
+        let filled = |bytes, of| bar(bytes, of).matches('=').count();
+        assert_eq!([filled(0, 0), filled(9, 1), filled(u64::MAX, u64::MAX)], [0, BAR_COLUMNS, BAR_COLUMNS]);
+    }
+
+    #[test]
+    fn a_hash_is_found_at_the_end_however_the_pieces_are_cut() {
+        let image = [7; 100];
+        let mut file = [&image, ring::digest::digest(&SHA256, &image).as_ref()].concat();
+        let fits = |file: &[u8], bytes| {
+            let mut hashing = Hashing::new();
+            file.chunks(bytes).for_each(|piece| hashing.add(piece));
+            hashing.fits()
+        };
+        assert!((1..140).all(|bytes| fits(&file, bytes)));
+        file[99] = 8;
+        assert!(!(1..140).any(|bytes| fits(&file, bytes)));
+    }
+
+    #[test]
+    fn the_scheme_or_the_flags_ask_for_tls() {
+        let is_tls = |endpoint, args: &[&str]| Source::new(&given(args), endpoint).map(|source| source.remote.is_tls());
+        assert_eq!(is_tls("127.0.0.1:1", &[]), Ok(false));
+        assert_eq!(is_tls("127.0.0.1:1", &["--insecure-skip-tls-verify"]), Ok(true));
+        assert_eq!(is_tls("http://h:1", &["--insecure-skip-tls-verify"]), Ok(false), "as etcdctl");
+        assert_eq!(is_tls("https://h:1", &["--insecure-skip-tls-verify"]), Ok(true));
+        for (endpoint, args, reason) in [
+            ("a:1,b:1", &[][..], "one member's"),
+            ("a:1", &["--cert=c"], "belong together"),
+            ("a:1", &["--cacert="], "empty string"),
+            ("https://h:1", &["--cacert=/absent"], "--cacert"),
+            ("a:1", &["--dial-timeout=5"], "--dial-timeout"),
+        ] {
+            let refused = is_tls(endpoint, args).unwrap_err();
+            assert!(refused.contains(reason), "{args:?}: {refused}");
+        }
+    }
+
+    #[test]
+    fn a_password_is_asked_for_only_if_it_is_not_given() {
+        let identity = |args: &[&str]| Identity::new(&given(args), || Ok("typed".to_owned())).unwrap();
+        let user = |name: &str, password: &str| Identity::User { name: name.into(), password: password.into() };
+        assert_eq!(identity(&[]), Identity::Nobody);
+        assert_eq!(identity(&["--user=root:a:b"]), user("root", "a:b"));
+        assert_eq!(identity(&["--user=root", "--password=x"]), user("root", "x"));
+        assert_eq!(identity(&["--user=root"]), user("root", "typed"));
+        assert_eq!(identity(&["--auth-jwt-token=t"]), Identity::Token("t".into()));
+    }
+}

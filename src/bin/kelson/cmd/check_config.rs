@@ -1,0 +1,92 @@
+//! `check-config`: whether a member would start with these flags, as far as that can be told without one. Nothing is written.
+
+use std::ffi::OsString;
+use std::path::{Path, absolute};
+use std::process::ExitCode;
+
+use kelson::Config;
+use kelson::config::{LogOutput, Parsed};
+use kelson::internal::api::grpc::authn::token::Tokens;
+use kelson::internal::base::clock::Clock;
+use kelson::internal::storage::data_dir;
+use kelson::internal::storage::encryption::key_provider::Keepers;
+use kelson::internal::tls::Transports;
+use rustix::fs::{Access, access};
+
+/// What `--help` says.
+pub const HELP: &str = "Says whether a member would start with these flags, and starts none. Nothing is written.
+
+Usage:
+  kelson check-config [flags]
+
+The flags are those of a member, as kelson server --help has them; variables and --config-file count, too.
+";
+
+/// Runs it.
+pub fn run(args: Vec<OsString>) -> ExitCode {
+    let (mut config, warnings) = match Config::from_args(args, std::env::vars_os()) {
+        Ok(Parsed::Run { config, warnings, .. }) => (config, warnings),
+        Ok(Parsed::Help) => return crate::print(HELP),
+        Ok(Parsed::Print(text)) => return crate::print(&text),
+        Err(error) => return crate::end_with(&error),
+    };
+    config.resolve_initial_cluster();
+    match check(&config) {
+        Ok(()) => {
+            let warnings: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
+            crate::print(&format!("{warnings}The configuration is valid.\n"))
+        }
+        Err(error) => crate::complain(&error),
+    }
+}
+
+fn check(config: &Config) -> Result<(), String> {
+    let has_data = config.data_dir.as_ref().is_some_and(|directory| directory.join("member").exists());
+    if let Some(refusal) = config.initial_refusal.as_ref().filter(|_| !has_data) {
+        return Err(refusal.clone());
+    }
+    // Certificates that a member makes for itself are written down, which is for the member to do.
+    if !config.client_tls.makes_certificate() && !config.peer_tls.makes_certificate() {
+        Transports::open(config, &Clock::system()).map_err(|error| error.to_string())?;
+    }
+    Tokens::open(config, Clock::system()).map_err(|error| error.to_string())?;
+    Keepers::read(&config.encryption).map_err(|error| error.to_string())?;
+    // An existing member needs to write only inside `member/`.
+    let written = config.data_dir.as_ref().map(|dir| if has_data { dir.join("member") } else { dir.clone() });
+    for (flag, path) in [("data-dir", &written), ("wal-dir", &config.wal_dir)] {
+        path.as_deref().map_or(Ok(()), |path| check_directory(flag, path))?;
+    }
+    if let Some(data_dir) = &config.data_dir {
+        data_dir::check_paths(data_dir, config.wal_dir.as_deref()).map_err(|error| error.to_string())?;
+    }
+    for output in &config.log.outputs {
+        if let LogOutput::File(path) = output {
+            match path.parent().filter(|parent| config.log.rotation.is_some() && !parent.as_os_str().is_empty()) {
+                Some(directory) => check_directory("log-outputs", directory)?,
+                None => check_file("log-outputs", path)?,
+            }
+        }
+    }
+    config.audit_log.path.as_deref().map_or(Ok(()), |path| check_file("audit-log", path))
+}
+
+/// Whether there is a directory that this user may write, or room to make it.
+fn check_directory(flag: &str, path: &Path) -> Result<(), String> {
+    let wrong = |reason: String| format!("--{flag} {}: {reason}", path.display());
+    let whole = absolute(path).map_err(|error| wrong(error.to_string()))?;
+    let there = whole.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
+    if !there.is_dir() {
+        return Err(wrong(format!("{} is not a directory", there.display())));
+    }
+    access(there, Access::WRITE_OK | Access::EXEC_OK)
+        .map_err(|error| wrong(format!("{} cannot be written: {error}", there.display())))
+}
+
+/// Whether a file has a directory to be made in.
+fn check_file(flag: &str, path: &Path) -> Result<(), String> {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if parent.is_dir() {
+        return Ok(());
+    }
+    Err(format!("--{flag} {}: there is no directory {}", path.display(), parent.display()))
+}

@@ -1,0 +1,471 @@
+//! Faults over HTTP, for tests in languages that cannot call the library: a port on loopback that takes what
+//! `kelson::testing::Cluster` does, in the order in which it is asked for. Browsers get the status page there, which has buttons
+//! for it, and is there whichever member is not.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::Ipv4Addr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::select_all;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::header::{ACCEPT, ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_TYPE, HeaderValue, ORIGIN};
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use kelson::config::Url;
+use kelson::internal::api::http::Ui;
+use kelson::testing::{Cluster, Started};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+
+use super::writer::Tally;
+
+/// Connections at one time; a test has one or two.
+const CONNECTIONS_MAX: usize = 64;
+/// The longest request is a partition of seven members.
+const BODY_BYTES_MAX: usize = 4 << 10;
+/// Until members answer that were started again, or one leads. Only a cluster that cannot come to that takes so long, and takes
+/// other faults meanwhile.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+const PATHS: &str = "GET /state and /leader; POST /kill, /stop, /restart, /pause and /resume with a member's number or a list, /skew \
+                     with {\"member\":0,\"seconds\":60}, /partition with groups as [[0],[1,2]], /cut with [from,to], /heal";
+
+/// Where the faults are asked for.
+pub struct Control(TcpListener);
+
+impl Control {
+    /// Takes a free port.
+    pub async fn listen() -> io::Result<Self> {
+        TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map(Self)
+    }
+
+    /// Its URL, without a slash at the end.
+    pub fn url(&self) -> io::Result<String> {
+        Ok(format!("http://{}", self.0.local_addr()?))
+    }
+
+    /// Lets the cluster have what is asked for, until a member fails by itself; returns why. The state tells what came of
+    /// writes, if there is a tally of them.
+    pub async fn serve(self, cluster: &mut Cluster, tally: Option<&Tally>) -> String {
+        let (asks, mut asked) = mpsc::channel(CONNECTIONS_MAX);
+        let mut accepting = JoinSet::new();
+        let own = self.url().unwrap_or_default();
+        let ports = cluster.endpoints().into_iter().chain([own.clone()]).filter_map(|url| port_of(&url)).collect();
+        accepting.spawn(accept(self.0, Arc::new(Site { ports, ui: Ui::new(Some(&own)) }), asks));
+        // They wait for a leader, which may take another fault, or the end of one.
+        let mut electors: Vec<Answer> = Vec::new();
+        let mut restarts: Vec<Restart> = Vec::new();
+        let state = |cluster: &Cluster, restarts: &[Restart]| {
+            let mut state = json!({ "members": members(cluster, restarts) });
+            if let Some(tally) = tally {
+                state["writes"] = tally.shown();
+            }
+            state
+        };
+        loop {
+            tokio::select! {
+                leader = elected(cluster), if !electors.is_empty() => {
+                    electors.drain(..).for_each(|answer| tell(answer, leader.clone()));
+                }
+                (ended, started) = first_of(&mut restarts) => {
+                    let Restart { answer, .. } = restarts.swap_remove(ended);
+                    let done = started.map(|started| cluster.end_restart(started));
+                    tell(answer, done.map(|()| state(cluster, &restarts)));
+                }
+                Some((ask, answer)) = asked.recv() => match ask {
+                    Ask::Leader => electors.push(answer),
+                    ask => {
+                        let members = ask.members();
+                        if ask.ends() {
+                            for ended in restarts.extract_if(.., |restart| restart.members.iter().any(|one| members.contains(one))) {
+                                tell(ended.answer, Err(conflict("the member was killed before it answered".to_owned())));
+                            }
+                        }
+                        match ask.befall(cluster, &restarts).await {
+                            Ok(None) => tell(answer, Ok(state(cluster, &restarts))),
+                            Ok(Some(starting)) => restarts.push(Restart { members, starting, answer }),
+                            Err(refusal) => tell(answer, Err(refusal)),
+                        }
+                    }
+                },
+                (number, reason) = cluster.first_failed() => {
+                    if !cluster.let_go(number).await {
+                        return reason;
+                    }
+                }
+            }
+        }
+    }
+}
+
+type Answer = oneshot::Sender<Result<Value, HttpError>>;
+
+fn tell(answer: Answer, done: Result<Value, HttpError>) {
+    if answer.send(done).is_err() {
+        tracing::debug!("whoever asked for a fault has gone meanwhile");
+    }
+}
+
+type Starting = Pin<Box<dyn Future<Output = Result<Started, HttpError>>>>;
+
+/// Members that are being started, and who waits for them.
+struct Restart {
+    members: Vec<usize>,
+    starting: Starting,
+    answer: Answer,
+}
+
+/// The first restart that comes to an end, if there is any.
+async fn first_of(restarts: &mut [Restart]) -> (usize, Result<Started, HttpError>) {
+    if restarts.is_empty() {
+        return std::future::pending().await;
+    }
+    let (started, at, _) = select_all(restarts.iter_mut().map(|restart| &mut restart.starting)).await;
+    (at, started)
+}
+
+/// What is asked, and where the answer goes.
+type Asked = (Ask, Answer);
+
+#[derive(Clone, Debug, PartialEq)]
+struct HttpError(StatusCode, String);
+
+impl HttpError {
+    fn of_request(text: impl Into<String>) -> Self {
+        Self(StatusCode::BAD_REQUEST, text.into())
+    }
+}
+
+/// A request that was understood.
+#[derive(Debug, PartialEq)]
+enum Ask {
+    State,
+    Leader,
+    Kill(Vec<usize>),
+    Stop(Vec<usize>),
+    Restart(Vec<usize>),
+    Pause(Vec<usize>),
+    Resume(Vec<usize>),
+    Skew(usize, Duration),
+    Partition(Vec<Vec<usize>>),
+    Cut(usize, usize),
+    Heal,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Numbers {
+    One(usize),
+    Several(Vec<usize>),
+}
+
+#[derive(Deserialize)]
+struct Skew {
+    member: usize,
+    seconds: f64,
+}
+
+impl Ask {
+    fn read(method: &Method, path: &str, body: &[u8]) -> Result<Self, HttpError> {
+        let unknown = || HttpError(StatusCode::NOT_FOUND, format!("no {method} {path}; there are {PATHS}"));
+        if method == Method::GET {
+            return match path {
+                "/state" => Ok(Self::State),
+                "/leader" => Ok(Self::Leader),
+                _ => Err(unknown()),
+            };
+        }
+        let numbers = || {
+            let numbers = parse(body, "a member's number, or a list of them as [0,1]")?;
+            Ok(match numbers {
+                Numbers::One(number) => vec![number],
+                Numbers::Several(numbers) => numbers,
+            })
+        };
+        match path {
+            _ if method != Method::POST => Err(unknown()),
+            "/kill" => numbers().map(Self::Kill),
+            "/stop" => numbers().map(Self::Stop),
+            "/restart" => numbers().map(Self::Restart),
+            "/pause" => numbers().map(Self::Pause),
+            "/resume" => numbers().map(Self::Resume),
+            "/skew" => {
+                let shape = "{\"member\":0,\"seconds\":60}, with seconds that are not negative";
+                let Skew { member, seconds } = parse(body, shape)?;
+                let by = Duration::try_from_secs_f64(seconds).map_err(|_| HttpError::of_request(expected(shape)))?;
+                Ok(Self::Skew(member, by))
+            }
+            "/partition" => parse(body, "groups of members' numbers, as [[0],[1,2]]").map(Self::Partition),
+            "/cut" => parse(body, "the numbers of two members, as [0,1]").map(|(from, to)| Self::Cut(from, to)),
+            "/heal" => Ok(Self::Heal),
+            _ => Err(unknown()),
+        }
+    }
+
+    /// The members that it names.
+    fn members(&self) -> Vec<usize> {
+        match self {
+            Self::State | Self::Leader | Self::Heal => Vec::new(),
+            Self::Kill(numbers)
+            | Self::Stop(numbers)
+            | Self::Restart(numbers)
+            | Self::Pause(numbers)
+            | Self::Resume(numbers) => numbers.clone(),
+            Self::Skew(number, _) => vec![*number],
+            Self::Partition(groups) => groups.concat(),
+            Self::Cut(from, to) => vec![*from, *to],
+        }
+    }
+
+    /// Whether members that are being started are not to be any more.
+    fn ends(&self) -> bool {
+        matches!(self, Self::Kill(_) | Self::Stop(_) | Self::Restart(_))
+    }
+
+    /// Does what is asked, or gives what there is to wait for.
+    async fn befall(self, cluster: &mut Cluster, restarts: &[Restart]) -> Result<Option<Starting>, HttpError> {
+        let last = cluster.size() - 1;
+        if let Some(number) = self.members().into_iter().find(|number| *number > last) {
+            return Err(HttpError::of_request(format!("there is no member {number}; the last one is {last}")));
+        }
+        match self {
+            Self::State | Self::Leader => {}
+            Self::Kill(numbers) => {
+                for number in numbers {
+                    cluster.kill(number).await;
+                }
+            }
+            Self::Stop(numbers) => {
+                for number in numbers {
+                    cluster.stop(number).await;
+                }
+            }
+            Self::Restart(mut numbers) => {
+                // Who was removed has nothing to come back to.
+                numbers.retain(|&number| !cluster.member(number).is_removed());
+                return restart(cluster, &numbers, restarts).await.map(Some);
+            }
+            Self::Pause(numbers) => {
+                for number in numbers {
+                    cluster.pause(number).await;
+                }
+            }
+            Self::Resume(numbers) => numbers.into_iter().for_each(|number| cluster.resume(number)),
+            Self::Skew(number, by) => cluster.skew(number, by),
+            Self::Partition(groups) => {
+                let groups: Vec<&[usize]> = groups.iter().map(Vec::as_slice).collect();
+                cluster.partition(&groups);
+            }
+            Self::Cut(from, to) => cluster.cut(from, to),
+            Self::Heal => cluster.heal(),
+        }
+        Ok(None)
+    }
+}
+
+fn parse<'a, T: Deserialize<'a>>(body: &'a [u8], shape: &str) -> Result<T, HttpError> {
+    serde_json::from_slice(body).map_err(|_| HttpError::of_request(expected(shape)))
+}
+
+fn expected(shape: &str) -> String {
+    format!("the body must be {shape}")
+}
+
+/// The leader's number, once there is one.
+async fn elected(cluster: &Cluster) -> Result<Value, HttpError> {
+    let none = format!("nobody leads after {PATIENCE:?}: more than half of the members must reach each other");
+    let leader = tokio::time::timeout(PATIENCE, cluster.leader()).await;
+    leader.map(Value::from).map_err(|_| HttpError(StatusCode::SERVICE_UNAVAILABLE, none))
+}
+
+fn conflict(text: String) -> HttpError {
+    HttpError(StatusCode::CONFLICT, text)
+}
+
+async fn restart(cluster: &mut Cluster, numbers: &[usize], restarts: &[Restart]) -> Result<Starting, HttpError> {
+    let size = cluster.endpoints().len();
+    let serving = |number: &usize| {
+        let member = cluster.member(*number);
+        numbers.contains(number) || is_starting(*number, restarts) || member.is_running() && !member.is_paused()
+    };
+    let running = (0..cluster.size()).filter(serving).count();
+    if running <= size / 2 {
+        return Err(conflict(format!(
+            "only {running} of {size} members would run, and a member answers when more than half do: restart several at \
+             once, as in [0,1,2]"
+        )));
+    }
+    let starting = tokio::time::timeout(PATIENCE, cluster.begin_restart(numbers).await);
+    Ok(Box::pin(async {
+        match starting.await {
+            Ok(started) => started.map_err(|error| HttpError(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())),
+            Err(_) => Err(conflict(format!(
+                "no answer after {PATIENCE:?}: do more than half of the members reach each other?"
+            ))),
+        }
+    }))
+}
+
+fn is_starting(number: usize, restarts: &[Restart]) -> bool {
+    restarts.iter().any(|restart| restart.members.contains(&number))
+}
+
+fn members(cluster: &Cluster, restarts: &[Restart]) -> Vec<Value> {
+    let members = (0..cluster.size()).map(|number| {
+        let member = cluster.member(number);
+        let state = match (member.is_running(), member.is_paused()) {
+            (false, _) if is_starting(number, restarts) => "starting",
+            (false, _) => "down",
+            (true, true) => "paused",
+            (true, false) => "running",
+        };
+        // To whom its messages do not get; the other way is with the other member.
+        let cut: Vec<usize> = (0..cluster.size()).filter(|&to| !cluster.is_open(number, to)).collect();
+        json!({
+            "member": number,
+            "name": member.name(),
+            "endpoint": member.endpoint(),
+            "peer": member.peer_url().to_string(),
+            "state": state,
+            "leads": member.is_leading(),
+            "cut": cut,
+        })
+    });
+    members.collect()
+}
+
+/// The page, and where it may be open to ask for faults.
+struct Site {
+    /// Of this, and of the members.
+    ports: Vec<u16>,
+    ui: Ui,
+}
+
+fn port_of(url: &str) -> Option<u16> {
+    Url::parse(url).ok()?.port()
+}
+
+impl Site {
+    /// Whether a page is one of ours. Whatever site a developer has open could kill members otherwise.
+    fn is_ours(&self, origin: &HeaderValue) -> bool {
+        let Some(url) = origin.to_str().ok().and_then(|origin| Url::parse(origin).ok()) else { return false };
+        ["127.0.0.1", "localhost", "::1"].contains(&url.host())
+            && url.port().is_some_and(|port| self.ports.contains(&port))
+    }
+}
+
+async fn accept(listener: TcpListener, site: Arc<Site>, asks: mpsc::Sender<Asked>) {
+    let mut connections = JoinSet::new();
+    loop {
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.join_next().await;
+        }
+        match listener.accept().await {
+            Ok((stream, _)) => drop(connections.spawn(converse(stream, site.clone(), asks.clone()))),
+            Err(error) => {
+                tracing::warn!(%error, "a connection for faults was not accepted");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+        while connections.try_join_next().is_some() {}
+    }
+}
+
+async fn converse(stream: TcpStream, site: Arc<Site>, asks: mpsc::Sender<Asked>) {
+    let service = service_fn(|request: Request<Incoming>| {
+        let (site, asks) = (site.clone(), asks.clone());
+        async move {
+            if let Some(file) = file_of(&request, &site.ui) {
+                return Ok(file);
+            }
+            let origin = request.headers().get(ORIGIN).cloned();
+            let (code, body) = match answer(request, &site, &asks).await {
+                Ok(done) => (StatusCode::OK, done),
+                Err(HttpError(code, text)) => (code, json!({ "error": text })),
+            };
+            let mut response = Response::new(Full::new(Bytes::from(format!("{body}\n"))));
+            *response.status_mut() = code;
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            if let Some(origin) = origin.filter(|origin| site.is_ours(origin)) {
+                response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            }
+            Ok::<_, Infallible>(response)
+        }
+    });
+    let http = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .serve_connection(TokioIo::new(stream), service);
+    if let Err(error) = http.await {
+        tracing::debug!(%error, "a connection for faults has ended");
+    }
+}
+
+/// A file of the page, for browsers; other clients get the state where it is.
+fn file_of(request: &Request<Incoming>, ui: &Ui) -> Option<Response<Full<Bytes>>> {
+    let accepted = request.headers().get(ACCEPT).and_then(|accepted| accepted.to_str().ok());
+    match request.uri().path() {
+        _ if request.method() != Method::GET => None,
+        "/" => accepted.filter(|accepted| accepted.contains("text/html")).and_then(|_| ui.file("/ui")),
+        path => ui.file(path),
+    }
+}
+
+async fn answer(request: Request<Incoming>, site: &Site, asks: &mpsc::Sender<Asked>) -> Result<Value, HttpError> {
+    if request.headers().get(ORIGIN).is_some_and(|origin| !site.is_ours(origin)) {
+        return Err(HttpError(StatusCode::FORBIDDEN, "not for pages of others".to_owned()));
+    }
+    let (head, body) = request.into_parts();
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| HttpError::of_request(format!("the request cannot be read: {error}")))?.to_bytes();
+    let ask = Ask::read(&head.method, head.uri.path(), &body)?;
+    let (answer, answered) = oneshot::channel();
+    let ended = || HttpError(StatusCode::SERVICE_UNAVAILABLE, "the members end".to_owned());
+    asks.send((ask, answer)).await.map_err(|_| ended())?;
+    answered.await.map_err(|_| ended())?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pages_of_this_cluster_may_ask() {
+        let site = Site { ports: vec![7000, 7001], ui: Ui::new(None) };
+        let is_ours = |origin: &'static str| site.is_ours(&HeaderValue::from_static(origin));
+        assert!(is_ours("http://127.0.0.1:7000") && is_ours("http://localhost:7001") && is_ours("http://[::1]:7000"));
+        for origin in ["http://127.0.0.1:7002", "http://example.com:7000", "http://localhost", "null", ""] {
+            assert!(!is_ours(origin), "{origin}");
+        }
+    }
+
+    #[test]
+    fn a_request_is_a_fault_or_says_what_would_be_one() {
+        let post = |path, body: &str| Ask::read(&Method::POST, path, body.as_bytes());
+        assert_eq!(post("/kill", "1"), Ok(Ask::Kill(vec![1])));
+        assert_eq!(post("/restart", "[0,2]\n"), Ok(Ask::Restart(vec![0, 2])));
+        assert_eq!(post("/partition", "[[0],[1,2]]"), Ok(Ask::Partition(vec![vec![0], vec![1, 2]])));
+        assert_eq!(post("/cut", "[0,1]"), Ok(Ask::Cut(0, 1)));
+        assert_eq!(post("/heal", ""), Ok(Ask::Heal));
+        let minute = Duration::from_secs(60);
+        assert_eq!(post("/skew", r#"{"member":1,"seconds":60}"#), Ok(Ask::Skew(1, minute)));
+        for (path, body, way_out) in [
+            ("/kill", "", "a member's number"),
+            ("/kill", "-1", "a member's number"),
+            ("/skew", r#"{"member":1,"seconds":-1}"#, "not negative"),
+            ("/partition", "[0]", "[[0],[1,2]]"),
+            ("/nothing", "", "POST /kill"),
+        ] {
+            let Err(HttpError(_, text)) = post(path, body) else { panic!("{path} takes {body}") };
+            assert!(text.contains(way_out), "{text}");
+        }
+    }
+}

@@ -1,0 +1,304 @@
+//! `kelson dev`: members for tests and trials, in memory unless told otherwise, which end with the process that started them.
+
+mod control;
+mod writer;
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use control::Control;
+use kelson::Config;
+use kelson::config::{self, LogLevel, Parsed, suggest};
+use kelson::testing::{self, Cluster};
+use tokio::task::JoinSet;
+use writer::Tally;
+
+use crate::process::{parent_watch, signals};
+use crate::{block_on, complain, end_of, init_log, print, tell_of_removal, write_out};
+
+/// As many members as a cluster for use has at most.
+const MEMBERS_MAX: usize = 7;
+
+/// With `--ui`: as many as bear the loss of one.
+const SHOWN_MEMBERS: usize = 3;
+
+/// What stands before the name of a flag that there is not.
+const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
+
+/// What `--help` says.
+pub const HELP: &str =
+    "Runs members for tests and trials: in memory, on free ports, for as long as the parent lives. Where clients
+connect, and where faults are asked for, is printed as one line of JSON.
+
+Usage:
+  kelson dev [--members N] [--ui] [flags]
+
+  --members N     As many of one cluster, 7 at most.
+  --ui            Three of them unless told otherwise, and writes without a pause. The page whose address is printed shows
+                  what becomes of these while members are killed, paused or cut off.
+  --data-dir DIR  Members keep their data there.
+  --cors LIST     Web origins that may send requests, or * for all. Default: only the status page.
+
+The other flags are those of a member, as kelson server --help has them.
+";
+
+/// Flags that a cluster decides for its members.
+const OF_CLUSTERS: [&str; 7] = [
+    "name",
+    "wal-dir",
+    "advertise-client-urls",
+    "listen-peer-urls",
+    "initial-advertise-peer-urls",
+    "initial-cluster",
+    "initial-cluster-state",
+];
+
+/// `kelson dev [--members N] [--ui] [flags]`: nothing is kept without `--data-dir`, the ports are free unless one is given, the
+/// environment is not read, and when the parent ends, so do the members. Standard output gets one line, for programs: where
+/// they listen, and where faults are asked for.
+pub fn run(mut args: Vec<OsString>) -> ExitCode {
+    let is_shown = take_ui(&mut args);
+    let size = match take_members(&mut args, if is_shown { SHOWN_MEMBERS } else { 1 }) {
+        Ok(size) => size,
+        Err(error) => return end_with(&error),
+    };
+    let is_told = advertise(&mut args);
+    let (config, mut given) = match Config::from_args(args, []) {
+        Ok(Parsed::Run { config, given, .. }) => (config, given),
+        Ok(Parsed::Help) => return print(HELP),
+        Ok(Parsed::Print(text)) => return print(&text),
+        Err(error) => return end_with(&error),
+    };
+    if is_told {
+        given.remove("advertise-client-urls");
+    }
+    let config = match for_trial(*config, &given, size) {
+        Ok(config) => config,
+        Err(error) => return end_with(&error),
+    };
+    if let Err(error) = init_log(&config.log) {
+        return complain(&error.to_string());
+    }
+    block_on(async {
+        let (told, orphaned) = (signals::asked(), parent_watch::ended());
+        let asked = async {
+            tokio::select! {
+                reason = told => reason,
+                () = orphaned => "the parent ended",
+            }
+        };
+        serve(config, size, is_shown, given.contains("cors"), asked).await
+    })
+}
+
+/// Says what is wrong with the arguments. The server's flags know nothing of those that are taken out before.
+fn end_with(error: &config::Error) -> ExitCode {
+    if let config::Error::Usage(text) = error
+        && let Some(name) = text.strip_prefix(UNKNOWN_FLAG).filter(|name| !name.contains(' '))
+    {
+        return end_of(
+            "kelson dev",
+            &config::Error::Usage(format!("{text}{}", suggest::meant(name, ["members", "ui"]))),
+        );
+    }
+    end_of("kelson dev", error)
+}
+
+/// Runs members until `asked` says why to stop, or until one fails; where somebody is to look at them, there are writes to see.
+async fn serve(
+    mut config: Config,
+    size: usize,
+    is_shown: bool,
+    has_cors_flag: bool,
+    asked: impl Future<Output = &'static str>,
+) -> Result<(), String> {
+    tokio::pin!(asked);
+    let listening = Control::listen().await.and_then(|control| Ok((control.url()?, control)));
+    let (url, control) = listening.map_err(|error| format!("no port for faults: {error}"))?;
+    config.control_url = Some(url.clone());
+    if !has_cors_flag {
+        // With the server's default, any site open in the developer's browser could read and write keys.
+        config.cors = vec![url.clone()];
+    }
+    let data_dir = config.data_dir.clone();
+    let builder = Cluster::builder().config(|template| *template = config);
+    let builder = match data_dir {
+        _ if size == 1 => builder.as_configured(),
+        Some(directory) => builder.members(size).directory(directory),
+        None => builder.members(size),
+    };
+    let mut cluster = match signals::unless(&mut asked, builder.start()).await {
+        Err(testing::Error::Member { error: kelson::Error::Removed(reason), .. }) => {
+            tell_of_removal(&reason);
+            return Ok(());
+        }
+        started => started.map_err(|error| error.to_string())?,
+    };
+    if !say(&cluster.endpoints(), &url) {
+        // Its parent may have ended before this process could know which that was.
+        tracing::warn!("nobody is left to hear where the members listen");
+        return Ok(());
+    }
+    let tally = is_shown.then(Arc::<Tally>::default);
+    let mut writing = JoinSet::new();
+    if let Some(tally) = &tally {
+        writing.spawn(writer::write(cluster.client(), tally.clone()));
+        complain(&format!("Open {url} in a browser, and break the cluster. Control-C ends it."));
+    }
+    tokio::select! {
+        reason = &mut asked => {
+            tracing::info!(reason, "stopping");
+            signals::in_time(cluster.shutdown(), std::future::ready(())).await;
+            Ok(())
+        }
+        reason = control.serve(&mut cluster, tally.as_deref()) => {
+            if size == 1 && cluster.member(0).server().was_removed() {
+                tell_of_removal(&reason);
+                std::process::exit(0);
+            }
+            Err(reason)
+        }
+    }
+}
+
+/// One line on standard output, for programs; `false` if whoever was to read it has gone.
+fn say(endpoints: &[String], control: &str) -> bool {
+    let line = serde_json::json!({
+        "endpoint": endpoints.first(),
+        "endpoints": endpoints,
+        "control": control,
+        "pid": std::process::id(),
+    });
+    match write_out(&format!("{line}\n")) {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => false,
+        Err(error) => {
+            tracing::warn!(%error, "where the members listen cannot be told");
+            true
+        }
+        Ok(()) => true,
+    }
+}
+
+/// Takes `--ui` out of the arguments.
+fn take_ui(args: &mut Vec<OsString>) -> bool {
+    let before = args.len();
+    args.retain(|arg| arg != "--ui");
+    args.len() < before
+}
+
+/// Takes `--members N` or `--members=N` out of the arguments; the other flags are the server's.
+fn take_members(args: &mut Vec<OsString>, unless_given: usize) -> Result<usize, config::Error> {
+    let mut size = unless_given;
+    let mut at = 0;
+    while at < args.len() {
+        let text = args[at].to_string_lossy().into_owned();
+        let flag = text.strip_prefix("--").or_else(|| text.strip_prefix('-')).unwrap_or_default();
+        let value = match flag.split_once('=') {
+            Some(("members", value)) => value.to_owned(),
+            None if flag == "members" && at + 1 < args.len() => args.remove(at + 1).to_string_lossy().into_owned(),
+            None if flag == "members" => String::new(),
+            Some(_) | None => {
+                at += 1;
+                continue;
+            }
+        };
+        args.remove(at);
+        size = value.parse().ok().filter(|size| (1..=MEMBERS_MAX).contains(size)).ok_or_else(|| {
+            config::Error::Usage(format!("--members takes a number from 1 to {MEMBERS_MAX}, not {value:?}"))
+        })?;
+    }
+    Ok(size)
+}
+
+/// Lets clients be told to connect where the members listen, unless the arguments name another place; `true` if it did. A server
+/// insists on both flags, for it may listen on 0.0.0.0.
+fn advertise(args: &mut Vec<OsString>) -> bool {
+    let is_given = |name: &str| {
+        args.iter().filter_map(|arg| arg.to_str()).any(|arg| {
+            let flag = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).unwrap_or_default();
+            flag.split('=').next() == Some(name)
+        })
+    };
+    let is_told = is_given("listen-client-urls") && !is_given("advertise-client-urls");
+    if is_told {
+        // Given without a value it keeps its default, for which a trial's members take where they listen.
+        args.insert(0, "--advertise-client-urls=".into());
+    }
+    is_told
+}
+
+/// Turns a configuration into one for `kelson dev`.
+fn for_trial(mut config: Config, given: &BTreeSet<&str>, size: usize) -> Result<Config, config::Error> {
+    if let Some(flag) = OF_CLUSTERS.iter().find(|flag| size > 1 && given.contains(*flag)) {
+        let text =
+            format!("kelson dev --members decides --{flag} itself: leave it out, or run kelson dev for each member");
+        return Err(config::Error::Usage(text));
+    }
+    let is_kept = given.contains("data-dir");
+    if given.contains("wal-dir") && !is_kept {
+        let text = "kelson dev keeps nothing without --data-dir, so --wal-dir has no meaning: give both or none";
+        return Err(config::Error::Usage(text.into()));
+    }
+    let test = Config::for_test();
+    if !is_kept {
+        config.data_dir = None;
+    }
+    if !given.contains("listen-peer-urls") {
+        config.listen_peer_urls = test.listen_peer_urls;
+    }
+    if !given.contains("listen-client-urls") {
+        config.listen_client_urls = test.listen_client_urls;
+    }
+    if !given.contains("enable-ui") {
+        config.enable_ui = true;
+    }
+    if !given.contains("log-level") {
+        config.log.level = LogLevel::Warn;
+    }
+    if size > 1 && config.io_threads == 0 {
+        // The members share the machine.
+        config.io_threads = test.io_threads;
+    }
+    Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dev_member_keeps_nothing_unless_told_and_takes_given_ports() {
+        let config = Config::default();
+        let dev = for_trial(config.clone(), &BTreeSet::new(), 1).unwrap();
+        assert_eq!((dev.data_dir, dev.listen_client_urls[0].to_string()), (None, "http://127.0.0.1:0".into()));
+        assert!(dev.listen_peer_urls.is_empty() && dev.enable_ui);
+        let dev = for_trial(config.clone(), &BTreeSet::from(["listen-client-urls"]), 3).unwrap();
+        assert_eq!(dev.listen_client_urls, config.listen_client_urls);
+        let dev = for_trial(config.clone(), &BTreeSet::from(["enable-ui", "data-dir", "listen-peer-urls"]), 1).unwrap();
+        assert!(!dev.enable_ui);
+        assert_eq!((dev.data_dir, dev.listen_peer_urls), (config.data_dir.clone(), config.listen_peer_urls.clone()));
+        assert!(for_trial(config.clone(), &BTreeSet::from(["name"]), 3).is_err());
+        assert!(for_trial(config, &BTreeSet::from(["wal-dir"]), 1).is_err());
+    }
+
+    #[test]
+    fn a_given_port_is_advertised_without_being_told() {
+        let read = |args: &[&str]| {
+            let mut args: Vec<OsString> = args.iter().map(OsString::from).collect();
+            let is_told = advertise(&mut args);
+            match Config::from_args(args, []).unwrap() {
+                Parsed::Run { config, .. } => (is_told, config.advertise_client_urls[0].to_string()),
+                Parsed::Help | Parsed::Print(_) => panic!("no configuration"),
+            }
+        };
+        let default = Config::default().advertise_client_urls[0].to_string();
+        assert_eq!(read(&["--listen-client-urls", "http://127.0.0.1:7000"]), (true, default.clone()));
+        assert_eq!(read(&["-listen-client-urls=http://127.0.0.1:7000"]), (true, default.clone()));
+        assert_eq!(read(&["--name", "a"]), (false, default));
+        let both = ["--listen-client-urls=http://0.0.0.0:7000", "--advertise-client-urls", "http://10.0.0.1:7000"];
+        assert_eq!(read(&both), (false, "http://10.0.0.1:7000".into()));
+    }
+}

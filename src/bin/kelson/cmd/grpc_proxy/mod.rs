@@ -1,0 +1,478 @@
+//! `grpc-proxy start`: a door for gRPC in front of a cluster, as etcd's binary has it. Each call goes to a member as it is, and
+//! the answer back; beside it are the pages by which the proxy and the cluster behind it are watched.
+//!
+//! etcd's proxy also puts the watches of many clients together and keeps answers. Nothing of that is done here, and flags that ask
+//! for it are refused.
+
+mod advertise;
+mod member;
+mod namespace;
+mod upstream;
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use advertise::Advertisement;
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use kelson::Config;
+use kelson::config::go_parse::parse_duration;
+use kelson::config::{Discovery, Log, LogLevel, TlsConfig, TlsVersion, Url, tls};
+use kelson::internal::api::http::key_names;
+use kelson::internal::base::clock::Clock;
+use kelson::internal::metrics::{Metrics, Prefixes};
+use kelson::internal::raft::transport::Io;
+use kelson::internal::tls::{Transports, Visitor, name_shown};
+use kelson::proto::etcdserverpb as pb;
+use member::Keepalive;
+use namespace::Namespace;
+use pb::kv_client::KvClient;
+use tokio::net::{TcpListener, TcpStream};
+use tonic::body::Body;
+use tonic::{Code, Status};
+use upstream::Upstream;
+
+use crate::client::session::innermost;
+use crate::flags::{Flag, Given};
+
+/// Before the flags.
+pub const HELP: &str = "Passes gRPC calls on to the members of a cluster.
+
+Usage:
+  kelson grpc-proxy start --endpoints=10.0.0.1:2379,10.0.0.2:2379 [--listen-addr 127.0.0.1:23790]
+  etcd grpc-proxy start …      The same under the name etcd.
+
+By HTTP it answers /metrics and /health for the cluster, /proxy/metrics and /proxy/health for itself.
+";
+
+const NO_EFFECT: &str = "Accepted without effect.";
+const REFUSED: &str = "Refused: this proxy only passes calls on.";
+
+/// Its flags, which are etcd's.
+pub const FLAGS: &[Flag] = &[
+    Flag::text("endpoints", "LIST", "The members' clients' addresses, comma-separated. Default: 127.0.0.1:2379"),
+    Flag::text(
+        "endpoints-auto-sync-interval",
+        "TIME",
+        "How often the cluster is asked for its members' addresses, which then take the place of --endpoints. 0, the default, is never.",
+    ),
+    Flag::text("listen-addr", "ADDRESS", "Where to listen. Default: 127.0.0.1:23790"),
+    Flag::text("metrics-addr", "URL", "An additional listener for the metrics and health endpoints only."),
+    Flag::text("namespace", "PREFIX", "What the keys of all clients begin with in the cluster. They do not see it."),
+    Flag::text("cert", "FILE", "Certificate to show to the members, PEM. It must have no common name."),
+    Flag::text("key", "FILE", "Its key."),
+    Flag::text(
+        "cacert",
+        "FILE",
+        "CAs of the members' certificates, PEM. With one of the three, members named without http:// are met with TLS.",
+    ),
+    Flag::switch("insecure-skip-tls-verify", "Meet them with TLS, and believe whoever answers."),
+    Flag::text("cert-file", "FILE", "Certificate to show to clients, PEM."),
+    Flag::text("key-file", "FILE", "Its key."),
+    Flag::text("trusted-ca-file", "FILE", "CAs of the clients' certificates, PEM. Given, clients must show one."),
+    Flag::text("client-crl-file", "FILE", "Revoked certificates of clients."),
+    Flag::text("listen-cipher-suites", "LIST", "Cipher suites of TLS 1.2 that clients may use."),
+    Flag::text("tls-min-version", "VERSION", "Least version of TLS: TLS1.2 or TLS1.3."),
+    Flag::text("tls-max-version", "VERSION", "Greatest version of TLS."),
+    Flag::switch("auto-tls", "Make a certificate for clients if none is given."),
+    Flag::text("data-dir", "DIR", "Where such a certificate is kept. Default: default.proxy"),
+    Flag::switch("debug", "Log everything."),
+    Flag::text(
+        "advertise-client-url",
+        "URL",
+        "The address that MemberList returns. Default: the one that the client connected to. Empty lists the members.",
+    ),
+    Flag::text("dial-keepalive-time", "TIME", "Interval of HTTP/2 pings to a member, at least 10s. Default: no pings"),
+    Flag::text(
+        "dial-keepalive-timeout",
+        "TIME",
+        "Time for a member to answer a health probe (default: 3s) or a ping (default: 20s).",
+    ),
+    Flag::text("grpc-keepalive-interval", "TIME", NO_EFFECT),
+    Flag::text("grpc-keepalive-min-time", "TIME", NO_EFFECT),
+    Flag::text("grpc-keepalive-timeout", "TIME", NO_EFFECT),
+    Flag::text("max-concurrent-streams", "COUNT", NO_EFFECT),
+    Flag::text("max-recv-bytes", "BYTES", NO_EFFECT),
+    Flag::text("max-send-bytes", "BYTES", NO_EFFECT),
+    Flag::text("self-signed-cert-validity", "YEARS", NO_EFFECT),
+    Flag::switch("enable-pprof", NO_EFFECT),
+    Flag::switch("experimental-enable-grpc-logging", NO_EFFECT),
+    Flag::switch("permit-without-stream", NO_EFFECT),
+    Flag::text("discovery-srv", "DOMAIN", REFUSED),
+    Flag::text("discovery-srv-name", "NAME", REFUSED),
+    Flag::text("experimental-leasing-prefix", "PREFIX", REFUSED),
+    Flag::switch("experimental-serializable-ordering", REFUSED),
+    Flag::switch("insecure-discovery", REFUSED),
+    Flag::text("resolver-prefix", "PREFIX", REFUSED),
+    Flag::text("resolver-ttl", "SECONDS", REFUSED),
+];
+
+/// How messages are compressed, and how they may be.
+const ENCODING: &str = "grpc-encoding";
+const ACCEPTED_ENCODINGS: &str = "grpc-accept-encoding";
+/// A client's message that has to be written anew, as long as one may be that etcd's proxy takes.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
+
+/// How long the cluster may take to show that it is well, and a member to give its metrics.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What each connection is served by.
+struct Proxy {
+    upstream: Upstream,
+    advertisement: Option<Advertisement>,
+    namespace: Namespace,
+    metrics: Metrics,
+}
+
+/// The services of one listener.
+#[derive(Clone, Copy)]
+struct Scope {
+    /// `false` on `--metrics-addr`, which may not require the client certificate.
+    has_grpc: bool,
+    /// `/metrics` includes the series that are labeled with key prefixes.
+    has_key_names: bool,
+}
+
+/// Runs until it is stopped.
+pub fn run(given: &Given) -> Result<ExitCode, String> {
+    if let Some(refused) = FLAGS.iter().find(|flag| flag.help == REFUSED && given.value(flag.name).is_some()) {
+        return Err(format!("--{} is refused: this proxy only passes calls on", refused.name));
+    }
+    let level = if given.is_on("debug")? { LogLevel::Debug } else { LogLevel::Info };
+    crate::init_log(&Log { level, ..Config::default().log }).map_err(|error| error.to_string())?;
+    let config = config(given)?;
+    let endpoints = given.value("endpoints").unwrap_or("127.0.0.1:2379").to_owned();
+    let pages = given.value("metrics-addr").filter(|url| !url.is_empty()).map(Url::parse).transpose()?;
+    let sync_interval = parse_duration(given.value("endpoints-auto-sync-interval").unwrap_or("0"))
+        .map_err(|error| format!("invalid value for --endpoints-auto-sync-interval: {error}"))?;
+    let namespace = Namespace::new(given.value("namespace").unwrap_or_default());
+    let advertisement = Advertisement::new(given.value("advertise-client-url"));
+    let [time, timeout] = ["dial-keepalive-time", "dial-keepalive-timeout"].map(|name| keepalive_flag(given, name));
+    Ok(crate::block_on(async move {
+        let upstream = Upstream::new(&config, &endpoints, Keepalive { time, timeout })?;
+        let proxy = Proxy { upstream, advertisement, namespace, metrics: Metrics::new(&config) };
+        serve(config, Arc::new(proxy), pages, sync_interval).await
+    }))
+}
+
+/// Reads a duration; `None` selects the default. An invalid value is only a warning, because
+/// released versions start with any value.
+fn keepalive_flag(given: &Given, name: &str) -> Option<Duration> {
+    let value = given.value(name)?;
+    let parsed = parse_duration(value).inspect_err(|_| {
+        tracing::warn!("ignoring invalid value {value:?} for --{name}: expected a duration such as 10s");
+    });
+    parsed.ok().filter(|duration| !duration.is_zero())
+}
+
+/// The proxy's settings, as a member would have them.
+fn config(given: &Given) -> Result<Config, String> {
+    for [certificate, key] in [["cert", "key"], ["cert-file", "key-file"]] {
+        let [certificate, key] = [certificate, key].map(|name| given.value(name).unwrap_or_default());
+        if certificate.is_empty() != key.is_empty() {
+            return Err(format!("KeyFile and CertFile must both be present[key: {key}, cert: {certificate}]"));
+        }
+    }
+    if let Some(cert) = given.value("cert").filter(|path| !path.is_empty()) {
+        demand_nameless(cert)?;
+    }
+    let path = |name: &str| given.value(name).filter(|path| !path.is_empty()).map(Into::into);
+    let client_tls = TlsConfig {
+        cert_file: path("cert-file"),
+        key_file: path("key-file"),
+        trusted_ca_file: path("trusted-ca-file"),
+        crl_file: path("client-crl-file"),
+        auto_tls: given.is_on("auto-tls")?,
+        ..TlsConfig::default()
+    };
+    let version = |name: &str| {
+        let version = given.value(name).filter(|version| !version.is_empty()).map(TlsVersion::parse).transpose();
+        version.map_err(|error| format!("--{name}: {error}"))
+    };
+    let suites = given.value("listen-cipher-suites").unwrap_or_default().split(',').filter(|suite| !suite.is_empty());
+    let (cipher_suites, missing) = tls::parse_suites(&suites.map(str::to_owned).collect::<Vec<_>>())?;
+    if let Some(missing) = missing {
+        tracing::warn!("{missing}");
+    }
+    let scheme = if client_tls.has_certificate() { "https" } else { "http" };
+    let address = given.value("listen-addr").unwrap_or("127.0.0.1:23790");
+    Ok(Config {
+        data_dir: Some(path("data-dir").unwrap_or_else(|| "default.proxy".into())),
+        listen_client_urls: vec![Url::parse(&format!("{scheme}://{address}"))?],
+        listen_peer_urls: Vec::new(),
+        client_tls,
+        tls_min_version: version("tls-min-version")?.unwrap_or(TlsVersion::Tls12),
+        tls_max_version: version("tls-max-version")?,
+        cipher_suites,
+        discovery: Discovery {
+            cert_file: path("cert"),
+            key_file: path("key"),
+            ca_file: path("cacert"),
+            insecure_skip_tls_verify: given.is_on("insecure-skip-tls-verify")?,
+            ..Discovery::default()
+        },
+        ..Config::default()
+    })
+}
+
+/// Refuses a certificate with a common name, in etcd's words: members may take that for a user, and so everybody who comes
+/// through here for him.
+fn demand_nameless(cert: &str) -> Result<(), String> {
+    let pem = std::fs::read(cert).map_err(|error| format!("open {cert}: {error}"))?;
+    match name_shown(&pem) {
+        Ok(name) if name.is_empty() => Ok(()),
+        Ok(name) => Err(format!("cert has non empty Common Name ({name}): {cert}")),
+        Err(reason) => Err(format!("--cert: {cert} {reason}")),
+    }
+}
+
+async fn serve(config: Config, proxy: Arc<Proxy>, pages: Option<Url>, sync_interval: Duration) -> Result<(), String> {
+    let scope = Scope { has_grpc: true, has_key_names: proxy.namespace.is_empty() };
+    let transports = Transports::open(&config, &Clock::system()).map_err(|error| error.to_string())?;
+    let url = &config.listen_client_urls[0];
+    let listener = listen(url).await?;
+    tracing::info!(address = %url, "listening for gRPC proxy client requests");
+    if let Some(url) = pages {
+        let (listener, proxy) = (listen(&url).await?, proxy.clone());
+        tracing::info!(address = %url, "gRPC proxy listening for metrics");
+        let tls = transports.client.clone().filter(|_| url.is_tls());
+        if url.is_tls() && tls.is_none() {
+            return Err(format!("--metrics-addr {url} needs --cert-file and --key-file"));
+        }
+        let has_key_names = scope.has_key_names && key_names::are_visible_at(&url, &config);
+        tokio::spawn(proxy.accept(listener, tls, Scope { has_grpc: false, has_key_names }));
+    }
+    tracing::info!(address = %url, "started gRPC proxy");
+    crate::tell_manager("READY=1");
+    tokio::select! {
+        () = proxy.clone().accept(listener, transports.client, scope) => Err("the listener ended".into()),
+        never = proxy.upstream.monitor() => match never {},
+        () = proxy.upstream.follow(&config, sync_interval), if !sync_interval.is_zero() => Err("the members were lost".into()),
+        signal = crate::process::signals::asked() => {
+            tracing::info!(signal, "received signal; shutting down");
+            tracing::info!(address = %url, "stop listening gRPC proxy client requests");
+            Ok(())
+        }
+    }
+}
+
+async fn listen(url: &Url) -> Result<TcpListener, String> {
+    let address = format!("{}:{}", url.host(), url.port().unwrap_or(0));
+    TcpListener::bind((url.host(), url.port().unwrap_or(0)))
+        .await
+        .map_err(|error| format!("listen tcp {address}: {error}"))
+}
+
+impl Proxy {
+    async fn accept(
+        self: Arc<Self>,
+        listener: TcpListener,
+        tls: Option<Arc<kelson::internal::tls::Acceptor>>,
+        scope: Scope,
+    ) {
+        loop {
+            match listener.accept().await {
+                Ok((stream, address)) => {
+                    drop(tokio::spawn(self.clone().connected(stream, address, tls.clone(), scope)))
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "accept failed");
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            }
+        }
+    }
+
+    async fn connected(
+        self: Arc<Self>,
+        stream: TcpStream,
+        address: SocketAddr,
+        tls: Option<Arc<kelson::internal::tls::Acceptor>>,
+        scope: Scope,
+    ) {
+        let local = match stream.local_addr() {
+            Ok(local) => local,
+            Err(error) => return tracing::debug!(%error, "connection ended"),
+        };
+        if let Err(error) = stream.set_nodelay(true) {
+            tracing::debug!(%error, "no TCP_NODELAY");
+        }
+        let stream: Box<dyn Io> = match tls {
+            None => Box::new(stream),
+            Some(tls) => {
+                let mut visitor = Visitor { address: Some(address), ..Visitor::default() };
+                match tls.accept(stream, &mut visitor).await {
+                    Ok(stream) => Box::new(stream),
+                    Err(error) => {
+                        return tracing::warn!("remote-addr" = %address, %error, "rejected connection on client endpoint");
+                    }
+                }
+            }
+        };
+        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+            let proxy = self.clone();
+            async move { Ok::<_, Infallible>(proxy.answer(request, scope, local).await) }
+        });
+        let server = auto::Builder::new(TokioExecutor::new());
+        if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
+            tracing::debug!(%error, "connection ended");
+        }
+    }
+
+    async fn answer(&self, request: Request<Incoming>, scope: Scope, local: SocketAddr) -> Response<Body> {
+        let kind = request.headers().get(header::CONTENT_TYPE);
+        if scope.has_grpc && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+            if let Some(method) = self.metrics.grpc.method(request.uri().path()) {
+                method.started.inc();
+            }
+            let lists_itself = request.uri().path() == advertise::MEMBER_LIST
+                && !request.headers().contains_key(crate::client::dial::REAL_MEMBERS);
+            return match self.advertisement.as_ref().filter(|_| lists_itself) {
+                Some(advertisement) => advertisement.member_list(request, local).await,
+                None => self.relay(request).await,
+            };
+        }
+        match request.uri().path() {
+            "/metrics" => {
+                let page = tokio::time::timeout(METRICS_TIMEOUT, self.upstream.member().0.page("/metrics")).await;
+                let reason = match page {
+                    Ok(Ok(page)) if scope.has_key_names => return text(StatusCode::OK, page),
+                    Ok(Ok(page)) => return text(StatusCode::OK, without_key_names(&page)),
+                    Ok(Err(error)) => innermost(&*error),
+                    Err(_) => format!("no answer after {METRICS_TIMEOUT:?}"),
+                };
+                tracing::warn!(error = reason, "a member does not give its metrics");
+                text(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error\n")
+            }
+            "/proxy/metrics" => text(StatusCode::OK, self.metrics.render()),
+            "/health" | "/proxy/health" => {
+                let (status, health, reason) = match self.trouble().await {
+                    None => (StatusCode::OK, "true", String::new()),
+                    Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, "false", reason),
+                };
+                let reason = serde_json::Value::from(reason);
+                text(status, format!(r#"{{"health":"{health}","reason":{reason}}}"#))
+            }
+            _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+        }
+    }
+
+    /// Passes a call on. What a member says is passed back; where none can be reached the next call goes to another.
+    async fn relay(&self, request: Request<Incoming>) -> Response<Body> {
+        let renames = self.namespace.renames(request.uri().path());
+        let (mut head, body) = request.into_parts();
+        let mut body = Body::new(body);
+        // Why it cannot be passed on, which is no fault of the member's.
+        let refusal = Arc::<OnceLock<Status>>::default();
+        if let Some((there, _)) = renames {
+            if let Some(compression) = head.headers.get(ENCODING).filter(|encoding| *encoding != "identity") {
+                let refusal = format!("grpc: Decompressor is not installed for grpc-encoding {compression:?}");
+                return Status::unimplemented(refusal).into_http();
+            }
+            // What comes back is read here, too.
+            head.headers.remove(ACCEPTED_ENCODINGS);
+            let renamed = self.namespace.renamed(&mut head.headers, body, there, MESSAGE_BYTES_MAX);
+            let noted = refusal.clone();
+            let note = move |reason: Status| noted.get_or_init(|| reason).clone();
+            body = Body::new(http_body_util::BodyExt::map_err(renamed, note));
+        }
+        let (member, current) = self.upstream.member();
+        match member.call(Request::from_parts(head, body)).await {
+            Ok(response) => match renames {
+                None => response,
+                Some((_, back)) => {
+                    let (mut head, body) = response.into_parts();
+                    let body = self.namespace.renamed(&mut head.headers, body, back, usize::MAX);
+                    Response::from_parts(head, body)
+                }
+            },
+            Err(error) => {
+                if let Some(refusal) = refusal.get() {
+                    return refusal.clone().into_http();
+                }
+                // Somebody else may have gone on already.
+                let moved = self.upstream.fail_over(current);
+                tracing::warn!(%error, moved, "a member cannot be reached");
+                Status::unavailable(error.to_string()).into_http()
+            }
+        }
+    }
+
+    /// Why the cluster does not answer, as etcd's proxy looks for it.
+    async fn trouble(&self) -> Option<String> {
+        let mut client = KvClient::new(self.upstream.member().0.channel());
+        let request = pb::RangeRequest { key: "a".into(), ..pb::RangeRequest::default() };
+        match tokio::time::timeout(HEALTH_TIMEOUT, client.range(request)).await {
+            Ok(Ok(_)) => None,
+            Ok(Err(status)) if status.code() == Code::PermissionDenied => None,
+            Ok(Err(status)) => Some(format!("GET ERROR:{}", status.message())),
+            Err(_) => Some("GET ERROR:context deadline exceeded".into()),
+        }
+    }
+}
+
+/// Removes the series that are labeled with key prefixes from a member's metrics.
+fn without_key_names(page: &[u8]) -> String {
+    String::from_utf8_lossy(page).split_inclusive('\n').filter(|line| !line.contains(Prefixes::FAMILY)).collect()
+}
+
+fn text(status: StatusCode, page: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::new(http_body_util::Full::new(page.into())));
+    *response.status_mut() = status;
+    let kind = HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobody_gets_the_name_of_the_proxys_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let cert = dir.path().join("cert").display().to_string();
+        let pair = rcgen::KeyPair::generate().unwrap();
+        let mut params = rcgen::CertificateParams::new(Vec::<String>::new()).unwrap();
+        params.distinguished_name.push(rcgen::DnType::CommonName, "root");
+        let config = |pem: String| {
+            std::fs::write(&cert, pem).unwrap();
+            config(&Given::of([("cert", cert.clone()), ("key", "key".to_owned())])).err()
+        };
+        let refusal = format!("cert has non empty Common Name (root): {cert}");
+        assert_eq!(config(params.self_signed(&pair).unwrap().pem()), Some(refusal));
+        params.distinguished_name = rcgen::DistinguishedName::new();
+        assert_eq!(config(params.self_signed(&pair).unwrap().pem()), None);
+        assert!(config(pair.serialize_pem()).is_some_and(|refusal| refusal.contains("holds no certificate")));
+    }
+
+    /// etcd does not speak HTTP/1 where HTTP/2 was agreed upon.
+    #[tokio::test]
+    async fn metrics_come_over_tls_by_http_2() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        let client_tls = TlsConfig { auto_tls: true, ..TlsConfig::default() };
+        let etcd = Config { client_tls, listen_client_urls: vec![Url::parse(&url).unwrap()], ..Config::for_test() };
+        let acceptor = Transports::open(&etcd, &Clock::system()).unwrap().client.unwrap();
+        tokio::spawn(async move {
+            let (stream, _) = listener.accept().await.unwrap();
+            let stream = acceptor.accept(stream, &mut Visitor::default()).await.unwrap();
+            let service = hyper::service::service_fn(|_: Request<Incoming>| async {
+                Ok::<_, Infallible>(text(StatusCode::OK, "etcd_server_has_leader 1\n"))
+            });
+            let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            server.serve_connection(TokioIo::new(stream), service).await
+        });
+        let discovery = Discovery { insecure_skip_tls_verify: true, ..Discovery::default() };
+        let config = Config { discovery, ..Config::default() };
+        let (member, _) = Upstream::new(&config, &url, Keepalive::default()).unwrap().member();
+        assert_eq!(member.page("/metrics").await.unwrap(), "etcd_server_has_leader 1\n");
+    }
+}

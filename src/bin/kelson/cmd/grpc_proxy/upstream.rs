@@ -1,0 +1,134 @@
+//! Chooses the member that the proxy forwards calls to: failover and endpoint synchronization.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::future::join_all;
+use kelson::Config;
+use kelson::internal::logging::list;
+use kelson::proto::etcdserverpb as pb;
+use pb::cluster_client::ClusterClient;
+use serde_json::json;
+
+use super::member::{Health, Keepalive, Member};
+use crate::client::dial::Remote;
+
+/// The pause between two rounds of health probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of a MemberList request.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The members behind the proxy.
+pub struct Upstream {
+    /// Never empty.
+    members: ArcSwap<Vec<Arc<Member>>>,
+    /// The position of the member that gets the calls, modulo the number of members.
+    current: AtomicUsize,
+    keepalive: Keepalive,
+}
+
+impl Upstream {
+    /// Starts with the first of the comma-separated `endpoints`.
+    pub fn new(config: &Config, endpoints: &str, keepalive: Keepalive) -> Result<Self, String> {
+        let mut members = Vec::new();
+        for endpoint in endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()) {
+            members.push(Arc::new(Member::new(Remote::new(config, endpoint)?, keepalive)));
+        }
+        if members.is_empty() {
+            return Err("no endpoints found".into());
+        }
+        Ok(Self { members: ArcSwap::from_pointee(members), current: AtomicUsize::new(0), keepalive })
+    }
+
+    /// Returns the current member, and its position for [`Upstream::fail_over`].
+    pub fn member(&self) -> (Arc<Member>, usize) {
+        let (members, current) = (self.members.load(), self.current.load(Ordering::Relaxed));
+        (members[current % members.len()].clone(), current)
+    }
+
+    /// Switches to the next ready member, or to the next member if none is ready. Returns `false`
+    /// if another caller has switched already.
+    pub fn fail_over(&self, current: usize) -> bool {
+        let members = self.members.load();
+        let mut positions = (1..=members.len()).map(|step| current.wrapping_add(step));
+        let next = positions.find(|at| members[at % members.len()].is_ready()).unwrap_or(current.wrapping_add(1));
+        self.current.compare_exchange(current, next, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+    }
+
+    /// Probes the members and leaves those that fail. Failed calls do not reveal a frozen member,
+    /// because its kernel still accepts connections.
+    pub async fn monitor(&self) -> Infallible {
+        loop {
+            let members = self.members.load_full();
+            if members.len() > 1 {
+                self.probe(&members).await;
+            }
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    async fn probe(&self, members: &[Arc<Member>]) {
+        let results = join_all(members.iter().map(|member| member.probe())).await;
+        // Without an alternative, calls keep waiting for their member.
+        if !results.contains(&Health::Ready) {
+            return;
+        }
+        let (member, current) = self.member();
+        if !member.is_ready() {
+            self.fail_over(current);
+        }
+        for (member, health) in members.iter().zip(results) {
+            if health == Health::Silent {
+                member.abort_calls();
+            }
+        }
+    }
+
+    /// Asks the cluster for its members again and again, for ever, as etcd's client does.
+    pub async fn follow(&self, config: &Config, interval: Duration) {
+        loop {
+            tokio::time::sleep(interval).await;
+            let (member, current) = self.member();
+            let mut cluster = ClusterClient::new(member.channel());
+            let asked = cluster.member_list(pb::MemberListRequest { linearizable: true });
+            let error = match tokio::time::timeout(SYNC_TIMEOUT, asked).await {
+                Ok(Ok(answer)) => match self.take_over(config, &member, &answer.into_inner().members) {
+                    Ok(()) => continue,
+                    Err(error) => error,
+                },
+                Ok(Err(status)) => status.message().to_owned(),
+                Err(_) => format!("no answer after {SYNC_TIMEOUT:?}"),
+            };
+            let moved = self.fail_over(current);
+            tracing::info!(error, moved, "Auto sync endpoints failed.");
+        }
+    }
+
+    /// Has calls go to the cluster's members as it lists them; to `current` before all others, if it is one still.
+    fn take_over(&self, config: &Config, current: &Arc<Member>, listed: &[pb::Member]) -> Result<(), String> {
+        let known = self.members.load_full();
+        let mut members = Vec::new();
+        let voters = listed.iter().filter(|member| !member.name.is_empty() && !member.is_learner);
+        for url in voters.flat_map(|member| &member.client_ur_ls) {
+            let remote = Remote::new(config, url)?;
+            members.push(match known.iter().find(|member| member.remote.url == remote.url) {
+                Some(member) => member.clone(),
+                None => Arc::new(Member::new(remote, self.keepalive)),
+            });
+        }
+        let is_known = |member: &Arc<Member>| known.iter().any(|known| Arc::ptr_eq(known, member));
+        let is_same = members.len() == known.len() && members.iter().all(is_known);
+        if members.is_empty() || is_same {
+            return Ok(());
+        }
+        members.sort_by_key(|member| !Arc::ptr_eq(member, current));
+        let urls: Vec<_> = members.iter().map(|member| member.remote.url.to_string()).collect();
+        tracing::info!(fields = list(&[("endpoints", json!(urls))]), "the cluster's endpoints have changed");
+        self.members.store(Arc::new(members));
+        self.current.store(0, Ordering::Relaxed);
+        Ok(())
+    }
+}

@@ -1,0 +1,115 @@
+//! `kelson inspect`: what is in a data directory on which no member runs. Members that do are for `running`.
+
+mod running;
+
+use std::ffi::OsString;
+use std::fmt::Write;
+use std::path::Path;
+use std::process::ExitCode;
+
+use kelson::config::go_parse::byte_size;
+use kelson::internal::base::escape;
+use kelson::internal::offline::inspect::{Inspection, inspect, usage};
+
+use crate::flags::{self, Flag, Given};
+
+const HELP: &str =
+    "Says what is in the data directory of a member, kelson's or etcd's, that does not run. Of members that run
+it says what their memory is used for; endpoints, TLS and users are then given as to kelson ctl.
+Nothing is written to the directory; the checkpoint is read from a temporary copy in $TMPDIR.
+
+Usage:
+  kelson inspect DIRECTORY [--prefix PREFIX] [--depth N]
+  kelson inspect URL
+
+Examples:
+  kelson inspect /var/lib/etcd
+  kelson inspect /var/lib/etcd --prefix /registry/pods/ --depth 1
+  kelson inspect http://127.0.0.1:2379
+";
+
+const FLAGS: &[Flag] = &[
+    Flag::text("prefix", "TEXT", "Of the keys, only those that begin so."),
+    Flag::text("depth", "N", "Keys are put together up to so many slashes. Default: 2"),
+    Flag::text("wal-dir", "DIR", "Where the log is, if not below the data directory."),
+    flags::KEY_FILE,
+    flags::KMS,
+];
+
+/// Lines of a list; what is behind them is counted.
+const LINES_MAX: usize = 30;
+
+/// Runs the command.
+pub fn run(args: Vec<OsString>) -> ExitCode {
+    if running::is_meant(&args) {
+        return running::run(args);
+    }
+    let looked = Given::parse(args, FLAGS).and_then(|given| match given {
+        None => Ok(format!("{HELP}\nFlags:\n{}", flags::describe(FLAGS))),
+        Some(given) => look(&given),
+    });
+    match looked {
+        Ok(text) => crate::print(&text),
+        Err(reason) => crate::complain(&format!("error: {reason}\nsee: kelson inspect --help")),
+    }
+}
+
+fn look(given: &Given) -> Result<String, String> {
+    let dir = given.file()?;
+    let depth = given.value("depth").unwrap_or("2");
+    let depth = depth.parse().map_err(|_| format!("--depth is a number, not \"{depth}\""))?;
+    let found = inspect(Path::new(dir), given.value("wal-dir").map(Path::new), &given.encryption())?;
+    let prefix = given.value("prefix").unwrap_or_default();
+    let mut out = String::new();
+    describe(&mut out, &found, prefix.as_bytes(), depth).map_err(|error| error.to_string())?;
+    Ok(out)
+}
+
+fn describe(out: &mut String, found: &Inspection, prefix: &[u8], depth: usize) -> std::fmt::Result {
+    let Inspection { is_etcds, ids, places, term, log_bytes, members, store } = found;
+    let whose = if *is_etcds { "etcd" } else { "kelson" };
+    match ids {
+        Some((member, cluster)) => writeln!(out, "{whose} member {member:x} of cluster {cluster:x}")?,
+        None => writeln!(out, "{whose} member")?,
+    }
+    let places: Vec<_> = places.iter().map(|(what, index)| format!("{what} {index}")).collect();
+    writeln!(out, "entries    {}; term {term}; {} in the log", places.join(", "), byte_size(*log_bytes))?;
+    let (sizes, hash) = (store.sizes(), store.hash_kv(0));
+    let hash = hash.map_or_else(|error| error.to_string(), |hash| hash.hash.to_string());
+    writeln!(out, "revision   {}, compacted at {}, hash {hash}", store.revision(), store.compact_revision())?;
+    let (live, history) = (byte_size(sizes.live_bytes), byte_size(sizes.history_bytes));
+    writeln!(out, "keys       {}: {live}, and {history} of history", sizes.keys)?;
+    let memory = store.footprint();
+    let (index, leases) = (byte_size(memory.index_bytes), byte_size(memory.lease_bytes));
+    writeln!(out, "memory     a member needs {index} for the index of them, and {leases} for leases")?;
+    let auth = store.auth().load();
+    let (users, enabled) = (auth.users().count(), if auth.is_enabled() { "on" } else { "off" });
+    writeln!(out, "users      {users}, roles {}, authentication {enabled}", auth.roles().count())?;
+    let alarms = store.alarms();
+    let alarms: Vec<_> = alarms.iter().map(|alarm| format!("{:?} of {:x}", alarm.alarm(), alarm.member_id)).collect();
+    writeln!(out, "alarms     {}", if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") })?;
+    writeln!(out, "members    {}", members.len())?;
+    for member in members {
+        let role = if member.is_learner { ", learner" } else { "" };
+        let urls: Vec<_> = member.peer_ur_ls.iter().map(escape::name).collect();
+        writeln!(out, "  {:x}  {}  {}{role}", member.id, escape::name(&member.name), urls.join(","))?;
+    }
+    let leases = store.leases();
+    writeln!(out, "leases     {}", leases.len())?;
+    list(out, leases.iter().map(|&(id, ttl)| format!("{id:016x}  {ttl} s, {} keys", store.lease_key_count(id))))?;
+    writeln!(out, "keys by what they begin with")?;
+    list(
+        out,
+        usage(&store.view(), prefix, depth).into_iter().map(|usage| {
+            format!("{:>10}  {:>8}  {}*", usage.keys, byte_size(usage.bytes), escape::name(&usage.prefix))
+        }),
+    )
+}
+
+fn list(out: &mut String, mut lines: impl Iterator<Item = String>) -> std::fmt::Result {
+    lines.by_ref().take(LINES_MAX).try_for_each(|line| writeln!(out, "  {line}"))?;
+    match lines.count() {
+        0 => Ok(()),
+        more => writeln!(out, "  and {more} more"),
+    }
+}

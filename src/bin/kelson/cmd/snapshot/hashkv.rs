@@ -1,0 +1,72 @@
+//! `kelson snapshot hashkv`: the hash by which members are compared, of a file.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use kelson::internal::storage::etcd_snapshot::{HashKv, SnapshotReader};
+use kelson::internal::storage::fs::Disk;
+use kelson::internal::storage::fs::encrypted::disk_for;
+use kelson::internal::storage::fs::progress;
+use parking_lot::Mutex;
+
+use super::CommandError;
+use super::flags::{self, Flag, Given};
+use super::output::{self, Item};
+use crate::client::session::Progress;
+
+/// Before the flags.
+pub const HELP: &str =
+    "Hashes the keys and their history in a snapshot file, kelson's or etcd's, as `etcdutl hashkv` does, and as
+`etcdctl endpoint hashkv` has members do: equal hashes of one revision and one compaction mean equal data.
+
+Usage:
+  kelson snapshot hashkv FILE [--rev N] [-w json|table|simple|fields]
+
+Examples:
+  kelson snapshot hashkv backup.db
+  kelson snapshot hashkv backup.db --rev 1234 -w json
+";
+
+/// Its flags.
+pub const FLAGS: &[Flag] = &[
+    flags::KEY_FILE,
+    flags::KMS,
+    Flag { name: "rev", short: None, value: Some("N"), help: "The last revision to hash. Default: the newest" },
+    output::FLAG,
+];
+
+/// Runs the command.
+pub fn run(given: &Given) -> Result<String, CommandError> {
+    let file = given.file().map_err(CommandError::Usage)?;
+    let revision = given.value("rev").unwrap_or("0");
+    let revision =
+        revision.parse().map_err(|_| CommandError::Usage(format!("--rev is a revision, not \"{revision}\"")))?;
+    let format = given.value("write-out").unwrap_or("simple");
+    output::write(format, &[]).map_err(CommandError::Usage)?;
+    super::status::refuse_frozen(file).map_err(CommandError::Failed)?;
+    let disk = disk_for(&given.encryption()).map_err(CommandError::failed)?;
+    output::write(format, &items(disk, Path::new(file), revision).map_err(CommandError::Failed)?)
+        .map_err(CommandError::Usage)
+}
+
+/// What is said of a file, up to a revision; of 0 for all of it.
+///
+/// # Errors
+/// What is wrong with the file or the revision.
+pub fn items(disk: Arc<dyn Disk>, path: &Path, revision: i64) -> Result<[Item; 3], String> {
+    let open = |disk: &dyn Disk| SnapshotReader::open_on(disk, path).map_err(|error| error.to_string());
+    let file = open(&*disk)?;
+    let meta = file.meta().map_err(|error| error.to_string())?;
+    // What a compaction has left is looked for in a pass of its own.
+    let passes = if meta.scheduled_compact.or(meta.finished_compact).is_some() { 2 } else { 1 };
+    let (bytes, progress) = (file.used_bytes(), Mutex::new(Progress::new()));
+    let note = Arc::new(move |read, of| progress.lock().note(read / passes, of / passes));
+    let hash = open(&*progress::on(disk, bytes.saturating_mul(passes), note))?.hash_kv(revision);
+    let HashKv { hash, revision, compact_revision } = hash.map_err(|error| error.to_string())?;
+    let item = |names, value: i64| Item { names, shown: value.to_string(), value: value.into() };
+    Ok([
+        item(["HASH", "Hash", "hash"], hash.into()),
+        item(["HASH REVISION", "Hash revision", "hashRevision"], revision),
+        item(["COMPACT REVISION", "Compact revision", "compactRevision"], compact_revision),
+    ])
+}

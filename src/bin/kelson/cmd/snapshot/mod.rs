@@ -1,0 +1,126 @@
+//! `kelson snapshot save|status|hashkv|restore|export`: what `etcdctl` and `etcdutl` do with snapshots, for kelson's data directory.
+//!
+//! Here is the command line; the work is done in the files below, in `kelson::restore` and `kelson::export`.
+
+pub mod export;
+pub mod hashkv;
+pub mod output;
+pub mod plaintext;
+pub mod restore;
+pub mod save;
+pub mod status;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use kelson::config::suggest;
+pub use restore::config;
+
+use crate::flags::{self, Flag, Given};
+
+/// Exit code when the command line cannot be read.
+const EXIT_USAGE: u8 = 2;
+
+const HELP: &str =
+    "Saves, looks at and restores snapshots. The files are etcd's: etcdctl and etcdutl read ours, we read theirs.
+
+Usage:
+  kelson snapshot save FILE [--endpoints URL]         Save a running member's data to a file, also over TLS.
+  kelson snapshot status FILE [-w json|table|simple]  Say what is in a file.
+  kelson snapshot hashkv FILE [--rev N]               The hash by which members are compared, of a file.
+  kelson snapshot restore FILE --data-dir DIR         Make a member's data directory from a file.
+  kelson snapshot export SOURCE --data-dir DIR        The same as kelson export etcd-data-dir.
+
+  kelson snapshot COMMAND --help                      All flags of a command.
+
+Examples:
+  From etcd to kelson, with the same keys, revisions and leases:
+    etcdctl snapshot save backup.db
+    kelson snapshot restore backup.db --data-dir /var/lib/kelson
+    kelson --data-dir /var/lib/kelson
+  And back:
+    kelson snapshot save backup.db
+    kelson export etcd-data-dir backup.db --data-dir /var/lib/etcd
+    etcd --data-dir /var/lib/etcd
+";
+
+/// One command.
+pub struct Command {
+    /// The word for it.
+    pub name: &'static str,
+    /// Stands before the flags in its help.
+    pub help: &'static str,
+    /// All it takes.
+    pub flags: &'static [Flag],
+    /// Does it and returns what to print.
+    pub run: fn(&Given) -> Result<String, CommandError>,
+}
+
+impl Command {
+    /// Runs it on the arguments behind its name; `before` is what stood before that.
+    pub fn start(&self, before: &str, args: Vec<OsString>) -> ExitCode {
+        let Self { name, help, flags, run } = self;
+        let outcome = match Given::parse(args, flags) {
+            Ok(None) => return crate::print(&format!("{help}\nFlags:\n{}", flags::describe(flags))),
+            Ok(Some(given)) => run(&given),
+            Err(reason) => Err(CommandError::Usage(reason)),
+        };
+        match outcome {
+            Ok(text) => crate::print(&text),
+            Err(CommandError::Usage(reason)) => usage(&format!("{reason}\nsee: {before} {name} --help")),
+            Err(CommandError::Failed(reason)) => crate::complain(&format!("error: {reason}")),
+        }
+    }
+}
+
+/// One command in three places: by itself, and among those for snapshots and for backups.
+pub const RESTORE: Command = Command { name: "restore", help: restore::HELP, flags: restore::FLAGS, run: restore::run };
+
+const COMMANDS: [Command; 5] = [
+    Command { name: "save", help: save::HELP, flags: save::FLAGS, run: save::run },
+    Command { name: "status", help: status::HELP, flags: status::FLAGS, run: status::run },
+    Command { name: "hashkv", help: hashkv::HELP, flags: hashkv::FLAGS, run: hashkv::run },
+    RESTORE,
+    Command { name: "export", help: export::HELP, flags: export::FLAGS, run: export::run },
+];
+
+/// Why a command did nothing.
+pub enum CommandError {
+    /// It was asked for wrongly.
+    Usage(String),
+    /// It did not succeed.
+    Failed(String),
+}
+
+impl CommandError {
+    /// With the words of an error.
+    pub fn failed(error: impl std::fmt::Display) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+/// Runs the command that the arguments after `snapshot` name.
+pub fn run(args: Vec<OsString>) -> ExitCode {
+    run_one_of("snapshot", HELP, &COMMANDS, args)
+}
+
+/// Runs the command of a group that the arguments name.
+pub fn run_one_of(group: &str, all: &str, commands: &[Command], mut args: Vec<OsString>) -> ExitCode {
+    if args.is_empty() {
+        return usage(&format!("which command?\n\n{all}"));
+    }
+    let name = args.remove(0);
+    if ["help", "--help", "-h"].iter().any(|help| name == *help) {
+        return crate::print(all);
+    }
+    let Some(command) = commands.iter().find(|command| name == *command.name) else {
+        let meant = suggest::meant(&name.to_string_lossy(), commands.iter().map(|command| command.name));
+        return usage(&format!("unknown command: {group} {}{meant}\nsee: kelson {group} --help", name.display()));
+    };
+    command.start(&format!("kelson {group}"), args)
+}
+
+fn usage(text: &str) -> ExitCode {
+    crate::complain(text.trim_end());
+    ExitCode::from(EXIT_USAGE)
+}

@@ -1,0 +1,60 @@
+//! Whether a snapshot file is written encrypted or in clear, for `snapshot save` and `backup save`: of what was encrypted, one in
+//! clear is made only for whoever says so.
+
+use std::sync::Arc;
+
+use kelson::internal::storage::encryption::Cipher;
+use kelson::internal::storage::fs::encrypted;
+use kelson::internal::storage::fs::{Disk, RealDisk};
+
+use super::CommandError;
+use super::flags::{Flag, Given};
+
+/// Says so.
+pub const FLAG: Flag =
+    Flag::switch("in-clear", "Write the file in clear, as etcd's tools need it, also of data that is encrypted.");
+
+/// How the flags have a file written.
+pub enum Writing {
+    /// With the first of the keys, on this disk.
+    Encrypted(Arc<dyn Disk>),
+    /// In clear, as it was asked for.
+    Clear,
+    /// In clear, for no flag says anything.
+    Unsaid,
+}
+
+impl Writing {
+    /// By [`FLAG`] and the flags for keys. Blocks.
+    pub fn new(given: &Given) -> Result<Self, CommandError> {
+        if given.is_on(FLAG.name).map_err(CommandError::Usage)? {
+            return Ok(Self::Clear);
+        }
+        match Cipher::for_files(&given.encryption()).map_err(CommandError::failed)? {
+            None => Ok(Self::Unsaid),
+            Some(cipher) if cipher.current().is_some() => {
+                Ok(Self::Encrypted(encrypted::on(Arc::new(RealDisk), Some(&cipher))))
+            }
+            Some(_) => Err(CommandError::Failed(
+                "the first of the keys is \"none\", so that the file would be in clear: say --in-clear if it may be"
+                    .to_owned(),
+            )),
+        }
+    }
+
+    /// Where the file is to be written.
+    pub fn disk(&self) -> Arc<dyn Disk> {
+        match self {
+            Self::Encrypted(disk) => disk.clone(),
+            Self::Clear | Self::Unsaid => Arc::new(RealDisk),
+        }
+    }
+
+    /// What is said of the file, as a line of its own if it is anything.
+    pub fn remark(&self) -> &'static str {
+        match self {
+            Self::Encrypted(_) => "It is encrypted: kelson reads it with the same keys, etcd's tools do not\n",
+            Self::Clear | Self::Unsaid => "",
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! `kelson restore`: a data directory from a snapshot file or from backups, with the flags of `etcdutl snapshot restore`.
+
+use std::cell::RefCell;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use kelson::Config;
+use kelson::config::Parsed;
+use kelson::internal::backup;
+use kelson::internal::storage::data_dir::SCRATCH_PREFIX;
+use kelson::restore::{self, Restored, Source};
+
+use super::CommandError;
+use super::flags::{self, Flag, Given};
+use crate::client::session::Progress;
+use crate::process::memory_tuning;
+
+/// Before the flags.
+pub const HELP: &str =
+    "Makes the data directory of a member of a new cluster from a snapshot file, kelson's or etcd's, with all
+keys, revisions, leases (their time begins anew) and alarms. The directory must hold no member. Start the
+member on it with the same --name and --initial-* flags, if any were given here. For several members, restore
+each from the same file, with the same --initial-cluster and its own --name.
+
+With --from it is made from backups (kelson --backup-dir), as it was at any point in time.
+
+Usage:
+  kelson snapshot restore FILE --data-dir DIR [flags]
+  kelson restore --from PLACE [--at REVISION|TIME] --data-dir DIR [flags]
+
+`kelson restore`, `kelson snapshot restore` and `kelson backup restore` are the same command.
+
+Examples:
+  kelson snapshot restore backup.db --data-dir /var/lib/kelson
+  kelson --data-dir /var/lib/kelson
+
+  As it was at a revision:
+  kelson restore --from /backup/kelson --at 1234 --data-dir /var/lib/kelson
+
+  Under Kubernetes, so that caches do not take old data for new (as the Kubernetes documentation advises for etcd):
+  kelson snapshot restore backup.db --data-dir /var/lib/kelson --bump-revision 1000000000 --mark-compacted
+
+  One of three members:
+  kelson snapshot restore backup.db --data-dir /var/lib/kelson --name a \\
+      --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380 \\
+      --initial-advertise-peer-urls http://10.0.0.1:2380
+
+  From the files of a stopped etcd (kelson --migrate-from-etcd takes its directory as it is, with what only its log holds):
+  kelson snapshot restore /var/lib/etcd/member/snap/db --data-dir /var/lib/kelson --skip-hash-check
+";
+
+/// Its flags.
+pub const FLAGS: &[Flag] = &[
+    Flag::text("from", "PLACE", "Restore from these backups instead of a file: what --backup-dir or --backup-url was."),
+    Flag::text(
+        "at",
+        "REVISION|TIME",
+        "With --from: which state, such as 1234 or 2026-12-19T01:07:33Z. Default: the newest",
+    ),
+    Flag::text("data-dir", "DIR", "The directory to make. Default: the name and \".etcd\""),
+    Flag::text("wal-dir", "DIR", "A directory for the log, if it is not to be below the data directory."),
+    Flag::text("name", "NAME", "The member's name. Default: default"),
+    Flag::text(
+        "initial-cluster",
+        "NAME=URL,…",
+        "The members and their peer URLs. Default: the name with --initial-advertise-peer-urls",
+    ),
+    Flag::text("initial-cluster-token", "TEXT", "Goes into the ids of cluster and member. Default: etcd-cluster"),
+    Flag::text("initial-advertise-peer-urls", "URLS", "The member's peer URLs. Default: http://localhost:2380"),
+    Flag {
+        name: "skip-hash-check",
+        short: None,
+        value: None,
+        help: "Do not check the SHA-256 behind the data; needed for a copy of etcd's member/snap/db, which has none.",
+    },
+    Flag::text(BUMP, "N", "Raise the newest revision by N; only with --mark-compacted. Default: 0"),
+    Flag {
+        name: MARK,
+        short: None,
+        value: None,
+        help: "Count all revisions as compacted, so that watches from before end and clients list anew; only with \
+               --bump-revision.",
+    },
+    flags::KEY_FILE,
+    flags::KMS,
+    Flag::text("initial-memory-map-size", "BYTES", "Accepted without effect: nothing is mapped."),
+    Flag {
+        name: "write-out",
+        short: Some('w'),
+        value: Some("FORMAT"),
+        help: "Accepted without effect, as by etcdutl.",
+    },
+];
+
+const BUMP: &str = "bump-revision";
+const MARK: &str = "mark-compacted";
+/// Flags that mean here what they mean to the server.
+const SERVER_FLAGS: [&str; 8] = [
+    "data-dir",
+    "wal-dir",
+    "name",
+    "initial-cluster",
+    "initial-cluster-token",
+    "initial-advertise-peer-urls",
+    flags::KEY_FILE.name,
+    flags::KMS.name,
+];
+
+/// Runs the command.
+pub fn run(given: &Given) -> Result<String, CommandError> {
+    memory_tuning::start_large();
+    let mut source = source(given).map_err(CommandError::Usage)?;
+    let config = config(given).map_err(CommandError::Usage)?;
+    let Some(from) = given.value("from") else {
+        return Ok(describe(&restore(&config, &source)?));
+    };
+    restore::check(&config).map_err(CommandError::failed)?;
+    // On the disk of the new directory, which must have room for as much anyway. Above a mount point
+    // the user may not be allowed to write.
+    let data_dir = config.data_dir.as_deref().unwrap_or(Path::new("."));
+    let beside = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+    let scratch = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(beside);
+    let scratch =
+        scratch.map_err(|error| CommandError::Failed(format!("cannot write in {}: {error}", beside.display())))?;
+    source.file = scratch.path().join("snapshot.db");
+    let rewound = backup::write_snapshot(from, given.value("at"), &config.encryption, &source.file)
+        .map_err(CommandError::Failed)?;
+    let restored = restore(&config, &source)?;
+    Ok(format!("Found {rewound}\n{}", describe(&restored)))
+}
+
+fn restore(config: &Config, source: &Source) -> Result<Restored, CommandError> {
+    let progress = RefCell::new(Progress::new());
+    let note = |bytes, of| progress.borrow_mut().note(bytes, of);
+    restore::restore_noting(config, source, &note).map_err(CommandError::failed)
+}
+
+/// The member that the flags describe.
+pub fn config(given: &Given) -> Result<Config, String> {
+    let args = SERVER_FLAGS.iter().filter_map(|name| Some(OsString::from(format!("--{name}={}", given.value(name)?))));
+    // As etcdutl: what is in the environment is meant for the server.
+    match Config::from_args(args, []) {
+        Ok(Parsed::Run { mut config, .. }) => {
+            config.resolve_initial_cluster();
+            Ok(*config)
+        }
+        Ok(Parsed::Help | Parsed::Print(_)) => Err("these flags are no member's".to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+fn source(given: &Given) -> Result<Source, String> {
+    let bump_revision = match given.value(BUMP) {
+        None => 0,
+        Some(number) => number.parse().map_err(|_| format!("--{BUMP} is a number of revisions, not \"{number}\""))?,
+    };
+    if (bump_revision > 0) != given.is_on(MARK)? {
+        return Err(format!("--{BUMP} and --{MARK} go together: give both or neither"));
+    }
+    let file = match (given.value("from"), given.value("at"), &given.positional[..]) {
+        (Some(_), _, []) => PathBuf::new(),
+        (Some(_), _, [file, ..]) => return Err(format!("restore from --from or from {file}: give one of them")),
+        (None, Some(_), _) => return Err("--at is for backups: give --from as well".to_owned()),
+        (None, None, _) => given.file()?.into(),
+    };
+    Ok(Source { file, skip_hash_check: given.is_on("skip-hash-check")?, bump_revision })
+}
+
+fn describe(restored: &Restored) -> String {
+    let Restored { data_dir, revision, compact_revision, keys, leases, alarms, users, roles } = restored;
+    format!(
+        "Restored into {}: revision {revision}, compacted at {compact_revision}, {keys} keys, {leases} leases, {alarms} \
+         alarms, {users} users, {roles} roles\n",
+        data_dir.display()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn source_of(args: &[&str]) -> Result<Source, String> {
+        source(&Given::parse(args.iter().map(OsString::from).collect(), FLAGS).unwrap().unwrap())
+    }
+
+    #[test]
+    fn a_raised_revision_and_its_compaction_mark_go_together() {
+        assert_eq!(source_of(&["f", "--bump-revision", "5", "--mark-compacted"]).unwrap().bump_revision, 5);
+        assert_eq!(source_of(&["f", "--bump-revision=0"]).unwrap().bump_revision, 0);
+        for args in [&["f", "--bump-revision=5"][..], &["f", "--mark-compacted"]] {
+            assert!(source_of(args).unwrap_err().contains("go together"), "{args:?}");
+        }
+        assert!(source_of(&["f", "--bump-revision=-1", "--mark-compacted"]).is_err());
+    }
+
+    #[test]
+    fn a_state_comes_from_a_file_or_from_backups() {
+        assert_eq!(source_of(&["--from", "d", "--at=5"]).unwrap().file, PathBuf::new());
+        assert!(source_of(&["f", "--from", "d"]).unwrap_err().contains("give one of them"));
+        assert!(source_of(&["f", "--at", "5"]).unwrap_err().contains("--from"));
+        assert!(source_of(&[]).is_err());
+    }
+}

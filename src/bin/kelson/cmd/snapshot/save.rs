@@ -1,0 +1,102 @@
+//! `kelson snapshot save`: a running member's data as a file, through `Maintenance.Snapshot`.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use kelson::config::Encryption;
+use kelson::internal::storage::fs::{Disk, parent_of};
+
+use super::CommandError;
+use super::flags::{self, Flag, Given};
+use super::plaintext::{self, Writing};
+use crate::client::session::{self, Source};
+
+/// Before the flags.
+pub const HELP: &str =
+    "Saves the data of a running member, kelson or etcd, to a file. The file appears when it is whole, checked
+and on the disk; one of that name is then replaced. It holds everything that the member has applied at
+one instant; the member goes on serving meanwhile. The flags are those of `etcdctl snapshot save`, and may
+stand in its variables, such as ETCDCTL_CACERT.
+
+With --encryption-key-file or --encryption-kms the file is encrypted. Of a member that encrypts its data, one in
+clear, as etcd's tools need it, is written only with --in-clear.
+
+Usage:
+  kelson snapshot save FILE [--endpoints URL] [flags]
+
+Examples:
+  kelson snapshot save /backup/kelson-$(date +%Y%m%d-%H%M%S).db
+  kelson snapshot save backup.db --endpoints http://10.0.0.1:2379 --user root:secret
+
+  On a control plane that kubeadm made:
+  kelson snapshot save backup.db --endpoints https://127.0.0.1:2379 --cacert /etc/kubernetes/pki/etcd/ca.crt \\
+      --cert /etc/kubernetes/pki/etcd/server.crt --key /etc/kubernetes/pki/etcd/server.key
+";
+
+/// Its flags.
+pub const FLAGS: &[Flag] = &{
+    const OWN: [Flag; 3] = [flags::KEY_FILE, flags::KMS, plaintext::FLAG];
+    let mut all = [plaintext::FLAG; session::FLAGS.len() + OWN.len()];
+    let (first, last) = all.split_at_mut(session::FLAGS.len());
+    first.copy_from_slice(session::FLAGS);
+    last.copy_from_slice(&OWN);
+    all
+};
+
+/// Begins the names of etcdctl's variables.
+const ENVIRONMENT: &str = "ETCDCTL";
+const ENDPOINT_DEFAULT: &str = "127.0.0.1:2379";
+const PART_SUFFIX: &str = ".part";
+
+/// Runs the command.
+pub fn run(given: &Given) -> Result<String, CommandError> {
+    let given = given.clone().or_environment(ENVIRONMENT, session::FLAGS, std::env::vars_os());
+    let given = given.map_err(CommandError::Usage)?;
+    let file = given.file().map_err(CommandError::Usage)?;
+    let mut source =
+        Source::new(&given, given.value("endpoints").unwrap_or(ENDPOINT_DEFAULT)).map_err(CommandError::Usage)?;
+    let writing = Writing::new(&given)?;
+    match writing {
+        Writing::Unsaid => source.unless_encrypted = true,
+        // Nothing is read with them here, so whoever names keys expects them to be used.
+        Writing::Clear if given.encryption() != Encryption::default() => {
+            return Err(CommandError::Usage("--in-clear or keys to encrypt with: give one of them".to_owned()));
+        }
+        Writing::Clear | Writing::Encrypted(_) => {}
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| CommandError::Failed(format!("cannot start the runtime: {error}")))?;
+    let said = runtime.block_on(save(&source, &*writing.disk(), file)).map_err(CommandError::Failed)?;
+    Ok(said + writing.remark())
+}
+
+/// Takes the snapshot into a file of `disk`, which is this machine's, that appears when it is whole; returns what to say of it.
+pub async fn save(source: &Source, disk: &dyn Disk, file: &str) -> Result<String, String> {
+    let part = PathBuf::from(format!("{file}{PART_SUFFIX}"));
+    match save_by_way_of(source, disk, &part, Path::new(file)).await {
+        // etcd says which only since 3.6.
+        Ok(version) if version.is_empty() => Ok(format!("Snapshot saved at {file}\n")),
+        Ok(version) => Ok(format!("Snapshot saved at {file}\nServer version {version}\n")),
+        Err(reason) => {
+            // It may never have been made; if it stays, the next attempt replaces it.
+            match fs::remove_file(&part) {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(format!("{reason}; {} stays: {error}", part.display())),
+            }
+            Err(reason)
+        }
+    }
+}
+
+/// Takes the snapshot into `part` and gives it its name; returns the version of the data.
+async fn save_by_way_of(source: &Source, disk: &dyn Disk, part: &Path, file: &Path) -> Result<String, String> {
+    let version = source.save(disk, part).await?;
+    fs::rename(part, file).map_err(|error| format!("cannot name {}: {error}", file.display()))?;
+    let dir = parent_of(file);
+    File::open(dir)
+        .and_then(|dir| dir.sync_all())
+        .map_err(|error| format!("cannot sync {}: {error}", dir.display()))?;
+    Ok(version)
+}

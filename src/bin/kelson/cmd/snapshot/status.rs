@@ -1,0 +1,149 @@
+//! `kelson snapshot status`: what is in a snapshot file, as `etcdutl snapshot status` prints it.
+
+use std::path::Path;
+
+use kelson::config::go_parse::byte_size;
+use kelson::internal::storage::backend::RevisionKey;
+use kelson::internal::storage::data_dir::frozen_database_note;
+use kelson::internal::storage::etcd_snapshot::{Bucket, Error, LiveKeys, SnapshotReader};
+use kelson::internal::storage::fs::Disk;
+use kelson::internal::storage::fs::encrypted::disk_for;
+use kelson::proto::Fields;
+
+use super::CommandError;
+use super::flags::{self, Flag, Given};
+use super::output::{self, Item};
+use crate::client::session::Progress;
+
+/// Before the flags.
+pub const HELP: &str =
+    "Says what is in a snapshot file, kelson's or etcd's: hash, revision, keys, size, version. The hash is the
+one that `etcdutl snapshot status` prints; equal hashes mean equal content. A file with its SHA-256
+behind it is also compared with that, which etcdutl leaves to the restore; --skip-hash-check does so, too.
+
+Usage:
+  kelson snapshot status FILE [-w json|table|simple|fields]
+
+Examples:
+  kelson snapshot status backup.db
+  kelson snapshot status backup.db -w table
+";
+
+/// Its flags.
+pub const FLAGS: &[Flag] = &[
+    output::FLAG,
+    Flag::switch("skip-hash-check", "Do not check the SHA-256 behind the data, which is most of the work."),
+    flags::KEY_FILE,
+    flags::KMS,
+];
+
+/// Of one file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Status {
+    /// CRC-32C over the names of the buckets and everything in them.
+    hash: u32,
+    /// Of the last record.
+    revision: i64,
+    /// Keys that exist.
+    total_key: usize,
+    /// Bytes of the pages in use.
+    total_size: u64,
+    /// Of the storage's schema; empty before etcd 3.6.
+    version: String,
+}
+
+/// Runs the command.
+pub fn run(given: &Given) -> Result<String, CommandError> {
+    let file = given.file().map_err(CommandError::Usage)?;
+    let format = given.value("write-out").unwrap_or("simple");
+    output::write(format, &[]).map_err(CommandError::Usage)?;
+    refuse_frozen(file).map_err(CommandError::Failed)?;
+    let disk = disk_for(&given.encryption()).map_err(CommandError::failed)?;
+    let skips_hash = given.is_on("skip-hash-check").map_err(CommandError::Usage)?;
+    let status = read(&*disk, Path::new(file), skips_hash).map_err(CommandError::failed)?;
+    output::write(format, &status.items()).map_err(CommandError::Usage)
+}
+
+/// Refuses the `member/snap/db` of a kelson member, which does not hold the member's data.
+///
+/// # Errors
+/// The way to a current backup.
+pub fn refuse_frozen(file: &str) -> Result<(), String> {
+    frozen_database_note(&kelson::internal::storage::fs::RealDisk, Path::new(file)).map_or(Ok(()), Err)
+}
+
+/// What is said of a file.
+///
+/// # Errors
+/// The file's.
+pub fn items(disk: &dyn Disk, path: &Path) -> Result<[Item; 5], Error> {
+    Ok(read(disk, path, false)?.items())
+}
+
+impl Status {
+    fn items(&self) -> [Item; 5] {
+        let Self { hash, revision, total_key, total_size, version } = self;
+        let item = |names, shown: String, value: serde_json::Value| Item { names, shown, value };
+        [
+            item(["HASH", "Hash", "hash"], format!("{hash:x}"), (*hash).into()),
+            item(["REVISION", "Revision", "revision"], revision.to_string(), (*revision).into()),
+            item(["TOTAL KEYS", "Keys", "totalKey"], total_key.to_string(), (*total_key).into()),
+            item(["TOTAL SIZE", "Size", "totalSize"], byte_size(*total_size), (*total_size).into()),
+            item(["VERSION", "Version", "version"], version.clone(), version.as_str().into()),
+        ]
+    }
+}
+
+fn read(disk: &dyn Disk, path: &Path, skips_hash: bool) -> Result<Status, Error> {
+    let file = SnapshotReader::open_on(disk, path)?;
+    if skips_hash || !file.has_hash() {
+        return look(&file, path);
+    }
+    let (whole, status) = file.while_verifying(disk, || look(&file, path))?;
+    whole?;
+    status
+}
+
+fn look(file: &SnapshotReader, path: &Path) -> Result<Status, Error> {
+    let mut status =
+        Status { total_size: file.used_bytes(), version: file.meta()?.storage_version, ..Status::default() };
+    let (mut keys, mut progress, mut looked_at) = (LiveKeys::default(), Progress::new(), 0);
+    for name in file.buckets()? {
+        status.hash = crc32c::crc32c_append(status.hash, &name);
+        let is_key = name == Bucket::Key.name().as_bytes();
+        let Some(mut entries) = file.bucket_named(&name)? else { continue };
+        while let Some((key, value)) = entries.advance()? {
+            status.hash = crc32c::crc32c_append(crc32c::crc32c_append(status.hash, key), value);
+            looked_at += (key.len() + value.len()) as u64;
+            progress.note(looked_at, status.total_size);
+            if !is_key {
+                continue;
+            }
+            let bad = || Error::Corrupt { path: path.to_owned(), reason: format!("key/{}", key.escape_ascii()) };
+            let revision = RevisionKey::decode(key).ok_or_else(bad)?;
+            let fields = Fields::parse(value).map_err(|_| bad())?;
+            status.revision = revision.main;
+            keys.note(&value[fields.key], revision.tombstone, false);
+        }
+    }
+    status.total_key = keys.finish().keys;
+    Ok(status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_is_framed_as_etcdutls() {
+        let status = Status { hash: 0xb039281c, revision: 2, total_key: 1, total_size: 57344, version: "3.7.0".into() };
+        let expected = "\
+┌──────────┬──────────┬────────────┬────────────┬─────────┐
+│   HASH   │ REVISION │ TOTAL KEYS │ TOTAL SIZE │ VERSION │
+├──────────┼──────────┼────────────┼────────────┼─────────┤
+│ b039281c │        2 │          1 │      57 kB │   3.7.0 │
+└──────────┴──────────┴────────────┴────────────┴─────────┘
+";
+        assert_eq!(output::write("table", &status.items()).unwrap(), expected);
+    }
+}

@@ -1,0 +1,250 @@
+//! `gateway start`: a door in front of a cluster, as etcd's binary has it. Connections go to one endpoint after the other,
+//! byte for byte; one that does not take them is left out until it is tried again.
+
+use std::io;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use kelson::config::Log;
+use kelson::config::endpoint::Target;
+use kelson::config::go_parse::parse_duration;
+use kelson::internal::base::dns::{self, Srv};
+use kelson::internal::logging::list;
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::flags::{Flag, Given};
+
+/// Before the flags.
+pub const HELP: &str = "Passes connections on to the members of a cluster, one after the other.
+
+Usage:
+  kelson gateway start --endpoints=10.0.0.1:2379,10.0.0.2:2379 [--listen-addr 127.0.0.1:23790]
+  etcd gateway start …         The same under the name etcd.
+";
+
+/// Its flags, which are etcd's.
+pub const FLAGS: &[Flag] = &[
+    Flag {
+        name: "endpoints",
+        short: None,
+        value: Some("LIST"),
+        help: "The members' clients' addresses, comma-separated. Default: 127.0.0.1:2379",
+    },
+    Flag {
+        name: "listen-addr",
+        short: None,
+        value: Some("ADDRESS"),
+        help: "Where to listen. Default: 127.0.0.1:23790",
+    },
+    Flag {
+        name: "retry-delay",
+        short: None,
+        value: Some("TIME"),
+        help: "When an endpoint that took no connection is tried again. Default: 1m0s",
+    },
+    Flag {
+        name: "discovery-srv",
+        short: None,
+        value: Some("DOMAIN"),
+        help: "A domain whose SRV records name the endpoints: _etcd-client-ssl._tcp and _etcd-client._tcp.",
+    },
+    Flag { name: "discovery-srv-name", short: None, value: Some("NAME"), help: "A suffix of the records' names." },
+    Flag {
+        name: "insecure-discovery",
+        short: None,
+        value: None,
+        help: "Believe the records. Without it etcd asks each endpoint for its certificate; here this is demanded.",
+    },
+    Flag { name: "trusted-ca-file", short: None, value: Some("FILE"), help: "Refused: see --insecure-discovery." },
+];
+
+/// Where connections go.
+struct Endpoints {
+    all: Vec<Srv>,
+    // Guards whose turn it is and who is left out; for a moment at each connection.
+    state: Mutex<State>,
+}
+
+struct State {
+    next: usize,
+    is_out: Vec<bool>,
+}
+
+impl Endpoints {
+    fn new(all: Vec<Srv>) -> Self {
+        let is_out = vec![false; all.len()];
+        Self { all, state: Mutex::new(State { next: 0, is_out }) }
+    }
+
+    /// The next one whose turn it is, among those of the best priority that are not left out.
+    fn next(&self) -> Option<usize> {
+        let mut state = self.state.lock();
+        let there = (0..self.all.len()).filter(|&place| !state.is_out[place]);
+        let best = there.clone().map(|place| self.all[place].priority).min()?;
+        let fitting: Vec<_> = there.filter(|&place| self.all[place].priority == best).collect();
+        let chosen = fitting[state.next % fitting.len()];
+        state.next = state.next.wrapping_add(1);
+        Some(chosen)
+    }
+
+    /// Those that are left out.
+    fn out(&self) -> Vec<usize> {
+        let state = self.state.lock();
+        (0..self.all.len()).filter(|&place| state.is_out[place]).collect()
+    }
+
+    fn set_out(&self, place: usize, is_out: bool) {
+        self.state.lock().is_out[place] = is_out;
+    }
+
+    fn address(&self, place: usize) -> String {
+        address(&self.all[place])
+    }
+
+    async fn dial(&self, place: usize) -> io::Result<TcpStream> {
+        let Srv { target, port, .. } = &self.all[place];
+        TcpStream::connect((target.as_str(), *port)).await
+    }
+}
+
+fn address(Srv { target, port, .. }: &Srv) -> String {
+    if target.contains(':') { format!("[{target}]:{port}") } else { format!("{target}:{port}") }
+}
+
+/// Runs until it is stopped.
+pub fn run(given: &Given) -> Result<ExitCode, String> {
+    let retry_delay = given.value("retry-delay").unwrap_or("1m0s");
+    let retry_delay = parse_duration(retry_delay)
+        .map_err(|error| format!("invalid value {retry_delay:?} for --retry-delay: {error}"))?;
+    let listen = given.value("listen-addr").unwrap_or("127.0.0.1:23790");
+    // An empty host means all interfaces.
+    let listen = format!("{}{listen}", if listen.starts_with(':') { "0.0.0.0" } else { "" });
+    crate::init_log(&Log { ..kelson::Config::default().log }).map_err(|error| error.to_string())?;
+    let given = Given::clone(given);
+    Ok(crate::block_on(async move {
+        let endpoints = Endpoints::new(endpoints(&given).await?);
+        let listener = TcpListener::bind(&listen).await.map_err(|error| format!("listen tcp {listen}: {error}"))?;
+        let addresses: Vec<_> = endpoints.all.iter().map(address).collect();
+        tracing::info!(fields = list(&[("endpoints", json!(addresses))]), "ready to proxy client requests");
+        crate::tell_manager("READY=1");
+        tokio::select! {
+            error = serve(&listener, endpoints, retry_delay) => Err(error),
+            signal = crate::process::signals::asked() => {
+                tracing::info!(signal, "received signal; shutting down");
+                Ok(())
+            }
+        }
+    }))
+}
+
+async fn endpoints(given: &Given) -> Result<Vec<Srv>, String> {
+    if let Some(domain) = given.value("discovery-srv").filter(|domain| !domain.is_empty()) {
+        if !given.is_on("insecure-discovery")? || given.value("trusted-ca-file").is_some() {
+            return Err(
+                "--discovery-srv needs --insecure-discovery: endpoints are not asked for certificates here".into()
+            );
+        }
+        return discover(domain, given.value("discovery-srv-name").unwrap_or_default()).await;
+    }
+    let named = given.value("endpoints").unwrap_or("127.0.0.1:2379").split(',').map(str::trim);
+    let endpoints: Vec<_> = named.filter(|endpoint| !endpoint.is_empty()).map(parse).collect::<Result<_, _>>()?;
+    if endpoints.is_empty() { Err("no endpoints found".into()) } else { Ok(endpoints) }
+}
+
+/// A host and its port, with or without a scheme.
+fn parse(endpoint: &str) -> Result<Srv, String> {
+    let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address);
+    let url = Target::parse(&format!("http://{address}")).ok().map(|target| target.url);
+    url.and_then(|url| Some(Srv { target: url.host().to_owned(), port: url.port()?, priority: 0, weight: 0 }))
+        .ok_or_else(|| format!("error parsing endpoint {endpoint:?} in --endpoints: expected HOST:PORT"))
+}
+
+async fn discover(domain: &str, name: &str) -> Result<Vec<Srv>, String> {
+    let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
+    let (mut found, mut errors) = (Vec::new(), Vec::new());
+    for service in ["etcd-client-ssl", "etcd-client"] {
+        match dns::srv(&format!("_{service}{suffix}._tcp.{domain}")).await {
+            Ok(places) => found.extend(places),
+            Err(error) => errors.push(error.to_string()),
+        }
+    }
+    if found.is_empty() { Err(format!("dns lookup errors: {}", errors.join(" and "))) } else { Ok(found) }
+}
+
+/// Accepts connections for ever; the error that ends it.
+async fn serve(listener: &TcpListener, endpoints: Endpoints, retry_delay: Duration) -> String {
+    let endpoints = std::sync::Arc::new(endpoints);
+    let trying = tokio::spawn({
+        let endpoints = endpoints.clone();
+        async move {
+            loop {
+                tokio::time::sleep(retry_delay.max(Duration::from_millis(1))).await;
+                for place in endpoints.out() {
+                    let address = endpoints.address(place);
+                    match endpoints.dial(place).await {
+                        Ok(_) => {
+                            endpoints.set_out(place, false);
+                            tracing::info!(address, "activated");
+                        }
+                        Err(error) => tracing::warn!(
+                            address,
+                            interval = ?retry_delay,
+                            %error,
+                            "failed to activate endpoint (stay inactive for another interval)"
+                        ),
+                    }
+                }
+            }
+        }
+    });
+    loop {
+        match listener.accept().await {
+            Ok((client, _)) => drop(tokio::spawn(relay(client, endpoints.clone(), retry_delay))),
+            // There may be files again in a moment.
+            Err(error) if trying.is_finished() => return error.to_string(),
+            Err(error) => {
+                tracing::warn!(%error, "accept failed");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+async fn relay(mut client: TcpStream, endpoints: std::sync::Arc<Endpoints>, retry_delay: Duration) {
+    while let Some(place) = endpoints.next() {
+        match endpoints.dial(place).await {
+            Ok(mut member) => {
+                if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut member).await {
+                    tracing::debug!(%error, "connection ended");
+                }
+                return;
+            }
+            Err(error) => {
+                endpoints.set_out(place, true);
+                let address = endpoints.address(place);
+                tracing::warn!(address, interval = ?retry_delay, %error, "deactivated endpoint");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_take_turns_and_one_that_is_out_is_passed_over() {
+        let parsed = ["http://a:1", "b:2", "[::1]:3"].map(|text| parse(text).unwrap());
+        assert_eq!(parsed.iter().map(address).collect::<Vec<_>>(), ["a:1", "b:2", "[::1]:3"]);
+        assert!(parse("a").is_err() && parse("a:x").is_err());
+        let endpoints = Endpoints::new(parsed.into());
+        assert_eq!([endpoints.next(), endpoints.next(), endpoints.next(), endpoints.next()], [0, 1, 2, 0].map(Some));
+        endpoints.set_out(1, true);
+        endpoints.set_out(2, true);
+        assert_eq!((endpoints.next(), endpoints.next(), endpoints.out()), (Some(0), Some(0), vec![1, 2]));
+        endpoints.set_out(0, true);
+        assert_eq!(endpoints.next(), None);
+    }
+}

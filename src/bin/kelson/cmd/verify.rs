@@ -1,0 +1,126 @@
+//! `kelson verify`: whether everything is whole that a member has on its disk, and whether running members have the same.
+
+use std::ffi::OsString;
+use std::fmt::Write;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use kelson::internal::offline::verify::{Finding, verify};
+use kelson::proto::etcdserverpb as pb;
+use pb::maintenance_client::MaintenanceClient;
+
+use crate::client::session::{self, Session, Source};
+use crate::flags::{self, Flag, Given};
+
+const HELP: &str =
+    "Reads everything in the data directory of a member that does not run, kelson's or etcd's, and compares it with its
+checksums; or compares the hashes of running members, kelson's or etcd's. Exits with 1 if anything is wrong or if a
+start would refuse. Nothing is written to the directory; the checkpoint is read from a temporary copy in $TMPDIR.
+
+Usage:
+  kelson verify DIRECTORY [--wal-dir DIR]
+  kelson verify --endpoints URL,URL,… [flags]
+
+Examples:
+  kelson verify /var/lib/kelson
+  kelson verify --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379
+";
+
+const ENDPOINTS: Flag =
+    Flag { name: "endpoints", short: None, value: Some("URLS"), help: "Client URLs of the members to compare." };
+const WAL_DIR: Flag = Flag {
+    name: "wal-dir",
+    short: None,
+    value: Some("DIR"),
+    help: "Where the log is, if not below the data directory.",
+};
+
+/// Members that are written to are seldom equally far; so often they are asked again, and after this pause.
+const ATTEMPTS: u32 = 20;
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Runs the command.
+pub fn run(args: Vec<OsString>) -> ExitCode {
+    let flags = [&[ENDPOINTS, WAL_DIR, flags::KEY_FILE, flags::KMS], &session::FLAGS[1..]].concat();
+    let verified = Given::parse(args, &flags).and_then(|given| match given {
+        None => Ok((format!("{HELP}\nFlags:\n{}", flags::describe(&flags)), true)),
+        Some(given) => match given.value("endpoints") {
+            None => directory(&given),
+            Some(_) if !given.positional.is_empty() => Err("a directory or --endpoints, not both".to_owned()),
+            Some(endpoints) => members(&given, endpoints),
+        },
+    });
+    match verified {
+        Ok((text, is_well)) => match crate::print(&text) {
+            ExitCode::SUCCESS if is_well => ExitCode::SUCCESS,
+            _ => ExitCode::FAILURE,
+        },
+        Err(reason) => crate::complain(&format!("error: {reason}\nsee: kelson verify --help")),
+    }
+}
+
+/// What to print, and whether all is well.
+fn directory(given: &Given) -> Result<(String, bool), String> {
+    let findings = verify(Path::new(given.file()?), given.value("wal-dir").map(Path::new), &given.encryption())?;
+    let lines = findings.iter().map(|Finding { what, found }| match found {
+        Ok(holds) => format!("whole    {what}: {holds}\n"),
+        Err(reason) => format!("DAMAGED  {what}: {reason}\n"),
+    });
+    Ok((lines.collect(), findings.iter().all(|finding| finding.found.is_ok())))
+}
+
+fn members(given: &Given, endpoints: &str) -> Result<(String, bool), String> {
+    let sources = Source::each(given, endpoints)?;
+    if sources.len() < 2 {
+        return Err("one member cannot be compared: give the --endpoints of all".to_owned());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| format!("cannot start the runtime: {error}"))?.block_on(compare(&sources))
+}
+
+async fn compare(sources: &[Source]) -> Result<(String, bool), String> {
+    let mut sessions = Vec::new();
+    for source in sources {
+        sessions.push((source, source.log_in().await?));
+    }
+    for _ in 0..ATTEMPTS {
+        let mut revision = i64::MAX;
+        for (source, session) in &sessions {
+            revision = revision.min(newest(source, session).await?);
+        }
+        let mut hashes = Vec::new();
+        for (source, session) in &sessions {
+            let ask = session.ask(pb::HashKvRequest { revision });
+            let hash = MaintenanceClient::new(session.channel.clone()).hash_kv(ask).await;
+            hashes.push((source, hash.map(tonic::Response::into_inner)));
+        }
+        // Compacted or applied meanwhile, on some of them; whoever refuses for another reason refuses again.
+        let compactions: Option<Vec<i64>> =
+            hashes.iter().map(|(_, hash)| Some(hash.as_ref().ok()?.compact_revision)).collect();
+        let is_comparable =
+            compactions.is_some_and(|compactions| compactions.iter().all(|compaction| *compaction == compactions[0]));
+        if !is_comparable {
+            tokio::time::sleep(PAUSE).await;
+            continue;
+        }
+        let hashes: Vec<_> = hashes.iter().filter_map(|(source, hash)| Some((source, hash.as_ref().ok()?))).collect();
+        let is_same = hashes.iter().all(|(_, hash)| hash.hash == hashes[0].1.hash);
+        let mut out = String::new();
+        for (source, hash) in &hashes {
+            let (hash, compacted) = (hash.hash, hash.compact_revision);
+            writeln!(out, "{}: hash {hash} at revision {revision}, compacted at {compacted}", source.endpoint)
+                .map_err(|error| error.to_string())?;
+        }
+        out += if is_same { "the same on all\n" } else { "DIFFERENT: at least one of them has damaged data\n" };
+        return Ok((out, is_same));
+    }
+    Err("the members did not come to one revision and one compaction; is one of them behind?".to_owned())
+}
+
+/// How far a member is.
+async fn newest(source: &Source, session: &Session) -> Result<i64, String> {
+    let status = MaintenanceClient::new(session.channel.clone()).status(session.ask(pb::StatusRequest {})).await;
+    let status = status.map_err(|status| source.refusal(&status))?.into_inner();
+    Ok(status.header.map_or(0, |header| header.revision))
+}

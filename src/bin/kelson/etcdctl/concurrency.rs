@@ -1,0 +1,182 @@
+//! `lock` and `elect`: what is to be done by one at a time, or by one of many. The members keep the queue, by the same
+//! keys as etcd's own client; here is the lease that ends a holder who is gone.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kelson::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, RangeResponse};
+use kelson::proto::v3electionpb::election_client::ElectionClient;
+use kelson::proto::v3electionpb::{CampaignRequest, LeaderRequest};
+use kelson::proto::v3lockpb::LockRequest;
+use kelson::proto::v3lockpb::lock_client::LockClient;
+
+use super::client::{self, Client};
+use super::{exec, get, lease};
+use crate::args::{Command, ExitError, Given, int, switch};
+use crate::process::signals;
+
+/// `lock`.
+pub const LOCK: Command = Command {
+    name: "lock",
+    usage: "<lockname> [exec-command arg1 arg2 ...]",
+    short: "Acquires a named lock",
+    group: super::CONCURRENCY,
+    flags: &[int("ttl", "10", "timeout for session")],
+    run: Some(|given| Box::pin(lock(given))),
+    ..Command::EMPTY
+};
+
+/// `elect`.
+pub const ELECT: Command = Command {
+    name: "elect",
+    usage: "<election-name> [proposal]",
+    short: "Observes and participates in leader election",
+    group: super::CONCURRENCY,
+    flags: &[switch("listen", "observation mode").short('l')],
+    run: Some(|given| Box::pin(elect(given))),
+    ..Command::EMPTY
+};
+
+/// Seconds after which somebody else may have his turn when a holder is gone, unless he says otherwise.
+const SESSION_TTL: i64 = 60;
+/// What Go says of a wait that a signal ended.
+const CANCELED: &str = "context canceled";
+
+async fn lock(given: Given) -> Result<(), ExitError> {
+    let Some((name, program)) = given.args.split_first() else {
+        return Err(ExitError::args("lock takes a lock name argument and an optional command to execute"));
+    };
+    let (client, printer) = client::open(&given).await?;
+    let held = async |lease| {
+        // Before there is a lease, a signal simply ends the program.
+        let mut asked = Box::pin(signals::asked());
+        let request = LockRequest { name: name.clone(), lease };
+        let lock = client
+            .persist(async |session| LockClient::new(session.channel.clone()).lock(session.ask(request.clone())).await);
+        let locked = tokio::select! {
+            locked = lock => locked?,
+            _ = &mut asked => return Err(ExitError::error(CANCELED)),
+        };
+        if !program.is_empty() {
+            let revision = locked.header.unwrap_or_default().revision;
+            let key = String::from_utf8_lossy(&locked.key).into_owned();
+            let environment = [("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.to_string())];
+            // Whoever ends this process ends that one as well; until it has, nobody else may have the lock.
+            return exec::run(program, environment).await;
+        }
+        let shown = read(&client, locked.key).await?;
+        if shown.kvs.is_empty() {
+            return Err(ExitError::error("lock lost on init"));
+        }
+        get::show(&printer, &shown)?;
+        asked.await;
+        Ok(())
+    };
+    // A program that runs is waited for in any case.
+    let expired = program.is_empty().then_some("session expired");
+    let ttl = Some(given.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(SESSION_TTL);
+    with_lease(&client, ttl, expired, held).await
+}
+
+async fn elect(given: Given) -> Result<(), ExitError> {
+    let listens = given.is_on("listen");
+    let (name, proposal) = match &given.args[..] {
+        [name] if listens => (name.clone(), None),
+        [_] => return Err(ExitError::args("no proposal argument but -l not set")),
+        [_, _] if listens => return Err(ExitError::args("proposal given but -l is set")),
+        [name, proposal] => (name.clone(), Some(proposal.clone())),
+        _ => {
+            let reason = "elect takes one election name argument and an optional proposal argument";
+            return Err(ExitError::args(reason));
+        }
+    };
+    let (client, printer) = client::open(&given).await?;
+    let Some(value) = proposal else {
+        return tokio::select! {
+            lost = observe(&client, &name, |leader| get::show(&printer, &leader)) => lost,
+            _ = signals::asked() => Ok(()),
+        };
+    };
+    let leads = async |lease| {
+        let mut asked = Box::pin(signals::asked());
+        let request = CampaignRequest { name, lease, value };
+        let campaign = client.persist(async |session| {
+            ElectionClient::new(session.channel.clone()).campaign(session.ask(request.clone())).await
+        });
+        let elected = tokio::select! {
+            elected = campaign => elected?,
+            _ = &mut asked => return Err(ExitError::error(CANCELED)),
+        };
+        get::show(&printer, &read(&client, elected.leader.unwrap_or_default().key).await?)?;
+        asked.await;
+        Ok(())
+    };
+    with_lease(&client, SESSION_TTL, Some("elect: session expired"), leads).await
+}
+
+/// Tells of every leader, until there is nobody to ask.
+async fn observe(
+    client: &Client,
+    name: &Bytes,
+    mut tell: impl FnMut(RangeResponse) -> Result<(), ExitError>,
+) -> Result<(), ExitError> {
+    loop {
+        let mut leaders = client
+            .persist(async |session| {
+                let request = session.ask(LeaderRequest { name: name.clone() });
+                ElectionClient::new(session.channel.clone()).observe(request).await
+            })
+            .await?;
+        loop {
+            match leaders.message().await.map_err(client::Error::Refused) {
+                Ok(Some(leader)) => {
+                    let kvs = leader.kv.into_iter().collect();
+                    tell(RangeResponse { header: leader.header, kvs, ..Default::default() })?;
+                }
+                Ok(None) => return Err(ExitError::error("elect: observer lost")),
+                // Others know as well.
+                Err(error) if error.is_passing() => {
+                    drop(client.renew().await);
+                    break;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+}
+
+async fn read(client: &Client, key: Bytes) -> Result<RangeResponse, client::Error> {
+    let request = RangeRequest { key, ..RangeRequest::default() };
+    client.persist(async |session| session.kv().range(session.ask(request.clone())).await).await
+}
+
+/// Does something while a lease is kept alive, for which it waits as long as it takes; whatever hangs on it is gone afterwards.
+/// `expired` is what to say if the lease ends before; without it that is no reason to end.
+async fn with_lease(
+    client: &Client,
+    ttl: i64,
+    expired: Option<&str>,
+    held: impl AsyncFnOnce(i64) -> Result<(), ExitError>,
+) -> Result<(), ExitError> {
+    let request = LeaseGrantRequest { ttl, id: 0 };
+    let granted = client.persist(async |session| session.lease().lease_grant(session.ask(request)).await).await?;
+    let (id, lasts) = (granted.id, Duration::from_secs(granted.ttl.unsigned_abs()));
+    let ended = async {
+        let kept = lease::keep(client, id, lasts, |_| Ok(())).await;
+        match expired {
+            Some(expired) => kept.err().unwrap_or_else(|| ExitError::error(expired)),
+            None => std::future::pending().await,
+        }
+    };
+    let outcome = tokio::select! {
+        outcome = held(id) => outcome,
+        failure = ended => return Err(failure),
+    };
+    let request = LeaseRevokeRequest { id };
+    let revoked = client.persist(async |session| session.lease().lease_revoke(session.ask(request)).await);
+    match tokio::time::timeout(lasts, revoked).await {
+        // It may have ended by itself.
+        Ok(Err(error)) if !error.says(lease::NOT_FOUND) => outcome.and(Err(error.into())),
+        Ok(_) | Err(_) => outcome,
+    }
+}

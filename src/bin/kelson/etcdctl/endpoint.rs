@@ -1,0 +1,320 @@
+//! `endpoint …`: what each member says for itself.
+
+use futures_util::future::join_all;
+use kelson::config::go_parse::{byte_size, go_duration};
+use kelson::internal::base::clock::Clock;
+use kelson::proto::etcdserverpb::alarm_request::AlarmAction;
+use kelson::proto::etcdserverpb::{
+    AlarmRequest, AlarmType, HashKvRequest, HashKvResponse, RangeRequest, StatusResponse,
+};
+
+use super::client::{Client, Error, Settings};
+use super::json;
+use super::print::{Format, Text};
+use super::refresh::{self, Sheet, WATCH};
+use crate::args::quote::quote;
+use crate::args::{Command, ExitError, Given, int, note, print, switch};
+use crate::table::table;
+
+/// `endpoint`.
+pub const ENDPOINT: Command = Command {
+    name: "endpoint",
+    short: "Endpoint related commands. Use `etcdctl endpoint --help` to see subcommands",
+    long: "Endpoint related commands",
+    group: super::MAINTENANCE,
+    inherited: &[CLUSTER],
+    commands: &[
+        &Command {
+            name: "health",
+            short: "Checks the healthiness of endpoints specified in `--endpoints` flag",
+            flags: &[WATCH],
+            run: Some(|given| Box::pin(refresh::run(given, health, look_at_health))),
+            ..Command::EMPTY
+        },
+        &Command {
+            name: "status",
+            short: "Prints out the status of endpoints specified in `--endpoints` flag",
+            long: "When --write-out is set to simple, this command prints out comma-separated status lists for each \
+                   endpoint.\nThe items in the lists are endpoint, ID, version, db size, is leader, is learner, raft \
+                   term, raft index, raft applied index, errors.\n",
+            flags: &[WATCH],
+            run: Some(|given| Box::pin(refresh::run(given, status, look_at_status))),
+            ..Command::EMPTY
+        },
+        &Command {
+            name: "hashkv",
+            short: "Prints the KV history hash for each endpoint in --endpoints",
+            flags: &[int("rev", "0", "maximum revision to hash (default: latest revision)"), WATCH],
+            run: Some(|given| Box::pin(refresh::run(given, hash_kv, look_at_hashes))),
+            ..Command::EMPTY
+        },
+    ],
+    ..Command::EMPTY
+};
+
+/// Asks for all members instead of those that are named.
+pub const CLUSTER: crate::args::Flag = switch("cluster", "use all endpoints from the cluster member list");
+
+const DENIED: &str = "etcdserver: permission denied";
+
+struct Health {
+    endpoint: String,
+    took: String,
+    /// Empty if it is healthy.
+    error: String,
+}
+
+async fn health(given: Given) -> Result<(), ExitError> {
+    let settings = Settings::new(&given).await?;
+    let checked = check_all(&settings).await?;
+    let mut text = Text::default();
+    match settings.printer.format {
+        Format::Simple => {
+            for Health { endpoint, took, error } in &checked {
+                match error.as_str() {
+                    "" => text.line(format!("{endpoint} is healthy: successfully committed proposal: took = {took}")),
+                    error => note(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}")),
+                }
+            }
+        }
+        Format::Fields => {
+            for Health { endpoint, took, error } in &checked {
+                text.field("Endpoint", quote(endpoint));
+                text.field("Health", error.is_empty());
+                text.field("Took", took);
+                text.field("Error", error);
+                text.line("");
+            }
+        }
+        Format::Json => text.line(json::list(checked.iter().map(Health::in_json))),
+        Format::Table => text.add(table(&HEALTH_TITLES, &checked.iter().map(Health::row).collect::<Vec<_>>())),
+        Format::Protobuf => return Err(settings.printer.unsupported()),
+    }
+    print(text.0)?;
+    let is_healthy = checked.iter().all(|one| one.error.is_empty());
+    if is_healthy { Ok(()) } else { Err(ExitError::error("unhealthy cluster")) }
+}
+
+async fn look_at_health(settings: &Settings) -> Result<Sheet, ExitError> {
+    Ok(Sheet::new(&HEALTH_TITLES, check_all(settings).await?.iter().map(Health::row)))
+}
+
+const HEALTH_TITLES: [&str; 4] = ["endpoint", "health", "took", "error"];
+
+impl Health {
+    fn row(&self) -> Vec<String> {
+        vec![self.endpoint.clone(), self.error.is_empty().to_string(), self.took.clone(), self.error.clone()]
+    }
+
+    fn in_json(&self) -> String {
+        let mut fields = vec![
+            ("endpoint", json::string(&self.endpoint)),
+            ("health", self.error.is_empty().to_string()),
+            ("took", json::string(&self.took)),
+        ];
+        if !self.error.is_empty() {
+            fields.push(("error", json::string(&self.error)));
+        }
+        json::object(&fields)
+    }
+}
+
+async fn check_all(settings: &Settings) -> Result<Vec<Health>, ExitError> {
+    let endpoints = settings.each().await?;
+    Ok(join_all(endpoints.into_iter().map(|endpoint| check(settings, endpoint))).await)
+}
+
+/// Whether a member can say what a key holds, and has no alarm.
+async fn check(settings: &Settings, endpoint: String) -> Health {
+    let client = match settings.client(std::slice::from_ref(&endpoint)).await {
+        Ok(client) => client,
+        Err(failure) => return Health { endpoint, took: String::new(), error: failure.text.unwrap_or_default() },
+    };
+    let clock = Clock::system();
+    let read = client.range(RangeRequest { key: "health".into(), ..RangeRequest::default() }).await;
+    let took = go_duration(clock.now());
+    let error = match read {
+        // Whoever may not read the key was told so by a member that works.
+        Err(error) if !error.says(DENIED) => error.to_string(),
+        Ok(_) | Err(_) => alarms(&client).await,
+    };
+    Health { endpoint, took, error }
+}
+
+async fn alarms(client: &Client) -> String {
+    let request = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
+    let answer = client.repeat(async |session| session.maintenance().alarm(session.ask(request)).await).await;
+    match answer {
+        Err(_) => "Unable to fetch the alarm list".to_owned(),
+        Ok(answer) if answer.alarms.is_empty() => String::new(),
+        Ok(answer) => {
+            let name = |alarm: AlarmType| match alarm {
+                AlarmType::Nospace => "NOSPACE ",
+                AlarmType::Corrupt => "CORRUPT ",
+                AlarmType::None => "UNKNOWN ",
+            };
+            format!("Active Alarm(s): {}", answer.alarms.iter().map(|one| name(one.alarm())).collect::<String>())
+        }
+    }
+}
+
+/// Asks one endpoint after the other; who does not answer is named, and makes the end a bad one.
+async fn ask_each<T>(
+    settings: &Settings,
+    what: &str,
+    ask: impl AsyncFn(&Client) -> Result<T, Error>,
+) -> Result<(Vec<(String, T)>, Option<ExitError>), ExitError> {
+    let (mut answers, mut failure) = (Vec::new(), None);
+    for endpoint in settings.each().await? {
+        let client = settings.client(std::slice::from_ref(&endpoint)).await?;
+        match ask(&client).await {
+            Ok(answer) => answers.push((endpoint, answer)),
+            Err(error) => {
+                note(&format!("Failed to get the {what} of endpoint {endpoint} ({error})"));
+                failure = Some(ExitError::from(error));
+            }
+        }
+    }
+    Ok((answers, failure))
+}
+
+async fn status(given: Given) -> Result<(), ExitError> {
+    let settings = Settings::new(&given).await?;
+    let (answers, failure) = ask_each(&settings, "status", async |client| client.status().await).await?;
+    let printer = &settings.printer;
+    let mut text = Text::default();
+    let rows: Vec<_> = answers.iter().map(|(endpoint, status)| status_row(endpoint, status)).collect();
+    match printer.format {
+        Format::Simple => rows.iter().for_each(|row| text.line(row.join(", "))),
+        Format::Table => text.add(table(&TITLES, &rows)),
+        Format::Json => text.line(in_json(&answers, "Status", "etcdserverpb.StatusResponse")),
+        Format::Fields => {
+            for (endpoint, status) in &answers {
+                printer.header(&mut text, status.header.as_ref());
+                status_fields(&mut text, endpoint, status);
+            }
+        }
+        Format::Protobuf => return Err(printer.unsupported()),
+    }
+    print(text.0)?;
+    // Who did not answer was named above.
+    failure.map_or(Ok(()), |failure| Err(ExitError::silent(failure.code)))
+}
+
+async fn look_at_status(settings: &Settings) -> Result<Sheet, ExitError> {
+    refresh::ask_each(settings, &TITLES, async |client| client.status().await, status_row).await
+}
+
+const TITLES: [&str; 16] = [
+    "endpoint",
+    "ID",
+    "version",
+    "storage version",
+    "db size",
+    "in use",
+    "percentage not in use",
+    "quota",
+    "is leader",
+    "is learner",
+    "raft term",
+    "raft index",
+    "raft applied index",
+    "errors",
+    "downgrade target version",
+    "downgrade enabled",
+];
+
+fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {
+    let id = status.header.unwrap_or_default().member_id;
+    let downgrade = status.downgrade_info.clone().unwrap_or_default();
+    let size = |bytes: i64| byte_size(bytes.max(0).unsigned_abs());
+    let unused = 100 - (status.db_size_in_use * 100).checked_div(status.db_size).unwrap_or_default();
+    vec![
+        endpoint.to_owned(),
+        format!("{id:x}"),
+        status.version.clone(),
+        status.storage_version.clone(),
+        size(status.db_size),
+        size(status.db_size_in_use),
+        format!("{unused}%"),
+        size(status.db_size_quota),
+        (status.leader == id).to_string(),
+        status.is_learner.to_string(),
+        status.raft_term.to_string(),
+        status.raft_index.to_string(),
+        status.raft_applied_index.to_string(),
+        status.errors.join(", "),
+        downgrade.target_version,
+        downgrade.enabled.to_string(),
+    ]
+}
+
+fn status_fields(text: &mut Text, endpoint: &str, status: &StatusResponse) {
+    let downgrade = status.downgrade_info.clone().unwrap_or_default();
+    text.field("Version", quote(&status.version));
+    text.field("StorageVersion", quote(&status.storage_version));
+    text.field("DBSize", status.db_size);
+    text.field("DBSizeInUse", status.db_size_in_use);
+    text.field("DBSizeQuota", status.db_size_quota);
+    text.field("Leader", status.leader);
+    text.field("IsLearner", status.is_learner);
+    text.field("RaftIndex", status.raft_index);
+    text.field("RaftAppliedIndex", status.raft_applied_index);
+    text.field("Errors", format!("[{}]", status.errors.join(" ")));
+    text.field("Endpoint", quote(endpoint));
+    text.field("DowngradeTargetVersion", quote(&downgrade.target_version));
+    text.field("DowngradeEnabled", downgrade.enabled);
+    text.line("");
+}
+
+async fn hash_kv(given: Given) -> Result<(), ExitError> {
+    let settings = Settings::new(&given).await?;
+    let revision = given.int("rev");
+    let (answers, failure) = ask_each(&settings, "hash", async |client| hash(client, revision).await).await?;
+    let rows: Vec<_> = answers.iter().map(|(endpoint, hash)| hash_row(endpoint, hash)).collect();
+    let mut text = Text::default();
+    match settings.printer.format {
+        Format::Simple => rows.iter().for_each(|row| text.line(row.join(", "))),
+        Format::Table => text.add(table(&HASH_TITLES, &rows)),
+        Format::Json => text.line(in_json(&answers, "HashKV", "etcdserverpb.HashKVResponse")),
+        Format::Fields => {
+            for (endpoint, hash) in &answers {
+                settings.printer.header(&mut text, hash.header.as_ref());
+                text.field("Endpoint", quote(endpoint));
+                text.field("Hash", hash.hash);
+                text.field("HashRevision", hash.hash_revision);
+                text.line("");
+            }
+        }
+        Format::Protobuf => return Err(settings.printer.unsupported()),
+    }
+    print(text.0)?;
+    failure.map_or(Ok(()), Err)
+}
+
+async fn look_at_hashes(settings: &Settings) -> Result<Sheet, ExitError> {
+    let revision = settings.given.int("rev");
+    refresh::ask_each(settings, &HASH_TITLES, async |client| hash(client, revision).await, hash_row).await
+}
+
+const HASH_TITLES: [&str; 3] = ["endpoint", "hash", "hash_revision"];
+
+fn hash_row(endpoint: &str, hash: &HashKvResponse) -> Vec<String> {
+    vec![endpoint.to_owned(), hash.hash.to_string(), hash.hash_revision.to_string()]
+}
+
+async fn hash(client: &Client, revision: i64) -> Result<HashKvResponse, Error> {
+    let request = HashKvRequest { revision };
+    client.repeat(async |session| session.maintenance().hash_kv(session.ask(request)).await).await
+}
+
+/// A list of endpoints and their answers; nothing at all if nobody answered.
+fn in_json<M: prost::Message>(answers: &[(String, M)], title: &str, name: &str) -> String {
+    if answers.is_empty() {
+        return "null".to_owned();
+    }
+    let answer = |(endpoint, answer): &(String, M)| {
+        json::object(&[("Endpoint", json::string(endpoint)), (title, json::message(name, answer))])
+    };
+    json::list(answers.iter().map(answer))
+}

@@ -1,0 +1,61 @@
+//! Programs that `watch`, `lock` and others run: what they say goes where this one's words go, and they read nothing.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, ExitStatus, Stdio};
+
+use bytes::Bytes;
+
+use crate::args::quote::quote;
+use crate::args::{ExitError, exit};
+use crate::etcdutl::gos_words;
+
+/// Go's exit code for a program that a signal ended.
+const ENDED_BY_SIGNAL: u8 = 255;
+
+/// As Go calls them.
+const SIGNALS: [(i32, &str); 11] = [
+    (1, "hangup"),
+    (2, "interrupt"),
+    (3, "quit"),
+    (4, "illegal instruction"),
+    (6, "aborted"),
+    (7, "bus error"),
+    (8, "floating point exception"),
+    (9, "killed"),
+    (11, "segmentation fault"),
+    (13, "broken pipe"),
+    (15, "terminated"),
+];
+
+/// Runs a program to its end; why that was a bad one is told in Go's words, with its exit code.
+pub async fn run(
+    words: &[Bytes],
+    environment: impl IntoIterator<Item = (&'static str, String)>,
+) -> Result<(), ExitError> {
+    let text = |word: &Bytes| OsStr::from_bytes(word).to_owned();
+    let (name, arguments) = words.split_first().expect("whoever runs a program names it");
+    let mut program = Command::new(text(name));
+    program.args(arguments.iter().map(text)).envs(environment).stdin(Stdio::null());
+    match tokio::task::spawn_blocking(move || program.status()).await.map_err(ExitError::error)? {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(ended(status)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !name.contains(&b'/') => {
+            Err(ExitError::error(format!("exec: {}: executable file not found in $PATH", quote(name))))
+        }
+        Err(error) => Err(ExitError::error(format!("fork/exec {}: {}", name.escape_ascii(), gos_words(&error)))),
+    }
+}
+
+fn ended(status: ExitStatus) -> ExitError {
+    match (status.code(), status.signal()) {
+        (Some(code), _) => ExitError::new(u8::try_from(code).unwrap_or(exit::ERROR), format!("exit status {code}")),
+        (None, signal) => {
+            let signal = signal.unwrap_or_default();
+            let name = SIGNALS.iter().find(|(number, _)| *number == signal).map(|(_, name)| (*name).to_owned());
+            ExitError::new(ENDED_BY_SIGNAL, format!("signal: {}", name.unwrap_or_else(|| format!("signal {signal}"))))
+        }
+    }
+}

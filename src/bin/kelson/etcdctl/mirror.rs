@@ -1,0 +1,215 @@
+//! `make-mirror`: another cluster gets the keys that this one has, and then whatever becomes of them. Revisions,
+//! versions and leases stay behind; `kelson migrate` is for whoever needs these.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kelson::client::prefix_end;
+use kelson::proto::Record;
+use kelson::proto::etcdserverpb::request_op::Request;
+use kelson::proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+};
+use kelson::proto::mvccpb::Event;
+use kelson::proto::mvccpb::event::EventType;
+
+use super::client::{self, Client, Settings};
+use super::get::ANYTHING;
+use super::resumable_watch::Changes;
+use super::watch::why_canceled;
+use crate::args::{Command, ExitError, Given, int, print, switch, text, uint};
+
+/// `make-mirror`.
+pub const MAKE_MIRROR: Command = Command {
+    name: "make-mirror",
+    usage: "[options] <destination>",
+    short: "Makes a mirror at the destination etcd cluster",
+    group: super::UTILITY,
+    flags: &[
+        text("prefix", "", "Key-value prefix to mirror"),
+        int("rev", "0", "Specify the kv revision to start to mirror"),
+        uint("max-txn-ops", "128", "Maximum number of operations permitted in a transaction during syncing updates."),
+        text(
+            "dest-prefix",
+            "",
+            "destination prefix to mirror a prefix to a different prefix in the destination cluster",
+        ),
+        switch("no-dest-prefix", "mirror key-values to the root of the destination cluster"),
+        text("dest-cert", "", "Identify secure client using this TLS certificate file for the destination cluster"),
+        text("dest-key", "", "Identify secure client using this TLS key file"),
+        text("dest-cacert", "", "Verify certificates of TLS enabled secure servers using this CA bundle"),
+        switch("dest-insecure-transport", "Disable transport security for client connections").on(),
+        text(
+            "dest-user",
+            "",
+            "Destination username[:password] for authentication (prompt if password is not supplied)",
+        ),
+        text(
+            "dest-password",
+            "",
+            "Destination password for authentication (if this option is used, --user option shouldn't include password)",
+        ),
+    ],
+    run: Some(|given| Box::pin(make_mirror(given))),
+    ..Command::EMPTY
+};
+
+/// What the destination is met with, by the names that the source has for it.
+const ACCESS: [(&str, &str); 6] = [
+    ("cert", "dest-cert"),
+    ("key", "dest-key"),
+    ("cacert", "dest-cacert"),
+    ("insecure-transport", "dest-insecure-transport"),
+    ("user", "dest-user"),
+    ("password", "dest-password"),
+];
+const TIMES: [&str; 3] = ["dial-timeout", "keepalive-time", "keepalive-timeout"];
+/// How often it is told how many keys were written.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+/// Keys that are read at once.
+const PAGE_KEYS_MAX: i64 = 1000;
+/// Bytes after which keys that are there from the beginning go into another transaction: less than a member takes at
+/// once.
+const TXN_BYTES_MAX: usize = 1 << 20;
+
+/// Two clusters, and what goes from one to the other.
+struct Mirror {
+    from: Client,
+    to: Client,
+    prefix: Bytes,
+    /// Stands there in the prefix's place.
+    destination_prefix: Bytes,
+    operations_max: usize,
+    written: Cell<u64>,
+}
+
+async fn make_mirror(given: Given) -> Result<(), ExitError> {
+    let [destination] = &given.args[..] else {
+        return Err(ExitError::args("make-mirror takes one destination argument"));
+    };
+    let (prefix, other, is_bare) = (given.text("prefix"), given.text("dest-prefix"), given.is_on("no-dest-prefix"));
+    if is_bare && !other.is_empty() {
+        let reason = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
+        return Err(ExitError::args(reason));
+    }
+    let said = ACCESS.into_iter().filter(|(_, flag)| !given.text(flag).is_empty());
+    let said = said.chain(TIMES.map(|name| (name, name))).map(|(name, flag)| (name, given.text(flag).to_owned()));
+    let access = client::access(said, "Destination Password: ")?;
+    let destination = [String::from_utf8_lossy(destination).into_owned()];
+    let settings = Settings::new(&given).await?;
+    let mut to = Client::new(&destination, Arc::new(access), &settings.given).await?;
+    let mut from = settings.client(&settings.endpoints).await?;
+    // It runs for ever, and so waits for either cluster for as long as that takes.
+    (to.is_patient, from.is_patient) = (true, true);
+    let mirror = Mirror {
+        to,
+        from,
+        prefix: prefix.to_owned().into(),
+        destination_prefix: if is_bare || !other.is_empty() { other } else { prefix }.to_owned().into(),
+        operations_max: usize::try_from(given.uint("max-txn-ops")).unwrap_or(usize::MAX).max(1),
+        written: Cell::new(0),
+    };
+    let report = async {
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            print(format!("{}\n", mirror.written.get()))?;
+        }
+    };
+    tokio::select! {
+        ended = mirror.run(given.int("rev")) => ended,
+        ended = report => ended,
+    }
+}
+
+impl Mirror {
+    /// Copies what is there, if no revision is given, and then follows until something fails.
+    async fn run(&self, revision: i64) -> Result<(), ExitError> {
+        let start_revision = if revision > 1 { revision } else { self.copy().await? + 1 };
+        let (key, range_end) = self.range();
+        let request = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
+        let mut changes = Changes::new(request);
+        loop {
+            let answer = changes.next(&self.from).await?;
+            if answer.canceled {
+                return Err(ExitError::error(why_canceled(&answer)));
+            }
+            let revision = |event: &Event| event.kv.as_ref().map(Record::mod_revision);
+            for together in answer.events.chunk_by(|one, other| revision(one) == revision(other)) {
+                for events in together.chunks(self.operations_max) {
+                    self.write(events.iter().filter_map(|event| self.repeated(event)).collect()).await?;
+                }
+            }
+        }
+    }
+
+    fn range(&self) -> (Bytes, Bytes) {
+        if self.prefix.is_empty() { (ANYTHING, ANYTHING) } else { (self.prefix.clone(), prefix_end(&self.prefix)) }
+    }
+
+    /// Returns the revision of which everything is there.
+    async fn copy(&self) -> Result<i64, ExitError> {
+        let (mut key, range_end) = self.range();
+        let mut revision = 0;
+        loop {
+            let request = RangeRequest {
+                key,
+                range_end: range_end.clone(),
+                limit: PAGE_KEYS_MAX,
+                revision,
+                ..RangeRequest::default()
+            };
+            let page = self.from.range(request).await?;
+            if revision == 0 {
+                revision = page.header.unwrap_or_default().revision;
+            }
+            let (mut puts, mut bytes) = (Vec::new(), 0);
+            for record in &page.kvs {
+                let length = record.key().len() + record.value().len();
+                if puts.len() == self.operations_max || bytes + length > TXN_BYTES_MAX {
+                    self.write(std::mem::take(&mut puts)).await?;
+                    bytes = 0;
+                }
+                puts.push(self.put(record));
+                bytes += length;
+            }
+            self.write(puts).await?;
+            match page.kvs.last() {
+                Some(last) if page.more => key = [last.key(), b"\0"].concat().into(),
+                _ => return Ok(revision),
+            }
+        }
+    }
+
+    async fn write(&self, operations: Vec<Request>) -> Result<(), ExitError> {
+        if operations.is_empty() {
+            return Ok(());
+        }
+        let count = operations.len() as u64;
+        let success = operations.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
+        self.to.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+        self.written.set(self.written.get() + count);
+        Ok(())
+    }
+
+    fn repeated(&self, event: &Event) -> Option<Request> {
+        let record = event.kv.as_ref()?;
+        Some(match event.r#type() {
+            EventType::Put => self.put(record),
+            EventType::Delete => {
+                let key = self.renamed(record.key());
+                Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
+            }
+        })
+    }
+
+    fn put(&self, record: &Record) -> Request {
+        let value = Bytes::copy_from_slice(record.value());
+        Request::RequestPut(PutRequest { key: self.renamed(record.key()), value, ..PutRequest::default() })
+    }
+
+    fn renamed(&self, key: &[u8]) -> Bytes {
+        [&self.destination_prefix[..], key.strip_prefix(&self.prefix[..]).unwrap_or(key)].concat().into()
+    }
+}

@@ -1,0 +1,215 @@
+//! `etcdctl`: this program under that name, and `kelson ctl`. Every command speaks to a running cluster, kelson's or
+//! etcd's, through its API; what it prints and how it ends is what etcd's own program prints, and how that ends.
+//!
+//! Here are the tree of commands and the flags of all of them. Each file below has commands: their flags, what they
+//! ask, and the forms of the answer that are theirs alone.
+
+mod auth;
+mod check;
+pub mod client;
+mod concurrency;
+mod endpoint;
+mod exec;
+mod get;
+pub mod json;
+mod kv;
+mod lease;
+mod maintenance;
+mod member;
+mod mirror;
+mod print;
+mod refresh;
+mod requests;
+mod resumable_watch;
+mod role;
+mod split;
+mod txn;
+mod user;
+mod watch;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use crate::args::{self, Command, ExitError, Flag, Given, complete, duration, help, int, list, switch, text};
+
+/// The headings of the list of commands.
+const KEYS: &str = "Key-value commands";
+const MAINTENANCE: &str = "Cluster maintenance commands";
+const CONCURRENCY: &str = "Concurrency commands";
+const USERS: &str = "Authentication commands";
+const UTILITY: &str = "Utility commands";
+
+/// The version of etcd whose program this one stands for.
+const VERSION: &str = "3.7.3";
+
+const ROOT: Command = Command {
+    name: "etcdctl",
+    short: "A simple command line client for etcd3.",
+    closing: "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).",
+    flags: &[switch("help", "help for etcdctl").short('h').hidden()],
+    inherited: FLAGS,
+    commands: &[
+        &get::GET,
+        &kv::PUT,
+        &kv::DEL,
+        &txn::TXN,
+        &kv::COMPACTION,
+        &watch::WATCH,
+        &lease::LEASE,
+        &maintenance::ALARM,
+        &maintenance::DEFRAG,
+        &endpoint::ENDPOINT,
+        &maintenance::MOVE_LEADER,
+        &member::MEMBER,
+        &maintenance::SNAPSHOT,
+        &maintenance::DOWNGRADE,
+        &concurrency::LOCK,
+        &concurrency::ELECT,
+        &auth::AUTH,
+        &user::USER,
+        &role::ROLE,
+        &mirror::MAKE_MIRROR,
+        &check::CHECK,
+        &Command {
+            name: "version",
+            short: "Prints the version of etcdctl",
+            group: UTILITY,
+            run: Some(|_| Box::pin(async { print_version("etcdctl") })),
+            ..Command::EMPTY
+        },
+        &Command {
+            name: "options",
+            short: "Show the global command-line flags",
+            group: UTILITY,
+            run: Some(|given| Box::pin(options(given))),
+            ..Command::EMPTY
+        },
+        &Command {
+            name: "completion",
+            usage: "[bash|zsh|fish|powershell]",
+            short: "Generate completion script",
+            long: COMPLETION,
+            group: UTILITY,
+            choices: complete::SHELLS,
+            args: Some(1),
+            run: Some(|given| Box::pin(complete::script(given))),
+            ..Command::EMPTY
+        },
+        &Command {
+            name: "help",
+            usage: "[command]",
+            short: "Help about any command",
+            long: "Help provides help for any command in the application.\n\
+                   Simply type etcdctl help [path to command] for full details.",
+            group: UTILITY,
+            run: Some(|given| Box::pin(complete::help_about(given))),
+            ..Command::EMPTY
+        },
+    ],
+    ..Command::EMPTY
+};
+
+const COMPLETION: &str = r#"To load completions:
+
+Bash:
+
+  $ source <(etcdctl completion bash)
+
+  # To load completions for each session, execute once:
+  # Linux:
+  $ etcdctl completion bash > /etc/bash_completion.d/etcdctl
+  # macOS:
+  $ etcdctl completion bash > /usr/local/etc/bash_completion.d/etcdctl
+
+Zsh:
+
+  # If shell completion is not already enabled in your environment,
+  # you will need to enable it.  You can execute the following once:
+
+  $ echo "autoload -U compinit; compinit" >> ~/.zshrc
+
+  # To load completions for each session, execute once:
+  $ etcdctl completion zsh > "${fpath[1]}/_etcdctl"
+
+  # You will need to start a new shell for this setup to take effect.
+
+fish:
+
+  $ etcdctl completion fish | source
+
+  # To load completions for each session, execute once:
+  $ etcdctl completion fish > ~/.config/fish/completions/etcdctl.fish
+
+PowerShell:
+
+  PS> etcdctl completion powershell | Out-String | Invoke-Expression
+
+  # To load completions for every new session, run:
+  PS> etcdctl completion powershell > etcdctl.ps1
+  # and source this file from your PowerShell profile.
+"#;
+
+/// Flags of every command.
+pub const FLAGS: &[Flag] = &[
+    list("endpoints", "127.0.0.1:2379", "gRPC endpoints").hidden(),
+    switch("debug", "enable client-side debug logging").hidden(),
+    text("write-out", "simple", "set the output format (fields, json, protobuf, simple, table)").short('w').hidden(),
+    switch("hex", "print byte strings as hex encoded strings").hidden(),
+    duration("dial-timeout", "2s", "dial timeout for client connections").hidden(),
+    duration("command-timeout", "5s", "timeout for short running command (excluding dial timeout)").hidden(),
+    duration("keepalive-time", "2s", "keepalive time for client connections").hidden(),
+    duration("keepalive-timeout", "6s", "keepalive timeout for client connections").hidden(),
+    int(
+        "max-request-bytes",
+        "0",
+        "client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)",
+    )
+    .hidden(),
+    int("max-recv-bytes", "0", "client-side response receive limit in bytes (if 0, it defaults to \"math.MaxInt32\")")
+        .hidden(),
+    switch("insecure-transport", "disable transport security for client connections").on().hidden(),
+    switch("insecure-discovery", "accept insecure SRV records describing cluster endpoints").on().hidden(),
+    switch(
+        "insecure-skip-tls-verify",
+        "skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)",
+    )
+    .hidden(),
+    text("cert", "", "identify secure client using this TLS certificate file").hidden(),
+    text("key", "", "identify secure client using this TLS key file").hidden(),
+    text("cacert", "", "verify certificates of TLS-enabled secure servers using this CA bundle").hidden(),
+    text(
+        "auth-jwt-token",
+        "",
+        "JWT token used for authentication (if this option is used, --user and --password should not be set)",
+    )
+    .hidden(),
+    text("user", "", "username[:password] for authentication (prompt if password is not supplied)").hidden(),
+    text(
+        "password",
+        "",
+        "password for authentication (if this option is used, --user option shouldn't include password)",
+    )
+    .hidden(),
+    text("discovery-srv", "", "domain name to query for SRV records describing cluster endpoints").short('d').hidden(),
+    text("discovery-srv-name", "", "service name to query when using DNS discovery").hidden(),
+];
+
+/// Whether the tool has this command.
+pub fn has(word: &str) -> bool {
+    ROOT.commands.iter().any(|command| command.name == word)
+}
+
+/// Runs the command that the arguments name.
+pub fn run(args: Vec<OsString>) -> ExitCode {
+    args::run(&ROOT, args)
+}
+
+/// Prints which version of etcd's tool this one stands for.
+pub fn print_version(tool: &str) -> Result<(), ExitError> {
+    let api = VERSION.rsplit_once('.').map_or(VERSION, |(api, _)| api);
+    args::print(format!("{tool} version: {VERSION}\nAPI version: {api}\n"))
+}
+
+async fn options(_: Given) -> Result<(), ExitError> {
+    args::print(format!("The following options can be passed to any command:\n\n{}", help::describe(FLAGS, None)))
+}

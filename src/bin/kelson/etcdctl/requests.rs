@@ -1,0 +1,111 @@
+//! The requests of the API that several commands make.
+
+use kelson::proto::etcdserverpb::auth_client::AuthClient;
+use kelson::proto::etcdserverpb::cluster_client::ClusterClient;
+use kelson::proto::etcdserverpb::kv_client::KvClient;
+use kelson::proto::etcdserverpb::lease_client::LeaseClient;
+use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kelson::proto::etcdserverpb::watch_client::WatchClient;
+use kelson::proto::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, MemberListRequest, MemberListResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
+};
+use prost::Message;
+use tonic::Status;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+
+use super::client::{Client, Error};
+use crate::client::session::Session;
+
+impl Session {
+    /// Keys.
+    pub fn kv(&self) -> KvClient<Channel> {
+        KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Changes.
+    pub fn watch(&self) -> WatchClient<Channel> {
+        WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Leases.
+    pub fn lease(&self) -> LeaseClient<Channel> {
+        LeaseClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Members.
+    pub fn cluster(&self) -> ClusterClient<Channel> {
+        ClusterClient::new(self.channel.clone())
+    }
+
+    /// What one member does for itself.
+    pub fn maintenance(&self) -> MaintenanceClient<Channel> {
+        MaintenanceClient::new(self.channel.clone())
+    }
+
+    /// Users and roles.
+    pub fn auth(&self) -> AuthClient<Channel> {
+        AuthClient::new(self.channel.clone())
+    }
+}
+
+impl Client {
+    /// For answers as large as the flags allow.
+    fn kv(&self, session: &Session) -> KvClient<Channel> {
+        session.kv().max_decoding_message_size(self.bytes_max[1])
+    }
+
+    /// Refuses to send what is larger than the flags allow.
+    fn check_size(&self, request: &impl Message) -> Result<(), Error> {
+        let (bytes, max) = (request.encoded_len(), self.bytes_max[0]);
+        if bytes <= max {
+            return Ok(());
+        }
+        let reason = format!("trying to send message larger than max ({bytes} vs. {max})");
+        Err(Error::Refused(Status::resource_exhausted(reason)))
+    }
+
+    /// Reads keys.
+    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
+        self.repeat(async |session| self.kv(&session).range(session.ask(request.clone())).await).await
+    }
+
+    /// Writes a key.
+    pub async fn put(&self, request: PutRequest) -> Result<PutResponse, Error> {
+        self.check_size(&request)?;
+        self.once(async |session| self.kv(&session).put(session.ask(request.clone())).await).await
+    }
+
+    /// Deletes keys.
+    pub async fn delete(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
+        self.once(async |session| self.kv(&session).delete_range(session.ask(request.clone())).await).await
+    }
+
+    /// Does several things at once.
+    pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
+        self.check_size(&request)?;
+        self.once(async |session| self.kv(&session).txn(session.ask(request.clone())).await).await
+    }
+
+    /// Lists the members.
+    pub async fn members(&self, linearizable: bool) -> Result<MemberListResponse, Error> {
+        let request = MemberListRequest { linearizable };
+        self.repeat(async |session| session.cluster().member_list(session.ask(request)).await).await
+    }
+
+    /// Lists the members without a quorum, even through a `grpc-proxy`, which would list itself.
+    pub async fn real_members(&self) -> Result<MemberListResponse, Error> {
+        self.repeat(async |session| {
+            let mut request = session.ask(MemberListRequest { linearizable: false });
+            request.metadata_mut().insert(crate::client::dial::REAL_MEMBERS, MetadataValue::from_static("true"));
+            session.cluster().member_list(request).await
+        })
+        .await
+    }
+
+    /// What a member says of itself.
+    pub async fn status(&self) -> Result<StatusResponse, Error> {
+        self.repeat(async |session| session.maintenance().status(session.ask(StatusRequest {})).await).await
+    }
+}

@@ -1,0 +1,62 @@
+//! The words of a line that is typed into `txn` and `watch -i`: separated by spaces, which quotation marks keep.
+
+use crate::args::quote::unquote;
+use crate::args::{ExitError, exit};
+
+/// Takes a line apart. A quotation mark within a word is a letter.
+pub fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, ExitError> {
+    let mut words = Vec::new();
+    let mut rest = line;
+    while let Some(&first) = rest.first() {
+        let length = match first {
+            b'"' => double_quoted(rest),
+            b'\'' => rest[1..].iter().position(|byte| *byte == b'\'').map(|end| end + 2),
+            first if first.is_ascii_whitespace() => None,
+            _ => Some(rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len())),
+        };
+        let Some(length) = length else {
+            // A mark that is never closed is passed over.
+            rest = &rest[1..];
+            continue;
+        };
+        let (word, after) = rest.split_at(length);
+        words.push(match first {
+            b'"' => {
+                let unquoted = unquote(word).ok_or_else(|| ExitError::new(exit::INPUT, "invalid syntax"))?;
+                unquoted.0
+            }
+            b'\'' => word[1..length - 1].to_vec(),
+            _ => word.to_vec(),
+        });
+        rest = after;
+    }
+    Ok(words)
+}
+
+/// How long the text is with both its marks.
+fn double_quoted(text: &[u8]) -> Option<usize> {
+    let mut at = 1;
+    loop {
+        match text.get(at)? {
+            b'"' => return Some(at + 1),
+            b'\\' => at += 2,
+            _ => at += 1,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotation_marks_keep_words_together() {
+        let read = |line: &str| words(line.as_bytes()).unwrap();
+        assert_eq!(
+            read(r#"put 'a b' "c \x41\"" it's "" -- x"y"#),
+            [&b"put"[..], b"a b", b"c A\"", b"it's", b"", b"--", b"x\"y"]
+        );
+        assert_eq!(read(r#" "open "#), [b"open"]);
+        assert!(words(br#""\q""#).is_err());
+    }
+}

@@ -1,0 +1,236 @@
+//! `txn`: conditions and requests, a line each, from standard input.
+
+use std::ffi::OsString;
+use std::io::{BufRead, empty, stdin};
+use std::os::unix::ffi::OsStringExt;
+
+use kelson::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kelson::proto::etcdserverpb::request_op::Request;
+use kelson::proto::etcdserverpb::response_op::Response;
+use kelson::proto::etcdserverpb::{Compare, RequestOp, TxnRequest, TxnResponse};
+
+use super::print::{Format, Printer, Text};
+use super::split::words;
+use super::{client, get, json, kv};
+use crate::args::quote::{quote, unquote};
+use crate::args::{Command, ExitError, Given, exit, help, note, number, print, resolve, switch};
+
+/// `txn`.
+pub const TXN: Command = Command {
+    name: "txn",
+    usage: "[options]",
+    short: "Txn processes all the requests in one transaction",
+    long: "Txn reads multiple etcd requests from standard input and applies them as a single atomic transaction.
+
+A transaction consists of three components:
+1) a list of conditions,
+2) a list of requests to apply if all the conditions are true,
+3) a list of requests to apply if any condition is false.
+
+Example interactive stdin usage:
+
+---
+etcdctl txn -i
+# compares:
+mod(\"key1\") > \"0\"
+
+# success requests (get, put, delete):
+put key1 \"overwrote-key1\"
+
+# failure requests (get, put, delete):
+put key1 \"created-key1\"
+put key2 \"some extra key\"
+---
+
+Refer to https://github.com/etcd-io/etcd/blob/main/etcdctl/README.md#txn-options.",
+    group: super::KEYS,
+    flags: &[switch("interactive", "Input transaction in interactive mode").short('i')],
+    run: Some(|given| Box::pin(txn(given))),
+    ..Command::EMPTY
+};
+
+/// What a line may ask for.
+const REQUESTS: Command = Command { commands: &[&kv::PUT, &get::GET, &kv::DEL], ..Command::EMPTY };
+
+async fn txn(given: Given) -> Result<(), ExitError> {
+    if !given.args.is_empty() {
+        return Err(ExitError::args("txn command does not accept argument"));
+    }
+    let (client, printer) = client::open_patiently(&given).await?;
+    let ask = |what: &str| if given.is_on("interactive") { print(format!("{what}:\n")) } else { Ok(()) };
+    ask("compares")?;
+    let mut compare = Vec::new();
+    while let Some(line) = next_line()? {
+        compare.push(comparison(&line)?);
+    }
+    ask("success requests (get, put, del)")?;
+    let success = requests().await?;
+    ask("failure requests (get, put, del)")?;
+    let failure = requests().await?;
+    let answer = client.txn(TxnRequest { compare, success, failure }).await?;
+    if printer.format == Format::Json {
+        return print(in_json(&answer) + "\n");
+    }
+    let fields = |text: &mut Text| in_fields(&printer, text, &answer);
+    printer.show("TxnResponse", &answer, |text| in_words(&printer, text, &answer), Some(&fields))
+}
+
+/// The next line; nothing if it is empty, which ends a list.
+fn next_line() -> Result<Option<Vec<u8>>, ExitError> {
+    let mut line = Vec::new();
+    stdin().lock().read_until(b'\n', &mut line).map_err(|error| ExitError::new(exit::INPUT, error))?;
+    match line.ends_with(b"\n") {
+        true => Ok(Some(line.trim_ascii().to_vec()).filter(|line| !line.is_empty())),
+        false => Err(ExitError::new(exit::INPUT, "EOF")),
+    }
+}
+
+async fn requests() -> Result<Vec<RequestOp>, ExitError> {
+    let mut requests = Vec::new();
+    while let Some(line) = next_line()? {
+        requests.push(RequestOp { request: Some(request(&line).await?) });
+    }
+    Ok(requests)
+}
+
+async fn request(line: &[u8]) -> Result<Request, ExitError> {
+    let shown = String::from_utf8_lossy(line);
+    let refused = |what: &str| ExitError::new(exit::INPUT, format!("invalid txn {what}: {shown}"));
+    let words = words(line)?;
+    if words.len() < 2 {
+        return Err(refused("compare request"));
+    }
+    let words = words.into_iter().map(OsString::from_vec).collect();
+    let (path, args) = resolve::find(&REQUESTS, words).map_err(|_| refused("request"))?;
+    let given = Given::read(&path, args).map_err(|_| {
+        note(&help::usage(&path));
+        refused("request")
+    })?;
+    match path.last().map(|command| command.name) {
+        _ if given.is_on("help") => Err(refused("request")),
+        Some("put") => Ok(Request::RequestPut(kv::put_request(&given, empty())?)),
+        Some("get") => Ok(Request::RequestRange(get::range_request(&given)?)),
+        Some("del") => Ok(Request::RequestDeleteRange(kv::delete_request(&given).await?)),
+        _ => Err(refused("request")),
+    }
+}
+
+/// One such as `mod("key") > "0"`.
+fn comparison(line: &[u8]) -> Result<Compare, ExitError> {
+    let shown = String::from_utf8_lossy(line);
+    let malformed = |why: String| ExitError::new(exit::INPUT, format!("malformed comparison: {shown}{why}"));
+    let open = line.iter().position(|byte| *byte == b'(').ok_or_else(|| malformed(String::new()))?;
+    let target = String::from_utf8_lossy(&line[..open]);
+    let (key, operator, value) = parts(&line[open + 1..]);
+    let Some(value) = value else {
+        return Err(malformed(format!("; got {target}({}) {operator} \"\"", quote(key))));
+    };
+    let result = match operator.as_str() {
+        "=" => CompareResult::Equal,
+        "!=" => CompareResult::NotEqual,
+        ">" => CompareResult::Greater,
+        "<" => CompareResult::Less,
+        _ => return Err(malformed(format!(" (unknown operator {operator}: one of = != > <)"))),
+    };
+    let number = |radix| {
+        let refused = |_| ExitError::new(exit::INPUT, format!("invalid txn compare request: {shown}"));
+        number::int(&String::from_utf8_lossy(&value), radix).map_err(refused)
+    };
+    let (target, union) = match &*target {
+        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
+        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number(10)?)),
+        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
+        "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.into())),
+        // As leases are written everywhere else.
+        "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
+        other => return Err(malformed(format!(" (unknown target {other})"))),
+    };
+    Ok(Compare {
+        result: result.into(),
+        target: target.into(),
+        key: key.into(),
+        target_union: Some(union),
+        ..Compare::default()
+    })
+}
+
+/// `"key") = "value"` as far as it can be read; without a value it is nothing.
+fn parts(text: &[u8]) -> (Vec<u8>, String, Option<Vec<u8>>) {
+    let Some((key, rest)) = unquote(text.trim_ascii_start()) else { return Default::default() };
+    let Some(rest) = rest.strip_prefix(b") ") else { return (key, String::new(), None) };
+    let rest = rest.trim_ascii_start();
+    let (operator, rest) = rest.split_at(rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len()));
+    let value = unquote(rest.trim_ascii_start()).map(|(value, _)| value);
+    (key, String::from_utf8_lossy(operator).into_owned(), value)
+}
+
+fn in_words(printer: &Printer, text: &mut Text, answer: &TxnResponse) {
+    text.line(if answer.succeeded { "SUCCESS" } else { "FAILURE" });
+    for response in answer.responses.iter().filter_map(|one| one.response.as_ref()) {
+        text.line("");
+        match response {
+            Response::ResponseRange(answer) => get::range_simple(printer, text, answer),
+            Response::ResponsePut(answer) => kv::put_simple(printer, text, answer),
+            Response::ResponseDeleteRange(answer) => kv::delete_simple(printer, text, answer),
+            Response::ResponseTxn(answer) => in_words(printer, text, answer),
+        }
+    }
+}
+
+fn in_fields(printer: &Printer, text: &mut Text, answer: &TxnResponse) {
+    printer.header(text, answer.header.as_ref());
+    text.field("Succeeded", answer.succeeded);
+    for response in answer.responses.iter().filter_map(|one| one.response.as_ref()) {
+        match response {
+            Response::ResponseRange(answer) => get::range_fields(printer, text, answer),
+            Response::ResponsePut(answer) => kv::put_fields(printer, text, answer),
+            Response::ResponseDeleteRange(answer) => kv::delete_fields(printer, text, answer),
+            Response::ResponseTxn(answer) => in_fields(printer, text, answer),
+        }
+    }
+}
+
+/// Each answer stands in an object of its own, as Go's types for `oneof` have it.
+fn in_json(answer: &TxnResponse) -> String {
+    let response = |response: &Response| {
+        let (name, value) = match response {
+            Response::ResponseRange(answer) => ("response_range", json::message("etcdserverpb.RangeResponse", answer)),
+            Response::ResponsePut(answer) => ("response_put", json::message("etcdserverpb.PutResponse", answer)),
+            Response::ResponseDeleteRange(answer) => {
+                ("response_delete_range", json::message("etcdserverpb.DeleteRangeResponse", answer))
+            }
+            Response::ResponseTxn(answer) => ("response_txn", in_json(answer)),
+        };
+        json::object(&[("Response", json::object(&[(name, value)]))])
+    };
+    let mut fields = Vec::new();
+    fields.extend(answer.header.map(|header| ("header", json::message("etcdserverpb.ResponseHeader", &header))));
+    fields.extend(answer.succeeded.then(|| ("succeeded", "true".to_owned())));
+    let responses: Vec<_> = answer.responses.iter().filter_map(|one| one.response.as_ref()).map(response).collect();
+    if !responses.is_empty() {
+        fields.push(("responses", json::list(responses)));
+    }
+    json::object(&fields)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comparisons_are_read() {
+        let read = |line: &str| comparison(line.as_bytes()).map_err(|failure| failure.text.unwrap());
+        let lease = read(r#"lease("a\x00") != "7f""#).unwrap();
+        assert_eq!(lease.target_union, Some(TargetUnion::Lease(0x7f)));
+        assert_eq!((lease.result(), &lease.key[..]), (CompareResult::NotEqual, &b"a\0"[..]));
+        for (line, expected) in [
+            (r#"ver("a")="0""#, r#"malformed comparison: ver("a")="0"; got ver("a")  """#),
+            (r#"mod(a) > "0""#, r#"malformed comparison: mod(a) > "0"; got mod("")  """#),
+            (r#"foo("a") = "x""#, r#"malformed comparison: foo("a") = "x" (unknown target foo)"#),
+            (r#"ver("a") = "x""#, r#"invalid txn compare request: ver("a") = "x""#),
+            ("a = 1", "malformed comparison: a = 1"),
+        ] {
+            assert_eq!(read(line).unwrap_err(), expected);
+        }
+    }
+}

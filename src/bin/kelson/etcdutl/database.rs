@@ -1,0 +1,170 @@
+//! `defrag` and `migrate`: the database of an etcd member that does not run. kelson's own directories need neither.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use kelson::internal::base::clock::Clock;
+use kelson::internal::storage::data_dir::{DataDir, ETCD_DB, ETCD_WAL};
+use kelson::internal::storage::etcd_snapshot::{self, SnapshotReader};
+use kelson::internal::storage::etcd_wal;
+use kelson::internal::storage::fs::RealDisk;
+use prost::Message;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+
+use super::{find, gos_words};
+use crate::args::quote::quote;
+use crate::args::{Command, ExitError, Given, note, switch, text};
+
+/// `defrag`.
+pub const DEFRAG: Command = Command {
+    name: "defrag",
+    short: "Defragments the storage of the etcd",
+    flags: &[text("data-dir", "", "Required. Defragments a data directory not in use by etcd.").required()],
+    run: Some(|given| Box::pin(defrag(given))),
+    ..Command::EMPTY
+};
+
+/// `migrate`.
+pub const MIGRATE: Command = Command {
+    name: "migrate",
+    short: "Migrates schema of etcd data dir files to make them compatible with different etcd version",
+    flags: &[
+        text("data-dir", "", "Path to the etcd data dir").required(),
+        text(
+            "target-version",
+            "",
+            "Target etcd version to migrate contents of data dir. Minimal value 3.5. Format \"X.Y\" for example 3.6.",
+        )
+        .required(),
+        switch("force", "Ignore migration failure and forcefully override storage version. Not recommended."),
+    ],
+    run: Some(|given| Box::pin(migrate(given))),
+    ..Command::EMPTY
+};
+
+/// The first version whose databases say of which version they are.
+const FIRST_SAID: (u32, u32) = (3, 6);
+/// The newest that is known here.
+const NEWEST: (u32, u32) = (3, 7);
+/// What scripts wait for in etcd's log.
+const FINISHED: &str = "finished defragmenting directory";
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+async fn defrag(given: Given) -> Result<(), ExitError> {
+    let directory = given.text("data-dir");
+    let failed = |reason: String| ExitError::error(format!("Failed to defragment etcd data[{directory}] ({reason})"));
+    if is_kelsons(directory)? {
+        note(&format!("{FINISHED} {directory}: there was nothing to do, for kelson gives space back while it runs"));
+        return Ok(());
+    }
+    let database = open(directory, &given).await.map_err(|failure| failed(failure.text.unwrap_or_default()))?;
+    etcd_snapshot::rewrite(&database.path, None).map_err(|error| failed(error.to_string()))?;
+    note(&format!("{FINISHED} {directory}"));
+    Ok(())
+}
+
+fn is_kelsons(directory: &str) -> Result<bool, ExitError> {
+    DataDir::is_made(&RealDisk, Path::new(directory)).map_err(ExitError::error)
+}
+
+/// A database, which no etcd opens meanwhile.
+struct Database {
+    path: PathBuf,
+    _lock: File,
+}
+
+async fn open(directory: &str, given: &Given) -> Result<Database, ExitError> {
+    let path = Path::new(directory).join(ETCD_DB);
+    let shown = path.to_string_lossy();
+    find(&shown)?;
+    let file = File::open(&path).map_err(|error| ExitError::error(format!("open {shown}: {}", gos_words(&error))))?;
+    let (clock, patience) = (Clock::system(), given.duration("timeout"));
+    let begin = clock.now();
+    loop {
+        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => return Ok(Database { path, _lock: file }),
+            Err(Errno::WOULDBLOCK) if patience.is_zero() || clock.now() - begin < patience => {
+                tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
+            }
+            Err(Errno::WOULDBLOCK) => return Err(ExitError::error(format!("{shown} is in use: stop its etcd first"))),
+            Err(error) => return Err(ExitError::error(format!("cannot lock {shown}: {error}"))),
+        }
+    }
+}
+
+async fn migrate(given: Given) -> Result<(), ExitError> {
+    let (directory, target) = (given.text("data-dir"), given.text("target-version"));
+    if target.matches('.').count() != 1 {
+        let reason = format!("wrong target version format, expected \"X.Y\", got {}", quote(target));
+        return Err(ExitError::args(reason));
+    }
+    let wanted = version(target).ok_or_else(|| ExitError::args(format!("failed to parse target version: {target}")))?;
+    if wanted < (3, 5) {
+        return Err(ExitError::args(format!("target version {} not supported. Minimal \"3.5\"", quote(target))));
+    }
+    if is_kelsons(directory)? {
+        return Err(ExitError::error(format!(
+            "{directory} is kelson's, which has no version of etcd: `kelson export etcd-data-dir` makes an etcd member's of it"
+        )));
+    }
+    let database = open(directory, &given).await?;
+    let meta = SnapshotReader::open(&database.path).and_then(|file| file.meta()).map_err(ExitError::error)?;
+    let current = match meta.storage_version.as_str() {
+        "" if meta.term == 0 => return Err(ExitError::error("missing term information")),
+        "" => (3, 5),
+        said => version(said).ok_or_else(|| ExitError::error(format!("unknown storage version {}", quote(said))))?,
+    };
+    if current == wanted {
+        note(&format!("storage version up-to-date: {target}"));
+        return Ok(());
+    }
+    let refused = if wanted > NEWEST {
+        Some(format!("cannot create migration plan: version \"{target}.0\" is not supported"))
+    } else if wanted < current {
+        let needed = needed_by_log(Path::new(directory), meta.consistent_index)?;
+        needed.filter(|needed| wanted < *needed).map(|(major, minor)| {
+            format!(
+                "cannot downgrade storage, WAL contains newer entries, as the target version ({target}.0) is lower than the \
+                 version ({major}.{minor}.0) detected from WAL logs"
+            )
+        })
+    } else {
+        None
+    };
+    match refused {
+        Some(reason) if !given.is_on("force") => return Err(ExitError::error(reason)),
+        Some(reason) => note(&format!("normal migrate failed, trying with force: {reason}")),
+        None => {}
+    }
+    let said = if wanted < FIRST_SAID { String::new() } else { format!("{target}.0") };
+    etcd_snapshot::rewrite(&database.path, Some(&said)).map_err(ExitError::error)
+}
+
+/// The first two numbers of a version.
+fn version(text: &str) -> Option<(u32, u32)> {
+    let mut numbers = text.split('.').map(|number| number.parse().ok());
+    Some((numbers.next()??, numbers.next()??))
+}
+
+/// The oldest etcd that can read what the log holds behind the database; any, if nothing there is new.
+fn needed_by_log(directory: &Path, after: u64) -> Result<Option<(u32, u32)>, ExitError> {
+    /// Of etcd's `InternalRaftRequest` all that is newer than 3.5: a request that only tests downgrades.
+    #[derive(Clone, PartialEq, Message)]
+    struct Request {
+        #[prost(message, optional, tag = "9900")]
+        downgrade_version_test: Option<Test>,
+    }
+    #[derive(Clone, PartialEq, Message)]
+    struct Test {
+        #[prost(string, tag = "1")]
+        version: String,
+    }
+    let log = etcd_wal::read(&RealDisk, &directory.join(ETCD_WAL), after).map_err(ExitError::error)?;
+    let tests = log.entries.into_iter().filter(|entry| entry.kind.unwrap_or_default() == 0).filter_map(|entry| {
+        let test = Request::decode(entry.data.unwrap_or_default()).ok()?.downgrade_version_test?;
+        Some(version(&test.version).unwrap_or_default().max(FIRST_SAID))
+    });
+    Ok(tests.max())
+}

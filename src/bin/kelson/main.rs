@@ -1,0 +1,465 @@
+//! The program: from flags to a running member, from a signal to an orderly end. Everything else is in the library.
+
+#![deny(unsafe_code)]
+
+mod args;
+mod client;
+mod cmd;
+mod etcdctl;
+mod etcdutl;
+mod flags;
+mod printable;
+mod process;
+mod table;
+mod terminal;
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::ExitCode;
+
+use cmd::backup;
+use cmd::check_config;
+use cmd::dev;
+use cmd::explain;
+use cmd::grpc_proxy;
+use cmd::inspect;
+use cmd::migrate;
+use cmd::recover;
+use cmd::snapshot;
+use cmd::tcp_proxy;
+use cmd::top;
+use cmd::verify;
+use kelson::Config;
+use kelson::config::{self, ETCD_VERSION, LogFormat, Parsed, help, suggest};
+use kelson::internal::base::clock::Clock;
+use kelson::internal::logging;
+use kelson::internal::metrics;
+use process::allocator;
+use process::build_info;
+use process::memory_tuning;
+use process::notify;
+use process::sigbus;
+use process::signals;
+use process::sled_workaround;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+#[global_allocator]
+static ALLOCATOR: allocator::Counted = allocator::Counted;
+
+/// What the first word may be.
+const COMMANDS: [&str; 19] = [
+    "server",
+    "dev",
+    "check-config",
+    "snapshot",
+    "backup",
+    "restore",
+    "export",
+    "inspect",
+    "migrate",
+    "verify",
+    "recover",
+    "gateway",
+    "grpc-proxy",
+    "explain",
+    "top",
+    "ctl",
+    "utl",
+    "version",
+    "help",
+];
+
+/// The commands that etcd's binary has.
+const ETCDS_COMMANDS: [&str; 2] = ["gateway", "grpc-proxy"];
+
+/// What people ask of running clusters. Endpoints, TLS and users are as for `ctl`.
+const LOOK: args::Command = args::Command {
+    name: "kelson",
+    closing: "\nEndpoints, TLS and users are given as to kelson ctl, as flags or ETCDCTL_ variables: see kelson ctl options.",
+    inherited: etcdctl::FLAGS,
+    commands: &[&explain::EXPLAIN, &top::TOP],
+    ..args::Command::EMPTY
+};
+
+/// What the first words ask for.
+#[derive(Debug, PartialEq, Eq)]
+enum Command {
+    /// A member with its data on disk.
+    Server,
+    /// Which version this is.
+    Version,
+    /// Members in memory for as long as the parent lives.
+    Dev,
+    /// A look at the flags of one.
+    Check,
+    /// Work on snapshot files.
+    Snapshot,
+    /// Work on backups.
+    Backup,
+    /// A data directory from backups or from a snapshot file.
+    Restore,
+    /// The way back to etcd.
+    Export,
+    /// A look into a data directory.
+    Inspect,
+    /// A move out of a running cluster.
+    Migrate,
+    /// Whether data is whole, and the same on all members.
+    Verify,
+    /// What can still be read of a damaged directory.
+    Recover,
+    /// A door in front of a cluster.
+    Gateway,
+    /// One for gRPC.
+    GrpcProxy,
+    /// A look at running clusters.
+    Look,
+    /// etcd's client.
+    Ctl,
+    /// etcd's tool for files.
+    Utl,
+}
+
+fn main() -> ExitCode {
+    memory_tuning::start_small();
+    metrics::set_allocated(allocator::allocated_bytes);
+    help::set_commit(build_info::checked_out());
+    let mut args: Vec<_> = std::env::args_os().collect();
+    let program = if args.is_empty() { OsString::new() } else { args.remove(0) };
+    let is_named = args.first().is_some_and(|first| first == "server");
+    match take_command(&program, &mut args) {
+        Ok(Command::Server) => serve(args, if is_named { help::server } else { help::text }),
+        Ok(Command::Version) => print(&format!("kelson {}, as etcd {ETCD_VERSION}\n", help::build_shown())),
+        Ok(Command::Dev) => dev::run(args),
+        Ok(Command::Check) => check_config::run(args),
+        Ok(Command::Snapshot) => snapshot::run(args),
+        Ok(Command::Backup) => backup::run(args),
+        Ok(Command::Restore) => snapshot::RESTORE.start("kelson", args),
+        Ok(Command::Export) => snapshot::export::run_kind(args),
+        Ok(Command::Inspect) => inspect::run(args),
+        Ok(Command::Migrate) => migrate::run(args),
+        Ok(Command::Verify) => verify::run(args),
+        Ok(Command::Recover) => recover::run(args),
+        Ok(Command::Look) => args::run(&LOOK, args),
+        Ok(Command::Ctl) => etcdctl::run(args),
+        Ok(Command::Utl) => etcdutl::run(args),
+        Ok(Command::Gateway) => start("gateway", args, tcp_proxy::HELP, tcp_proxy::FLAGS, tcp_proxy::run),
+        Ok(Command::GrpcProxy) => start("grpc-proxy", args, grpc_proxy::HELP, grpc_proxy::FLAGS, grpc_proxy::run),
+        Err(unknown) => {
+            let unknown = unknown.to_string_lossy();
+            end_with(&config::Error::Usage(match etcdctl::has(&unknown) {
+                true => format!("{unknown} is a command of etcdctl: kelson ctl {unknown} …"),
+                false => format!("unknown command: {unknown}{}", suggest::meant(&unknown, COMMANDS)),
+            }))
+        }
+    }
+}
+
+/// Whether the program runs under etcd's name, and is taken for it.
+fn is_etcd(program: &OsStr) -> bool {
+    is_called(program, "etcd")
+}
+
+fn is_called(program: &OsStr, name: &str) -> bool {
+    Path::new(program).file_name() == Some(OsStr::new(name))
+}
+
+/// Takes the command from the front of the arguments; without one, flags are the server's. Under the name `etcd` there
+/// are only etcd's own, as scripts written for it expect.
+fn take_command(program: &OsStr, args: &mut Vec<OsString>) -> Result<Command, OsString> {
+    for (name, command) in [("etcdctl", Command::Ctl), ("etcdutl", Command::Utl)] {
+        if is_called(program, name) {
+            return Ok(command);
+        }
+    }
+    let is_command = |first: &&OsString| {
+        !first.as_encoded_bytes().starts_with(b"-")
+            && (!is_etcd(program) || ETCDS_COMMANDS.iter().any(|own| *first == own))
+    };
+    let first = args.first().filter(is_command);
+    let command = match first.map(|first| first.to_str()) {
+        None => return Ok(Command::Server),
+        Some(Some("server")) => Command::Server,
+        Some(Some("dev")) => Command::Dev,
+        Some(Some("check-config")) => Command::Check,
+        Some(Some("version")) => Command::Version,
+        Some(Some("snapshot")) => Command::Snapshot,
+        Some(Some("backup")) => Command::Backup,
+        Some(Some("restore")) => Command::Restore,
+        Some(Some("export")) => Command::Export,
+        Some(Some("inspect")) => Command::Inspect,
+        Some(Some("migrate")) => Command::Migrate,
+        Some(Some("verify")) => Command::Verify,
+        Some(Some("recover")) => Command::Recover,
+        Some(Some("gateway")) => Command::Gateway,
+        Some(Some("grpc-proxy")) => Command::GrpcProxy,
+        // The word stays: which of them it is, their table says.
+        Some(Some("explain" | "top")) => return Ok(Command::Look),
+        Some(Some("ctl")) => Command::Ctl,
+        Some(Some("utl")) => Command::Utl,
+        Some(Some("help")) => {
+            // `help dev` is `dev --help`.
+            args.remove(0);
+            args.push("--help".into());
+            return take_command(program, args);
+        }
+        Some(_) => return Err(args.remove(0)),
+    };
+    args.remove(0);
+    Ok(command)
+}
+
+/// `kelson NAME start [flags]`, as etcd has some commands. As there, flags may stand before `start`, and more words behind it
+/// mean nothing.
+fn start(
+    name: &str,
+    args: Vec<OsString>,
+    help: &str,
+    known: &[flags::Flag],
+    run: fn(&flags::Given) -> Result<ExitCode, String>,
+) -> ExitCode {
+    let whole = || print(&format!("{help}\nFlags:\n{}", flags::describe(known)));
+    let has_flags = args.iter().any(|arg| arg.as_encoded_bytes().starts_with(b"-"));
+    let outcome = match flags::Given::parse_with_lists(args, known, &["endpoints", "listen-cipher-suites"]) {
+        Ok(None) => return whole(),
+        Ok(Some(given)) if given.positional.first().is_some_and(|first| first == "start") => run(&given),
+        // Whoever gives flags wants more than to read about them.
+        Ok(Some(_)) if has_flags => Err(format!("flags without a command: kelson {name} start …")),
+        Ok(Some(_)) => return whole(),
+        Err(reason) => Err(reason),
+    };
+    outcome.unwrap_or_else(|reason| complain(&format!("Error: {reason}\nsee: kelson {name} start --help")))
+}
+
+/// `kelson [server] [flags]`.
+fn serve(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
+    let shown = config::without_passwords(&args);
+    let (mut config, warnings) = match Config::from_args(args, std::env::vars_os()) {
+        Ok(Parsed::Run { config, warnings, .. }) => (config, warnings),
+        Ok(Parsed::Help) => return print(&help()),
+        Ok(Parsed::Print(text)) => return print(&text),
+        Err(error) => return end_with(&error),
+    };
+    sled_workaround::hide();
+    config.resolve_initial_cluster();
+    if let Err(error) = init_log(&config.log) {
+        return complain(&error.to_string());
+    }
+    tracing::info!(args = shown.join(" "), version = env!("CARGO_PKG_VERSION"), "starting");
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+    if let Some(warning) = kelson::internal::base::mutants::warning() {
+        tracing::error!("{warning}");
+    }
+    warn_of_danger(&config);
+    if let Some(data_dir) = &config.data_dir {
+        sigbus::install(data_dir);
+    }
+    block_on(async {
+        let asked = signals::asked();
+        signals::at_the_latest();
+        run(*config, |_| tell_manager("READY=1"), asked).await
+    })
+}
+
+/// Runs a member until `asked` says why to stop, or until it fails.
+async fn run(
+    config: Config,
+    ready: impl FnOnce(&str),
+    asked: impl Future<Output = &'static str>,
+) -> Result<(), String> {
+    tokio::pin!(asked);
+    let server = match signals::unless(&mut asked, kelson::Server::start(config)).await {
+        Err(kelson::Error::Removed(reason)) => {
+            tell_of_removal(&reason);
+            return Ok(());
+        }
+        started => started.map_err(|error| error.to_string())?,
+    };
+    ready(&server.client_endpoint());
+    tokio::select! {
+        reason = &mut asked => {
+            tracing::info!(signal = reason, "received signal; shutting down");
+            tell_manager("STOPPING=1");
+            signals::allow(server.more_time_to_end());
+            let left = server.node().checkpoint().written_for_good();
+            signals::in_time(server.shutdown(), left).await;
+            Ok(())
+        }
+        never = memory_tuning::follow_writes(|| server.node().store().sizes().put_bytes) => match never {},
+        // Nothing more is written, answered or flushed: what was acknowledged is in the log, the rest is unknown.
+        reason = server.failed() => {
+            if server.was_removed() {
+                tell_of_removal(&reason);
+                std::process::exit(0);
+            }
+            tracing::error!(reason, "the member failed and ends at once");
+            std::process::exit(1);
+        }
+    }
+}
+
+/// Says that the cluster has no such member any more. As with etcd that is no failure: whoever starts members again when
+/// they fail should leave this one alone.
+fn tell_of_removal(reason: &str) {
+    tracing::warn!(error = reason, "server error");
+    tracing::warn!("data-dir used by this member must be removed");
+}
+
+fn init_log(log: &config::Log) -> Result<(), logging::Error> {
+    let (clock, mut log) = (Clock::system(), log.clone());
+    if std::env::args_os().next().is_some_and(|program| is_etcd(&program)) {
+        // On a terminal as well: whoever reads etcd's log there reads it with tools.
+        log.format.get_or_insert(LogFormat::Json);
+    }
+    logging::init(&log, move || clock.now())
+}
+
+/// What an operator should not be able to forget.
+fn warn_of_danger(config: &Config) {
+    if cfg!(debug_assertions) {
+        tracing::warn!("this program is not optimised, and slow: `cargo build --release` makes the one to use");
+    }
+    if config.unsafe_no_fsync {
+        tracing::warn!("--unsafe-no-fsync: acknowledged writes are lost when the machine stops");
+    }
+}
+
+/// Lets this process open as many files as it may: a connection is one.
+fn raise_files_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        tracing::warn!(%error, current = limit.current, maximum = limit.maximum, "the limit of open files stays");
+    }
+}
+
+fn block_on(member: impl Future<Output = Result<(), String>>) -> ExitCode {
+    raise_files_limit();
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return complain(&format!("cannot start the runtime: {error}")),
+    };
+    runtime.spawn(memory_tuning::grow());
+    match runtime.block_on(member) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            tracing::error!(error, "the member failed");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn tell_manager(state: &str) {
+    if let Err(error) = notify::send(state) {
+        tracing::warn!(%error, state, "the service manager could not be told");
+    }
+}
+
+/// Ends because of flags: unreadable ones are shown in a line, forbidden ones are logged, as etcd does.
+fn end_with(error: &config::Error) -> ExitCode {
+    end_of("kelson", error)
+}
+
+/// The same for a command that has a help of its own.
+fn end_of(command: &str, error: &config::Error) -> ExitCode {
+    match error {
+        config::Error::Usage(text) => {
+            let code = complain(&format!("{text}; see {command} --help"));
+            if code == ExitCode::FAILURE { ExitCode::from(error.exit_code()) } else { code }
+        }
+        config::Error::Invalid(text) => match init_log(&Config::default().log) {
+            Ok(()) => {
+                tracing::error!(error = text, "failed to verify flags");
+                ExitCode::from(error.exit_code())
+            }
+            Err(_) => complain(text),
+        },
+    }
+}
+
+/// Writes to standard error before there is a log.
+fn complain(text: &str) -> ExitCode {
+    // If even this cannot be written, the exit code has to say it.
+    match writeln!(io::stderr(), "{text}") {
+        Ok(()) | Err(_) => ExitCode::FAILURE,
+    }
+}
+
+fn print(text: &str) -> ExitCode {
+    match write_out(text) {
+        Ok(()) => ExitCode::SUCCESS,
+        // `kelson --help | head` closes early, and has what it wanted.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(_) => ExitCode::FAILURE,
+    }
+}
+
+fn write_out(text: &str) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    out.write_all(text.as_bytes())?;
+    out.flush()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn take(program: &str, args: &[&str]) -> (Result<Command, OsString>, Vec<OsString>) {
+        let mut args: Vec<_> = args.iter().map(OsString::from).collect();
+        (take_command(OsStr::new(program), &mut args), args)
+    }
+
+    #[test]
+    fn flags_come_first_or_after_a_command() {
+        let name = || vec![OsString::from("--name=a")];
+        assert_eq!(take("/bin/kelson", &["--name=a"]), (Ok(Command::Server), name()));
+        assert_eq!(take("kelson", &["server", "--name=a"]), (Ok(Command::Server), name()));
+        assert_eq!(take("kelson", &["dev", "--name=a"]), (Ok(Command::Dev), name()));
+        assert_eq!(take("kelson", &["snapshot", "status", "f"]).0, Ok(Command::Snapshot));
+        assert_eq!(take("kelson", &["help"]), (Ok(Command::Server), vec!["--help".into()]));
+        assert_eq!(take("kelson", &["help", "snapshot"]), (Ok(Command::Snapshot), vec!["--help".into()]));
+        assert_eq!(take("kelson", &["nope"]).0, Err("nope".into()));
+    }
+
+    #[test]
+    fn a_door_starts_wherever_the_word_stands() {
+        let code = |args: &[&str]| {
+            let run = |given: &flags::Given| {
+                assert_eq!(given.value("endpoints"), Some("a:1"));
+                Ok(ExitCode::from(7))
+            };
+            let args = args.iter().map(OsString::from).collect();
+            format!("{:?}", start("gateway", args, tcp_proxy::HELP, tcp_proxy::FLAGS, run))
+        };
+        let [started, failed, helped] =
+            [ExitCode::from(7), ExitCode::FAILURE, ExitCode::SUCCESS].map(|code| format!("{code:?}"));
+        assert_eq!(code(&["start", "--endpoints=a:1"]), started);
+        assert_eq!(code(&["--endpoints=a:1", "start", "now"]), started);
+        assert_eq!(code(&["--endpoints", "a:1", "start"]), started);
+        assert_eq!(code(&["--endpoints", "start"]), failed);
+        assert_eq!(code(&[]), helped);
+    }
+
+    #[test]
+    fn every_command_that_may_be_meant_exists() {
+        for name in COMMANDS {
+            assert!(take("kelson", &[name]).0.is_ok(), "{name}");
+        }
+    }
+
+    #[test]
+    fn passwords_are_not_logged() {
+        let args = ["--discovery-password", "a=b", "--discovery-user=c:d", "--name=d"].map(OsString::from);
+        let shown = ["--discovery-password", "***", "--discovery-user=***", "--name=d"];
+        assert_eq!(config::without_passwords(&args), shown);
+    }
+
+    #[test]
+    fn under_the_name_of_etcd_there_are_only_its_own_commands() {
+        let left = vec![OsString::from("dev")];
+        assert_eq!(take("/usr/local/bin/etcd", &["dev"]), (Ok(Command::Server), left));
+        assert_eq!(take("etcd", &["gateway", "start"]), (Ok(Command::Gateway), vec!["start".into()]));
+    }
+}

@@ -1,0 +1,270 @@
+//! The process's memory: huge pages once it has grown, small ones before, and back to the system what it no longer uses.
+//!
+//! Huge pages saved a busy member a seventh of its CPU a put when it held half a gigabyte, and nothing that could be measured
+//! with 90 or 150 MB (benches/HISTORY.md). They cost memory: the allocator's first ones hold mostly nothing, 24 MB in a member that
+//! has no data, and the system makes huge pages of what has been given back in between. So they are off until the process has
+//! used [`SMALL_BYTES`]; whatever it uses from then on comes in huge pages, unless it has little more than that.
+//!
+//! What is free goes back at once, but not [while much is written](follow_writes): records come to the heap and leave it again, and to have
+//! the system clear new pages for them each time took a tenth of a put.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use kelson::internal::maintenance::space_alarm::memory;
+
+/// Below this their gain is too small to see; files that the process reads do not count.
+const SMALL_BYTES: u64 = 512 << 20;
+/// They are off again when the process uses this part of what it may have.
+const USED_ONE_IN: u64 = 4;
+const INTERVAL: Duration = Duration::from_secs(1);
+/// By then a member has started and opened its checkpoint's engine for the first time, or it waits for others.
+const START: Duration = Duration::from_secs(10);
+/// A process is quiet that takes less of the processor than this in an [`INTERVAL`].
+const QUIET_TIME_MAX: Duration = Duration::from_millis(50);
+/// After so many such in a row it lets go of the program's pages, and again whenever they have become [`QUIET_TIMES`] as many.
+const QUIET_INTERVALS: u64 = 8;
+const QUIET_TIMES: u64 = 4;
+/// The allocator's option for the milliseconds after which it gives back what is free, and their number. Its own default, a
+/// second, is rarely reached before the next call comes, and after a burst there may be none: it would keep fifty megabytes.
+const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
+const PURGE_DELAY_MS: std::ffi::c_long = 10;
+/// While much is written that is done here, after so many intervals: the allocator would leave it to whoever frees next, who may run Raft.
+const BUSY_TIDY_INTERVALS: u32 = 10;
+const BUSY_PURGE_DELAY_MS: std::ffi::c_long = 60_000;
+/// Much is so many bytes of records in an [`INTERVAL`], …
+const BUSY_BYTES_MIN: u64 = 1 << 20;
+/// … in one of the last so many.
+const BUSY_INTERVALS: u32 = 3;
+
+/// Runs before the allocator starts, whose first two pages would be huge ones: three megabytes of nothing.
+#[used]
+#[expect(unsafe_code, reason = "nothing else runs before the first allocation")]
+#[unsafe(link_section = ".init_array.00099")]
+static BEFORE_ALL: extern "C" fn() = {
+    extern "C" fn start() {
+        allow(false);
+    }
+    start
+};
+
+/// To be called before anything large is allocated.
+#[cfg_attr(target_env = "gnu", expect(unsafe_code, reason = "the allocator is written in C"))]
+pub fn start_small() {
+    set_purge_delay(PURGE_DELAY_MS);
+    // zstd allocates with the C library, which gives back the end of no heap but its first.
+    #[cfg(target_env = "gnu")]
+    // SAFETY: no other thread runs yet.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
+    kelson::internal::base::blocking::set_tidy(tidy);
+}
+
+/// Gives back what this thread has freed, and what is left of zstd's contexts: megabytes after a round of the checkpoint.
+#[expect(unsafe_code, reason = "the allocators are written in C")]
+fn tidy() {
+    // SAFETY: any thread may call them at any time, and they touch only what is free.
+    unsafe {
+        libmimalloc_sys::mi_collect(true);
+        #[cfg(target_env = "gnu")]
+        libc::malloc_trim(0);
+    }
+}
+
+/// For a command that holds a whole store and soon ends: its memory comes in huge pages, and nothing is given back. To be called
+/// before it begins.
+pub fn start_large() {
+    allow(true);
+    set_purge_delay(-1);
+}
+
+#[expect(unsafe_code, reason = "the allocator is written in C")]
+fn set_purge_delay(milliseconds: std::ffi::c_long) {
+    // SAFETY: one thread sets it. It is an aligned word, which others read anew whenever they free, and either value is right for them.
+    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, milliseconds) }
+}
+
+/// Has the allocator keep what is free while much is written, and the process is far from its limit. `written` gives the bytes of all puts.
+pub async fn follow_writes(written: impl Fn() -> u64) -> Infallible {
+    let mut writes = Writes { bytes: written(), intervals_left: 0 };
+    let mut kept_intervals = 0;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        match writes.turns_busy(written(), || used_if_little().is_some()) {
+            Some(true) => set_purge_delay(BUSY_PURGE_DELAY_MS),
+            Some(false) => {
+                set_purge_delay(PURGE_DELAY_MS);
+                tidy();
+            }
+            None => {}
+        }
+        kept_intervals = if writes.intervals_left > 0 { kept_intervals + 1 } else { 0 };
+        if kept_intervals > BUSY_TIDY_INTERVALS {
+            kept_intervals = 1;
+            tidy();
+        }
+    }
+}
+
+/// Whether much was written of late.
+struct Writes {
+    /// In all, at the last look.
+    bytes: u64,
+    /// For so many more looks it counts as busy.
+    intervals_left: u32,
+}
+
+impl Writes {
+    /// To be told after each [`INTERVAL`] what was written in all; whether it is busy now, if that is news.
+    fn turns_busy(&mut self, bytes: u64, has_room: impl FnOnce() -> bool) -> Option<bool> {
+        let was_busy = self.intervals_left > 0;
+        let is_much = bytes.saturating_sub(std::mem::replace(&mut self.bytes, bytes)) >= BUSY_BYTES_MIN;
+        let left = if is_much { BUSY_INTERVALS } else { self.intervals_left.saturating_sub(1) };
+        let is_busy = left > 0 && has_room();
+        self.intervals_left = if is_busy { left } else { 0 };
+        (is_busy != was_busy).then_some(is_busy)
+    }
+}
+
+/// What the process uses, if that is far from its limit.
+fn used_if_little() -> Option<u64> {
+    memory::used_bytes().filter(|bytes| *bytes < memory::allowed_bytes() / USED_ONE_IN)
+}
+
+/// While the process is far from its limit: allows huge pages once it is large, and lets go of the program's when it has come to rest.
+pub async fn grow() {
+    tokio::time::sleep(START).await;
+    forget_program();
+    let (mut is_allowed, mut rest) = (false, Rest::default());
+    // A member that takes over etcd's data, or looks for others, knows its limit only afterwards.
+    while let Some(bytes) = used_if_little() {
+        if bytes >= SMALL_BYTES && !std::mem::replace(&mut is_allowed, true) {
+            allow(true);
+        }
+        if rest.is_due(processor_time()) {
+            forget_program();
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+    allow(false);
+}
+
+/// For how long the process has been quiet. A busy one keeps its pages, and one that stays quiet fetches those it needs ever more seldom.
+#[derive(Default)]
+struct Rest {
+    /// Of the processor, at the last look.
+    taken: Duration,
+    intervals: u64,
+}
+
+impl Rest {
+    /// To be told after each [`INTERVAL`] what the process has taken of the processor in all.
+    fn is_due(&mut self, taken: Duration) -> bool {
+        let is_quiet = taken.saturating_sub(std::mem::replace(&mut self.taken, taken)) < QUIET_TIME_MAX;
+        self.intervals = if is_quiet { self.intervals + 1 } else { 0 };
+        let mut due = std::iter::successors(Some(QUIET_INTERVALS), |due| due.checked_mul(QUIET_TIMES));
+        due.any(|due| due == self.intervals)
+    }
+}
+
+/// What all threads have taken of the processor.
+#[expect(unsafe_code, reason = "the standard library does not know")]
+fn processor_time() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: it writes there and nowhere else, and does not fail for this clock.
+    unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// Lets go of the program's own pages, most of which were needed once, by the start, a first write or a snapshot: ten megabytes. What is
+/// called again is still in the system's cache.
+fn forget_program() {
+    if let Err(error) = unmap_program() {
+        tracing::debug!(%error, "the program's pages stay in memory");
+    }
+}
+
+#[expect(unsafe_code, reason = "memory is taken away")]
+fn unmap_program() -> std::io::Result<()> {
+    let program = std::fs::read_link("/proc/self/exe")?;
+    let maps = std::fs::read_to_string("/proc/self/maps")?;
+    for (start, end) in maps.lines().filter_map(|line| unchanged_part(line, &program)) {
+        let start = std::ptr::with_exposed_provenance_mut(start);
+        // SAFETY: the pages are as they are in the file, and are read from there again.
+        unsafe { rustix::mm::madvise(start, end - start.addr(), rustix::mm::Advice::LinuxDontNeed)? }
+    }
+    Ok(())
+}
+
+/// Where a line of the process's map has code or constants of the program. What the loader may have written to, also if nobody may
+/// any more, is none of these: it begins further on in the file.
+fn unchanged_part(line: &str, program: &std::path::Path) -> Option<(usize, usize)> {
+    let mut fields = line.split_ascii_whitespace();
+    let (range, rights, offset, path) = (fields.next()?, fields.next()?, fields.next()?, fields.nth(2)?);
+    let is_constant = rights == "r-xp" || rights == "r--p" && offset.bytes().all(|digit| digit == b'0');
+    let (start, end) = range.split_once('-')?;
+    let address = |text| usize::from_str_radix(text, 16).ok();
+    (is_constant && std::path::Path::new(path) == program).then_some((address(start)?, address(end)?))
+}
+
+fn allow(is_allowed: bool) {
+    if let Err(error) = rustix::thread::disable_transparent_huge_pages(!is_allowed) {
+        tracing::debug!(%error, "huge pages stay as they are");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn code_and_constants_are_let_go_of_and_nothing_else() {
+        let program = std::path::Path::new("/bin/k");
+        let part = |line| unchanged_part(line, program);
+        assert_eq!(part("1000-3000 r--p 00000000 fe:00 7                          /bin/k"), Some((0x1000, 0x3000)));
+        assert_eq!(part("3000-4000 r-xp 00002000 fe:00 7                          /bin/k"), Some((0x3000, 0x4000)));
+        for other in [
+            "4000-5000 r--p 00003000 fe:00 7   /bin/k",
+            "5000-6000 rw-p 00004000 fe:00 7   /bin/k",
+            "7000-8000 r-xp 00000000 fe:00 8   /lib/c",
+            "8000-9000 rw-p 00000000 00:00 0",
+        ] {
+            assert_eq!(part(other), None, "{other}");
+        }
+        unmap_program().unwrap();
+    }
+
+    /// A letter for each look: `w` much was written, `!` the same near the limit, `.` little. `+` is where it turns busy, `-` where that ends.
+    fn turns(looks: &str) -> String {
+        let (mut writes, mut bytes) = (Writes { bytes: 0, intervals_left: 0 }, 0);
+        let turn = |look| {
+            bytes += if look == '.' { BUSY_BYTES_MIN - 1 } else { BUSY_BYTES_MIN };
+            writes.turns_busy(bytes, || look != '!').map_or(' ', |is_busy| if is_busy { '+' } else { '-' })
+        };
+        looks.chars().map(turn).collect()
+    }
+
+    #[test]
+    fn what_is_free_is_kept_while_much_is_written_and_there_is_room() {
+        assert_eq!(turns("..ww..w....."), "  +      -  ");
+        assert_eq!(turns("!!w!!.w"), "  +-  +");
+    }
+
+    #[test]
+    fn pages_are_let_go_of_soon_after_work_and_then_ever_more_seldom() {
+        let (mut rest, mut taken) = (Rest::default(), Duration::ZERO);
+        let mut due = |each: Duration| {
+            let due = (1..=600).filter(|_| {
+                taken += each;
+                rest.is_due(taken)
+            });
+            due.collect::<Vec<u32>>()
+        };
+        for _ in 0..2 {
+            assert!(due(QUIET_TIME_MAX).is_empty());
+            assert_eq!(due(QUIET_TIME_MAX / 2), [8, 32, 128, 512]);
+        }
+        assert!(processor_time() > Duration::ZERO);
+    }
+}

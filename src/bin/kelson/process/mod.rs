@@ -1,0 +1,10 @@
+//! Process-wide setup that a library must not do: the allocator, signals and service notifications.
+
+pub mod allocator;
+pub mod build_info;
+pub mod memory_tuning;
+pub mod notify;
+pub mod parent_watch;
+pub mod sigbus;
+pub mod signals;
+pub mod sled_workaround;

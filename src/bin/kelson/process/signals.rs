@@ -1,0 +1,147 @@
+//! Waits for the signals that ask a member to stop, and sees to it that it then stops soon, whatever state it is in.
+//!
+//! Ending without ado is always safe: whatever was acknowledged is in the log. An orderly end only spares others time, so
+//! it may take [`ORDERLY_STOP_MAX`] and no more, and a member that does not serve yet has nobody to spare. Only one with millions of keys is
+//! [allowed](allow) more, to leave their index to the next process.
+
+use std::io;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use kelson::internal::base::mutants::{Mutant, planted};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::tell_manager;
+
+/// Exit code of a process that was told twice.
+const TOLD_TWICE: i32 = 1;
+/// How long the leadership may take to be handed over, calls to finish and the checkpoint to be brought up to date, in all.
+const ORDERLY_STOP_MAX: Duration = Duration::from_millis(1800);
+/// When the process ends whatever it does, from the first signal on, and from the second.
+const STOP_MAX: Duration = Duration::from_millis(1950);
+const SECOND_STOP_MAX: Duration = Duration::from_millis(100);
+
+/// What is added to the limits after the first signal.
+static MORE_TIME: OnceLock<Duration> = OnceLock::new();
+
+/// Gives the stop that has just begun more time.
+pub fn allow(more: Duration) {
+    MORE_TIME.get_or_init(|| more);
+}
+
+fn more_time() -> Duration {
+    MORE_TIME.get().copied().unwrap_or_default()
+}
+
+/// Ends the process in time also where nothing else runs any more: whoever writes a line of the log waits for as long as nobody reads it.
+/// That takes a thread which writes none. To be called behind [`asked`], or a signal between the two is heard here alone.
+pub fn at_the_latest() {
+    if planted(Mutant::DeafUntilReady) {
+        return;
+    }
+    let warn = |error: io::Error| tracing::warn!(%error, "a stop may take longer than two seconds");
+    let watch = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.and_then(|runtime| runtime.block_on(last_moment())).map_or_else(warn, |code| std::process::exit(code));
+    };
+    if let Err(error) = std::thread::Builder::new().name("signals".to_owned()).spawn(watch) {
+        warn(error);
+    }
+}
+
+/// Returns when the process should have ended, and with which exit code.
+async fn last_moment() -> io::Result<i32> {
+    let (mut terminate, mut interrupt) = signals()?;
+    next(&mut terminate, &mut interrupt).await;
+    tokio::select! {
+        () = time_is_up(STOP_MAX, std::future::pending()) => return Ok(0),
+        _ = next(&mut terminate, &mut interrupt) => {}
+    }
+    tokio::time::sleep(SECOND_STOP_MAX).await;
+    Ok(TOLD_TWICE)
+}
+
+fn signals() -> io::Result<(Signal, Signal)> {
+    Ok((signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?))
+}
+
+/// Resolves to the name, as Go has it, of the first SIGTERM or SIGINT after the call, even if nobody waits yet. From then on a second
+/// one ends the process at once: whoever sends it does not want to wait. To be called within a runtime.
+pub fn asked() -> impl Future<Output = &'static str> {
+    // Here and not at the first poll: a signal that comes while the member starts must not be lost.
+    let signals = signals();
+    async {
+        let (mut terminate, mut interrupt) = match signals {
+            Ok(signals) => signals,
+            Err(error) => {
+                tracing::error!(%error, "signals cannot be received; only SIGKILL stops this member");
+                return std::future::pending().await;
+            }
+        };
+        let name = next(&mut terminate, &mut interrupt).await;
+        tokio::spawn(async move {
+            let name = next(&mut terminate, &mut interrupt).await;
+            tracing::warn!(signal = name, "asked a second time; stopping at once");
+            std::process::exit(TOLD_TWICE);
+        });
+        name
+    }
+}
+
+/// The outcome of `start`, unless this process is asked to stop before: then it ends at once. A member that starts may wait
+/// for others for ever, or read its data for long, which nothing but the process's end interrupts.
+pub async fn unless<T>(asked: impl Future<Output = &'static str>, start: impl Future<Output = T>) -> T {
+    tokio::select! {
+        outcome = start => outcome,
+        reason = asked, if !planted(Mutant::DeafUntilReady) => {
+            tracing::info!(reason, "stopping before the member was ready");
+            tell_manager("STOPPING=1");
+            std::process::exit(0);
+        }
+    }
+}
+
+/// Waits for an orderly end, and ends the process without it when it takes too long: nobody who could take the leadership,
+/// or calls that wait for a quorum. What was [allowed](allow) beyond the usual is of no use once the state is `left`.
+pub async fn in_time(end: impl Future<Output = ()>, left: impl Future<Output = ()>) {
+    tokio::select! {
+        () = end => {}
+        () = time_is_up(ORDERLY_STOP_MAX, left) => {
+            let limit = ORDERLY_STOP_MAX + more_time();
+            tracing::warn!(?limit, "not everything was in order by the time limit; stopping at once");
+            std::process::exit(0);
+        }
+    }
+}
+
+/// Returns after the `usual` time and what was [allowed](allow) beyond it, or without that once the state is `left`.
+async fn time_is_up(usual: Duration, left: impl Future<Output = ()>) {
+    tokio::time::sleep(usual).await;
+    tokio::time::timeout(more_time(), left).await.ok();
+}
+
+async fn next(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
+    tokio::select! {
+        _ = terminate.recv() => "terminated",
+        _ = interrupt.recv() => "interrupt",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stop_that_was_allowed_more_time_has_it_until_the_state_is_left() {
+        let (moment, long) = (Duration::from_millis(50), Duration::from_secs(600));
+        assert!(timeout(long, time_is_up(Duration::ZERO, pending())).await.is_ok());
+        allow(100 * long);
+        assert!(timeout(moment, time_is_up(Duration::ZERO, pending())).await.is_err());
+        assert!(timeout(long, time_is_up(Duration::ZERO, ready(()))).await.is_ok());
+        assert!(timeout(moment, time_is_up(100 * long, ready(()))).await.is_err(), "the usual time is anybody's");
+    }
+}

@@ -1,0 +1,274 @@
+//! Finds the members of a new cluster that are not named: by the SRV records of a domain, or at another cluster, etcd's or
+//! ours, where each writes itself down and waits until all have (`v3discovery`). Only a first start comes here.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper_util::rt::TokioIo;
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
+
+use crate::base::dns;
+use crate::config::endpoint::Target;
+use crate::config::{Config, Discovery, Url, ids};
+use crate::embed::Error;
+use crate::proto::etcdserverpb as pb;
+use crate::raft::transport::{self, Io};
+use crate::tls::Dialer;
+use pb::auth_client::AuthClient;
+use pb::kv_client::KvClient;
+
+/// Below it each cluster has its size and its members.
+const REGISTRY: &str = "/_etcd/registry";
+/// Pause before the other cluster is asked again after a failure; twice as long after each further one, up to the longest.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(256);
+/// How often it is asked whether all are there.
+const WAIT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Puts the members that are found where they would stand if they had been named.
+///
+/// # Errors
+/// [`Error::Discovery`]: there are none, or this one is not among them.
+pub async fn find(config: &mut Config) -> Result<(), Error> {
+    let found = if config.discovery.srv.is_empty() { by_service(config).await } else { by_srv(config).await };
+    let members = found.map_err(Error::Discovery)?;
+    if !members.contains_key(&config.name) {
+        let reason = format!("cannot find local etcd member {:?} in what was found", config.name);
+        return Err(Error::Discovery(reason));
+    }
+    let text = members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
+    tracing::info!(cluster = text.collect::<Vec<_>>().join(","), "discovery got cluster successfully");
+    config.initial_cluster = members;
+    Ok(())
+}
+
+type Members = BTreeMap<String, Vec<Url>>;
+
+/// As etcd's `srv.GetCluster`: whoever is at an advertised address of this member is this member; the others are numbered.
+async fn by_srv(config: &Config) -> Result<Members, String> {
+    let mut own = BTreeMap::new();
+    for url in &config.initial_advertise_peer_urls {
+        for address in resolve(url.host(), url.port().unwrap_or(0)).await.map_err(|error| format!("{url}: {error}"))? {
+            own.insert(address, url);
+        }
+    }
+    let Discovery { srv, srv_name, .. } = &config.discovery;
+    let suffix = if srv_name.is_empty() { String::new() } else { format!("-{srv_name}") };
+    let (mut members, mut errors, mut number) = (Members::new(), Vec::new(), 0);
+    for (service, scheme) in [("etcd-server-ssl", "https"), ("etcd-server", "http")] {
+        let places = match dns::srv(&format!("_{service}{suffix}._tcp.{srv}")).await {
+            Ok(places) => places,
+            Err(error) => {
+                errors.push(format!("error querying DNS SRV records for _{service}{suffix} {error}"));
+                continue;
+            }
+        };
+        for dns::Srv { target, port, .. } in places {
+            let text = format!("{scheme}://{target}:{port}");
+            let addresses = match resolve(&target, port).await {
+                Ok(addresses) => addresses,
+                Err(error) => {
+                    errors.push(format!("{text}: {error}"));
+                    continue;
+                }
+            };
+            let name = match addresses.iter().find_map(|address| own.get(address)) {
+                Some(url) if url.scheme().name() != scheme => {
+                    errors.push(format!(
+                        "bootstrap at {text} from DNS for {service} has scheme mismatch with expected peer {url}"
+                    ));
+                    continue;
+                }
+                Some(_) => config.name.clone(),
+                None => {
+                    number += 1;
+                    (number - 1).to_string()
+                }
+            };
+            members.entry(name).or_default().push(Url::parse(&text)?);
+        }
+    }
+    if members.is_empty() { Err(errors.join("; ")) } else { Ok(members) }
+}
+
+async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    Ok(tokio::net::lookup_host((host, port)).await?.collect())
+}
+
+/// Writes this member down at the other cluster, and waits until all are there.
+async fn by_service(config: &mut Config) -> Result<Members, String> {
+    // The new cluster's ids come from its name there.
+    config.initial_cluster_token = config.discovery.token.clone();
+    let urls = &config.initial_advertise_peer_urls;
+    let id = ids::member_id(urls, &config.discovery.token, None);
+    let own = urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
+    let registry = format!("{REGISTRY}/{}", config.discovery.token);
+    let (key, prefix) = (format!("{registry}/members/{id:x}"), format!("{registry}/members/"));
+    let service = Service::new(config)?;
+    let size = service.get(&format!("{registry}/_config/size"), false).await;
+    let size = size.first().ok_or("discovery: size key not found")?.1.trim().parse::<usize>().ok();
+    let size = size.filter(|&size| size > 0).ok_or("discovery: size key is bad")?;
+    let is_among = |members: &[(String, String)]| members.iter().take(size).any(|(known, _)| *known == key);
+    let members = service.get(&prefix, true).await;
+    if members.len() >= size && !is_among(&members) {
+        return Err("discovery: cluster is full".into());
+    }
+    service.put(&key, &own).await;
+    tracing::info!(key, members = own, size, "registered at the discovery service; waiting for the other members");
+    loop {
+        let members = service.get(&prefix, true).await;
+        if members.len() >= size {
+            if !is_among(&members) {
+                return Err("discovery: cluster is full".into());
+            }
+            return parse(members.iter().take(size).map(|(_, value)| value.as_str()));
+        }
+        tokio::time::sleep(WAIT_INTERVAL).await;
+    }
+}
+
+fn parse<'a>(values: impl Iterator<Item = &'a str>) -> Result<Members, String> {
+    let mut members = Members::new();
+    for part in values.flat_map(|value| value.split(',')) {
+        let (name, url) = part.trim().split_once('=').ok_or_else(|| format!("discovery: no member: {part:?}"))?;
+        members.entry(name.to_owned()).or_default().push(Url::parse(url)?);
+    }
+    Ok(members)
+}
+
+/// The other cluster.
+struct Service {
+    channels: Vec<Channel>,
+    user: Option<(String, String)>,
+    request_timeout: Duration,
+}
+
+impl Service {
+    fn new(config: &Config) -> Result<Self, String> {
+        let discovery = &config.discovery;
+        let targets: Result<Vec<_>, _> = discovery.endpoints.iter().map(|endpoint| Target::parse(endpoint)).collect();
+        let targets = targets.map_err(|error| format!("--discovery-endpoints: {error}"))?;
+        let is_tls = |target: &Target| target.tls.unwrap_or_else(|| discovery.implies_tls());
+        let dialer = match targets.iter().any(is_tls) {
+            true => Some(Arc::new(Dialer::for_cluster(config, "--discovery-").map_err(|error| error.to_string())?)),
+            false => None,
+        };
+        let channel = |target: &Target| {
+            let (url, dialer) = (target.url.clone(), dialer.clone().filter(|_| is_tls(target)));
+            let connector = tower::service_fn(move |_: http::Uri| {
+                let (url, dialer) = (url.clone(), dialer.clone());
+                async move { dial(&url, dialer.as_deref()).await.map(TokioIo::new) }
+            });
+            Endpoint::from_static("http://discovery")
+                .connect_timeout(discovery.dial_timeout)
+                .http2_keep_alive_interval(discovery.keepalive_time)
+                .keep_alive_timeout(discovery.keepalive_timeout)
+                .connect_with_connector_lazy(connector)
+        };
+        let (user, password) = match discovery.user.split_once(':') {
+            Some((user, password)) if discovery.password.is_empty() => (user, password),
+            _ => (discovery.user.as_str(), discovery.password.as_str()),
+        };
+        Ok(Self {
+            channels: targets.iter().map(channel).collect(),
+            user: (!user.is_empty()).then(|| (user.to_owned(), password.to_owned())),
+            request_timeout: discovery.request_timeout,
+        })
+    }
+
+    /// Keys and values, the oldest first; of one key, or of all that begin so.
+    async fn get(&self, key: &str, is_prefix: bool) -> Vec<(String, String)> {
+        let mut range_end = key.as_bytes().to_vec();
+        if let Some(last) = range_end.last_mut() {
+            *last += 1;
+        }
+        let request = pb::RangeRequest {
+            key: key.to_owned().into(),
+            range_end: if is_prefix { range_end.into() } else { Vec::new().into() },
+            sort_order: pb::range_request::SortOrder::Ascend.into(),
+            sort_target: pb::range_request::SortTarget::Create.into(),
+            ..pb::RangeRequest::default()
+        };
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let answer = self.until_answered(|mut client, token| {
+            let request = with_token(request.clone(), token);
+            async move { client.range(request).await.map(tonic::Response::into_inner) }
+        });
+        answer.await.kvs.iter().map(|kv| (text(kv.key()), text(kv.value()))).collect()
+    }
+
+    async fn put(&self, key: &str, value: &str) {
+        let request =
+            pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..pb::PutRequest::default() };
+        self.until_answered(|mut client, token| {
+            let request = with_token(request.clone(), token);
+            async move { client.put(request).await.map(tonic::Response::into_inner) }
+        })
+        .await;
+    }
+
+    /// Asks one endpoint after the other, as etcd for as long as it takes: whoever waits for a cluster that is still to be
+    /// made may come first.
+    async fn until_answered<T, F>(&self, call: impl Fn(KvClient<Channel>, Option<MetadataValue<Ascii>>) -> F) -> T
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let mut pause = RETRY_PAUSE;
+        loop {
+            for channel in &self.channels {
+                let asking = async {
+                    let token = self.token(channel).await?;
+                    call(KvClient::new(channel.clone()), token).await
+                };
+                match tokio::time::timeout(self.request_timeout, asking).await {
+                    Ok(Ok(answer)) => return answer,
+                    Ok(Err(status)) => tracing::warn!(error = status.message(), "the discovery service refuses"),
+                    Err(_) => tracing::warn!(after = ?self.request_timeout, "the discovery service does not answer"),
+                }
+            }
+            tracing::warn!(backoff = ?pause, "retry connecting to discovery service");
+            tokio::time::sleep(pause).await;
+            pause = RETRY_PAUSE_MAX.min(pause * 2);
+        }
+    }
+
+    async fn token(&self, channel: &Channel) -> Result<Option<MetadataValue<Ascii>>, Status> {
+        let Some((name, password)) = self.user.clone() else { return Ok(None) };
+        let answer = AuthClient::new(channel.clone()).authenticate(pb::AuthenticateRequest { name, password }).await?;
+        let token = answer.into_inner().token.parse();
+        token.map(Some).map_err(|_| Status::internal("a token that is no text"))
+    }
+}
+
+fn with_token<T>(message: T, token: Option<MetadataValue<Ascii>>) -> Request<T> {
+    let mut request = Request::new(message);
+    if let Some(token) = token {
+        request.metadata_mut().insert("token", token);
+    }
+    request
+}
+
+async fn dial(url: &Url, dialer: Option<&Dialer>) -> io::Result<Box<dyn Io>> {
+    let stream = transport::connect(url).await?;
+    match dialer {
+        None => Ok(stream),
+        Some(dialer) => Ok(Box::new(dialer.connect(url.host(), stream).await.map_err(io::Error::other)?)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_are_read_as_they_write_themselves_down() {
+        let members = parse(["a=http://10.0.0.1:1,a=http://10.0.0.2:1", "b=http://10.0.0.3:1"].into_iter()).unwrap();
+        assert_eq!((members["a"].len(), members["b"].len()), (2, 1));
+        assert!(parse(["nobody"].into_iter()).is_err());
+    }
+}

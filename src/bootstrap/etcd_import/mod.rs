@@ -1,0 +1,602 @@
+//! Makes a member of ours out of an etcd member, in its own data directory: with the same ids, in the same cluster, with
+//! everything that it had. Comes before anything else of a start, and does nothing where there is no etcd member, or ours is
+//! there already.
+//!
+//! etcd's database is behind its log, by a tenth of a second where it was killed. What the log holds behind it and is known
+//! to be committed is applied to the state here; the rest goes into our log as it is, at the same places and terms, so that
+//! Raft decides about it as it would have decided among etcd's members. So each member of a cluster may be taken over by
+//! itself, in any order: those that have come to us speak only to each other, those that have not cannot either, and more than
+//! half of them have everything that was ever acknowledged.
+//!
+//! etcd's files are never written. Until the new member is complete, a start begins again with them.
+//! Afterwards the data directory records them as imported and renames the database.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::identity;
+use super::restore::{self, Behind, Source};
+use crate::config::Config;
+use crate::embed::Error;
+use crate::persist::applied_state::AppliedState;
+use crate::persist::raft_types::{self, LogId, MemberInfo, Membership, Payload, Proposal, StoredMembership, log_id};
+use crate::persist::snapshot::StateView;
+use crate::proto::etcdserverpb as pb;
+use crate::state::{Answers, Command, Store};
+use crate::storage::data_dir::{self, Contents, DataDir, ETCD_DB, ETCD_WAL};
+use crate::storage::etcd_snapshot::{Bucket, HashKv, Member, Meta, SnapshotReader};
+use crate::storage::etcd_wal::{self, ConfChange, Entry, Wal};
+use crate::storage::fs::{self, Disk, RealDisk};
+
+mod request;
+
+/// Whether an etcd member is in the data directory, and none of ours.
+///
+/// # Errors
+/// The refusal of a directory that no member can start on; the disk's.
+pub fn is_due(config: &Config) -> Result<bool, Error> {
+    let Some(data_dir) = &config.data_dir else { return Ok(false) };
+    Ok(data_dir::classify(&RealDisk, data_dir, config.wal_dir.as_deref())? == Contents::Etcd)
+}
+
+/// Warns if the operator gave `member/wal` a disk of its own, which kelson's WAL does not use.
+pub(crate) fn warn_of_unused_wal_disk(config: &Config) {
+    let Some(data_dir) = config.data_dir.as_ref().filter(|_| config.wal_dir.is_none()) else { return };
+    let [wal, log, member] = [ETCD_WAL, "member/log", "member"].map(|name| data_dir.join(name));
+    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+    let is_apart = |path: &Path| path.is_symlink() || path.exists() && device(path) != device(&member);
+    if is_apart(&wal) && !is_apart(&log) {
+        tracing::warn!(
+            "member/wal is a link or a mount point, but kelson's WAL is in member/log: to use that disk, stop the \
+             member, move everything in {} into {wal}, and start with --wal-dir {wal}",
+            log.display(),
+            wal = wal.display()
+        );
+    }
+}
+
+/// Takes over the etcd member in the data directory, if there is one; blocks. One that runs, or could, is left alone unless
+/// `config.migrate_from_etcd` says so; what `etcdutl snapshot restore` made is taken as it is.
+///
+/// # Errors
+/// [`Error::DataDir`] where nobody has asked for it; [`Error::Recovery`] where etcd runs, or the data is ours; [`Error::Migration`].
+/// Nothing of etcd's was changed.
+pub fn migrate(config: &Config) -> Result<(), Error> {
+    let Some(data_dir) = &config.data_dir else { return Ok(()) };
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    if !is_due(config)? {
+        return Ok(());
+    }
+    let failed = |reason: String| Error::Migration { dir: data_dir.clone(), reason };
+    let db = data_dir.join(ETCD_DB);
+    if !disk.exists(&db)? {
+        return Err(failed(format!("{} is not there", db.display())));
+    }
+    // etcd holds the same lock for as long as it runs.
+    let Some(_lock) = disk.lock(&db)? else {
+        return Err(Error::Recovery(format!("etcd is running on {}: stop it first", data_dir.display())));
+    };
+    let wal_dir = etcd_wal_dir(&*disk, data_dir, config.wal_dir.as_deref())?;
+    let found = match Found::open(&*disk, data_dir, &wal_dir) {
+        Ok(found) => Ok(found),
+        Err(OpenError::Unreadable(reason)) => Err(reason),
+        // `Error::Migration` advises starting etcd, which would replay a stale WAL onto the restore.
+        Err(error) => return Err(Error::Recovery(error.to_string())),
+    };
+    if !config.migrate_from_etcd && !found.as_ref().is_ok_and(Found::was_only_restored) {
+        return Err(data_dir::Error::Etcd(data_dir.clone()).into());
+    }
+    let found = found.map_err(failed)?;
+    tracing::info!(
+        "data-dir" = %data_dir.display(),
+        "local-member-id" = format!("{:x}", found.wal.member_id),
+        "cluster-id" = format!("{:x}", found.wal.cluster_id),
+        "consistent-index" = found.consistent_index,
+        "log-entries" = found.wal.entries.len(),
+        "taking over the data of an etcd member"
+    );
+    let taken = Taken::read(&found).map_err(failed)?;
+    let HashKv { hash, revision, compact_revision } = taken.hash;
+    let dir = DataDir::open_beside_etcd(disk.clone(), data_dir, config.wal_dir.as_deref())?;
+    let mut dir = dir.unlock(&config.encryption)?;
+    identity::keep(&dir, found.wal.member_id, found.wal.cluster_id)?;
+    let was_only_restored = found.was_only_restored();
+    dir.set_restored(was_only_restored)?;
+    let (state, behind) = taken.finish(&found.wal).map_err(failed)?;
+    let behind = if was_only_restored { Behind::restored(behind.term) } else { behind };
+    let uncommitted = behind.entries.len();
+    restore::fill(&mut dir, disk, found.wal.member_id, &state, behind).map_err(failed)?;
+    dir.end_import()?;
+    tracing::info!(
+        "local-member-id" = format!("{:x}", found.wal.member_id),
+        members = state.applied_state.membership.nodes().count(),
+        revision = state.meta.revision,
+        "applied-index" = state.applied_state.log_id.map_or(0, |id| id.index),
+        "uncommitted-entries" = uncommitted,
+        leases = state.meta.leases.len(),
+        "hash-of-database" = hash,
+        "hash-revision" = revision,
+        "compact-revision" = compact_revision,
+        "took over the data of an etcd member, whose data is kept; --migrate-from-etcd has no effect any more"
+    );
+    Ok(())
+}
+
+/// Whether a directory in which there is no member of ours has anything of etcd's, for who is to read it.
+///
+/// # Errors
+/// What it is instead.
+pub(crate) fn expect_etcd(data_dir: &Path) -> Result<(), String> {
+    let shown = data_dir.display();
+    if !data_dir.exists() {
+        return Err(format!("there is no directory {shown}"));
+    }
+    match data_dir::classify(&RealDisk, data_dir, None) {
+        Ok(Contents::Nothing) => Err(format!("{shown} is no data directory of a member")),
+        // Its WAL may be in a --wal-dir.
+        Ok(Contents::Etcd | Contents::Member) | Err(data_dir::Error::BareDatabase(_)) => Ok(()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// The directory of etcd's WAL: `--wal-dir` if that has one, else `member/wal`.
+fn etcd_wal_dir(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<PathBuf, data_dir::Error> {
+    let own = data_dir.join(ETCD_WAL);
+    let has_wal =
+        |dir: &&Path| disk.read_dir(dir).is_ok_and(|names| names.iter().any(|name| etcd_wal::is_segment(name)));
+    let Some(flagged) = wal_dir.filter(has_wal) else { return Ok(own) };
+    let restored = etcd_wal::tail(disk, &own).ok().filter(etcd_wal::Tail::is_only_restored);
+    match restored.is_some() && restored != etcd_wal::tail(disk, flagged).ok() {
+        true => Err(data_dir::Error::TwoWals { own, log_dir: flagged.to_owned() }),
+        false => Ok(flagged.to_owned()),
+    }
+}
+
+/// What an etcd member has.
+pub(crate) struct Look {
+    pub member_id: u64,
+    pub cluster_id: u64,
+    /// The last entry in its database.
+    pub consistent_index: u64,
+    /// The last one that is known to be committed, and its term.
+    pub applied: u64,
+    pub term: u64,
+    /// The last one in its log.
+    pub last: u64,
+    /// Bytes of the log's entries behind the database.
+    pub log_bytes: u64,
+    pub applied_state: AppliedState,
+    pub store: Store,
+}
+
+/// Looks at an etcd member's data, which may be running, and changes nothing.
+pub(crate) fn look(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Look, String> {
+    let located =
+        data_dir::classify(&RealDisk, data_dir, wal_dir).and_then(|_| etcd_wal_dir(&RealDisk, data_dir, wal_dir));
+    let wal_dir = located.map_err(|error| error.to_string())?;
+    let found = Found::open(&RealDisk, data_dir, &wal_dir).map_err(|error| error.to_string())?;
+    let taken = Taken::read(&found)?;
+    let Wal { member_id, cluster_id, after, ref entries, .. } = found.wal;
+    let membership = StoredMembership::new(Some(taken.applied), taken.cluster.membership()?);
+    Ok(Look {
+        member_id,
+        cluster_id,
+        consistent_index: found.consistent_index,
+        applied: taken.applied.index,
+        term: taken.applied.leader_id.term,
+        last: after + entries.len() as u64,
+        log_bytes: entries.iter().map(|entry| entry.data.as_ref().map_or(0, Bytes::len) as u64).sum(),
+        applied_state: AppliedState { log_id: Some(taken.applied), membership, ..AppliedState::default() },
+        store: taken.store,
+    })
+}
+
+/// The reason why an etcd member's files cannot be imported.
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error("{0}")]
+    Unreadable(String),
+    /// The database is a fresh restore, and no restore began the WAL.
+    #[error(
+        "the WAL in {} is from before the restore of {}. Do not start etcd on it: restore again, with an empty WAL \
+         directory",
+        .wal_dir.display(), .db.display()
+    )]
+    StaleWal { db: PathBuf, wal_dir: PathBuf },
+    /// The database is a fresh restore, and the WAL continues a restore. All restores of a member
+    /// begin the same WAL, so the files do not show which one it continues.
+    #[error(
+        "cannot tell whether the WAL in {} is from before or after the restore of {}. If etcd has run since this \
+         restore, it was killed before its first database commit: start it once more and stop it with SIGTERM. If it \
+         has not, restore again, with an empty WAL directory",
+        .wal_dir.display(), .db.display()
+    )]
+    AmbiguousWal { db: PathBuf, wal_dir: PathBuf },
+}
+
+impl From<String> for OpenError {
+    fn from(reason: String) -> Self {
+        Self::Unreadable(reason)
+    }
+}
+
+/// An etcd member's files.
+struct Found {
+    db: PathBuf,
+    file: SnapshotReader,
+    /// The last entry in the database.
+    consistent_index: u64,
+    /// Its term.
+    term: u64,
+    wal: Wal,
+    /// Behind that entry.
+    cluster: Cluster,
+}
+
+impl Found {
+    fn open(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<Self, OpenError> {
+        let found = Self::read(disk, data_dir.join(ETCD_DB), wal_dir)?;
+        let Wal { after, state, .. } = found.wal;
+        if after == found.consistent_index {
+            return Ok(found);
+        }
+        // A leader has sent its database, and etcd ended before that took the place of its own.
+        let sent = data_dir.join(format!("member/snap/{after:016x}.snap.db"));
+        if after > state.commit {
+            return Err(format!("it ended while it received {}", sent.display()).into());
+        }
+        Self::read(disk, sent, wal_dir)
+    }
+
+    fn read(disk: &dyn Disk, db: PathBuf, wal_dir: &Path) -> Result<Self, OpenError> {
+        let file = SnapshotReader::open_on(disk, &db).map_err(|error| error.to_string())?;
+        let meta = file.meta().map_err(|error| error.to_string())?;
+        let wal = etcd_wal::read(disk, wal_dir, meta.consistent_index).map_err(|error| error.to_string())?;
+        // Only a restore puts keys into a database of term 1, and etcd leaves that term with its first entry.
+        let is_restored = meta.term == 1 && file.last_key(Bucket::Key).map_err(|error| error.to_string())?.is_some();
+        if is_restored && (wal.after != meta.consistent_index || !wal.entries.is_empty()) {
+            let wal_dir = wal_dir.to_owned();
+            let marks_restore = |snapshot: &etcd_wal::Snapshot| {
+                (snapshot.index, snapshot.term) == (Some(meta.consistent_index), Some(1))
+            };
+            return Err(match wal.snapshots.iter().any(marks_restore) {
+                true => OpenError::AmbiguousWal { db, wal_dir },
+                false => OpenError::StaleWal { db, wal_dir },
+            });
+        }
+        let term = wal.term_before.unwrap_or(meta.term);
+        let cluster = Cluster::read(disk, &file, &meta, fs::parent_of(&db), wal_dir)?;
+        Ok(Self { db, file, consistent_index: meta.consistent_index, term, wal, cluster })
+    }
+
+    /// Whether `etcdutl snapshot restore` made it and no member has run on it: its log ends with a snapshot of the first term,
+    /// in which no leader was ever elected.
+    fn was_only_restored(&self) -> bool {
+        let Wal { state, snapshots, entries, .. } = &self.wal;
+        let last = snapshots.last().and_then(|snapshot| snapshot.index).unwrap_or_default();
+        state.term == 1 && last > 0 && last == state.commit && last == self.consistent_index && entries.is_empty()
+    }
+}
+
+/// What an etcd member had, up to its last entry that is known to be committed.
+struct Taken {
+    store: Store,
+    cluster: Cluster,
+    applied: LogId,
+    /// The entries behind that.
+    rest: Vec<Entry>,
+    /// Of the database, as etcd computes it.
+    hash: HashKv,
+}
+
+impl Taken {
+    fn read(found: &Found) -> Result<Self, String> {
+        let source = Source { file: found.db.clone(), ..Source::default() };
+        let (read, theirs) = std::thread::scope(|scope| {
+            let hashing = scope.spawn(|| found.file.hash_kv(0).map_err(|error| error.to_string()));
+            (
+                restore::read(&found.file, &source),
+                hashing.join().unwrap_or_else(|_| Err("hashing it has failed".into())),
+            )
+        });
+        let theirs = theirs?;
+        let (store, _) = read.map_err(|error| match error {
+            restore::Error::File(error) => error.to_string(),
+            restore::Error::Records { reason, .. } => reason,
+            other => other.to_string(),
+        })?;
+        let ours = store.hash_kv(0).map_err(|error| error.to_string())?;
+        let HashKv { hash, revision, compact_revision } = theirs;
+        if (ours.hash, ours.revision, ours.compact_revision) != (hash, revision, compact_revision) {
+            return Err(format!("its hash is {theirs:?}, and became {ours:?}"));
+        }
+        let cluster = found.cluster.clone();
+        // Who has a name here has taken part. `etcdutl` names members that never ran; URLs for clients they tell themselves.
+        let has_run = |member: &&Member| !member.name.is_empty() && !member.client_urls.is_empty();
+        for member in cluster.members.values().filter(has_run) {
+            let Member { id, name, client_urls, .. } = member.clone();
+            let published = pb::Member { id, name, client_ur_ls: client_urls, ..pb::Member::default() };
+            store.apply_answering(&Command::Publish(published), Answers::Unheard);
+        }
+        let applied = log_id(found.term, found.consistent_index);
+        let mut taken = Self { store, cluster, applied, rest: Vec::new(), hash: theirs };
+        let mut entries = found.wal.entries.iter();
+        while let Some(entry) = entries.as_slice().first() {
+            // Of a member that votes alone everything is committed that its log holds.
+            let is_committed = entry.index.unwrap_or_default() <= found.wal.state.commit
+                || taken.cluster.is_alone(found.wal.member_id);
+            if !is_committed {
+                break;
+            }
+            taken.apply(entry).map_err(|reason| format!("entry {}: {reason}", entry.index.unwrap_or_default()))?;
+            entries.next();
+        }
+        taken.rest = entries.cloned().collect();
+        Ok(taken)
+    }
+
+    fn apply(&mut self, entry: &Entry) -> Result<(), String> {
+        let data = entry.data.clone().unwrap_or_default();
+        match entry.kind.unwrap_or_default() {
+            0 => {
+                if let Some(command) = command(&data)? {
+                    // The answer belongs to a client of etcd's.
+                    self.store.apply_answering(&command, Answers::Unheard);
+                }
+            }
+            Entry::CHANGE => self.cluster.apply(data)?,
+            kind => return Err(format!("a change of the membership of kind {kind}, which etcd never makes")),
+        }
+        self.applied = log_id(entry.term.unwrap_or_default(), entry.index.unwrap_or_default());
+        Ok(())
+    }
+
+    /// The state and the log behind it, as our member has them.
+    fn finish(self, wal: &Wal) -> Result<(StateView, Behind), String> {
+        let Self { store, cluster, applied, rest, .. } = self;
+        if !cluster.members.contains_key(&wal.member_id) {
+            return Err(format!(
+                "member {:x} is none of its cluster's: it was removed, or never started",
+                wal.member_id
+            ));
+        }
+        let membership = StoredMembership::new(Some(applied), cluster.membership()?);
+        let applied_state =
+            AppliedState { log_id: Some(applied), membership, removed: cluster.removed, ..AppliedState::default() };
+        let entries = rest.into_iter().map(|entry| to_ours(entry, wal.cluster_id)).collect::<Result<_, _>>()?;
+        let state = StateView { applied_state, meta: store.meta(), view: store.view() };
+        Ok((state, Behind { term: wal.state.term, entries }))
+    }
+}
+
+/// A leader's first entry has no data.
+fn command(data: &Bytes) -> Result<Option<Command>, String> {
+    if data.is_empty() { Ok(None) } else { request::command(data) }
+}
+
+/// An entry that may not be committed, at the same place in our log, and with the same bytes on every member.
+fn to_ours(entry: Entry, cluster_id: u64) -> Result<raft_types::Entry, String> {
+    let (index, term) = (entry.index.unwrap_or_default(), entry.term.unwrap_or_default());
+    if entry.kind.unwrap_or_default() != 0 {
+        return Err(format!("entry {index} changes the membership, and this member does not know whether it counts"));
+    }
+    let command = command(&entry.data.unwrap_or_default()).map_err(|reason| format!("entry {index}: {reason}"))?;
+    let payload = match command {
+        None => Payload::Blank,
+        Some(command) => {
+            let mut payload = BytesMut::new();
+            // No process of ours proposes in the cluster's name, and each entry is newer than the one before it.
+            Proposal::begin(cluster_id, &mut payload);
+            Command::begin_batch(&mut payload);
+            command.encode(&mut payload);
+            Payload::Normal(Proposal::finish(payload, index))
+        }
+    };
+    Ok(raft_types::Entry { log_id: log_id(term, index), payload })
+}
+
+/// Who is in etcd's cluster, and who was.
+#[derive(Clone, Default)]
+struct Cluster {
+    members: BTreeMap<u64, Member>,
+    removed: BTreeSet<u64>,
+}
+
+impl Cluster {
+    /// Behind the last entry in the database. That alone does not say it: before 3.5.20 etcd did not tell it that a learner had got its vote,
+    /// nor that a member had moved, and later releases leave it so. Whoever believes it may take himself for the only voter.
+    fn read(
+        disk: &dyn Disk,
+        file: &SnapshotReader,
+        meta: &Meta,
+        snap_dir: &Path,
+        wal_dir: &Path,
+    ) -> Result<Self, String> {
+        let members = file.members().map_err(|error| error.to_string())?;
+        let removed = file.removed_members().map_err(|error| error.to_string())?;
+        let mut cluster = Self::new(members, removed);
+        // Nobody who has a vote becomes a learner again.
+        for voter in &meta.conf_state.voters {
+            if let Some(member) = cluster.members.get_mut(voter) {
+                member.is_learner = false;
+            }
+        }
+        let known = match etcd_wal::Members::read(disk, snap_dir, wal_dir, meta.consistent_index) {
+            Ok(known) => known,
+            Err(error) => {
+                tracing::warn!(%error, "etcd's log does not tell who was in the cluster; what its database says counts");
+                return Ok(cluster);
+            }
+        };
+        let mut in_raft = Self::new(known.first, cluster.removed);
+        known.changes.into_iter().try_for_each(|change| in_raft.apply(change.data.unwrap_or_default()))?;
+        for (id, member) in &mut in_raft.members {
+            let Some(known) = cluster.members.remove(id) else { continue };
+            // From 3.6 on the snapshot is written from what the database says.
+            member.is_learner &= known.is_learner;
+            (member.name, member.client_urls) = (known.name, known.client_urls);
+        }
+        // A database that etcd 3.4 restored has the lists of the cluster before, whose members may be here again.
+        in_raft.removed.retain(|id| !in_raft.members.contains_key(id));
+        Ok(in_raft)
+    }
+
+    fn new(members: Vec<Member>, removed: BTreeSet<u64>) -> Self {
+        Self { members: members.into_iter().map(|member| (member.id, member)).collect(), removed }
+    }
+
+    /// Whether nobody else has a vote.
+    fn is_alone(&self, me: u64) -> bool {
+        self.members.values().filter(|member| !member.is_learner).map(|member| member.id).eq([me])
+    }
+
+    /// Follows a change as etcd does, which ignores what cannot be done.
+    fn apply(&mut self, change: Bytes) -> Result<(), String> {
+        /// What etcd adds to a member in a change.
+        #[derive(serde::Deserialize)]
+        struct Context {
+            #[serde(flatten)]
+            member: Member,
+            #[serde(default, rename = "isPromote")]
+            is_promotion: bool,
+        }
+        let unreadable = |error: &dyn std::fmt::Display| format!("a change of the membership cannot be read: {error}");
+        let change = <ConfChange as prost::Message>::decode(change).map_err(|error| unreadable(&error))?;
+        let id = change.member_id.unwrap_or_default();
+        let context = || {
+            let context = change.context.as_deref().unwrap_or_default();
+            serde_json::from_slice::<Context>(context).map_err(|error| unreadable(&error))
+        };
+        match change.kind.unwrap_or_default() {
+            ConfChange::ADD | ConfChange::ADD_LEARNER => {
+                let Context { member, is_promotion } = context()?;
+                match self.members.get_mut(&id) {
+                    Some(known) if is_promotion => known.is_learner = false,
+                    Some(_) => {}
+                    None if self.removed.contains(&id) => {}
+                    None => drop(self.members.insert(id, member)),
+                }
+            }
+            ConfChange::REMOVE => {
+                self.members.remove(&id);
+                self.removed.insert(id);
+            }
+            ConfChange::UPDATE => {
+                let Context { member, .. } = context()?;
+                if let Some(known) = self.members.get_mut(&id) {
+                    known.peer_urls = member.peer_urls;
+                }
+            }
+            kind => return Err(format!("a change of the membership of unknown kind {kind}")),
+        }
+        Ok(())
+    }
+
+    fn membership(&self) -> Result<Membership, String> {
+        let voters = self.members.values().filter(|member| !member.is_learner).map(|member| member.id).collect();
+        let info = |member: &Member| MemberInfo { peer_urls: member.peer_urls.clone(), becomes_voter: false };
+        let nodes: BTreeMap<u64, MemberInfo> = self.members.iter().map(|(id, member)| (*id, info(member))).collect();
+        Membership::new(vec![voters], nodes).map_err(|error| error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::storage::etcd_snapshot::{ConfState, SnapshotWriter};
+    use crate::storage::etcd_wal::{HardState, Snapshot};
+
+    fn member(id: u64, url: &str, is_learner: bool) -> Member {
+        Member { id, peer_urls: vec![url.to_owned()], is_learner, ..Member::default() }
+    }
+
+    fn change(index: u64, kind: i32, id: u64, context: &'static str) -> Entry {
+        let change = ConfChange { kind: Some(kind), member_id: Some(id), context: Some(context.into()) };
+        let data = Some(change.encode_to_vec().into());
+        Entry { kind: Some(Entry::CHANGE), term: Some(1), index: Some(index), data }
+    }
+
+    /// Members that kubeadm adds are learners at first, and stayed so in the databases of etcd 3.5: the first one took itself for the only
+    /// voter, and what it had not heard of yet was lost.
+    #[test]
+    fn who_votes_and_where_he_is_counts_as_raft_has_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (db, log) = (dir.path().join("db"), dir.path().join(etcd_wal::FIRST_FILE));
+        // As etcd 3.5.15 leaves it: the second has its vote, the first has moved, and the third never was in this cluster.
+        let mut file = SnapshotWriter::create(&db).unwrap();
+        file.members(&[member(1, "http://old", false), member(2, "http://b", true), member(3, "http://c", false)])
+            .unwrap();
+        file.finish().unwrap();
+        let entries = [
+            change(1, ConfChange::ADD, 1, r#"{"id":1,"peerURLs":["http://old"],"name":"a"}"#),
+            change(
+                2,
+                ConfChange::ADD_LEARNER,
+                2,
+                r#"{"id":2,"peerURLs":["http://b"],"isLearner":true,"isPromote":false}"#,
+            ),
+            Entry { kind: Some(0), term: Some(1), index: Some(3), data: Some("a request".into()) },
+            change(4, ConfChange::ADD, 2, r#"{"id":2,"peerURLs":null,"isPromote":true}"#),
+            change(5, ConfChange::UPDATE, 1, r#"{"id":1,"peerURLs":["http://new"]}"#),
+            change(6, ConfChange::REMOVE, 2, ""),
+        ];
+        let write_log = |entries: &[Entry]| {
+            let state = HardState { term: 1, vote: 1, commit: 6 };
+            std::fs::write(&log, etcd_wal::encode(1, 7, entries, state, &Snapshot::default())).unwrap();
+        };
+        let read = |voters: &[u64]| {
+            let conf_state = ConfState { voters: voters.to_vec(), ..ConfState::default() };
+            let meta = Meta { consistent_index: 5, conf_state, ..Meta::default() };
+            let file = SnapshotReader::open(&db).unwrap();
+            Cluster::read(&RealDisk, &file, &meta, dir.path(), dir.path()).unwrap()
+        };
+        let expected = BTreeMap::from([(1, member(1, "http://new", false)), (2, member(2, "http://b", false))]);
+        write_log(&entries);
+        assert_eq!(read(&[]).members, expected);
+
+        // The log is purged up to a snapshot.
+        write_log(&entries[2..]);
+        assert!(
+            read(&[1, 2]).members.values().all(|member| !member.is_learner),
+            "without it, the database has a list of voters"
+        );
+        let snapshot = etcd_wal::encode_members(&[member(1, "http://old", false), member(2, "http://b", true)]);
+        std::fs::write(dir.path().join("0000000000000001-0000000000000002.snap"), snapshot).unwrap();
+        std::fs::write(dir.path().join("0000000000000001-0000000000000004.snap"), "damaged").unwrap();
+        assert_eq!(read(&[]).members, expected);
+        let snapshot = etcd_wal::encode_members(&[member(1, "http://new", false), member(2, "http://b", true)]);
+        std::fs::write(dir.path().join("0000000000000001-0000000000000005.snap"), snapshot).unwrap();
+        assert_eq!(read(&[1, 2]).members, expected, "as etcd 3.6 writes it after an upgrade");
+    }
+
+    /// Other members were taken for removed ones, or had the old cluster's in their place.
+    #[test]
+    fn who_was_in_a_cluster_before_its_restore_counts_for_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        // As etcd 3.4 leaves it, whose first member had once been removed, and has the same id now.
+        let db = dir.path().join("db");
+        let mut file = SnapshotWriter::create(&db).unwrap();
+        file.members(&[member(3, "http://c", false)]).unwrap();
+        file.start(Bucket::MembersRemoved).unwrap();
+        file.put(b"1", b"removed").unwrap();
+        file.finish().unwrap();
+        let entries = [1, 2].map(|id| change(id, ConfChange::ADD, id, "{}"));
+        let state = HardState { term: 1, vote: 1, commit: 2 };
+        let log = etcd_wal::encode(1, 7, &entries, state, &Snapshot::default());
+        std::fs::write(dir.path().join(etcd_wal::FIRST_FILE), log).unwrap();
+        let members = [member(1, "http://a", false), member(2, "http://b", false)];
+        let snapshot = etcd_wal::encode_members(&members);
+        std::fs::write(dir.path().join("0000000000000001-0000000000000002.snap"), snapshot).unwrap();
+        let file = SnapshotReader::open(&db).unwrap();
+        let meta = Meta { consistent_index: 2, ..Meta::default() };
+        let cluster = Cluster::read(&RealDisk, &file, &meta, dir.path(), dir.path()).unwrap();
+        assert_eq!(cluster.members.into_values().collect::<Vec<_>>(), members);
+        assert!(cluster.removed.is_empty(), "{:?}", cluster.removed);
+    }
+}

@@ -1,0 +1,246 @@
+//! What the entries of etcd's log ask for, as commands of our own state, which does the same with them. An entry gives the
+//! same command on every member: one may find it in the log where another has it in its data already.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use prost::{Message, Oneof};
+use sha2::{Digest, Sha256};
+
+use crate::proto::etcdserverpb as pb;
+use crate::state::Command;
+use crate::state::auth::{Caller, Change};
+use crate::storage::etcd_snapshot::Member;
+
+/// Of passwords that etcd was still to hash; its default.
+const BCRYPT_COST: u32 = 10;
+
+/// etcd's `InternalRaftRequest`, without what changes no key, lease, alarm, user or role.
+#[derive(Clone, PartialEq, Message)]
+struct Request {
+    #[prost(message, optional, tag = "100")]
+    header: Option<Header>,
+    #[prost(
+        oneof = "Asked",
+        tags = "4, 5, 6, 7, 8, 9, 10, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204, 1301"
+    )]
+    asked: Option<Asked>,
+}
+
+/// Who asks.
+#[derive(Clone, PartialEq, Message)]
+struct Header {
+    /// The request's own.
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(string, tag = "2")]
+    username: String,
+    #[prost(uint64, tag = "3")]
+    auth_revision: u64,
+}
+
+/// One of etcd's fields; of all that there are, a request has one.
+#[derive(Clone, PartialEq, Oneof)]
+enum Asked {
+    #[prost(message, tag = "4")]
+    Put(pb::PutRequest),
+    #[prost(message, tag = "5")]
+    DeleteRange(pb::DeleteRangeRequest),
+    #[prost(message, tag = "6")]
+    Txn(pb::TxnRequest),
+    #[prost(message, tag = "7")]
+    Compaction(pb::CompactionRequest),
+    #[prost(message, tag = "8")]
+    LeaseGrant(pb::LeaseGrantRequest),
+    #[prost(message, tag = "9")]
+    LeaseRevoke(pb::LeaseRevokeRequest),
+    #[prost(message, tag = "10")]
+    Alarm(pb::AlarmRequest),
+    #[prost(message, tag = "1000")]
+    AuthEnable(pb::AuthEnableRequest),
+    #[prost(message, tag = "1011")]
+    AuthDisable(pb::AuthDisableRequest),
+    #[prost(message, tag = "1100")]
+    UserAdd(pb::AuthUserAddRequest),
+    #[prost(message, tag = "1101")]
+    UserDelete(pb::AuthUserDeleteRequest),
+    #[prost(message, tag = "1103")]
+    UserChangePassword(pb::AuthUserChangePasswordRequest),
+    #[prost(message, tag = "1104")]
+    UserGrantRole(pb::AuthUserGrantRoleRequest),
+    #[prost(message, tag = "1105")]
+    UserRevokeRole(pb::AuthUserRevokeRoleRequest),
+    #[prost(message, tag = "1200")]
+    RoleAdd(pb::AuthRoleAddRequest),
+    #[prost(message, tag = "1201")]
+    RoleDelete(pb::AuthRoleDeleteRequest),
+    #[prost(message, tag = "1203")]
+    RoleGrantPermission(pb::AuthRoleGrantPermissionRequest),
+    #[prost(message, tag = "1204")]
+    RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
+    #[prost(message, tag = "1301")]
+    Publish(Publish),
+}
+
+/// What a member says of itself.
+#[derive(Clone, PartialEq, Message)]
+struct Publish {
+    #[prost(uint64, tag = "1")]
+    member_id: u64,
+    #[prost(message, optional, tag = "2")]
+    attributes: Option<Attributes>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Attributes {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, repeated, tag = "2")]
+    client_urls: Vec<String>,
+}
+
+/// A request of etcd's version 2, in which members say of themselves what they are up to 3.5. It has a method where there is
+/// nothing in those of version 3.
+#[derive(Clone, PartialEq, Message)]
+struct Version2 {
+    #[prost(bytes = "bytes", tag = "2")]
+    method: Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    path: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    value: Bytes,
+}
+
+impl Version2 {
+    /// `None` for whatever else it may be.
+    fn publish(&self) -> Option<Command> {
+        let id = std::str::from_utf8(&self.path).ok()?.strip_prefix("/0/members/")?.strip_suffix("/attributes")?;
+        let Member { name, client_urls, .. } = serde_json::from_slice(&self.value).ok()?;
+        Some(publish(u64::from_str_radix(id, 16).ok()?, name, client_urls))
+    }
+}
+
+fn publish(id: u64, name: String, client_ur_ls: Vec<String>) -> Command {
+    Command::Publish(pb::Member { id, name, client_ur_ls, ..pb::Member::default() })
+}
+
+/// The command in an entry's data; `None` where nothing changes that we keep.
+///
+/// # Errors
+/// When it is no request, or one that only etcd can carry out.
+pub fn command(data: &Bytes) -> Result<Option<Command>, String> {
+    let unreadable = |error: prost::DecodeError| format!("it is no request of etcd's: {error}");
+    let version_2 = Version2::decode(data.clone()).map_err(unreadable)?;
+    if !version_2.method.is_empty() {
+        return Ok(version_2.publish());
+    }
+    let Request { header, asked } = Request::decode(data.clone()).map_err(unreadable)?;
+    let id = header.as_ref().map_or(0, |header| header.id);
+    let Some(command) = asked.map(|asked| asked.command(id)).transpose()? else { return Ok(None) };
+    let caller = header.and_then(|header| Caller::user(Arc::from(header.username), header.auth_revision));
+    Ok(Some(match caller {
+        Some(caller) => Command::For(Box::new((caller, command))),
+        None => command,
+    }))
+}
+
+impl Asked {
+    fn command(self, request_id: u64) -> Result<Command, String> {
+        Ok(match self {
+            Self::Put(request) => Command::Put(request),
+            Self::DeleteRange(request) => Command::DeleteRange(request),
+            Self::Txn(request) => Command::Txn(request),
+            Self::Compaction(request) => Command::Compact(request),
+            Self::LeaseGrant(request) => Command::LeaseGrant(request),
+            Self::LeaseRevoke(request) => Command::LeaseRevoke(request),
+            Self::Alarm(request) => Command::Alarm(request),
+            Self::AuthEnable(request) => Command::Auth(Change::Enable(request)),
+            Self::AuthDisable(request) => Command::Auth(Change::Disable(request)),
+            Self::UserAdd(mut request) => {
+                hash(&mut request.password, &mut request.hashed_password, request_id)?;
+                Command::Auth(Change::UserAdd(request))
+            }
+            Self::UserDelete(request) => Command::Auth(Change::UserDelete(request)),
+            Self::UserChangePassword(mut request) => {
+                hash(&mut request.password, &mut request.hashed_password, request_id)?;
+                Command::Auth(Change::UserChangePassword(request))
+            }
+            Self::UserGrantRole(request) => Command::Auth(Change::UserGrantRole(request)),
+            Self::UserRevokeRole(request) => Command::Auth(Change::UserRevokeRole(request)),
+            Self::RoleAdd(request) => Command::Auth(Change::RoleAdd(request)),
+            Self::RoleDelete(request) => Command::Auth(Change::RoleDelete(request)),
+            Self::RoleGrantPermission(request) => Command::Auth(Change::RoleGrantPermission(request)),
+            Self::RoleRevokePermission(request) => Command::Auth(Change::RoleRevokePermission(request)),
+            Self::Publish(Publish { member_id, attributes }) => {
+                let Attributes { name, client_urls } = attributes.unwrap_or_default();
+                publish(member_id, name, client_urls)
+            }
+        })
+    }
+}
+
+/// Up to 3.4 a request has the password itself, and each member hashed it with a salt of its own. Ours must all come to the same.
+fn hash(password: &mut String, hashed: &mut String, request_id: u64) -> Result<(), String> {
+    if password.is_empty() || !hashed.is_empty() {
+        return Ok(());
+    }
+    // No other request has this id. Everybody may know a salt, so the password is not in it.
+    let seed = Sha256::digest(request_id.to_be_bytes());
+    let salt: [u8; 16] = *seed.first_chunk().expect("it has 32 bytes");
+    let parts = bcrypt::hash_with_salt(std::mem::take(password), BCRYPT_COST, salt)
+        .map_err(|error| format!("its password cannot be hashed: {error}"))?;
+    *hashed = BASE64.encode(parts.format_for_version(bcrypt::Version::TwoA));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(header: Option<Header>, asked: Option<Asked>) -> Bytes {
+        Request { header, asked }.encode_to_vec().into()
+    }
+
+    #[test]
+    fn a_request_is_done_on_behalf_of_who_asked() {
+        let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+        let header = |username: &str| Some(Header { id: 1, username: username.into(), auth_revision: 7 });
+        let asked = || Some(Asked::Put(put.clone()));
+        assert_eq!(command(&request(header(""), asked())), Ok(Some(Command::Put(put.clone()))));
+        let Ok(Some(Command::For(command))) = command(&request(header("alice"), asked())) else { panic!("for nobody") };
+        assert_eq!((command.0.name(), command.0.revision(), &command.1), ("alice", 7, &Command::Put(put)));
+    }
+
+    /// Where a request of version 3 has a put, one of version 2 has a value, which may be empty, as a put may.
+    #[test]
+    fn what_changes_nothing_here_is_passed_over() {
+        assert_eq!(command(&request(None, None)), Ok(None));
+        let version_2 = [&[0x12, 3][..], b"PUT", &[0x1a, 2], b"/0", &[0x22, 0]].concat();
+        assert_eq!(command(&version_2.into()), Ok(None));
+        assert!(command(&Bytes::from_static(b"\x22\x05x")).unwrap_err().contains("no request"));
+    }
+
+    #[test]
+    fn what_a_member_of_an_older_release_says_of_itself_is_heard() {
+        let value = br#"{"name":"a","clientURLs":["http://a"]}"#;
+        let (method, path) =
+            (Bytes::from_static(b"PUT"), Bytes::from_static(b"/0/members/8e9e05c52164694d/attributes"));
+        let said = Version2 { method, path, value: Bytes::from_static(value) }.encode_to_vec();
+        let expected = publish(0x8e9e_05c5_2164_694d, "a".to_owned(), vec!["http://a".to_owned()]);
+        assert_eq!(command(&said.into()), Ok(Some(expected)));
+    }
+
+    /// Whoever killed an etcd 3.4 that had just heard of a user could not take it over.
+    #[test]
+    fn a_password_that_etcd_was_to_hash_is_hashed_alike_on_every_member() {
+        let header = Header { id: 5, ..Header::default() };
+        let user = pb::AuthUserAddRequest { name: "a".into(), password: "secret".into(), ..Default::default() };
+        let data = request(Some(header), Some(Asked::UserAdd(user)));
+        let Ok(Some(Command::Auth(Change::UserAdd(user)))) = command(&data) else { panic!("another command") };
+        let hash = String::from_utf8(BASE64.decode(&user.hashed_password).unwrap()).unwrap();
+        assert!(user.password.is_empty() && bcrypt::verify("secret", &hash).unwrap(), "{hash}");
+        assert_eq!(command(&data), Ok(Some(Command::Auth(Change::UserAdd(user)))));
+    }
+}

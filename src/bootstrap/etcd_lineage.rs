@@ -1,0 +1,84 @@
+//! Checks that etcd's files are the ones that a member imported, where no import record says so:
+//! an earlier release did the import, or the record is lost. Called by every start and by the
+//! commands that read a stopped member. Writes nothing.
+//!
+//! An import stamps the membership with the last etcd entry that it applied, and every snapshot
+//! repeats that stamp until the membership changes. So if etcd's WAL ends at the stamp, etcd has not
+//! run since. If it ends elsewhere, the guard file has to vouch for it, because etcd cannot start
+//! while that is in place.
+
+use crate::persist::raft_types::StoredMembership;
+use crate::persist::snapshot::read_applied_state;
+use crate::storage::data_dir::{DataDir, Error, EtcdFiles};
+use crate::storage::etcd_snapshot::{Bucket, SnapshotReader};
+use crate::storage::etcd_wal::Tail;
+use crate::storage::fs::encrypted;
+
+/// A member that began from a restore has terms above this; see `raft::past::terms_left_out`.
+const RESTORED_TERM_MIN: u64 = 1_000_000;
+const NOT_IMPORTED: &str = "kelson's data did not come from etcd's files, so a restore was copied in or etcd ran here";
+
+/// Compares etcd's files in an unlocked directory with the member's oldest readable snapshot.
+///
+/// # Errors
+/// [`Error::TwoStores`]; the disk's.
+pub fn check(dir: &DataDir) -> Result<(), Error> {
+    let Some(etcd) = dir.unrecorded_etcd()? else { return Ok(()) };
+    let refuse = |reason: &str| Err(dir.two_stores(reason.to_owned()));
+    let snapshot_dir = dir.snapshot_dir();
+    let mut names = match dir.disk().read_dir(&snapshot_dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        names => names.map_err(|source| Error::Io { what: "list", path: snapshot_dir.clone(), source })?,
+    };
+    names.retain(|name| name.ends_with(".db"));
+    let ids = dir.ids().ok().flatten();
+    // Every import writes a snapshot.
+    if names.is_empty() || etcd.wals.iter().any(|wal| ids.is_some_and(|ids| ids != wal.ids)) {
+        return refuse(NOT_IMPORTED);
+    }
+    let disk = encrypted::on(dir.disk().clone(), dir.cipher());
+    let mut paths = names.iter().map(|name| snapshot_dir.join(name));
+    let oldest = paths.find_map(|path| Some((read_applied_state(&*disk, &path).ok()?, path)));
+    for wal in &etcd.wals {
+        judge(wal, &etcd, oldest.as_ref().map(|(state, _)| &state.membership)).or_else(|reason| refuse(&reason))?;
+    }
+    // Every restore with the same flags writes the same WAL, so only the databases differ.
+    if let (Some(database), Some((state, snapshot))) = (&etcd.database, &oldest)
+        && etcd
+            .wals
+            .iter()
+            .any(|wal| wal.is_only_restored() && state.log_id.is_some_and(|id| id.index == wal.last_index))
+    {
+        let last_key = |path| SnapshotReader::open_on(&*disk, path).and_then(|file| file.last_key(Bucket::Key)).ok();
+        if last_key(database) != last_key(snapshot) {
+            return refuse(NOT_IMPORTED);
+        }
+    }
+    Ok(())
+}
+
+/// Decides whether a WAL is the imported one, by the membership of a snapshot if one is readable.
+fn judge(wal: &Tail, etcd: &EtcdFiles, membership: Option<&StoredMembership>) -> Result<(), String> {
+    if let Some(membership) = membership {
+        let (term, stamp) = membership.log_id().map_or((0, 0), |id| (id.leader_id.term, id.index));
+        let is_alone = membership.membership().voter_ids().nth(1).is_none();
+        // A single voter applies its whole WAL; one of several applies what it knows to be committed.
+        let applied_min = if is_alone { wal.last_index } else { wal.state.commit };
+        if stamp > 0 && (applied_min..=wal.last_index).contains(&stamp) && term <= wal.state.term {
+            return Ok(());
+        }
+        if stamp == 0 || wal.is_only_restored() && term < RESTORED_TERM_MIN {
+            return Err(NOT_IMPORTED.to_owned());
+        }
+        // One of several may carry the stamp of a leader that was imported at an earlier entry.
+        if is_alone && stamp < applied_min {
+            return Err(format!(
+                "kelson imported etcd's entries up to {stamp}, and etcd has since written up to {applied_min}"
+            ));
+        }
+    }
+    match etcd.is_guarded || wal.is_only_restored() && etcd.has_any_guard {
+        true => Ok(()),
+        false => Err("etcd's WAL has no guard file, so etcd may have run since kelson's import".to_owned()),
+    }
+}

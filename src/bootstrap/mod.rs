@@ -1,0 +1,14 @@
+//! Everything that happens before Raft starts: recovery from the data directory, member identity,
+//! discovery, restore from a snapshot, import from etcd and resync from peers. Called by `embed`.
+
+pub mod cluster_guards;
+pub mod discovery;
+pub mod etcd_import;
+pub mod etcd_lineage;
+pub mod force_new_cluster;
+pub mod identity;
+pub mod recover;
+pub mod restore;
+pub mod resync;
+pub mod resync_responder;
+pub mod wait_leader;

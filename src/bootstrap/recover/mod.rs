@@ -1,0 +1,390 @@
+//! Opens a member's files at its start: WAL, index image, checkpoint and snapshots.
+//!
+//! A start either serves every acknowledged write, or it refuses and changes nothing. So it has two
+//! phases. The [`survey`] only reads, and decides whether the start goes ahead. The second phase,
+//! here, repairs the WAL's tail, removes leftovers and loads the state.
+//!
+//! The state comes from the index image if the WAL continues it, else from the checkpoint, else
+//! from the newest snapshot. The WAL is replayed on top and is never discarded. A corrupt checkpoint
+//! or snapshot is quarantined only when the other files hold everything. A transient error, such as
+//! too many open files, fails the start and quarantines nothing. On a full disk the checkpoint stays
+//! closed, because opening it takes space.
+//!
+//! A member that was killed while it installed a snapshot finds a file that is ahead of both the
+//! checkpoint and the WAL, or a WAL that begins where the file ends. That is no corruption: the file
+//! is loaded, the checkpoint is brought up to it, and openraft purges the rest of the old WAL.
+//!
+//! A member that was killed after it wrote a snapshot, and before its checkpoint had followed,
+//! replays the WAL from the checkpoint and writes the next snapshot while it serves
+//! ([`Snapshots::recall`] says why it may).
+
+mod image;
+mod probe;
+mod span;
+mod survey;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
+
+pub use self::probe::Probe;
+use self::span::{Span, index_of};
+pub use self::survey::{Purpose, Survey, open_blobs, survey, uses_blob_files, watermark_path};
+use super::etcd_lineage;
+use crate::base::clock::Clock;
+use crate::base::mutants::{Mutant, planted};
+use crate::config::{Config, DiskReserve};
+use crate::embed::Error;
+use crate::metrics::Metrics;
+use crate::persist::applied_state::{AppliedState, Durable, LoadedState};
+use crate::persist::checkpoint::{self, Checkpoint, Reopen};
+use crate::persist::index_image::Image;
+use crate::persist::snapshot::Snapshots;
+use crate::state::Store;
+use crate::storage::backend::open;
+use crate::storage::backend::{self, Engine};
+use crate::storage::blob_store::Shelf;
+use crate::storage::data_dir::DataDir;
+use crate::storage::disk_space::Room;
+use crate::storage::fs::{Disk, RealDisk, SimDisk, is_passing};
+use crate::storage::wal::{self, Log, LogOptions, Recovered};
+
+/// Keys and values of the checkpoint that are kept in memory when read; short ones take four times that. Hardly any is read twice.
+const CHECKPOINT_CACHE_BYTES: usize = 4 << 20;
+/// The checkpoint must open, load and pass its checks within this, else it is rebuilt.
+const CHECKPOINT_DEADLINE: Duration = Duration::from_secs(300);
+/// A sync of the log that takes longer is told, as by etcd.
+const SLOW_FSYNC: Duration = Duration::from_secs(1);
+/// A checkpoint that is opened while the member serves is read no faster than this; the deadline allows for 19 GB.
+const RECOUNT_BYTES_PER_SECOND: u64 = 64 << 20;
+
+/// Everything a node starts with.
+pub struct Opened {
+    /// Held until the member has ended; `None` in memory.
+    pub data_dir: Option<DataDir>,
+    /// The Raft log.
+    pub log: Arc<Log>,
+    /// What it holds.
+    pub recovered: Recovered,
+    /// The state at `applied_state`.
+    pub store: Arc<Store>,
+    /// How far the log is applied to it.
+    pub applied_state: AppliedState,
+    /// The checkpoint, not yet running.
+    pub checkpoint: Checkpoint,
+    /// The snapshot files.
+    pub snapshots: Snapshots,
+    /// What the file systems of all these have left.
+    pub room: Arc<Room>,
+}
+
+/// The disk of a member in memory, for tests that end the member and start it again; clones are the same disk.
+#[derive(Clone)]
+pub struct MemoryDisk {
+    /// Holds the log, and can lose power.
+    pub log: SimDisk,
+    /// A directory for the snapshot files, which are files whatever holds the log.
+    pub snapshots: PathBuf,
+}
+
+/// Opens a member's files; blocks for as long as that takes. `memory` is the disk of a member without a data directory;
+/// if there is none, it has a new one that ends with it.
+///
+/// # Errors
+/// [`Error`] naming the file and the way out.
+pub fn open(
+    config: &Config,
+    memory: Option<&MemoryDisk>,
+    metrics: &Arc<Metrics>,
+    clock: &Clock,
+) -> Result<Opened, Error> {
+    match &config.data_dir {
+        Some(dir) => open_dir(config, dir, metrics, clock),
+        None => open_memory(config, memory, metrics, clock),
+    }
+}
+
+fn log_options(config: &Config, metrics: &Arc<Metrics>, clock: &Clock) -> LogOptions {
+    let metrics = metrics.clone();
+    let base =
+        if config.data_dir.is_some() { LogOptions::new(clock.clone()) } else { LogOptions::in_memory(clock.clone()) };
+    LogOptions {
+        unsafe_no_fsync: config.unsafe_no_fsync,
+        long_bytes: config.data_dir.is_some().then_some(wal::LONG_BYTES),
+        observe_fsync: Some(Arc::new(move |took: Duration| {
+            metrics.disk.wal_fsync_seconds.observe(took.as_secs_f64());
+            if took > SLOW_FSYNC {
+                tracing::warn!(?took, "expected-duration" = ?SLOW_FSYNC, "slow fdatasync");
+            }
+        })),
+        ..base
+    }
+}
+
+fn open_memory(
+    config: &Config,
+    memory: Option<&MemoryDisk>,
+    metrics: &Arc<Metrics>,
+    clock: &Clock,
+) -> Result<Opened, Error> {
+    let disk: Arc<dyn Disk> = Arc::new(memory.map_or_else(SimDisk::new, |memory| memory.log.clone()));
+    let log_dir = Path::new("/log");
+    disk.create_dir_all(log_dir)?;
+    let (log, recovered) = Log::open(disk, log_dir, log_options(config, metrics, clock))?;
+    let log = Arc::new(log);
+    let (snapshots, loaded) = match memory {
+        Some(memory) => {
+            let snapshots = Snapshots::open(Arc::new(RealDisk), memory.snapshots.clone())?;
+            let loaded = from_snapshot(&snapshots, &Span::of(&log, &recovered, None)?)?;
+            (snapshots, loaded)
+        }
+        None => (Snapshots::memory_only(), None),
+    };
+    let LoadedState { store, applied_state } =
+        loaded.unwrap_or_else(|| LoadedState { store: Store::new(), applied_state: AppliedState::default() });
+    let store = Arc::new(store);
+    let checkpoint = Checkpoint::memory_only(&store, clock.clone());
+    let room = Arc::new(Room::new(Arc::new(SimDisk::new()), Vec::new(), config.disk_reserve));
+    Ok(Opened { data_dir: None, log, recovered, store, applied_state, checkpoint, snapshots, room })
+}
+
+fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) -> Result<Opened, Error> {
+    let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
+    let mut data_dir = data_dir.unlock(&config.encryption)?;
+    etcd_lineage::check(&data_dir)?;
+    if data_dir.cipher().is_some_and(|cipher| cipher.current().is_some()) {
+        warn_of_etcd(dir);
+    }
+    let at_once = engine_options(&data_dir);
+    let later = open::Options { bytes_per_second: Some(RECOUNT_BYTES_PER_SECOND), ..at_once.clone() };
+    let reopen = Box::new(move |may_renew| open::reopen(&later, may_renew));
+    let options = LogOptions { watermark: Some(watermark_path(&data_dir)), ..log_options(config, metrics, clock) };
+    let probe = Probe { checkpoint: at_once.clone(), scratch: data_dir.state_dir().join("probe") };
+    let purpose = if config.force_new_cluster { Purpose::LastCopy } else { Purpose::Rejoin };
+    let survey = survey(&data_dir, options, Some(&probe), purpose)?;
+    probe.remove_copy();
+    let opened = commit(survey, &mut data_dir, clock, metrics, reopen, |span, snapshot_index, shelf| {
+        open_checkpoint(at_once, span, snapshot_index, shelf)
+    })?;
+    let dirs = vec![data_dir.state_dir(), data_dir.log_dir().to_owned()];
+    let room = Arc::new(Room::new(Arc::new(RealDisk), dirs, config.disk_reserve));
+    Ok(Opened { data_dir: Some(data_dir), room, ..opened })
+}
+
+/// An etcd member that was taken over left its files, which are not ours to change.
+fn warn_of_etcd(dir: &Path) {
+    let left = dir.join("member/snap");
+    if left.read_dir().is_ok_and(|mut files| files.next().is_some()) {
+        tracing::warn!(file = %left.display(), "etcd's own files are here still, in clear: remove the files in member/snap and the .wal files");
+    }
+}
+
+/// The second phase of a start, on any disk and with any backend for the checkpoint.
+fn commit(
+    survey: Survey,
+    data_dir: &mut DataDir,
+    clock: &Clock,
+    metrics: &Arc<Metrics>,
+    reopen: Reopen,
+    open_checkpoint: impl FnOnce(
+        Span,
+        u64,
+        Option<Arc<Shelf>>,
+    ) -> Result<(Option<OpenedEngine>, Option<LoadedState>), Error>,
+) -> Result<Opened, Error> {
+    let Survey { log, recovered, repair, span, snapshots, snapshot_index, blobs, image } = survey;
+    // First, because the repair may need the space.
+    image::commit(&blobs, image.as_ref())?;
+    snapshots.prepare()?;
+    repair.run()?;
+    data_dir.seal()?;
+    let shelf = uses_blob_files(data_dir).then_some(blobs);
+    if let Some(shelf) = &shelf {
+        snapshots.read_to(shelf.clone());
+    }
+    let (from_image, origin) = image.map(|Image { loaded, origin, .. }| (loaded, origin)).unzip();
+    let (engine, loaded, durable) = match from_image {
+        // The checkpoint's thread opens the engine.
+        Some(loaded) => (None, Some(loaded), origin.as_ref().map(|origin| origin.backend.durable)),
+        None => {
+            let (engine, loaded) = open_checkpoint(span.clone(), snapshot_index, shelf.clone())?;
+            let (engine, is_fresh) = engine.unzip();
+            let durable = loaded.as_ref().filter(|_| is_fresh == Some(false)).map(Durable::of);
+            (engine, loaded, durable)
+        }
+    };
+    let LoadedState { store, applied_state } = match loaded {
+        Some(loaded) => {
+            // Repeats the survey's check, which cannot probe the checkpoint on a full disk.
+            span.check_covers("the checkpoint", &loaded.applied_state)?;
+            // Entries may have been applied that only the peers held durably. openraft counts them
+            // as purged then, which it does only for a snapshot.
+            if index_of(&loaded.applied_state) > span.last {
+                snapshots.owe(&loaded.applied_state)?;
+            } else {
+                snapshots.recall(&loaded.applied_state, span.purged)?;
+            }
+            loaded
+        }
+        None => from_snapshot_or_empty(data_dir, &snapshots, &span)?,
+    };
+    snapshots.set_damaged_aside()?;
+    let applied_index = index_of(&applied_state);
+    tracing::info!(
+        revision = store.revision(),
+        applied_index,
+        entries_left = span.last.saturating_sub(applied_index),
+        from_image = origin.is_some(),
+        "state read; what the log has behind it is applied next"
+    );
+    let room = Arc::new(Room::new(data_dir.disk().clone(), vec![data_dir.state_dir()], DiskReserve::Usual));
+    let store = Arc::new(store);
+    let flush_metrics = metrics.clone();
+    let checkpoint = Checkpoint::new(
+        engine,
+        reopen,
+        shelf,
+        durable.unwrap_or_default(),
+        clock.clone(),
+        Box::new(move |took| flush_metrics.disk.backend_commit_seconds.observe(took.as_secs_f64())),
+    )
+    .with_images(&log, origin);
+    Ok(Opened { data_dir: None, log, recovered, store, applied_state, checkpoint, snapshots, room })
+}
+
+/// Opens a member of a simulation, whose log and snapshots are on `disk` and whose checkpoint is `engine`, which outlives
+/// the member; the same way otherwise.
+///
+/// # Errors
+/// [`Error`]
+#[cfg(feature = "simulation")]
+pub fn open_simulated(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    options: LogOptions,
+    metrics: &Arc<Metrics>,
+    mut engine: impl FnMut() -> Box<dyn Engine> + Send + 'static,
+) -> Result<Opened, Error> {
+    let mut data_dir = DataDir::open(disk.clone(), dir, None)?;
+    let first = engine();
+    let reopen = Box::new(move |_| Ok(engine()));
+    let clock = options.clock.clone();
+    let survey = survey(&data_dir, options, None, Purpose::Rejoin)?;
+    let opened = commit(survey, &mut data_dir, &clock, metrics, reopen, |span, snapshot_index, shelf| {
+        let loaded = load_checkpoint(&*first, &span, snapshot_index, shelf);
+        let loaded = loaded.map_err(|error| Error::Recovery(error.to_string()))?;
+        let fresh = loaded.is_none();
+        Ok((Some((first, fresh)), loaded))
+    })?;
+    Ok(Opened { data_dir: Some(data_dir), ..opened })
+}
+
+type OpenedEngine = (Box<dyn Engine>, bool);
+
+fn open_checkpoint(
+    config: open::Options,
+    span: Span,
+    snapshot_index: u64,
+    shelf: Option<Arc<Shelf>>,
+) -> Result<(Option<OpenedEngine>, Option<LoadedState>), Error> {
+    if !config.dir.exists() {
+        // Made by the checkpoint thread: nothing need wait for it.
+        return Ok((None, None));
+    }
+    let dir = config.dir.clone();
+    let (sender, loaded) = sync_channel(1);
+    let opened = open::open(config, move |engine| {
+        let loaded = match load_checkpoint(engine, &span, snapshot_index, shelf) {
+            // The store is as good as before, and the start fails below.
+            Err(error) if is_passing(&error) => Err(error),
+            loaded => Ok(loaded.map_err(|error| error.to_string())?),
+        };
+        sender.send(loaded).map_err(|error| error.to_string())
+    });
+    let open::Opened { engine, is_replaced } = match opened {
+        Err(error) if error.is_disk_full() => {
+            tracing::warn!(%error, "the checkpoint is not opened; snapshot and log have to do");
+            return Ok((None, None));
+        }
+        opened => opened?,
+    };
+    let loaded = if is_replaced { Ok(None) } else { loaded.recv().ok().transpose() };
+    let loaded = loaded.map_err(|source| backend::Error::Io { what: "read", path: dir, source })?.flatten();
+    let fresh = loaded.is_none();
+    Ok((Some((engine, fresh)), loaded))
+}
+
+/// The state in an engine, unless a snapshot was installed over it. An error quarantines the engine,
+/// so a state that proves a loss in the WAL is returned, and the caller refuses the start.
+fn load_checkpoint(
+    engine: &dyn Engine,
+    span: &Span,
+    snapshot_index: u64,
+    shelf: Option<Arc<Shelf>>,
+) -> io::Result<Option<LoadedState>> {
+    let mut loaded = checkpoint::load(engine, shelf.as_ref())?;
+    if let Some(behind) = loaded.take_if(|loaded| span.is_superseded(&loaded.applied_state, snapshot_index)) {
+        let index = behind.applied_state.log_id.map_or(0, |id| id.index);
+        tracing::info!(index, snapshot_index, "the checkpoint had not followed the snapshot that was installed");
+    }
+    let is_proof = |state| span.has_lost(state) && !planted(Mutant::LostWalTailAccepted);
+    if let Some(state) = loaded.as_ref().map(|loaded| &loaded.applied_state).filter(|state| !is_proof(state)) {
+        span.fits(state).map_err(io::Error::other)?;
+    }
+    Ok(loaded)
+}
+
+/// How the checkpoint of a member is opened.
+pub fn engine_options(dir: &DataDir) -> open::Options {
+    open::Options {
+        dir: dir.checkpoint_dir(),
+        cipher: dir.cipher().cloned(),
+        cache_bytes: CHECKPOINT_CACHE_BYTES,
+        open_deadline: CHECKPOINT_DEADLINE,
+        bytes_per_second: None,
+    }
+}
+
+/// The state without image and checkpoint: the newest snapshot's, or an empty one before the WAL.
+fn from_snapshot_or_empty(data_dir: &DataDir, snapshots: &Snapshots, span: &Span) -> Result<LoadedState, Error> {
+    match from_snapshot(snapshots, span)? {
+        Some(loaded) => Ok(loaded),
+        None if span.purged > 0 => Err(survey::state_lost(data_dir, span, snapshots, None)),
+        None => Ok(LoadedState { store: Store::new(), applied_state: AppliedState::default() }),
+    }
+}
+
+impl Survey {
+    /// Whether a start would continue from a checkpoint with this state.
+    pub fn continues(&self, state: &AppliedState) -> bool {
+        !self.span.is_superseded(state, self.snapshot_index) && self.span.fits(state).is_ok()
+    }
+
+    /// Loads the state as a start does without image and checkpoint, with its records in `blobs`.
+    ///
+    /// # Errors
+    /// No intact snapshot reaches the beginning of the WAL.
+    pub fn load_snapshot(&self, data_dir: &DataDir, blobs: Option<Arc<Shelf>>) -> Result<LoadedState, Error> {
+        if let Some(blobs) = blobs {
+            self.snapshots.read_to(blobs);
+        }
+        from_snapshot_or_empty(data_dir, &self.snapshots, &self.span)
+    }
+}
+
+fn from_snapshot(snapshots: &Snapshots, span: &Span) -> Result<Option<LoadedState>, Error> {
+    let Some(loaded) = snapshots.load()? else { return Ok(None) };
+    span.fits(&loaded.applied_state).map_err(|reason| {
+        let reasons = [vec![reason], snapshots.damage()].concat().join("; ");
+        let reason = format!("the snapshot file does not fit the log: {reasons}");
+        match loaded.applied_state.log_id.map_or(0, |id| id.index) < span.purged {
+            true => Error::StateLost { index: span.purged, reason },
+            false => Error::Recovery(reason),
+        }
+    })?;
+    Ok(Some(loaded))
+}

@@ -1,0 +1,88 @@
+//! Examines a checkpoint without changing it. Opening the backend rewrites its files, so the probe
+//! opens a temporary copy. Called by the [survey](super::survey) when the checkpoint decides
+//! whether a start may go ahead.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::mpsc::sync_channel;
+
+use crate::persist::applied_state::AppliedState;
+use crate::persist::checkpoint;
+use crate::storage::backend::open;
+
+/// A checkpoint and a place for its copy.
+pub struct Probe {
+    /// The checkpoint.
+    pub checkpoint: open::Options,
+    /// A directory that only the probe uses; its parent exists.
+    pub scratch: PathBuf,
+}
+
+/// How much of the checkpoint is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    /// Only the applied state.
+    AppliedState,
+    /// Every entry, against the content checksum.
+    Everything,
+}
+
+/// What a checkpoint holds.
+pub(super) enum Probed {
+    State(Box<AppliedState>),
+    /// The reason why it holds no state.
+    Unusable(String),
+    /// No copy could be made or opened, for example on a full disk.
+    Unknown,
+}
+
+impl Probe {
+    /// The last entry that the checkpoint probably holds; 0 if there is no checkpoint.
+    pub(super) fn applied_hint(&self) -> Option<u64> {
+        if self.checkpoint.dir.exists() { open::applied_hint(&self.checkpoint) } else { Some(0) }
+    }
+
+    /// Examines a copy of at most `bytes_max` bytes.
+    pub(super) fn examine(&self, depth: Depth, bytes_max: u64) -> Probed {
+        if !self.checkpoint.dir.exists() {
+            return Probed::Unusable("it does not exist".to_owned());
+        }
+        self.remove_copy();
+        let probed = self.examine_copy(depth, bytes_max).unwrap_or_else(|error| {
+            tracing::info!(%error, "cannot examine a copy of the checkpoint; continuing without that check");
+            Probed::Unknown
+        });
+        self.remove_copy();
+        probed
+    }
+
+    fn examine_copy(&self, depth: Depth, bytes_max: u64) -> io::Result<Probed> {
+        let copy = open::copy(&self.checkpoint, &self.scratch, bytes_max)?;
+        let (sender, found) = sync_channel(1);
+        let verdict = open::examine(copy, move |engine| {
+            let state = checkpoint::applied_state(engine).map_err(|error| error.to_string())?;
+            sender.send(state.ok_or("it is empty")?).map_err(|error| error.to_string())?;
+            // An error ends the examination before the entries are verified.
+            if depth == Depth::Everything { Ok(()) } else { Err(String::new()) }
+        });
+        Ok(match (verdict.map_err(io::Error::other)?, found.try_recv()) {
+            (Ok(()), Ok(state)) => Probed::State(Box::new(state)),
+            (Err(_), Ok(state)) if depth == Depth::AppliedState => Probed::State(Box::new(state)),
+            (Err(reason), _) => {
+                let [copy, original] = [&self.scratch, &self.checkpoint.dir].map(|dir| dir.display().to_string());
+                Probed::Unusable(reason.replace(&copy, &original))
+            }
+            (Ok(()), Err(_)) => Probed::Unknown,
+        })
+    }
+
+    /// Removes the copy, including one that a killed process has left.
+    pub(super) fn remove_copy(&self) {
+        match std::fs::remove_dir_all(&self.scratch) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!(%error, dir = %self.scratch.display(), "cannot remove a copy of the checkpoint");
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The range of entries in the WAL, and the rules by which a stored state fits it. The same rules
+//! apply to the index image, the checkpoint and the snapshot files.
+
+use std::sync::{Arc, Weak};
+
+use crate::base::mutants::{Mutant, planted};
+use crate::embed::Error;
+use crate::persist::applied_state::AppliedState;
+use crate::persist::raft_types::LogId;
+use crate::raft::log_store::LogStore;
+use crate::storage::wal::{Log, Recovered};
+
+/// The entries that the WAL describes.
+#[derive(Clone, Default)]
+pub(super) struct Span {
+    /// The last entry that was purged; 0 if none was.
+    pub purged: u64,
+    pub last: u64,
+    pub purged_id: Option<LogId>,
+    /// `None` if the data directory does not say.
+    pub member_id: Option<u64>,
+    /// Weak, because a thread that opens a corrupt checkpoint may never end.
+    pub log: Weak<Log>,
+}
+
+/// The last entry that was applied to a state; 0 if none was.
+pub(super) fn index_of(state: &AppliedState) -> u64 {
+    state.log_id.map_or(0, |id| id.index)
+}
+
+impl Span {
+    pub fn of(log: &Arc<Log>, recovered: &Recovered, member_id: Option<u64>) -> Result<Self, Error> {
+        // Only to decode the log ids; the node creates its own.
+        let log_store = LogStore::new(log.clone(), recovered).map_err(|error| Error::Recovery(error.to_string()))?;
+        let (purged_id, last) = (log_store.purged(), log_store.last_index());
+        Ok(Self { purged: purged_id.map_or(0, |id| id.index), last, purged_id, member_id, log: Arc::downgrade(log) })
+    }
+
+    /// The term of an entry, if the WAL still has it and can read it.
+    fn term_at(&self, index: u64) -> Option<u64> {
+        if let Some(purged) = self.purged_id.filter(|id| id.index == index) {
+            return Some(purged.leader_id.term);
+        }
+        let entries = self.log.upgrade()?.read(index, index + 1, 1).ok()?;
+        entries.first().filter(|entry| entry.index == index).map(|entry| entry.term)
+    }
+
+    /// Whether this member is the only voter in a state.
+    pub fn is_sole_voter(&self, state: &AppliedState) -> bool {
+        match self.member_id {
+            Some(member_id) => state.membership.voter_ids().all(|voter| voter == member_id),
+            None => state.membership.membership().nodes().nth(1).is_none(),
+        }
+    }
+
+    /// Whether a state proves that the WAL has lost entries.
+    ///
+    /// The only voter applies an entry only after its own WAL holds it durably. Any other member
+    /// may have applied entries that only its peers held, or that came in a snapshot.
+    pub fn has_lost(&self, state: &AppliedState) -> bool {
+        let Some(applied) = state.log_id else { return false };
+        // --force-new-cluster writes the state without the other members before it writes the WAL.
+        let is_forced = applied.index == self.last + 1 && *state.membership.log_id() == state.log_id;
+        self.is_sole_voter(state)
+            && !is_forced
+            && (applied.index > self.last
+                || self.term_at(applied.index).is_some_and(|term| term < applied.leader_id.term))
+    }
+
+    /// Refuses the start if a state, which `source` names, proves that the WAL has lost entries.
+    pub fn check_covers(&self, source: &str, state: &AppliedState) -> Result<(), Error> {
+        let (Some(applied), Some(log)) = (state.log_id, self.log.upgrade()) else { return Ok(()) };
+        if !self.has_lost(state) || planted(Mutant::LostWalTailAccepted) {
+            return Ok(());
+        }
+        let reason = format!(
+            "the WAL ends with entry {} and lacks entry {} of term {}, which {source} has applied, so its newest \
+             segment is missing or an older copy",
+            self.last, applied.index, applied.leader_id.term
+        );
+        Err(log.lost_tail(reason).into())
+    }
+
+    /// Whether the WAL has an entry of a later term where a state ends. An applied entry is never
+    /// replaced, so such a state is from another history, such as the one before a restore.
+    pub fn has_diverged(&self, state: &AppliedState) -> bool {
+        state
+            .log_id
+            .is_some_and(|applied| self.term_at(applied.index).is_some_and(|term| term > applied.leader_id.term))
+    }
+
+    /// Checks that the WAL continues a state.
+    pub fn fits(&self, state: &AppliedState) -> Result<(), String> {
+        let applied = index_of(state);
+        if applied < self.purged {
+            return Err(format!("it ends at entry {applied}, but the WAL begins after entry {}", self.purged));
+        }
+        if self.has_lost(state) {
+            return Err(format!("it has applied entry {applied}, which the WAL lacks"));
+        }
+        if self.has_diverged(state) {
+            return Err(format!("it is from another history: the WAL has a later term at entry {applied}"));
+        }
+        Ok(())
+    }
+
+    /// Whether a snapshot that ends at entry `snapshot` was installed over a state: it is ahead,
+    /// and the WAL does not lead from one to the other. Otherwise replaying the WAL is enough.
+    pub fn is_superseded(&self, state: &AppliedState, snapshot: u64) -> bool {
+        let applied = index_of(state);
+        snapshot > applied && (applied < self.purged || self.last < snapshot)
+    }
+}

@@ -1,0 +1,183 @@
+//! The read-only phase of a start: reads the WAL and what each stored state says about itself, and
+//! decides whether the member can serve every acknowledged write. A start and the offline tools
+//! share it, so `kelson verify` fails wherever a start refuses.
+//!
+//! The checks, in order:
+//!
+//! 1. The WAL is intact and reaches its watermark.
+//! 2. No index image, snapshot or checkpoint proves that the WAL has lost entries.
+//! 3. The index image fits the WAL; or the newest intact snapshot does, so that the checkpoint is
+//!    dispensable; or a copy of the checkpoint is intact and fits.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::image;
+use super::probe::{Depth, Probe, Probed};
+use super::span::{Span, index_of};
+use crate::embed::Error;
+use crate::persist::index_image::{Image, read_header};
+use crate::persist::snapshot::Snapshots;
+use crate::storage::blob_store::Shelf;
+use crate::storage::data_dir::DataDir;
+use crate::storage::fs::of_log;
+use crate::storage::wal::{Log, LogOptions, Recovered, Repair};
+
+/// A checkpoint of an older release has no hint of its applied index. Beside a usable index image
+/// it is probed only up to this size, so that the first start after an upgrade stays fast.
+const UNHINTED_PROBE_BYTES_MAX: u64 = 64 << 20;
+
+/// What the state is wanted for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// To continue in the cluster, which supplies what this member lacks.
+    Rejoin,
+    /// To continue alone. A checkpoint that is ahead of the WAL must then not be passed over.
+    LastCopy,
+}
+
+/// A data directory from which a member can start. Nothing in it has been changed.
+pub struct Survey {
+    /// Read-only until `repair` has run.
+    pub log: Arc<Log>,
+    pub recovered: Recovered,
+    pub(super) repair: Repair,
+    pub(super) span: Span,
+    pub snapshots: Snapshots,
+    /// The last entry of the newest usable snapshot; 0 without one.
+    pub snapshot_index: u64,
+    pub(super) blobs: Arc<Shelf>,
+    /// The index image, if the member can start from it.
+    pub image: Option<Image>,
+}
+
+/// The file that records how far the WAL is durable.
+pub fn watermark_path(data_dir: &DataDir) -> PathBuf {
+    data_dir.state_dir().join("wal-watermark")
+}
+
+/// Whether records may lie in blob files, which are not encrypted.
+pub fn uses_blob_files(data_dir: &DataDir) -> bool {
+    data_dir.cipher().is_none_or(|cipher| cipher.current().is_none())
+}
+
+/// Lists the blob files and the index image.
+pub fn open_blobs(data_dir: &DataDir) -> std::io::Result<Shelf> {
+    Shelf::open(data_dir.disk().clone(), data_dir.state_dir().join("records"))
+}
+
+/// Checks a data directory; only a new one gets a WAL. `probe` is `None` where the checkpoint is
+/// not on a real disk.
+///
+/// # Errors
+/// The reason why a start refuses.
+pub fn survey(
+    data_dir: &DataDir,
+    options: LogOptions,
+    probe: Option<&Probe>,
+    purpose: Purpose,
+) -> Result<Survey, Error> {
+    let (disk, member_id) = (data_dir.disk(), data_dir.member_id()?);
+    let options = LogOptions { must_exist: !data_dir.is_new(), cipher: data_dir.cipher().cloned(), ..options };
+    let blobs = Arc::new(open_blobs(data_dir)?);
+    let (scanned, image) = image::read_during(uses_blob_files(data_dir).then_some(&*blobs), || {
+        Log::scan(of_log(disk.clone()), data_dir.log_dir(), options)
+    });
+    let (log, recovered, repair) = scanned?;
+    let log = Arc::new(log);
+    let span = Span::of(&log, &recovered, member_id)?;
+
+    // The header counts even if the rest of the image is unusable.
+    if let Ok(Some(header)) = read_header(&blobs) {
+        span.check_covers("the index image", &header.applied_state)?;
+    }
+    let workplace = data_dir.workplace().clone();
+    let snapshots = Snapshots::find(workplace, disk.clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
+    let snapshot_index = check_snapshot(data_dir, &span, &snapshots)?;
+    let image = image.and_then(|image| image::accept(image, &log, &span, snapshot_index));
+    let mut survey = Survey { log, recovered, repair, span, snapshots, snapshot_index, blobs, image };
+    if let Some(probe) = probe {
+        survey.check_checkpoint_ahead(probe, purpose)?;
+        if survey.image.is_none() {
+            survey.check_state_exists(data_dir, probe)?;
+        }
+    }
+    Ok(survey)
+}
+
+/// Compares the newest snapshot with the WAL, and returns its last entry.
+fn check_snapshot(data_dir: &DataDir, span: &Span, snapshots: &Snapshots) -> Result<u64, Error> {
+    let Some(state) = snapshots.newest_applied_state()? else { return Ok(0) };
+    span.check_covers("the newest snapshot", &state)?;
+    if span.has_diverged(&state) {
+        return Err(Error::Recovery(format!(
+            "the snapshot of entry {} in {} is from another history than the WAL in {}, such as the one before a \
+             restore. Put back the files that belong together, or restore a backup into a new data directory",
+            index_of(&state),
+            data_dir.snapshot_dir().display(),
+            data_dir.log_dir().display()
+        )));
+    }
+    Ok(index_of(&state))
+}
+
+impl Survey {
+    /// Finds out whether the checkpoint is ahead of the WAL, if its hint does not rule that out.
+    fn check_checkpoint_ahead(&mut self, probe: &Probe, purpose: Purpose) -> Result<(), Error> {
+        let hint = probe.applied_hint();
+        let image = self.image.as_ref().map(|image| &image.loaded.applied_state).filter(|_| purpose == Purpose::Rejoin);
+        if hint.is_some_and(|hint| hint <= self.span.last) || image.is_some_and(|state| !self.span.is_sole_voter(state))
+        {
+            return Ok(());
+        }
+        let bytes_max = if image.is_some() && hint.is_none() { UNHINTED_PROBE_BYTES_MAX } else { u64::MAX };
+        let is_ahead = match probe.examine(Depth::AppliedState, bytes_max) {
+            Probed::State(state) => {
+                self.span.check_covers("the checkpoint", &state)?;
+                index_of(&state) > self.span.last
+            }
+            Probed::Unusable(_) => false,
+            Probed::Unknown => true,
+        };
+        if is_ahead && purpose == Purpose::LastCopy {
+            self.image = None;
+        }
+        Ok(())
+    }
+
+    /// Checks that a snapshot or the checkpoint is intact and that the WAL continues it.
+    fn check_state_exists(&mut self, data_dir: &DataDir, probe: &Probe) -> Result<(), Error> {
+        let snapshot = self.snapshots.newest_verified()?.unwrap_or_default();
+        self.snapshot_index = index_of(&snapshot);
+        let from_snapshot = self.span.fits(&snapshot).map(|()| self.log.check_from(self.snapshot_index));
+        if matches!(from_snapshot, Ok(Ok(()))) {
+            return Ok(());
+        }
+        let reason = match probe.examine(Depth::Everything, u64::MAX) {
+            Probed::State(state) => match self.span.fits(&state) {
+                Ok(()) => return Ok(self.log.check_from(index_of(&state))?),
+                Err(reason) => reason,
+            },
+            Probed::Unusable(reason) => reason,
+            // Opening the checkpoint itself decides.
+            Probed::Unknown => return Ok(()),
+        };
+        if let Ok(Err(corrupt_wal)) = from_snapshot {
+            return Err(corrupt_wal.into());
+        }
+        Err(state_lost(data_dir, &self.span, &self.snapshots, Some(reason)))
+    }
+}
+
+/// The refusal when no state reaches the beginning of the WAL.
+pub(super) fn state_lost(data_dir: &DataDir, span: &Span, snapshots: &Snapshots, checkpoint: Option<String>) -> Error {
+    let checkpoint = checkpoint.map(|reason| format!("checkpoint: {reason}"));
+    let causes: String = checkpoint.into_iter().chain(snapshots.damage()).map(|cause| format!(" ({cause})")).collect();
+    let reason = format!(
+        "the log in {} begins behind entry {}, but neither checkpoint nor snapshot reaches that far{causes}; restore \
+         this member from a backup, or remove it from the cluster and add it anew",
+        data_dir.log_dir().display(),
+        span.purged
+    );
+    Error::StateLost { index: span.purged, reason }
+}

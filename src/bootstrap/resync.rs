@@ -1,0 +1,147 @@
+//! A start without usable data: where the cluster has other members, they have it. Without a state it is enough to get one;
+//! without a log the member must also make good for what it promised there (`raft::fetch` says how).
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{identity, resync_responder};
+use crate::base::clock::Clock;
+use crate::config::Config;
+use crate::embed::Error;
+use crate::persist::snapshot::Snapshots;
+use crate::raft::guards::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
+use crate::raft::log_store;
+use crate::raft::resync::Fetcher;
+use crate::raft::transport::Dial;
+use crate::storage::data_dir::DataDir;
+use crate::storage::fs::RealDisk;
+use crate::storage::wal::{Log, LogOptions};
+use crate::tls::Transports;
+
+/// How often all members are asked, and the pause between.
+const ROUNDS: u32 = 60;
+const PAUSE: Duration = Duration::from_secs(1);
+/// Checked before the directory is opened, so that the refusal changes nothing.
+const NO_OTHERS: &str = "--initial-cluster names no other member";
+
+/// Gets the state up to entry `index` from another member that `--initial-cluster` names.
+///
+/// # Errors
+/// `reason`, why it is needed, and why it could not be had.
+pub async fn refetch(
+    config: &Config,
+    dir: &Path,
+    index: u64,
+    reason: String,
+    dial: &Arc<dyn Dial>,
+    transports: &Transports,
+) -> Result<(), Error> {
+    if identity::others(config).next().is_none() {
+        return Err(Error::Recovery(format!("{reason}; no other member has sent its state ({NO_OTHERS})")));
+    }
+    let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
+    let Some((member_id, cluster_id)) = identity::kept(&data_dir)? else { return Err(Error::Recovery(reason)) };
+    let fetcher = Arc::new(Fetcher::new(member_id, cluster_id, dial.clone()));
+    let snapshots = Snapshots::open_encrypted(data_dir.disk().clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
+    let fetching = async {
+        let fetched = ask_around(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
+        let (from, ()) =
+            fetched.map_err(|why| Error::Recovery(format!("{reason}; no other member has sent its state ({why})")))?;
+        tracing::warn!(from, reason, "the state was damaged and is another member's now");
+        Ok(())
+    };
+    resync_responder::during(config, transports, &fetcher, fetching).await
+}
+
+/// `--resync-from-peers`: sets log and state aside, and gets everything from the other members that `--initial-cluster` names. The
+/// member stays who it is.
+///
+/// # Errors
+/// `reason`, why it is needed, and why it could not be done. Nothing was touched then, or the next start goes on with it.
+pub async fn refetch_all(
+    config: &Config,
+    dir: &Path,
+    reason: String,
+    dial: &Arc<dyn Dial>,
+    transports: &Transports,
+) -> Result<(), Error> {
+    if identity::others(config).next().is_none() {
+        return Err(without_quorum(&reason, NO_OTHERS));
+    }
+    let data_dir = DataDir::open_damaged(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
+    data_dir.set_damaged_keys_aside()?;
+    let data_dir = data_dir.unlock(&config.encryption)?;
+    let Some((member_id, cluster_id)) = identity::kept(&data_dir)? else { return Err(Error::Recovery(reason)) };
+    let fetcher = Arc::new(Fetcher::new(member_id, cluster_id, dial.clone()));
+    resync_responder::during(config, transports, &fetcher, replace_all(config, &data_dir, member_id, reason, &fetcher))
+        .await
+}
+
+fn without_quorum(reason: &str, why: &str) -> Error {
+    Error::Recovery(format!(
+        "{reason}. --resync-from-peers needs more than half of the members of the cluster without this one: {why}"
+    ))
+}
+
+/// Puts what the others have in the place of log and state.
+async fn replace_all(
+    config: &Config,
+    data_dir: &DataDir,
+    member_id: u64,
+    reason: String,
+    fetcher: &Fetcher,
+) -> Result<(), Error> {
+    let failed = |why: String| without_quorum(&reason, &why);
+    // The others go first: without them what is here is all there is.
+    let (_, index) = ask_around(config, &reason, |urls| fetcher.barrier(urls)).await.map_err(failed)?;
+    let aside = data_dir.begin_refetch()?;
+    let snapshots = Snapshots::open_encrypted(data_dir.disk().clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
+    let fetched = ask_around(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
+    let (from, ()) = fetched.map_err(failed)?;
+    let fetched = snapshots.finished().and_then(|snapshot| snapshot.meta.last_log_id);
+    let last = fetched.ok_or_else(|| Error::Recovery("a snapshot has come that ends with no entry".to_owned()))?;
+    let cipher = data_dir.cipher().cloned();
+    let options = LogOptions { prepare_ahead: false, cipher, ..LogOptions::new(Clock::system()) };
+    let (log, _) = Log::open(data_dir.disk().clone(), data_dir.log_dir(), options)?;
+    log_store::begin_behind(&log, member_id, last, last.leader_id.term)?;
+    drop(log);
+    // Both describe the data that was set aside.
+    let files = MemberFiles::of(data_dir);
+    files.remove(ORIGIN_FILE)?;
+    files.remove(ROLLED_BACK_FILE)?;
+    data_dir.end_refetch()?;
+    tracing::warn!(
+        from,
+        reason,
+        set_aside = %data_dir.log_dir().join(&aside).display(),
+        and = %data_dir.state_dir().join(&aside).display(),
+        "the data was damaged and is the other members' now; what was set aside may be removed"
+    );
+    Ok(())
+}
+
+/// Asks the other members one after the other, again and again, until one can help; which one that was, or why the last one
+/// could not.
+async fn ask_around<T, F>(config: &Config, reason: &str, ask: impl Fn(Vec<String>) -> F) -> Result<(String, T), String>
+where
+    F: Future<Output = io::Result<T>>,
+{
+    let mut why = NO_OTHERS.to_owned();
+    for round in 0..ROUNDS {
+        for urls in identity::others(config) {
+            let urls = identity::strings(urls);
+            let from = urls.join(",");
+            match ask(urls).await {
+                Ok(answer) => return Ok((from, answer)),
+                Err(error) => why = format!("{from}: {error}"),
+            }
+        }
+        if round == 0 {
+            tracing::error!(reason, why, "the data is damaged; the other members are asked for theirs");
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    Err(why)
+}

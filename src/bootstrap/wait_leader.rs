@@ -1,0 +1,39 @@
+//! For whom a member waits that starts and finds no leader: said by name, every few seconds.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use crate::base::mutants::{Mutant, planted};
+use crate::config::{Config, ids};
+use crate::raft::Node;
+use crate::raft::transport::Peer;
+
+/// How often it is said; and whoever was silent for so long is missing.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Tells until it is dropped.
+pub async fn tell(node: &Node, config: &Config) -> Infallible {
+    let mut waited = Duration::ZERO;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        waited += INTERVAL;
+        if node.leadership().leader.is_some() || planted(Mutant::MissingUnnamed) {
+            continue;
+        }
+        let peers = node.peers().all();
+        let missing = peers.iter().filter(|peer| peer.silence().is_none_or(|silence| silence > INTERVAL));
+        let missing: Vec<_> = missing.map(|peer| name(peer, node, config)).collect();
+        let (missing, waited) = (missing.join(", "), format!("{waited:?}"));
+        tracing::warn!(missing, waited, "no leader yet; the members that are missing do not answer");
+    }
+}
+
+/// As the cluster knows it, else as `--initial-cluster` does; and where it was looked for.
+fn name(peer: &Peer, node: &Node, config: &Config) -> String {
+    let members = node.store().members();
+    let known = members.iter().find(|member| member.id == peer.id && !member.name.is_empty());
+    let id = |urls: &[_]| ids::member_id(urls, &config.initial_cluster_token, None);
+    let initial = || config.initial_cluster.iter().find(|(_, urls)| id(urls) == peer.id).map(|(name, _)| name.clone());
+    let name = known.map(|member| member.name.clone()).or_else(initial);
+    format!("{} at {}", name.unwrap_or_else(|| format!("{:x}", peer.id)), peer.urls().join(","))
+}

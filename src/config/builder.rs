@@ -1,0 +1,797 @@
+//! A [`Config`] in the making: the fields that flags fill one by one, and the rules that hold between them.
+//!
+//! The texts of etcd's own rules are etcd's, because operators search for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::gates::Gate;
+use super::go_parse::{parse_bytes, parse_duration, parse_int, parse_uint};
+use super::list::{parse_urls, split_list};
+use super::tls::{self, TlsVersion};
+use super::{
+    AuditFilter, AuthToken, AutoCompaction, ClusterState, CompactionPauses, Config, DiskReserve, JwtOptions, LogFormat,
+    LogLevel, LogOutput, MetricsLevel, QUOTA_BYTES_DEFAULT, Scheme, Url, cluster, is_secret,
+};
+
+/// A message between members has 64 MiB, and more than a request in it.
+const REQUEST_BYTES_LIMIT: usize = 48 << 20;
+/// How long a signed token counts, unless it is said.
+const JWT_TTL: Duration = Duration::from_secs(5 * 60);
+/// Longest election timeout, in milliseconds, as etcd.
+const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
+/// Least number of heartbeats in an election timeout, as etcd.
+const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
+
+/// A sampling rate by which every call is traced.
+const SAMPLES_ALL: u32 = 1_000_000;
+
+/// etcd's pauses in a compaction, which are there because one without them is felt.
+const COMPACTION_PAUSES: CompactionPauses = CompactionPauses { revisions: 1000, time: Duration::from_millis(10) };
+
+/// etcd's lower bound for `--watch-progress-notify-interval`.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// Further warnings are dropped.
+const WARNINGS_MAX: usize = 1000;
+
+/// The stages of etcd's way out of version 2 that it still takes.
+const V2_DEPRECATIONS: [&str; 4] = ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
+
+/// A configuration in the making.
+pub struct Draft {
+    /// What is known so far; the defaults at first.
+    pub config: Config,
+    /// `--auto-compaction-mode`, which gives the retention its meaning.
+    pub compaction_mode: String,
+    /// `--auto-compaction-retention`.
+    pub compaction_retention: String,
+    /// `--cipher-suites`.
+    pub cipher_suites: Vec<String>,
+    /// Whether it comes from a configuration file.
+    is_of_file: bool,
+    /// `--tls-min-version`; empty is the default.
+    pub tls_min_version: String,
+    /// `--tls-max-version`; empty is no limit.
+    pub tls_max_version: String,
+    /// `--enable-log-rotation`.
+    pub rotates_log: bool,
+    /// `--log-rotation-config-json`.
+    pub log_rotation: String,
+    /// `--distributed-tracing-sampling-rate`.
+    sampling_rate: i64,
+    /// `--compaction-batch-limit` and `--compaction-sleep-interval`.
+    pub compaction_pauses: CompactionPauses,
+    /// Flags that were given, in whatever way.
+    given: BTreeSet<&'static str>,
+    /// What they said.
+    settings: BTreeMap<&'static str, String>,
+    /// The line or variable that set each flag, for error messages.
+    origins: BTreeMap<&'static str, String>,
+    /// All values of `--feature-gates` so far, joined.
+    gates: String,
+    warnings: Vec<String>,
+    refusals: Vec<String>,
+}
+
+impl Default for Draft {
+    fn default() -> Self {
+        Self {
+            config: Config::default(),
+            compaction_mode: "periodic".into(),
+            compaction_retention: "0".into(),
+            cipher_suites: Vec::new(),
+            is_of_file: false,
+            tls_min_version: String::new(),
+            tls_max_version: String::new(),
+            rotates_log: false,
+            log_rotation: "{}".into(),
+            sampling_rate: 0,
+            compaction_pauses: COMPACTION_PAUSES,
+            given: BTreeSet::new(),
+            settings: BTreeMap::new(),
+            origins: BTreeMap::new(),
+            gates: String::new(),
+            warnings: Vec::new(),
+            refusals: Vec::new(),
+        }
+    }
+}
+
+impl Draft {
+    /// Nothing yet, of a configuration file.
+    pub fn of_file() -> Self {
+        Self { is_of_file: true, ..Self::default() }
+    }
+
+    /// Notes that a flag was given; `false` if it was already.
+    pub fn note_given(&mut self, name: &'static str) -> bool {
+        self.given.insert(name)
+    }
+
+    /// Keeps what a flag was set to, unless nobody may see it.
+    pub fn note_setting(&mut self, name: &'static str, text: &str) {
+        if !is_secret(name) {
+            self.settings.insert(name, text.to_owned());
+        }
+    }
+
+    /// Records the line or variable that set a flag.
+    pub fn note_origin(&mut self, name: &'static str, origin: String) {
+        self.origins.insert(name, origin);
+    }
+
+    /// The recorded origins, by flag.
+    pub fn origins(&self) -> &BTreeMap<&'static str, String> {
+        &self.origins
+    }
+
+    /// Whether a flag was given.
+    pub fn is_given(&self, name: &str) -> bool {
+        self.given.contains(name)
+    }
+
+    /// All flags that were given.
+    pub fn given(&self) -> &BTreeSet<&'static str> {
+        &self.given
+    }
+
+    /// Notes something to tell the operator once the log is open.
+    pub fn warn(&mut self, warning: String) {
+        if self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
+
+    /// Notes something that must stop the start.
+    pub fn refuse(&mut self, refusal: String) {
+        self.refusals.push(refusal);
+    }
+
+    /// `--data-dir`; empty is the default, which follows the name.
+    pub fn set_data_dir(&mut self, text: &str) -> Result<(), String> {
+        self.config.data_dir = (!text.is_empty()).then(|| text.into());
+        Ok(())
+    }
+
+    /// `--wal-dir`; empty is below the data directory.
+    pub fn set_wal_dir(&mut self, text: &str) -> Result<(), String> {
+        self.config.wal_dir = (!text.is_empty()).then(|| text.into());
+        Ok(())
+    }
+
+    /// `--quota-backend-bytes`: 0 is the default, negative no limit.
+    pub fn set_quota(&mut self, text: &str) -> Result<(), String> {
+        self.config.quota_backend_bytes = match parse_int(text)? {
+            0 => Some(QUOTA_BYTES_DEFAULT),
+            bytes => u64::try_from(bytes).ok(),
+        };
+        Ok(())
+    }
+
+    /// `--max-learners`, which is a signed flag in etcd.
+    pub fn set_max_learners(&mut self, text: &str) -> Result<(), String> {
+        self.config.max_learners = usize::try_from(parse_int(text)?).map_err(|_| "expected 0 or more")?;
+        Ok(())
+    }
+
+    /// `--compaction-batch-limit`; 0 or less is the default.
+    pub fn set_compaction_batch_limit(&mut self, text: &str) -> Result<(), String> {
+        self.compaction_pauses.revisions = parse_int(text)?.try_into().unwrap_or(0);
+        Ok(())
+    }
+
+    /// `--max-snapshots`: a number, of no use but to be warned of.
+    pub fn set_max_snapshots(&mut self, text: &str) -> Result<(), String> {
+        parse_uint(text)?;
+        self.warn("--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.".into());
+        Ok(())
+    }
+
+    /// `--v2-deprecation`: one of etcd's stages, of no use but to be warned of.
+    pub fn set_v2_deprecation(&mut self, text: &str) -> Result<(), String> {
+        // etcd does not validate the value in a file.
+        if !self.is_of_file && !text.split(',').all(|stage| V2_DEPRECATIONS.contains(&stage)) {
+            return Err(format!("expected one of {}", V2_DEPRECATIONS.join(", ")));
+        }
+        self.warn(
+            "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user \
+             input."
+                .into(),
+        );
+        Ok(())
+    }
+
+    /// `--discovery-fallback`, of the discovery that is gone.
+    pub fn set_discovery_fallback(&mut self, text: &str) -> Result<(), String> {
+        match text {
+            "exit" => Ok(()),
+            "proxy" => {
+                self.refuse("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"".into());
+                Ok(())
+            }
+            _ => Err("expected exit".into()),
+        }
+    }
+
+    /// `--cors`: origins, of which etcd looks at the scheme, too.
+    pub fn set_cors(&mut self, text: &str) -> Result<(), String> {
+        let normalize = |origin: String| match origin.split_once("://").map(|(name, rest)| (Scheme::parse(name), rest))
+        {
+            Some((Some(scheme), rest)) => Ok(format!("{}://{rest}", scheme.name())),
+            _ if origin == "*" => Ok(origin),
+            _ => Err(format!("URL scheme must be http, https, unix, or unixs: {origin}")),
+        };
+        self.config.cors = split_list(text).into_iter().map(normalize).collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
+    /// `--distributed-tracing-sampling-rate`. As with etcd it matters only where calls are traced.
+    pub fn set_sampling_rate(&mut self, text: &str) -> Result<(), String> {
+        self.sampling_rate = parse_int(text)?;
+        Ok(())
+    }
+
+    /// `--auth-token`. As with etcd, one that means nothing can be read, and may not be.
+    pub fn set_auth_token(&mut self, text: &str) -> Result<(), String> {
+        match self.read_auth_token(text) {
+            Ok(token) => self.config.auth_token = token,
+            Err(error) => self.refuse(error),
+        }
+        Ok(())
+    }
+
+    fn read_auth_token(&mut self, text: &str) -> Result<AuthToken, String> {
+        let invalid = |reason: String| format!("--auth-token: auth: invalid auth options: {reason}");
+        let (kind, rest) = text.split_once(',').map_or((text, None), |(kind, rest)| (kind, Some(rest)));
+        let mut options = BTreeMap::new();
+        for option in rest.into_iter().flat_map(|rest| rest.split(',')) {
+            let Some((name, value)) = option.split_once('=').filter(|(_, value)| !value.contains('=')) else {
+                return Err(invalid(format!("option {option:?}: expected NAME=VALUE with exactly one '='")));
+            };
+            if options.insert(name, value).is_some() {
+                return Err(invalid(format!("option {option:?}: expected {name:?} only once")));
+            }
+        }
+        let mut take = |name| options.remove(name).filter(|value| !value.is_empty());
+        let token = match kind {
+            // With an empty one etcd starts too, but lets nobody log in.
+            "" | "simple" => AuthToken::Simple,
+            "jwt" => AuthToken::Jwt(JwtOptions {
+                sign_method: take("sign-method").unwrap_or_default().to_owned(),
+                public_key: take("pub-key").map(PathBuf::from),
+                private_key: take("priv-key").map(PathBuf::from),
+                ttl: take("ttl").map_or(Ok(JWT_TTL), |ttl| self.read_jwt_ttl(ttl)).map_err(invalid)?,
+            }),
+            _ => return Err(invalid(format!("token type {kind:?}: expected simple or jwt"))),
+        };
+        for name in options.into_keys().filter(|_| kind == "jwt") {
+            self.warn(format!("--auth-token has no option {name}"));
+        }
+        Ok(token)
+    }
+
+    /// The `ttl` option of `--auth-token`. etcd accepts a negative one, and issues expired tokens.
+    fn read_jwt_ttl(&mut self, text: &str) -> Result<Duration, String> {
+        let ttl = match text.strip_prefix('-').filter(|rest| !rest.starts_with(['+', '-'])) {
+            Some(magnitude) => parse_duration(magnitude).map(|_| Duration::ZERO),
+            None => parse_duration(text),
+        };
+        let ttl =
+            ttl.map_err(|_| format!("ttl={text:?}: expected a duration with a unit, such as 600s, 10m or 24h"))?;
+        if ttl.is_zero() {
+            self.warn(format!("--auth-token: with ttl={text}, tokens expire immediately"));
+        }
+        Ok(ttl)
+    }
+
+    /// `--auth-token-ttl`; as with etcd, 0 is the default.
+    pub fn set_auth_token_ttl(&mut self, text: &str) -> Result<(), String> {
+        let seconds = match parse_uint(text)? {
+            0 => 300,
+            seconds => seconds,
+        };
+        self.config.auth_token_ttl = Duration::from_secs(seconds);
+        Ok(())
+    }
+
+    /// `--bcrypt-cost`; as with etcd, one that bcrypt does not know is answered with a warning.
+    pub fn set_bcrypt_cost(&mut self, text: &str) -> Result<(), String> {
+        self.config.bcrypt_cost = match parse_uint(text)? {
+            cost @ 4..=31 => cost as u32,
+            cost => {
+                self.warn(format!("--bcrypt-cost is 4 to 31, not {cost}; using 10"));
+                10
+            }
+        };
+        Ok(())
+    }
+
+    /// `--disk-reserve-bytes`.
+    pub fn set_disk_reserve(&mut self, text: &str) -> Result<(), String> {
+        self.config.disk_reserve = match parse_int(text)? {
+            0 => DiskReserve::Usual,
+            bytes => u64::try_from(bytes).map_or(DiskReserve::Off, DiskReserve::Bytes),
+        };
+        Ok(())
+    }
+
+    /// `--memory-limit`.
+    pub fn set_memory_limit(&mut self, text: &str) -> Result<(), String> {
+        self.config.memory_limit_bytes =
+            parse_bytes(text).map_err(|_| "expected bytes, or a number such as 500MiB or 2GiB")?;
+        Ok(())
+    }
+
+    /// `--hot-bytes`.
+    pub fn set_hot_bytes(&mut self, text: &str) -> Result<(), String> {
+        self.config.hot_bytes = parse_bytes(text).map_err(|_| "expected bytes, or a number such as 64KiB or 2GiB")?;
+        Ok(())
+    }
+
+    /// `--feature-gates`; a gate that changes nothing here is told.
+    pub fn set_feature_gates(&mut self, text: &str) -> Result<(), String> {
+        // A gate that an earlier flag named takes precedence over a later AllAlpha or AllBeta.
+        self.gates = format!("{},{text}", self.gates);
+        self.config.feature_gates.set(&self.gates)?;
+        let is_vain = |gate: &Gate, on: bool| on != gate.default && !gate.is_honoured;
+        let changed: Vec<_> = self.config.feature_gates.iter().filter(|(gate, on)| is_vain(gate, *on)).collect();
+        for (gate, on) in changed {
+            self.warn(format!("the feature gate {}={on} has no effect: {}", gate.name, gate.here));
+        }
+        Ok(())
+    }
+
+    /// `--initial-cluster`. What is wrong with it is told by a member that needs it.
+    pub fn set_initial_cluster(&mut self, text: &str) -> Result<(), String> {
+        let config = &mut self.config;
+        (config.initial_cluster, config.initial_refusal) = match cluster::parse(text) {
+            Ok(members) => (members, None),
+            Err(error) => (BTreeMap::new(), Some(format!("--initial-cluster={text}: {error}"))),
+        };
+        Ok(())
+    }
+
+    /// `--initial-cluster-state`.
+    pub fn set_initial_cluster_state(&mut self, text: &str) -> Result<(), String> {
+        self.config.initial_cluster_state = match text {
+            "new" => ClusterState::New,
+            "existing" => ClusterState::Existing,
+            _ => return Err("expected new or existing".into()),
+        };
+        Ok(())
+    }
+
+    /// `--metrics`; as with etcd, what is not extensive is basic.
+    pub fn set_metrics(&mut self, text: &str) -> Result<(), String> {
+        self.config.metrics = match text {
+            "basic" => MetricsLevel::Basic,
+            "extensive" => MetricsLevel::Extensive,
+            _ => {
+                self.warn(format!("--metrics is basic or extensive, not {text}; using basic"));
+                MetricsLevel::Basic
+            }
+        };
+        Ok(())
+    }
+
+    /// `--logger`.
+    pub fn set_logger(&mut self, text: &str) -> Result<(), String> {
+        match text {
+            "zap" => {}
+            "capnslog" => self.refuse("--logger=capnslog is removed in v3.5; expected zap".into()),
+            _ => self.refuse(format!("unknown logger option \"{text}\"; expected zap for --logger")),
+        }
+        Ok(())
+    }
+
+    /// `--log-outputs`.
+    pub fn set_log_outputs(&mut self, text: &str) -> Result<(), String> {
+        let (mut names, mut seen) = (split_list(text), BTreeSet::new());
+        names.retain(|name| seen.insert(name.clone()));
+        if names.is_empty() {
+            return Err("expected at least one output".into());
+        }
+        if names.len() > 1 && names.iter().any(|name| name == "default") {
+            self.refuse("multi logoutput for \"default\" is not supported yet; use stderr in --log-outputs".into());
+        }
+        self.config.log.outputs = names
+            .into_iter()
+            .map(|name| match name.as_str() {
+                "default" | "stderr" => LogOutput::Stderr,
+                "stdout" => LogOutput::Stdout,
+                "systemd/journal" => LogOutput::Journal,
+                _ => LogOutput::File(log_path(&name).into()),
+            })
+            .collect();
+        Ok(())
+    }
+
+    /// `--log-level`.
+    pub fn set_log_level(&mut self, text: &str) -> Result<(), String> {
+        self.config.log.level = match text.to_ascii_lowercase().as_str() {
+            "debug" => LogLevel::Debug,
+            "info" | "" => LogLevel::Info,
+            "warn" | "warning" => LogLevel::Warn,
+            "error" => LogLevel::Error,
+            "panic" | "dpanic" => LogLevel::Panic,
+            "fatal" => LogLevel::Fatal,
+            _ => return Err("unrecognized level: expected debug, info, warn, error, panic or fatal".into()),
+        };
+        Ok(())
+    }
+
+    /// `--log-format`.
+    pub fn set_log_format(&mut self, text: &str) -> Result<(), String> {
+        self.config.log.format = Some(match text {
+            "json" | "" => LogFormat::Json,
+            "console" => LogFormat::Console,
+            _ => {
+                self.refuse(format!("unknown log format: {text}, supported values json, console for --log-format"));
+                return Ok(());
+            }
+        });
+        Ok(())
+    }
+
+    /// Which calls the audit log has.
+    pub fn set_audit_filter(&mut self, text: &str) -> Result<(), String> {
+        self.config.audit_log.filter = AuditFilter::parse(text)?;
+        Ok(())
+    }
+
+    /// How many of them.
+    pub fn set_audit_sample(&mut self, text: &str) -> Result<(), String> {
+        let sample = u32::try_from(parse_uint(text)?).ok().filter(|&sample| sample > 0);
+        self.config.audit_log.sample = sample.ok_or("it must be 1 or more")?;
+        Ok(())
+    }
+
+    /// Fills what follows from other fields and checks the rules between fields. Gives the configuration and what to
+    /// warn of.
+    pub fn finish(mut self) -> Result<(Config, Vec<String>), String> {
+        self.follow_up();
+        self.check_urls()?;
+        self.check_tls()?;
+        self.check_discovery()?;
+        if self.config.initial_refusal.is_none() && !self.config.discovery.is_asked_for() {
+            self.config.initial_refusal = cluster::check(&self.config).err();
+        }
+        self.check_timing()?;
+        let gates = &self.config.feature_gates;
+        if gates.is_on("LeaseCheckpointPersist") && !gates.is_on("LeaseCheckpoint") {
+            let text = "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint \
+                        in --feature-gates";
+            return Err(text.into());
+        }
+        if self.config.max_request_bytes > REQUEST_BYTES_LIMIT {
+            self.config.max_request_bytes = REQUEST_BYTES_LIMIT;
+            self.warn(format!(
+                "--max-request-bytes is taken for {REQUEST_BYTES_LIMIT}: members send each other no more"
+            ));
+        }
+        self.check_log_rotation()?;
+        self.check_backup()?;
+        self.check_tracing()?;
+        // 0 is the default, as with etcd, here and below.
+        let (config, defaults) = (&mut self.config, Config::default());
+        for (count, default) in [
+            (&mut config.snapshot_count, defaults.snapshot_count),
+            (&mut config.snapshot_catchup_entries, defaults.snapshot_catchup_entries),
+        ] {
+            if *count == 0 {
+                *count = default;
+            }
+        }
+        if config.max_concurrent_streams == 0 {
+            config.max_concurrent_streams = defaults.max_concurrent_streams;
+        }
+        config.watch_progress_notify_interval = match config.watch_progress_notify_interval {
+            Duration::ZERO => defaults.watch_progress_notify_interval,
+            interval => interval.max(PROGRESS_INTERVAL_MIN),
+        };
+        if config.warning_unary_request_duration.is_zero() {
+            config.warning_unary_request_duration = defaults.warning_unary_request_duration;
+        }
+        let CompactionPauses { revisions, time } = self.compaction_pauses;
+        let pauses = CompactionPauses {
+            revisions: if revisions == 0 { COMPACTION_PAUSES.revisions } else { revisions },
+            time: if time.is_zero() { COMPACTION_PAUSES.time } else { time },
+        };
+        self.config.compaction_pauses = Some(pauses).filter(|pauses| *pauses != COMPACTION_PAUSES);
+        self.config.auto_compaction = parse_retention(&self.compaction_mode, &self.compaction_retention)?;
+        if let AutoCompaction::Revision(revisions) = self.config.auto_compaction
+            && parse_int(&self.compaction_retention).is_err()
+        {
+            self.warn(format!(
+                "--auto-compaction-retention={} is a time, and in revision mode {revisions} revisions, so that nothing is ever \
+                 compacted; give a number of revisions, or --auto-compaction-mode=periodic",
+                self.compaction_retention
+            ));
+        }
+        if !self.refusals.is_empty() {
+            return Err(self.refusals.join("\n"));
+        }
+        self.config.settings = self.settings;
+        Ok((self.config, self.warnings))
+    }
+
+    /// What was not given follows the name.
+    fn follow_up(&mut self) {
+        let config = &mut self.config;
+        if config.name.is_empty() {
+            config.name = Config::default().name;
+        }
+        if !self.given.contains("data-dir") || config.data_dir.is_none() {
+            config.data_dir = Some(format!("{}.etcd", config.name).into());
+        }
+        // As etcd: who listens everywhere is to be found at the machine's own address, unless he says where.
+        for (flag, listens, advertised) in [
+            ("initial-advertise-peer-urls", &config.listen_peer_urls, &mut config.initial_advertise_peer_urls),
+            // Only a file may leave it out.
+            ("advertise-client-urls", &config.listen_client_urls, &mut config.advertise_client_urls),
+        ] {
+            let port = listens.first().filter(|url| url.host() == "0.0.0.0").and_then(Url::port);
+            if !self.given.contains(flag)
+                && let (Some(port), Some(ip)) = (port, own_address())
+                && let Ok(urls) = parse_urls(&format!("http://{ip}:{port}"))
+            {
+                *advertised = urls;
+            }
+        }
+        // etcd cannot tell the default cluster from the same text given explicitly.
+        let defaults = Config::default();
+        let is_discovered = config.discovery.is_asked_for();
+        let is_replaced = if is_discovered { self.is_of_file } else { config.name != defaults.name };
+        if is_replaced && config.initial_cluster == defaults.initial_cluster {
+            self.given.remove("initial-cluster");
+        }
+        if !self.given.contains("initial-cluster") {
+            let urls = config.initial_advertise_peer_urls.clone();
+            config.initial_cluster = BTreeMap::from([(config.name.clone(), urls)]);
+        }
+    }
+
+    fn check_backup(&self) -> Result<(), String> {
+        let backup = &self.config.backup;
+        if backup.dir.is_some() && !backup.url.is_empty() {
+            return Err("backups go to --backup-dir or to --backup-url: give one of them".into());
+        }
+        for (name, interval) in [("backup-interval", backup.interval), ("backup-log-interval", backup.log_interval)] {
+            if interval.is_zero() {
+                return Err(format!(
+                    "--{name} must be longer than 0; without --backup-dir and --backup-url there are no backups"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_urls(&self) -> Result<(), String> {
+        // A file keeps the default, as with etcd.
+        if !self.is_of_file && self.is_given("listen-client-urls") && !self.is_given("advertise-client-urls") {
+            return Err("--advertise-client-urls is required when --listen-client-urls is set explicitly".into());
+        }
+        let config = &self.config;
+        let listen = [
+            ("listen-peer-urls", &config.listen_peer_urls),
+            ("listen-client-urls", &config.listen_client_urls),
+            ("listen-client-http-urls", &config.listen_client_http_urls),
+            ("listen-metrics-urls", &config.listen_metrics_urls),
+        ];
+        for (flag, urls) in listen {
+            for url in urls {
+                url.listen_address().map_err(|error| format!("{error} in --{flag}"))?;
+            }
+        }
+        let advertised = [
+            ("initial-advertise-peer-urls", &config.initial_advertise_peer_urls),
+            ("advertise-client-urls", &config.advertise_client_urls),
+        ];
+        for (flag, urls) in advertised {
+            if let Some(url) = urls.iter().find(|url| url.host().is_empty()) {
+                return Err(format!("unexpected empty host ({url}): --{flag} must be \"host:port\""));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_tls(&mut self) -> Result<(), String> {
+        if !self.tls_min_version.is_empty() {
+            self.config.tls_min_version =
+                TlsVersion::parse(&self.tls_min_version).map_err(|error| format!("--tls-min-version: {error}"))?;
+        }
+        if !self.tls_max_version.is_empty() {
+            let version = TlsVersion::parse(&self.tls_max_version);
+            self.config.tls_max_version = Some(version.map_err(|error| format!("--tls-max-version: {error}"))?);
+        }
+        let (cipher_suites, missing) = tls::parse_suites(&self.cipher_suites)?;
+        self.config.cipher_suites = cipher_suites;
+        for warning in missing.into_iter().chain(tls::check(&mut self.config)?) {
+            self.warn(warning);
+        }
+        Ok(())
+    }
+
+    /// By etcd's rules members are named, or found in one way.
+    fn check_discovery(&self) -> Result<(), String> {
+        let Config { discovery, initial_cluster, initial_refusal, .. } = &self.config;
+        let are_named = self.is_given("initial-cluster") && (!initial_cluster.is_empty() || initial_refusal.is_some());
+        let ways = [are_named, !discovery.srv.is_empty(), !discovery.endpoints.is_empty()];
+        if ways.into_iter().filter(|&is_given| is_given).count() > 1 {
+            return Err("multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
+                        \"discovery-endpoints\" or \"discovery-srv\""
+                .into());
+        }
+        if discovery.token.is_empty() != discovery.endpoints.is_empty() {
+            return Err("both --discovery-token and --discovery-endpoints must be set".into());
+        }
+        if discovery.is_asked_for() && discovery.cert_file.is_some() != discovery.key_file.is_some() {
+            return Err("--discovery-cert and --discovery-key go together".into());
+        }
+        Ok(())
+    }
+
+    fn check_log_rotation(&mut self) -> Result<(), String> {
+        if !self.rotates_log {
+            return Ok(());
+        }
+        let log = &mut self.config.log;
+        let files = log.outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
+        if files > 1 || files == 0 && log.outputs.len() == 1 {
+            return Err("--log-outputs requires a single file path when --log-rotate-config-json is defined".into());
+        }
+        let rotation = serde_json::from_str(&self.log_rotation);
+        log.rotation = Some(rotation.map_err(|error| {
+            format!(
+                "improperly formatted log rotation config: --log-rotation-config-json={}: {error}; expected JSON \
+                 such as {{\"maxsize\": 100, \"compress\": true}}",
+                self.log_rotation
+            )
+        })?);
+        Ok(())
+    }
+
+    fn check_tracing(&mut self) -> Result<(), String> {
+        let tracing = &mut self.config.distributed_tracing;
+        if !tracing.is_on {
+            return Ok(());
+        }
+        let samples = u32::try_from(self.sampling_rate).ok().filter(|&samples| samples <= SAMPLES_ALL);
+        tracing.samples_per_million = samples.ok_or_else(|| {
+            let side = if self.sampling_rate < 0 { "positive".into() } else { format!("less than {SAMPLES_ALL}") };
+            format!(
+                "distributed tracing configurition is not valid: (tracing sampling rate must be {side}): \
+                 --distributed-tracing-sampling-rate={}",
+                self.sampling_rate
+            )
+        })?;
+        // The address is a gRPC target, which may name a resolver and omit the host.
+        let resolved = ["dns:///", "passthrough:///"].iter().find_map(|prefix| tracing.address.strip_prefix(prefix));
+        let address = resolved.unwrap_or(&tracing.address);
+        tracing.address = format!("{}{address}", if address.starts_with(':') { "localhost" } else { "" });
+        let address = &tracing.address;
+        let is_address = format!("http://{address}/")
+            .parse::<http::Uri>()
+            .is_ok_and(|url| url.port().is_some() && url.path() == "/");
+        if is_address { Ok(()) } else { Err(format!("--distributed-tracing-address={address} is no host:port")) }
+    }
+
+    fn check_timing(&self) -> Result<(), String> {
+        if self.config.compact_hash_check_time.is_zero() {
+            let typed = self.settings.get("compact-hash-check-time").map_or("0s", String::as_str);
+            return Err(format!("--compact-hash-check-time must be >0 (set to {typed})"));
+        }
+        let (heartbeat, election) = (self.config.heartbeat_interval_ms, self.config.election_timeout_ms);
+        if heartbeat == 0 {
+            return Err("--heartbeat-interval must be >0 (set to 0ms)".into());
+        }
+        if election == 0 {
+            return Err("--election-timeout must be >0 (set to 0ms)".into());
+        }
+        if heartbeat.saturating_mul(HEARTBEATS_PER_ELECTION_MIN) > election {
+            return Err(format!(
+                "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]"
+            ));
+        }
+        if election > ELECTION_TIMEOUT_MS_MAX {
+            return Err(format!(
+                "--election-timeout[{election}ms] is too long, and should be set less than {ELECTION_TIMEOUT_MS_MAX}ms"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// The path of a log output, which zap also accepts as a `file:` URL.
+fn log_path(output: &str) -> &str {
+    let path = |prefix| output.strip_prefix(prefix).filter(|path: &&str| path.starts_with('/'));
+    ["file://localhost", "file://", "file:"].into_iter().find_map(path).unwrap_or(output)
+}
+
+/// From where this machine reaches others. Nothing is sent.
+fn own_address() -> Option<IpAddr> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
+    socket.local_addr().ok().map(|address| address.ip())
+}
+
+/// The meaning of mode and retention: a bare number is hours, or revisions. A time is its nanoseconds where revisions are
+/// asked for, as with etcd.
+fn parse_retention(mode: &str, retention: &str) -> Result<AutoCompaction, String> {
+    const EXPECTED_MODE: &str = "expected periodic or revision for --auto-compaction-mode";
+    const SECONDS_PER_HOUR: u64 = 3600;
+    let retention = if retention.is_empty() { "0" } else { retention };
+    let wrong = |error: String| {
+        format!(
+            "error parsing CompactionRetention: --auto-compaction-retention=\"{retention}\": {error}, or a whole number \
+             of hours or revisions"
+        )
+    };
+    match mode {
+        "revision" => {
+            let nanoseconds =
+                |_| parse_duration(retention).map(|time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
+            // A leading zero does not mean octal here.
+            match retention.parse().or_else(|_| parse_int(retention)).or_else(nanoseconds).map_err(wrong)? {
+                0 => Ok(AutoCompaction::Off),
+                revisions if revisions > 0 => Ok(AutoCompaction::Revision(revisions)),
+                _ => Err(wrong("expected a value that is not negative".into())),
+            }
+        }
+        "periodic" => {
+            let period = match retention.parse::<u64>() {
+                Ok(hours) => Duration::from_secs(hours.saturating_mul(SECONDS_PER_HOUR)),
+                Err(_) => parse_duration(retention).map_err(wrong)?,
+            };
+            Ok(if period.is_zero() { AutoCompaction::Off } else { AutoCompaction::Periodic(period) })
+        }
+        "" => Err(format!("undefined auto-compaction-mode; {EXPECTED_MODE}")),
+        _ => Err(format!("unknown auto-compaction-mode \"{mode}\"; {EXPECTED_MODE}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retention_counts_hours_time_or_revisions() {
+        let hours = |hours: u64| AutoCompaction::Periodic(Duration::from_secs(hours * 3600));
+        for (mode, retention, expected) in [
+            ("periodic", "0", AutoCompaction::Off),
+            ("periodic", "8", hours(8)),
+            ("periodic", "90m", AutoCompaction::Periodic(Duration::from_secs(5400))),
+            ("revision", "0", AutoCompaction::Off),
+            ("revision", "1000", AutoCompaction::Revision(1000)),
+            ("revision", "5m", AutoCompaction::Revision(300_000_000_000)),
+        ] {
+            assert_eq!(parse_retention(mode, retention), Ok(expected), "{mode} {retention}");
+        }
+        assert!(parse_retention("foo", "1").unwrap_err().starts_with("unknown auto-compaction-mode \"foo\""));
+        for (mode, retention) in [("periodic", "x"), ("revision", "x"), ("revision", "-1"), ("periodic", "-1")] {
+            assert!(parse_retention(mode, retention).is_err(), "{mode} {retention}");
+        }
+    }
+
+    /// Clients were told to look for it on their own machine.
+    #[test]
+    fn who_listens_everywhere_is_advertised_by_the_machines_address() {
+        let mut draft = Draft::of_file();
+        draft.config.listen_client_urls = parse_urls("http://0.0.0.0:4379").unwrap();
+        draft.note_given("listen-client-urls");
+        let (config, _) = draft.finish().unwrap();
+        let found = own_address().map_or("localhost:2379".to_owned(), |ip| format!("{ip}:4379"));
+        assert_eq!(config.advertise_client_urls, parse_urls(&format!("http://{found}")).unwrap());
+    }
+
+    #[test]
+    fn a_negative_quota_is_none_and_zero_is_two_gibibytes() {
+        let mut draft = Draft::default();
+        draft.set_quota("-1").unwrap();
+        assert_eq!(draft.config.quota_backend_bytes, None);
+        draft.set_quota("0").unwrap();
+        assert_eq!(draft.config.quota_backend_bytes, Some(2 << 30));
+    }
+}

@@ -1,0 +1,215 @@
+//! YAML documents for `file`, with the semantics of etcd's decoder (`sigs.k8s.io/yaml` on go-yaml
+//! v2): YAML 1.1 scalars, merge keys, and the last duplicate key wins.
+
+mod events;
+
+use std::collections::{BTreeMap, HashMap};
+use std::rc::Rc;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::go_parse::{parse_int, parse_uint};
+use super::text::excerpt;
+use events::{Error, Event, Kind};
+
+/// Nesting limit, which also applies through aliases.
+const DEPTH_MAX: usize = 128;
+/// Limit on the nodes that aliases expand to.
+const ALIASED_NODES_MAX: usize = 1 << 20;
+const TAG_PREFIX: &str = "tag:yaml.org,2002:";
+
+/// A value and its place in the file.
+pub struct Node<'a> {
+    pub value: Value<'a>,
+    /// The value as it was typed.
+    pub source: &'a str,
+    /// Line number, from 1.
+    pub line: usize,
+    /// Levels and nodes of this tree, with aliases expanded.
+    height: usize,
+    size: usize,
+}
+
+/// Entries in byte order of their keys, which is the order in which etcd applies them.
+pub type Mapping<'a> = BTreeMap<Rc<str>, Rc<Node<'a>>>;
+
+/// The content of a node.
+pub enum Value<'a> {
+    /// The unquoted text, and what it resolves to.
+    Scalar(Rc<str>, Scalar),
+    Sequence(Vec<Rc<Node<'a>>>),
+    Mapping(Mapping<'a>),
+}
+
+/// The resolved type of a scalar.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scalar {
+    Null,
+    Bool(bool),
+    /// Includes floats without a fraction, which etcd's conversion to JSON turns into integers.
+    Integer(i128),
+    Float,
+    String,
+    Merge,
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark, and removes the mark.
+pub fn decode(bytes: &[u8]) -> Result<String, String> {
+    let invalid = |before: &str| {
+        let line = before.matches('\n').count() + 1;
+        format!("line {line}: invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")
+    };
+    let unit = match bytes {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => {
+            let text = str::from_utf8(bytes);
+            let text = text.map_err(|error| invalid(&String::from_utf8_lossy(&bytes[..error.valid_up_to()])))?;
+            return Ok(text.trim_start_matches('\u{feff}').to_owned());
+        }
+    };
+    let (pairs, rest) = bytes[2..].as_chunks();
+    let mut text = String::new();
+    for decoded in char::decode_utf16(pairs.iter().copied().map(unit)) {
+        text.push(decoded.map_err(|_| invalid(&text))?);
+    }
+    if rest.is_empty() { Ok(text) } else { Err(invalid(&text)) }
+}
+
+/// Parses the first document; `None` if there is none. An error quotes the offending line.
+pub fn parse(source: &str) -> Result<Option<Rc<Node<'_>>>, String> {
+    let root = events::first_document(source, DEPTH_MAX).and_then(|events| {
+        Composer { source, events: events.into_iter(), anchors: HashMap::new(), aliased_nodes: 0, end: 0 }.node()
+    });
+    root.map_err(|Error { line, problem }| match source.lines().nth(line - 1) {
+        Some(text) => format!("line {line}: invalid YAML in {}: {problem}", quote(text)),
+        None => format!("line {line}: invalid YAML: {problem}"),
+    })
+}
+
+/// Quotes part of a file for a message, unless it may hold credentials.
+pub fn quote(source: &str) -> String {
+    let lower = source.to_ascii_lowercase();
+    let is_secret = lower.contains("password") || lower.contains("username");
+    format!("`{}`", if is_secret { "***".into() } else { excerpt(source.trim_end()) })
+}
+
+/// Builds nodes from events.
+struct Composer<'a> {
+    source: &'a str,
+    events: std::vec::IntoIter<Event>,
+    anchors: HashMap<String, Rc<Node<'a>>>,
+    aliased_nodes: usize,
+    /// End of the last event in `source`.
+    end: usize,
+}
+
+impl<'a> Composer<'a> {
+    /// The next node, or `None` at the end of a collection.
+    fn node(&mut self) -> Result<Option<Rc<Node<'a>>>, Error> {
+        let Some(Event { kind, anchor, line, span }) = self.events.next() else { return Ok(None) };
+        let error = |problem| Error { line, problem };
+        self.end = span.end;
+        let (mut height, mut size) = (0, 1);
+        let value = match kind {
+            Kind::End => return Ok(None),
+            Kind::Alias(name) => return self.alias(&name).map(Some).map_err(error),
+            Kind::Scalar { text, tag, is_plain } => scalar(&text, tag.as_deref(), is_plain).map_err(error)?,
+            Kind::SequenceStart | Kind::MappingStart => {
+                let mut children = Vec::new();
+                while let Some(child) = self.node()? {
+                    (height, size) = (height.max(child.height + 1), size + child.size);
+                    children.push(child);
+                }
+                match kind {
+                    Kind::MappingStart => Value::Mapping(mapping(&children)?),
+                    _ => Value::Sequence(children),
+                }
+            }
+        };
+        let source = self.source.get(span.start..self.end).unwrap_or_default();
+        let node = Rc::new(Node { value, source, line, height, size });
+        self.anchors.extend(anchor.map(|anchor| (anchor, node.clone())));
+        Ok(Some(node))
+    }
+
+    fn alias(&mut self, name: &str) -> Result<Rc<Node<'a>>, String> {
+        let node =
+            self.anchors.get(name).ok_or("expected an alias of an earlier anchor, or quotes around the value")?;
+        self.aliased_nodes += node.size;
+        if self.aliased_nodes > ALIASED_NODES_MAX || node.height > DEPTH_MAX {
+            return Err(format!("aliases expand to more than {ALIASED_NODES_MAX} values or {DEPTH_MAX} levels"));
+        }
+        Ok(node.clone())
+    }
+}
+
+/// Pairs keys with values. As in go-yaml v2, a merge overrides the keys above it.
+fn mapping<'a>(children: &[Rc<Node<'a>>]) -> Result<Mapping<'a>, Error> {
+    let mut entries = Mapping::new();
+    for [key, value] in children.as_chunks().0 {
+        let error = |problem: &str| Error { line: key.line, problem: problem.into() };
+        match &key.value {
+            Value::Scalar(_, Scalar::Merge) => {
+                let sources = match &value.value {
+                    Value::Sequence(sources) => sources,
+                    _ => std::slice::from_ref(value),
+                };
+                for source in sources.iter().rev() {
+                    let Value::Mapping(merged) = &source.value else {
+                        return Err(error("expected a mapping or a list of mappings after <<"));
+                    };
+                    entries.extend(merged.clone());
+                }
+            }
+            Value::Scalar(name, _) => drop(entries.insert(name.clone(), value.clone())),
+            _ => return Err(error("expected a name as the key, not a list or a mapping")),
+        }
+    }
+    Ok(entries)
+}
+
+fn scalar(text: &str, tag: Option<&str>, is_plain: bool) -> Result<Value<'static>, String> {
+    let tag = tag.map(|tag| tag.strip_prefix(TAG_PREFIX).unwrap_or("str"));
+    let resolved = match (tag, resolve(text)) {
+        (None, resolved) if is_plain => resolved,
+        (Some("binary"), _) => {
+            let bytes = STANDARD.decode(text.replace('\n', "")).map_err(|_| "expected base64 after !!binary")?;
+            return Ok(Value::Scalar(String::from_utf8_lossy(&bytes).into(), Scalar::String));
+        }
+        (Some("null"), resolved @ Scalar::Null)
+        | (Some("bool"), resolved @ Scalar::Bool(_))
+        | (Some("int" | "float"), resolved @ Scalar::Integer(_))
+        | (Some("float"), resolved @ Scalar::Float)
+        | (Some("merge"), resolved @ Scalar::Merge) => resolved,
+        (Some(tag @ ("null" | "bool" | "int" | "float")), _) => {
+            return Err(format!("expected a value of type !!{tag}"));
+        }
+        _ => Scalar::String,
+    };
+    Ok(Value::Scalar(text.into(), resolved))
+}
+
+/// The type of an unquoted scalar.
+fn resolve(text: &str) -> Scalar {
+    match text {
+        "" | "~" | "null" | "Null" | "NULL" => Scalar::Null,
+        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" | "true" | "True" | "TRUE" => Scalar::Bool(true),
+        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" | "false" | "False" | "FALSE" => Scalar::Bool(false),
+        "<<" => Scalar::Merge,
+        _ if text.starts_with(|c| matches!(c, '0'..='9' | '+' | '-' | '.')) => resolve_number(&text.replace('_', "")),
+        _ => Scalar::String,
+    }
+}
+
+fn resolve_number(text: &str) -> Scalar {
+    if let Ok(integer) = parse_int(text).map(i128::from).or_else(|_| parse_uint(text).map(i128::from)) {
+        return Scalar::Integer(integer);
+    }
+    match text.parse::<f64>() {
+        // Go and Rust both print the shortest digits that round-trip, which a cast would not give.
+        Ok(float) if float.is_finite() => float.to_string().parse().map_or(Scalar::Float, Scalar::Integer),
+        _ => Scalar::String,
+    }
+}

@@ -1,0 +1,197 @@
+//! What a member says of itself in the log when it starts, serves and ends, with etcd's texts and keys: container tools,
+//! tests and operators wait for these lines.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::config::go_parse::{byte_size, go_duration};
+use crate::config::{AutoCompaction, ClusterState, Config, ETCD_VERSION, Url, minor_of};
+use crate::logging::list;
+use crate::proto::etcdserverpb as pb;
+use crate::raft::Identity;
+use crate::raft::quota::used_bytes;
+use crate::state::Store;
+
+/// Says how a member is set up, before anything can go wrong with it.
+pub fn starting(config: &Config, is_initialized: bool) {
+    let path = |path: Option<&Path>| path.map(|path| path.display().to_string()).unwrap_or_default();
+    let cluster = config.initial_cluster.iter().flat_map(|(name, urls)| urls.iter().map(move |url| (name, url)));
+    let cluster: Vec<_> = cluster.map(|(name, url)| format!("{name}={url}")).collect();
+    let gates = config.feature_gates.iter().filter(|(gate, on)| gate.default != *on);
+    let gates: Vec<_> = gates.map(|(gate, on)| format!("{}={on}", gate.name)).collect();
+    let (mode, retention) = match config.auto_compaction {
+        AutoCompaction::Off => ("periodic", "0s".to_owned()),
+        AutoCompaction::Periodic(period) => ("periodic", go_duration(period)),
+        AutoCompaction::Revision(revisions) => ("revision", revisions.to_string()),
+    };
+    let state = match config.initial_cluster_state {
+        ClusterState::New => "new",
+        ClusterState::Existing => "existing",
+    };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let source = config.peer_source();
+    if source.is_none() && config.feature_gates.is_on("SetMemberLocalAddr") {
+        tracing::warn!("unable to set a member local address due to lack of suitable local addresses");
+    }
+    let fields = [
+        ("etcd-version", json!(ETCD_VERSION)),
+        ("kelson-version", json!(env!("CARGO_PKG_VERSION"))),
+        ("max-cpu-available", json!(cores)),
+        ("member-initialized", json!(is_initialized)),
+        ("name", json!(config.name)),
+        ("data-dir", json!(path(config.data_dir.as_deref()))),
+        ("wal-dir", json!(path(config.wal_dir.as_deref()))),
+        ("member-dir", json!(path(config.data_dir.as_ref().map(|dir| dir.join("member")).as_deref()))),
+        ("force-new-cluster", json!(config.force_new_cluster)),
+        ("heartbeat-interval", json!(go_duration(Duration::from_millis(config.heartbeat_interval_ms)))),
+        ("election-timeout", json!(go_duration(Duration::from_millis(config.election_timeout_ms)))),
+        ("snapshot-count", json!(config.snapshot_count)),
+        ("snapshot-catchup-entries", json!(config.snapshot_catchup_entries)),
+        ("initial-advertise-peer-urls", urls(&config.initial_advertise_peer_urls)),
+        ("listen-peer-urls", urls(&config.listen_peer_urls)),
+        ("advertise-client-urls", urls(&config.advertise_client_urls)),
+        ("listen-client-urls", urls(&config.listen_client_urls)),
+        ("listen-metrics-urls", urls(&config.listen_metrics_urls)),
+        ("local-address", json!(source.map(|address| address.to_string()).unwrap_or_default())),
+        ("cors", json!(config.cors)),
+        ("host-whitelist", json!(config.host_whitelist)),
+        ("initial-cluster", json!(cluster.join(","))),
+        ("initial-cluster-state", json!(state)),
+        ("initial-cluster-token", json!(config.initial_cluster_token)),
+        ("quota-backend-bytes", json!(config.quota_backend_bytes.map_or(-1, |bytes| bytes.cast_signed()))),
+        ("max-request-bytes", json!(config.max_request_bytes)),
+        ("max-concurrent-streams", json!(config.max_concurrent_streams)),
+        ("pre-vote", json!(config.pre_vote)),
+        ("feature-gates", json!(gates.join(","))),
+        ("initial-corrupt-check", json!(config.feature_gates.is_on("InitialCorruptCheck"))),
+        ("corrupt-check-time-interval", json!(go_duration(config.corrupt_check_time))),
+        ("compact-check-time-interval", json!(go_duration(config.compact_hash_check_time))),
+        ("auto-compaction-mode", json!(mode)),
+        ("auto-compaction-retention", json!(retention)),
+        ("discovery-srv", json!(config.discovery.srv)),
+        ("discovery-token", json!(config.discovery.token)),
+        ("discovery-endpoints", json!(config.discovery.endpoints.join(","))),
+        ("max-learners", json!(config.max_learners)),
+        ("v2-deprecation", json!("write-only")),
+    ];
+    tracing::info!(fields = list(&fields), "starting an etcd server");
+}
+
+/// Says that `--bootstrap-defrag-threshold-megabytes` has found nothing to do, as it always will: compaction gives space back.
+pub fn no_defragmentation(config: &Config, store: &Store) {
+    let threshold = config.bootstrap_defrag_threshold_megabytes << 20;
+    if threshold == 0 {
+        return;
+    }
+    let size = used_bytes(store);
+    let fields = [
+        ("current-db-size-bytes", json!(size)),
+        ("current-db-size", json!(byte_size(size))),
+        ("current-db-size-in-use-bytes", json!(size)),
+        ("current-db-size-in-use", json!(byte_size(size))),
+        ("bootstrap-defrag-threshold-bytes", json!(threshold)),
+        ("bootstrap-defrag-threshold", json!(byte_size(threshold))),
+    ];
+    tracing::info!(fields = list(&fields), "Skipping defragmentation");
+}
+
+/// Says that the other members have heard this one's name and URLs.
+pub fn published(config: &Config, identity: &Identity) {
+    let fields = [
+        ("local-member-id", hex(identity.member_id)),
+        ("name", json!(config.name)),
+        ("client-urls", urls(&config.advertise_client_urls)),
+        ("cluster-id", hex(identity.cluster_id)),
+    ];
+    tracing::info!(fields = list(&fields), "published local member to cluster through raft");
+}
+
+/// Says what release the cluster acts as: once, by whoever makes it.
+pub fn cluster_version(identity: &Identity, is_new: bool, store: &Store) {
+    let version = store.cluster_version();
+    let version = minor_of(&version);
+    if let Some(target) = store.downgrade() {
+        tracing::info!(
+            "target-cluster-version" = target,
+            "current-server-version" = ETCD_VERSION,
+            "cluster is downgrading to target version"
+        );
+    }
+    if !is_new {
+        tracing::info!("cluster-version" = version, "set cluster version from store");
+        return;
+    }
+    let fields = [
+        ("cluster-id", hex(identity.cluster_id)),
+        ("local-member-id", hex(identity.member_id)),
+        ("cluster-version", json!(version)),
+    ];
+    tracing::info!(fields = list(&fields), "set initial cluster version");
+    // In these words older releases said it, and some tools still wait for them.
+    tracing::info!("cluster-version" = version, "set the initial cluster version");
+}
+
+/// Says that a flag which only a first start reads has another address than the cluster knows.
+pub fn no_new_address(config: &Config, identity: &Identity, members: &[pb::Member]) {
+    let Some(member) = members.iter().find(|member| member.id == identity.member_id) else { return };
+    let known: BTreeSet<String> = member.peer_ur_ls.iter().cloned().collect();
+    let is_known = |urls: &Vec<Url>| urls.iter().map(ToString::to_string).collect::<BTreeSet<_>>() == known;
+    // The cluster may have been told another name than the member advertises.
+    let is_named = config.initial_cluster.get(&config.name).is_some_and(is_known);
+    let is_given = config.settings.contains_key("initial-advertise-peer-urls");
+    if is_given && !is_named && !is_known(&config.initial_advertise_peer_urls) {
+        tracing::warn!(
+            "--initial-advertise-peer-urls has no effect: this member's data says {}; etcdctl member update changes it",
+            member.peer_ur_ls.join(",")
+        );
+    }
+}
+
+/// What is served where clients may connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Scope {
+    /// `grpc`, `http` or `grpc+http`.
+    pub kind: &'static str,
+    /// Over TLS.
+    pub is_secure: bool,
+}
+
+/// Says that clients are served.
+pub fn serving(listeners: &[(Scope, String)]) {
+    tracing::info!("ready to serve client requests");
+    tracing::info!(service = "", status = "SERVING", "grpc service status changed");
+    for (Scope { kind, is_secure }, address) in listeners {
+        if *is_secure {
+            tracing::info!(traffic = kind, address, "serving client traffic securely");
+        } else {
+            tracing::info!(traffic = kind, address, "serving client traffic insecurely; this is strongly discouraged!");
+        }
+    }
+}
+
+/// Says that the member ends, and that it has ended.
+pub fn closing(config: &Config, is_done: bool) {
+    let fields = [
+        ("name", json!(config.name)),
+        ("data-dir", json!(config.data_dir.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default())),
+        ("advertise-peer-urls", urls(&config.initial_advertise_peer_urls)),
+        ("advertise-client-urls", urls(&config.advertise_client_urls)),
+    ];
+    let fields = list(&fields);
+    if is_done {
+        tracing::info!(fields, "closed etcd server");
+    } else {
+        tracing::info!(fields, "closing etcd server");
+    }
+}
+
+fn urls(urls: &[Url]) -> Value {
+    urls.iter().map(ToString::to_string).collect()
+}
+
+fn hex(id: u64) -> Value {
+    json!(format!("{id:x}"))
+}

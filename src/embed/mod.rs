@@ -1,0 +1,712 @@
+//! A member: opens storage, recovers the state, starts Raft, the lessor and the services, owns every task, and closes
+//! in reverse. `main` runs one; tests and programs that embed kelson start as many as they like, which never meet.
+
+mod lifecycle_log;
+mod listeners;
+mod memory_report;
+mod pause;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+use crate::api::grpc::authn::jwt;
+use crate::api::grpc::authn::token::Tokens;
+use crate::api::services::Assembly;
+use crate::backup;
+use crate::base::clock::Clock;
+use crate::base::memory_budget;
+use crate::base::mmap;
+use crate::bootstrap::cluster_guards;
+use crate::bootstrap::discovery;
+use crate::bootstrap::etcd_import;
+use crate::bootstrap::force_new_cluster;
+use crate::bootstrap::identity;
+use crate::bootstrap::recover;
+pub(crate) use crate::bootstrap::recover::MemoryDisk;
+use crate::bootstrap::restore;
+use crate::bootstrap::resync;
+use crate::bootstrap::wait_leader;
+use crate::client::Client;
+use crate::config::{Config, Url};
+use crate::maintenance::corrupt;
+use crate::maintenance::space_alarm::memory::set_limit;
+use crate::metrics::Metrics;
+use crate::net::conn_limit::Shares;
+use crate::net::io_threads::{Worker, Workers};
+use crate::persist::checkpoint::Checkpoint;
+use crate::persist::raft_types::MemberInfo;
+use crate::persist::snapshot::Snapshots;
+use crate::proto::etcdserverpb as pb;
+use crate::raft::transport::{self, Dial, Io, Links};
+use crate::raft::{self, Node};
+use crate::state::{Command, Store};
+use crate::storage::data_dir::DataDir;
+use crate::storage::etcd_snapshot::SnapshotReader;
+use crate::storage::fs::Disk;
+use crate::storage::wal::Log;
+use crate::tls::{self, Transports};
+use crate::watch::{self, Hub};
+use listeners::Doors;
+pub(crate) use pause::Pause;
+
+/// How long a leader that stops looks for somebody to lead after it. It goes on taking part while calls are under way, and in the end the
+/// others elect somebody by themselves.
+const SUCCESSION_TIMEOUT: Duration = Duration::from_millis(700);
+/// How long calls that are under way at a shutdown may take before they are refused.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long connections may take then to end with the refusals, before they are cut.
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long whoever ends a member waits for those who still write its files.
+const WRITERS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Parts of a member that only tests and drills change.
+pub(crate) struct Plumbing {
+    /// Which ways to the other members are cut.
+    pub links: Option<Links>,
+    /// By which the member's leases run.
+    pub clock: Clock,
+    /// What a member in memory has for a disk, and finds again when it is started on it once more.
+    pub disk: Option<MemoryDisk>,
+    /// The ids of a member in memory that was there before: its own and its cluster's.
+    pub ids: Option<(u64, u64)>,
+    /// What a new member in memory holds from its beginning.
+    pub store: Option<Store>,
+}
+
+impl Default for Plumbing {
+    fn default() -> Self {
+        Self { links: None, clock: Clock::system(), disk: None, ids: None, store: None }
+    }
+}
+
+/// Peers behind `https://` are met with TLS.
+struct PeerDial {
+    tls: Arc<tls::Dialer>,
+    /// See [`Config::peer_source`].
+    source: Option<IpAddr>,
+    election_timeout: Duration,
+}
+
+impl Dial for PeerDial {
+    fn dial<'a>(&'a self, url: &'a Url) -> transport::Dialled<'a> {
+        Box::pin(async move {
+            let stream = transport::connect_from(self.source, url).await?;
+            if !url.is_tls() {
+                return Ok(stream);
+            }
+            let stream = self.tls.connect(url.host(), stream).await.map_err(io::Error::other)?;
+            Ok(Box::new(stream) as Box<dyn Io>)
+        })
+    }
+
+    fn election_timeout(&self) -> Duration {
+        self.election_timeout
+    }
+}
+
+/// Why a member could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A thread, socket or runtime could not be had.
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    DataDir(#[from] crate::storage::data_dir::Error),
+    /// The log cannot be used.
+    #[error(transparent)]
+    Log(#[from] crate::storage::wal::Error),
+    /// The checkpoint cannot be used.
+    #[error("checkpoint: {0}")]
+    Checkpoint(#[from] crate::storage::backend::Error),
+    /// What is on disk does not fit together.
+    #[error("{0}")]
+    Recovery(String),
+    /// Neither checkpoint nor snapshot holds the state that the log goes on from.
+    #[error("{reason}")]
+    StateLost {
+        /// The last entry of that state.
+        index: u64,
+        /// What is wrong with them, and what to do.
+        reason: String,
+    },
+    /// The data of an etcd member cannot be taken over.
+    #[error(
+        "the etcd data in {} cannot be taken over, and is as it was: {reason}. Start etcd on it once more and stop it with \
+         SIGTERM, or take a snapshot from the cluster (`etcdctl snapshot save FILE`) and `kelson snapshot restore FILE \
+         --data-dir NEW_DIRECTORY` on each member",
+        .dir.display()
+    )]
+    Migration {
+        /// The data directory.
+        dir: std::path::PathBuf,
+        /// What is wrong.
+        reason: String,
+    },
+    /// There is no such place for backups.
+    #[error("--backup-url {0}")]
+    Backup(String),
+    /// The members of a new cluster could not be found.
+    #[error("{0}")]
+    Discovery(String),
+    /// There is no data, and the `--initial-*` flags make no cluster.
+    #[error("{0}")]
+    Initial(String),
+    /// The cluster has removed this member, for good.
+    #[error("{0}")]
+    Removed(String),
+    /// Raft did not come up.
+    #[error("raft: {0}")]
+    Raft(#[from] raft::Error),
+    /// The member's data is not that of the others, or could not be compared.
+    #[error("corruption check: {0}")]
+    Corrupt(#[from] corrupt::Error),
+    /// Users' tokens cannot be signed or verified.
+    #[error(transparent)]
+    Tokens(#[from] jwt::Error),
+    /// A certificate, key or CA cannot be used.
+    #[error(transparent)]
+    Tls(#[from] tls::Error),
+    /// A listen address cannot be resolved.
+    #[error("listen on {url}: {reason}")]
+    Listen {
+        /// As it was given.
+        url: String,
+        /// Why not.
+        reason: String,
+    },
+}
+
+impl Error {
+    /// Whether it is about data that this member had and has no more. What is only not there, or cannot be reached, may come back.
+    pub(crate) fn is_damage(&self) -> bool {
+        use crate::storage::encryption;
+        use crate::storage::{data_dir, wal};
+        matches!(
+            self,
+            Self::Log(wal::Error::Damaged { .. })
+                | Self::DataDir(
+                    data_dir::Error::Refetching(_)
+                        | data_dir::Error::Unpaired(_)
+                        | data_dir::Error::Encryption { source: encryption::Error::Damaged, .. }
+                )
+                | Self::Recovery(_)
+        )
+    }
+}
+
+/// A running member.
+pub struct Server {
+    config: Arc<Config>,
+    endpoints: Vec<String>,
+    /// Where clients are served, and what.
+    serving: Vec<(lifecycle_log::Scope, String)>,
+    node: Arc<Node>,
+    hub: Arc<Hub>,
+    client_doors: Doors,
+    peer_doors: Doors,
+    assembly: Arc<Assembly>,
+    // Dropped in this order: first what serves, then what it serves from.
+    workers: Arc<Workers>,
+    peer_workers: Option<Arc<Workers>>,
+    pub(crate) places: Shares,
+    raft: Worker,
+    files: Files,
+}
+
+/// The member's files, and the lock on their directory, which goes when nobody changes them any more.
+struct Files {
+    writers: Writers,
+    data_dir: Option<DataDir>,
+}
+
+/// What works on the files apart from the member's runtimes, or on helper threads, which outlive these.
+#[derive(Clone)]
+struct Writers {
+    checkpoint: Checkpoint,
+    snapshots: Snapshots,
+    log: Arc<Log>,
+}
+
+impl Writers {
+    fn end(&self) {
+        self.checkpoint.abandon();
+        self.snapshots.end();
+        self.log.end();
+    }
+}
+
+impl Drop for Files {
+    fn drop(&mut self) {
+        self.writers.snapshots.stop();
+        let (writers, (give, taken)) = (self.writers.clone(), sync_channel::<Option<DataDir>>(1));
+        let (done, ended) = sync_channel::<()>(1);
+        // On a thread of its own, which keeps the lock for as long as it takes, whoever waits.
+        let end = move || {
+            let data_dir = taken.recv();
+            writers.end();
+            // In this order: whoever waits finds no file any more, also of a member in memory, and the lock let go.
+            drop((writers, data_dir, done));
+        };
+        if let Err(error) = std::thread::Builder::new().name("end".to_owned()).spawn(end) {
+            tracing::debug!(%error, "no thread for the end of a member");
+            return self.writers.end();
+        }
+        give.send(self.data_dir.take()).expect("the thread waits for it");
+        if ended.recv_timeout(WRITERS_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            tracing::warn!("the member's directory stays locked until what is being written there is done");
+        }
+    }
+}
+
+impl Server {
+    /// Starts a member and returns once it answers on its client ports.
+    ///
+    /// # Errors
+    /// [`Error`]; nothing is left running.
+    pub async fn start(config: Config) -> Result<Self, Error> {
+        Self::start_with(config, Plumbing::default()).await
+    }
+
+    /// Starts a new cluster of one member in memory, which holds what a restore takes from the snapshot `file` of `disk`.
+    ///
+    /// # Errors
+    /// [`Error`]; nothing is left running.
+    ///
+    /// # Panics
+    /// If `config` names a data directory.
+    #[doc(hidden)]
+    pub async fn start_on_snapshot(config: Config, disk: Arc<dyn Disk>, file: &Path) -> Result<Self, Error> {
+        assert!(config.data_dir.is_none(), "no directory would hold what the member begins with");
+        let source = restore::Source { file: file.to_owned(), ..restore::Source::default() };
+        let read = move || {
+            let file = SnapshotReader::open_on(&*disk, &source.file)?;
+            file.verify_hash()?;
+            restore::read(&file, &source)
+        };
+        let read = tokio::task::spawn_blocking(read).await.map_err(io::Error::other)?;
+        let (store, _) = read.map_err(|error| Error::Recovery(error.to_string()))?;
+        Self::start_with(config, Plumbing { store: Some(store), ..Plumbing::default() }).await
+    }
+
+    /// As [`Server::start`], with parts that only tests change.
+    ///
+    /// # Errors
+    /// [`Error`]; nothing is left running.
+    // Behind a pointer: a future's code is compiled wherever it is awaited, and with this one's the whole member's, once
+    // more in each program and test.
+    pub(crate) fn start_with(
+        config: Config,
+        plumbing: Plumbing,
+    ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
+        Self::start_repairing(config, plumbing, true)
+    }
+
+    /// `may_restart`: a rollback that is detected during this start is repaired by one more start,
+    /// if `--resync-from-peers` is set.
+    fn start_repairing(
+        config: Config,
+        plumbing: Plumbing,
+        may_restart: bool,
+    ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
+        Box::pin(Self::open(config, plumbing, may_restart))
+    }
+
+    async fn open(config: Config, plumbing: Plumbing, may_restart: bool) -> Result<Self, Error> {
+        let clock = plumbing.clock.clone();
+        let mut config = config;
+        // Before anything is made for it: a first start that cannot be leaves no directory, and no certificates in it.
+        let is_import_due = match etcd_import::is_due(&config) {
+            Err(error) if config.resync_from_peers && error.is_damage() => false,
+            is_due => is_due?,
+        };
+        if !is_import_due && !identity::check_first_start(&config)? && config.data_dir.is_some() {
+            listeners::check(&config)?;
+        }
+        // What is wrong there is wrong at once, and reading the data may take long.
+        let transports = Transports::open(&config, &clock)?;
+        if is_import_due {
+            let migrated = tokio::task::spawn_blocking(move || etcd_import::migrate(&config).map(|()| config));
+            config = migrated.await.map_err(io::Error::other)??;
+        }
+        let backups = backup::depot_of(&config).map_err(Error::Backup)?;
+        let is_initialized = identity::check_first_start(&config)?;
+        if config.discovery.is_asked_for() && !is_initialized {
+            discovery::find(&mut config).await?;
+        }
+        let config = Arc::new(config);
+        lifecycle_log::starting(&config, is_initialized);
+        etcd_import::warn_of_unused_wal_disk(&config);
+        let tokens = Tokens::open(&config, clock.clone())?;
+        let metrics = Arc::new(Metrics::new(&config));
+        set_limit(config.memory_limit_bytes);
+        mmap::set_hot_bytes_max(if config.hot_bytes == 0 { u64::MAX } else { config.hot_bytes });
+        let open = || {
+            let (config, metrics, clock) = (config.clone(), metrics.clone(), clock.clone());
+            let disk = plumbing.disk.clone();
+            tokio::task::spawn_blocking(move || {
+                config.data_dir.as_deref().map_or(Ok(()), cluster_guards::refuse_rolled_back)?;
+                recover::open(&config, disk.as_ref(), &metrics, &clock)
+            })
+        };
+        let dial: Arc<dyn Dial> = Arc::new(PeerDial {
+            tls: transports.dialer.clone(),
+            source: config.peer_source(),
+            election_timeout: Duration::from_millis(config.election_timeout_ms),
+        });
+        // Before anything is created: a member that its cluster turns away leaves no directory.
+        let first = match config.data_dir.is_some() && !is_initialized {
+            true => Some(identity::first_identity(&config, &dial).await?),
+            false => None,
+        };
+        let opened = match (open().await.map_err(io::Error::other)?, &config.data_dir) {
+            (Err(Error::StateLost { index, reason }), Some(dir)) => {
+                resync::refetch(&config, dir, index, reason, &dial, &transports).await?;
+                open().await.map_err(io::Error::other)??
+            }
+            (Err(error), Some(dir)) if config.resync_from_peers && error.is_damage() => {
+                resync::refetch_all(&config, dir, error.to_string(), &dial, &transports).await?;
+                open().await.map_err(io::Error::other)??
+            }
+            (opened, _) => opened?,
+        };
+        let opened = match force_new_cluster::go_on_alone(&config, opened, &dial).await? {
+            Some(opened) => opened,
+            None => open().await.map_err(io::Error::other)??,
+        };
+        let opened = match plumbing.store.map(Arc::new) {
+            Some(store) => {
+                recover::Opened { checkpoint: Checkpoint::memory_only(&store, clock.clone()), store, ..opened }
+            }
+            None => opened,
+        };
+        let identity::Identified { identity, initial_members } =
+            identity::identify(&config, &opened, plumbing.ids, first, &dial).await?;
+        lifecycle_log::no_defragmentation(&config, &opened.store);
+        let identity = Arc::new(cluster_guards::attach(identity, &opened).await?);
+        metrics.set_member_id(identity.member_id);
+        let hub = {
+            let identity = identity.clone();
+            let options = watch::Options {
+                progress_interval: config.watch_progress_notify_interval,
+                fragment_bytes: config.max_request_bytes + (512 << 10),
+                ..watch::Options::default()
+            };
+            Arc::new(Hub::new(opened.store.clone(), move |revision| identity.header(revision), options))
+        };
+        let is_new = !is_initialized && !initial_members.is_empty();
+        let itself = identity.clone();
+        let lessor = Arc::new(crate::lease::Lessor::new(clock.clone(), crate::lease::ttl_seconds_min(&config)));
+        let parts = raft::Parts {
+            identity,
+            log: opened.log,
+            recovered: opened.recovered,
+            store: opened.store,
+            applied_state: opened.applied_state,
+            hub: hub.clone(),
+            checkpoint: opened.checkpoint.with_pauses(config.compaction_pauses),
+            snapshots: opened.snapshots,
+            room: opened.room,
+            dial,
+            links: plumbing.links.clone(),
+            on_lease: {
+                let lessor = lessor.clone();
+                Box::new(move |change| lessor.on_change(change))
+            },
+            metrics: metrics.clone(),
+            clock: clock.clone(),
+            #[cfg(feature = "simulation")]
+            observer: None,
+        };
+        let writers = Writers {
+            checkpoint: parts.checkpoint.clone(),
+            snapshots: parts.snapshots.clone(),
+            log: parts.log.clone(),
+        };
+        let files = Files { writers, data_dir: opened.data_dir };
+        let raft = Worker::start("raft")?;
+        let node = {
+            let (options, origin) =
+                (raft_options(&config, initial_members, parts.checkpoint.puts_away()), draw_origin()?);
+            raft.run(Node::start(options, origin, parts)).await??
+        };
+        let workers = Arc::new(Workers::start(io_threads(&config), raft.handle(), &clock)?);
+        let assembly = Arc::new(Assembly::new(&config, tokens, backups, &node, &hub, &lessor, raft.handle())?);
+        let mut server = Self {
+            config: config.clone(),
+            endpoints: Vec::new(),
+            serving: Vec::new(),
+            node,
+            hub,
+            client_doors: Doors::default(),
+            peer_doors: Doors::default(),
+            assembly,
+            workers,
+            peer_workers: None,
+            places: Shares::new(config.max_connections),
+            raft,
+            files,
+        };
+        memory_report::show(
+            &metrics,
+            &server.node,
+            &server.hub,
+            server.assembly.intake(),
+            server.places.clients.clone(),
+        );
+        if let Err(error) = server.take_part(&transports, &metrics, &itself, is_new).await {
+            if may_restart && config.resync_from_peers && config.data_dir.is_some() && server.node.is_rolled_back() {
+                tracing::error!(%error, "repairing this member, because --resync-from-peers is set");
+                server.stop_within(Duration::ZERO).await;
+                let plumbing = Plumbing { links: plumbing.links, clock, ..Plumbing::default() };
+                return Self::start_repairing(Config::clone(&config), plumbing, false).await;
+            }
+            if matches!(error, Error::Corrupt(_)) {
+                // It may lead by now, which is for others to do, and whoever starts it again finds its files closed.
+                server.shutdown().await;
+            } else {
+                server.end().await;
+            }
+            return Err(error);
+        }
+        Ok(server)
+    }
+
+    /// Opens the ports: first for the other members, and for clients when this one has everything.
+    async fn take_part(
+        &mut self,
+        transports: &Transports,
+        metrics: &Metrics,
+        identity: &raft::Identity,
+        is_new: bool,
+    ) -> Result<(), Error> {
+        let config = self.config.clone();
+        self.listen_for_peers(&config, transports)?;
+        let is_checked_first = config.feature_gates.is_on("InitialCorruptCheck");
+        self.listen_for_metrics(&config, transports)?;
+        let ready = async {
+            self.node.ready().await?;
+            if !identity.amnesia.is_over() {
+                // Most members may have been restored without the rest: whoever can be reached has a say first.
+                let peers = self.node.peers().all();
+                let asked = peers.iter().map(|peer| peer.members(false, peer.answer_deadline * 2));
+                futures_util::future::join_all(asked).await;
+            }
+            // Who is remembered by another member, and does not know it, ends below.
+            if identity.amnesia.end() { Ok::<_, raft::Error>(()) } else { std::future::pending().await }
+        };
+        tokio::select! {
+            ready = ready => ready?,
+            never = wait_leader::tell(&self.node, &config) => match never {},
+            reason = self.node.failed() => {
+                return Err(if self.was_removed() {
+                    Error::Removed(reason)
+                } else if self.node.has_another_past() || self.node.is_rolled_back() {
+                    Error::Recovery(reason)
+                } else {
+                    raft::Error::Fatal(reason).into()
+                });
+            }
+        }
+        if !is_new {
+            tracing::info!(revision = self.node.store().revision(), "everything in the log is applied");
+        }
+        if let Some(data_dir) = &self.files.data_dir {
+            data_dir.set_restored(false)?;
+        }
+        self.assembly.probe().note_unchecked(is_checked_first);
+        if is_checked_first {
+            corrupt::before_serving(&self.node).await?;
+        }
+        self.assembly.probe().note_unchecked(false);
+        self.listen_for_clients(&config, transports, metrics)?;
+        self.publish(&config).await?;
+        lifecycle_log::published(&config, identity);
+        if !is_new {
+            lifecycle_log::no_new_address(&config, identity, &self.node.members());
+        }
+        lifecycle_log::cluster_version(identity, is_new, self.node.store());
+        self.announce();
+        Ok(())
+    }
+
+    /// Tells the cluster this member's name and client URLs, if it does not know them yet.
+    async fn publish(&self, config: &Config) -> Result<(), Error> {
+        let is_chosen_here = |urls: &[Url]| urls.iter().any(|url| url.port() == Some(0));
+        // What was given is told as it is, unless it names no port either.
+        let is_given = config.advertise_client_urls != Config::default().advertise_client_urls;
+        let ports_chosen_here =
+            is_chosen_here(&config.advertise_client_urls) || !is_given && is_chosen_here(&config.listen_client_urls);
+        let client_ur_ls = if ports_chosen_here {
+            self.endpoints.clone()
+        } else {
+            config.advertise_client_urls.iter().map(ToString::to_string).collect()
+        };
+        let id = self.node.status().member_id;
+        let member = pb::Member { id, name: config.name.clone(), client_ur_ls, ..pb::Member::default() };
+        let known = self
+            .node
+            .store()
+            .members()
+            .iter()
+            .any(|known| known.id == id && known.name == member.name && known.client_ur_ls == member.client_ur_ls);
+        if known {
+            return Ok(());
+        }
+        // Until it is done, as etcd: without a quorum this waits, and whoever waits for the member with it.
+        loop {
+            match self.node.propose(Command::Publish(member.clone())).await {
+                Ok(_) => return Ok(()),
+                Err(error @ (raft::Error::Stopped | raft::Error::Fatal(_))) => return Err(error.into()),
+                Err(error) => tracing::warn!(%error, "name and client URLs are not published yet"),
+            }
+        }
+    }
+
+    /// A URL that a client on this machine can use.
+    pub fn client_endpoint(&self) -> String {
+        self.endpoints.first().cloned().unwrap_or_default()
+    }
+
+    /// All client URLs.
+    pub fn client_endpoints(&self) -> &[String] {
+        &self.endpoints
+    }
+
+    /// A client of this member, if it serves in clear.
+    pub fn client(&self) -> Client {
+        Client::connect(&self.client_endpoint()).expect("a member's own address is a URL")
+    }
+
+    /// The member's Raft node.
+    #[doc(hidden)]
+    pub fn node(&self) -> &Arc<Node> {
+        &self.node
+    }
+
+    /// Returns when the member has failed by itself, with the reason: a disk that refused, most of all. The process, or
+    /// whoever embeds it, must then let go of it; what it acknowledged is safe.
+    pub async fn failed(&self) -> String {
+        self.node.failed().await
+    }
+
+    /// Whether [`Server::failed`] has come because the cluster has removed this member.
+    pub fn was_removed(&self) -> bool {
+        self.node.was_removed()
+    }
+
+    /// Stops gracefully: hands the leadership over, refuses new connections, ends watches, lets calls finish, brings the
+    /// checkpoint up to date.
+    pub async fn shutdown(self) {
+        self.hand_over(SUCCESSION_TIMEOUT).await;
+        self.stop().await;
+    }
+
+    /// How much longer than usual [`Server::shutdown`] may take: nothing up to two million keys, 20 s at most.
+    pub fn more_time_to_end(&self) -> Duration {
+        crate::persist::checkpoint::more_time_to_end(self.node.store().sizes().keys)
+    }
+
+    /// Gives the leadership, if this member has it, to another that takes it in time.
+    pub(crate) async fn hand_over(&self, at_most: Duration) {
+        let node = self.node.clone();
+        if let Err(error) = self.raft.run(async move { node.give_up_leadership(at_most).await }).await {
+            tracing::warn!(%error, "leadership not handed over");
+        }
+    }
+
+    /// As [`Server::shutdown`], but there is nobody to lead after this member.
+    pub(crate) async fn stop(self) {
+        self.stop_within(DRAIN_TIMEOUT).await;
+    }
+
+    /// As [`Server::stop`], with so much time for calls that are under way.
+    pub(crate) async fn stop_within(self, patience: Duration) {
+        let config = self.config.clone();
+        lifecycle_log::closing(&config, false);
+        self.client_doors.close();
+        self.assembly.stop();
+        self.hub.close(tonic::Status::unavailable("etcdserver: server stopped"));
+        // The other members are still let in: what clients wait for is in entries that the leader sends, by streams that it may have yet
+        // to begin.
+        let drained = async {
+            self.client_doors.freed().await;
+            self.workers.idle().await;
+        };
+        if tokio::time::timeout(patience, drained).await.is_err() {
+            tracing::info!("refusing calls that did not end by themselves");
+        }
+        self.peer_doors.close();
+        let node = self.node.clone();
+        let ended = self.raft.run(async move { node.shutdown().await });
+        // Whoever still waits is refused at the beginning of that.
+        let refused = tokio::time::timeout(REFUSAL_TIMEOUT, self.workers.idle());
+        let (ended, refused, ()) = tokio::join!(ended, refused, self.peer_doors.freed());
+        if let Err(error) = ended {
+            tracing::warn!(%error, "raft did not end cleanly");
+        }
+        if refused.is_err() {
+            tracing::info!("cutting connections that did not end by themselves");
+        }
+        self.end().await;
+        lifecycle_log::closing(&config, true);
+    }
+
+    /// Lets go of everything where it holds up nobody: threads are joined, and whoever still writes the files is waited for.
+    async fn end(self) {
+        if tokio::task::spawn_blocking(move || drop(self)).await.is_err() {
+            tracing::warn!("a thread panicked at the end");
+        }
+    }
+
+    /// Lets no thread that runs tasks of this member run any, until what this gives is dropped, or for `at_most`. For tests.
+    pub(crate) async fn pause(&self, at_most: Duration) -> Pause {
+        let mut handles = self.workers.own_handles();
+        handles.push(self.raft.handle().clone());
+        Pause::of(&handles, at_most).await
+    }
+
+    /// Ends at once, as a killed process does: nothing is flushed, drained or told. For tests.
+    pub fn kill(self) {
+        drop(self);
+    }
+}
+
+fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>, puts_away: bool) -> raft::Options {
+    raft::Options {
+        initial_members,
+        contacts: identity::others(config).map(identity::strings).collect(),
+        heartbeat_interval_ms: config.heartbeat_interval_ms,
+        election_timeout_ms: config.election_timeout_ms,
+        snapshot_count: config.snapshot_count,
+        snapshot_log_bytes: config.snapshot_log_bytes,
+        snapshot_catchup_entries: config.snapshot_catchup_entries,
+        pre_vote: config.pre_vote,
+        strict_reconfig_check: config.strict_reconfig_check,
+        max_learners: config.max_learners,
+        cluster_token: config.initial_cluster_token.clone(),
+        warning_apply_duration: config.warning_apply_duration,
+        quota_bytes: config.quota_backend_bytes,
+        history_bytes: puts_away.then(|| memory_budget::HISTORY.bytes()),
+    }
+}
+
+fn draw_origin() -> Result<u64, Error> {
+    getrandom::u64().map_err(|error| Error::Io(io::Error::other(error.to_string())))
+}
+
+/// Threads that serve connections. On two cores one thread for connections, Raft and apply costs a third less CPU per
+/// put than a thread for each, for no command changes threads before the log's (figures in benches/HISTORY.md); where
+/// there are cores to spare, half of them serve.
+fn io_threads(config: &Config) -> usize {
+    match config.io_threads {
+        0 => std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1)),
+        threads => threads,
+    }
+}

@@ -1,0 +1,14 @@
+//! The internals that kelson's binary, tests, benchmarks and simulation use. Nothing here is part
+//! of the public API, and all of it may change without notice.
+
+pub use crate::{raft, storage, tls};
+
+macro_rules! export {
+    ($($module:ident),*) => {
+        $(pub mod $module {
+            pub use crate::$module::*;
+        })*
+    };
+}
+
+export!(api, backup, base, bootstrap, lease, logging, maintenance, metrics, net, offline, persist, state, watch);

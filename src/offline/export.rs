@@ -1,0 +1,165 @@
+//! The way back to etcd: makes a data directory on which etcd starts, from a snapshot file or from the data of a member of ours
+//! that does not run. The program's `export etcd-data-dir` calls it.
+//!
+//! It is what `etcdutl snapshot restore` would make of a snapshot: etcd's database, and a log that says who is in the cluster.
+//! What etcd has no place for is left out: the tokens of users that are logged in, how much of a lease's time had passed, and
+//! the members of the cluster that was.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use prost::Message;
+
+use super::stopped_member::Stopped;
+use crate::bootstrap::restore::{self, Source};
+use crate::config::{Config, Encryption};
+use crate::persist::applied_state::AppliedState;
+use crate::persist::raft_types::log_id;
+use crate::persist::snapshot::StateView;
+use crate::proto::etcdserverpb as pb;
+use crate::state::Store;
+use crate::storage::data_dir::{DataDir, ETCD_DB, ETCD_WAL};
+use crate::storage::etcd_snapshot::Member;
+use crate::storage::etcd_wal::{self, ConfChange, ConfState, Entry, HardState, Snapshot};
+use crate::storage::fs::progress::{self, Note};
+use crate::storage::fs::{self, Disk, Kind, Open, RealDisk};
+
+/// Bytes behind the image in a snapshot file; a database has none.
+const HASH_BYTES: u64 = 32;
+/// The term of a new cluster's first entries, before anybody was elected.
+const FIRST_TERM: u64 = 1;
+
+/// What was made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Exported {
+    /// The directory.
+    pub data_dir: PathBuf,
+    /// Newest revision.
+    pub revision: i64,
+    /// Keys that exist.
+    pub keys: i64,
+    /// Leases, whose time begins anew.
+    pub leases: usize,
+    /// Users.
+    pub users: usize,
+}
+
+/// Makes `config.data_dir` for the etcd member that `config` describes from `from`, a snapshot file or the data directory of a
+/// stopped member, whose log may be in `from_wal_dir`; blocks. Everything is durable on return. `note` hears how much of
+/// etcd's database is written, of about how much.
+///
+/// # Errors
+/// What is wrong, and with which file. A directory that could not be finished is named.
+pub fn export(config: &Config, from: &Source, from_wal_dir: Option<&Path>, note: Note) -> Result<Exported, String> {
+    let Some(data_dir) = &config.data_dir else { return Err("there is no directory to export to".to_owned()) };
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    restore::refuse_occupied(&*disk, "--data-dir", data_dir).map_err(|error| error.to_string())?;
+    if let Some(wal_dir) = &config.wal_dir {
+        restore::refuse_occupied(&*disk, "--wal-dir", wal_dir).map_err(|error| error.to_string())?;
+    }
+    let is_member = disk.kind(&from.file).map_err(|error| error.to_string())? == Some(Kind::Dir);
+    // Keeps the directory locked while its blob files are read.
+    let member = is_member.then(|| open_member(&from.file, from_wal_dir, &config.encryption)).transpose()?;
+    let store = match &member {
+        Some(member) => member.replay()?.state.store,
+        None => read_file(config, from)?,
+    };
+    let exported = Exported {
+        data_dir: data_dir.clone(),
+        revision: store.revision(),
+        // From the first key that has a byte: the record that marks a raised revision is no key of anybody.
+        keys: store.view().count(&[0], &[0]),
+        leases: store.leases().len(),
+        users: store.auth().load().users().count(),
+    };
+    let members = members(config)?;
+    let sizes = store.sizes();
+    let disk = progress::on(disk, sizes.live_bytes + sizes.history_bytes, note);
+    write(&disk, config, data_dir, &store, &members).map_err(|reason| {
+        format!("{} could not be filled ({reason}): remove it before you try again", data_dir.display())
+    })?;
+    Ok(exported)
+}
+
+fn read_file(config: &Config, from: &Source) -> Result<Store, String> {
+    restore::read_file(config, from).map(|(store, _)| store).map_err(|error| error.to_string())
+}
+
+fn open_member(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Stopped, String> {
+    if !DataDir::is_made(&RealDisk, dir).map_err(|error| error.to_string())? {
+        return Err(format!("{} is no data directory of a kelson member", dir.display()));
+    }
+    Stopped::open(dir, wal_dir, encryption)
+}
+
+fn members(config: &Config) -> Result<Vec<Member>, String> {
+    if let Some(refusal) = &config.initial_refusal {
+        return Err(refusal.clone());
+    }
+    let members = config.initial_cluster.iter().map(|(name, urls)| Member {
+        id: crate::config::ids::member_id(urls, &config.initial_cluster_token, None),
+        peer_urls: urls.iter().map(ToString::to_string).collect(),
+        name: name.clone(),
+        ..Member::default()
+    });
+    let mut members: Vec<Member> = members.collect();
+    members.sort_by_key(|member| member.id);
+    match members.iter().any(|member| member.id == config.member_id()) {
+        true => Ok(members),
+        false => Err(format!("--initial-cluster does not name this member, \"{}\"", config.name)),
+    }
+}
+
+fn write(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    data_dir: &Path,
+    store: &Store,
+    members: &[Member],
+) -> Result<(), String> {
+    let text = |error: &dyn std::fmt::Display| error.to_string();
+    let db = data_dir.join(ETCD_DB);
+    let wal = config.wal_dir.clone().unwrap_or_else(|| data_dir.join(ETCD_WAL));
+    for dir in [fs::parent_of(&db), &wal] {
+        disk.create_dir_all(dir).map_err(|error| text(&error))?;
+    }
+    let last = members.len() as u64;
+    let membership = restore::membership(config, log_id(FIRST_TERM, last)).map_err(|error| text(&error))?;
+    let mut meta = store.meta();
+    meta.members = members
+        .iter()
+        .map(|member| pb::Member { id: member.id, name: member.name.clone(), ..Default::default() })
+        .collect();
+    let applied_state = AppliedState { log_id: Some(log_id(FIRST_TERM, last)), membership, ..AppliedState::default() };
+    let written =
+        StateView { applied_state, meta, view: store.view() }.write(disk, &db).map_err(|error| text(&error))?;
+    let image = disk.open(&db, Open::Write).map_err(|error| text(&error))?;
+    image.set_len(written.bytes - HASH_BYTES).and_then(|()| image.sync_all()).map_err(|error| text(&error))?;
+    // The log comes last: without one, etcd takes nothing here for a member's.
+    let log = log(config, members);
+    fs::replace(&**disk, &wal.join(etcd_wal::FIRST_FILE), &log).map_err(|error| text(&error))
+}
+
+/// As if the cluster had just been made by these members.
+fn log(config: &Config, members: &[Member]) -> Vec<u8> {
+    let entries: Vec<Entry> = (1..)
+        .zip(members)
+        .map(|(index, member)| {
+            let context = serde_json::to_vec(member).expect("numbers, strings and lists of them have JSON");
+            let change =
+                ConfChange { kind: Some(ConfChange::ADD), member_id: Some(member.id), context: Some(context.into()) };
+            Entry {
+                kind: Some(Entry::CHANGE),
+                term: Some(FIRST_TERM),
+                index: Some(index),
+                data: Some(change.encode_to_vec().into()),
+            }
+        })
+        .collect();
+    let voters: Vec<u64> = members.iter().map(|member| member.id).collect();
+    let commit = members.len() as u64;
+    let state = HardState { term: FIRST_TERM, vote: voters[0], commit };
+    let conf_state = Some(ConfState { voters, learners: Vec::new() });
+    let snapshot = Snapshot { index: Some(commit), term: Some(FIRST_TERM), conf_state };
+    etcd_wal::encode(config.member_id(), config.cluster_id(), &entries, state, &snapshot)
+}

@@ -1,0 +1,176 @@
+//! What is in a data directory, ours or an etcd member's, while no member runs on it. The program's `inspect` prints it.
+//!
+//! Nothing is written to the directory.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::stopped_member::{Replayed, Stopped};
+use crate::bootstrap::{etcd_import, identity};
+use crate::config::Encryption;
+use crate::persist::applied_state::{AppliedState, LoadedState};
+use crate::proto::etcdserverpb as pb;
+use crate::state::{Store, View};
+use crate::storage::data_dir::DataDir;
+use crate::storage::fs::RealDisk;
+
+/// Keys read at a time.
+const KEYS_AT_ONCE: usize = 10_000;
+const BYTES_AT_ONCE: usize = 8 << 20;
+
+/// What was found.
+pub struct Inspection {
+    /// Whether it is an etcd member's, and none of ours.
+    pub is_etcds: bool,
+    /// Ids of the member and its cluster, where the directory says them.
+    pub ids: Option<(u64, u64)>,
+    /// Places in the Raft log, by what ends there.
+    pub places: Vec<(&'static str, u64)>,
+    /// The term of the last entry applied.
+    pub term: u64,
+    /// Bytes of the entries in the log.
+    pub log_bytes: u64,
+    /// Who is in the cluster, and does not vote if it is a learner.
+    pub members: Vec<pb::Member>,
+    /// Everything else, up to the log's end.
+    pub store: Arc<Store>,
+}
+
+/// Keys that begin alike.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// With what they begin.
+    pub prefix: Vec<u8>,
+    /// How many there are.
+    pub keys: u64,
+    /// Bytes of their newest records.
+    pub bytes: u64,
+}
+
+/// Looks into a directory; blocks. The log may be in a directory of its own, and everything encrypted.
+///
+/// # Errors
+/// What is wrong, and with which file.
+pub fn inspect(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Inspection, String> {
+    if !DataDir::is_made(&RealDisk, dir).map_err(|error| error.to_string())? {
+        etcd_import::expect_etcd(dir)?;
+        let found = etcd_import::look(dir, wal_dir)?;
+        let places = vec![("database", found.consistent_index), ("applied", found.applied), ("log", found.last)];
+        let members = members(&found.applied_state, &found.store);
+        let ids = Some((found.member_id, found.cluster_id));
+        let (log_bytes, store) = (found.log_bytes, Arc::new(found.store));
+        return Ok(Inspection { is_etcds: true, ids, places, term: found.term, log_bytes, members, store });
+    }
+    let member = Stopped::open(dir, wal_dir, encryption)?;
+    let Replayed { state: LoadedState { store, applied_state }, log, snapshot_index, stored_index } =
+        member.replay()?;
+    let places = vec![
+        ("snapshot", snapshot_index),
+        ("state", stored_index),
+        ("log begins", log.first_index()),
+        ("log", applied_state.log_id.map_or(0, |id| id.index)),
+    ];
+    Ok(Inspection {
+        is_etcds: false,
+        ids: identity::kept(&member.dir).map_err(|error| error.to_string())?,
+        places,
+        term: applied_state.log_id.map_or(0, |id| id.leader_id.term),
+        log_bytes: log.sizes().entry_bytes,
+        members: members(&applied_state, &store),
+        store: Arc::new(store),
+    })
+}
+
+fn members(applied_state: &AppliedState, store: &Store) -> Vec<pb::Member> {
+    let published = store.members();
+    let members = applied_state.membership.nodes().map(|(&id, info)| {
+        let known = published.iter().find(|member| member.id == id).cloned().unwrap_or_default();
+        let is_learner = !applied_state.membership.voter_ids().any(|voter| voter == id);
+        pb::Member { id, peer_ur_ls: info.peer_urls.clone(), is_learner, ..known }
+    });
+    members.collect()
+}
+
+/// The keys that begin with `prefix`, put together by what they have up to the `depth`-th slash behind it, or up to their last one
+/// if they have fewer; those with most bytes first.
+pub fn usage(view: &View, prefix: &[u8], depth: usize) -> Vec<Usage> {
+    let mut usages: Vec<Usage> = Vec::new();
+    let mut range =
+        pb::RangeRequest { key: prefix.to_vec().into(), range_end: end_of(prefix).into(), ..Default::default() };
+    if prefix.is_empty() {
+        range.key = vec![0].into();
+    }
+    // Nothing is compacted in a view.
+    while let Ok(page) = view.page(&range, KEYS_AT_ONCE, BYTES_AT_ONCE, None) {
+        for record in &page.records {
+            let common = common(record.key(), prefix.len(), depth);
+            // Keys come in their order, so that those that begin alike mostly follow each other.
+            if usages.last().is_none_or(|last| last.prefix != common) {
+                usages.push(Usage { prefix: common.to_vec(), ..Usage::default() });
+            }
+            let last = usages.last_mut().expect("one was just pushed, if there was none");
+            last.keys += 1;
+            last.bytes += record.as_bytes().len() as u64;
+        }
+        match page.next {
+            Some(next) => range.key = next,
+            None => break,
+        }
+    }
+    usages.sort_by(|a, b| a.prefix.cmp(&b.prefix));
+    usages.dedup_by(|next, first| {
+        let is_same = next.prefix == first.prefix;
+        if is_same {
+            (first.keys, first.bytes) = (first.keys + next.keys, first.bytes + next.bytes);
+        }
+        is_same
+    });
+    usages.sort_by_key(|usage| std::cmp::Reverse(usage.bytes));
+    usages
+}
+
+/// A slash at the beginning ends nothing.
+fn common(key: &[u8], from: usize, depth: usize) -> &[u8] {
+    let slashes = key.iter().enumerate().skip(from.max(1)).filter(|(_, byte)| **byte == b'/').map(|(at, _)| at + 1);
+    &key[..slashes.take(depth).last().unwrap_or(from.min(key.len()))]
+}
+
+/// The first key that does not begin so.
+fn end_of(prefix: &[u8]) -> Vec<u8> {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if last < u8::MAX {
+            end.push(last + 1);
+            return end;
+        }
+    }
+    vec![0]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Command;
+
+    #[test]
+    fn keys_are_counted_by_what_they_begin_with() {
+        let store = Store::new();
+        for key in ["/r/pods/a/1", "/r/pods/b/1", "/r/nodes/1", "/r/x", "greeting", "/r/pods/b/2"] {
+            let put = pb::PutRequest { key: key.into(), ..Default::default() };
+            store.apply(&Command::Put(put)).0.response.unwrap();
+        }
+        let found = |prefix: &str, depth| -> Vec<(String, u64)> {
+            let mut found: Vec<_> = usage(&store.view(), prefix.as_bytes(), depth)
+                .into_iter()
+                .map(|usage| (String::from_utf8(usage.prefix).unwrap(), usage.keys))
+                .collect();
+            found.sort();
+            found
+        };
+        let expected = |list: &[(&str, u64)]| list.iter().map(|(a, b)| (a.to_string(), *b)).collect::<Vec<_>>();
+        assert_eq!(found("", 1), expected(&[("", 1), ("/r/", 5)]));
+        assert_eq!(found("", 2), expected(&[("", 1), ("/r/", 1), ("/r/nodes/", 1), ("/r/pods/", 3)]));
+        assert_eq!(found("/r/pods/", 1), expected(&[("/r/pods/a/", 1), ("/r/pods/b/", 2)]));
+        assert_eq!(end_of(b"a\xff"), b"b");
+    }
+}

@@ -1,0 +1,8 @@
+//! Tools that work on the data directory of a stopped member. Called by the binary.
+
+pub mod export;
+pub mod inspect;
+pub mod salvage;
+pub mod standby;
+pub mod stopped_member;
+pub mod verify;

@@ -1,0 +1,302 @@
+//! Decides when the checkpoint thread writes an [index image](image), and when it deletes one.
+//!
+//! The thread polls about once a second, also while it opens, rebuilds or fills the backend,
+//! collects blob garbage or removes compacted records. No other thread moves or drops records, so
+//! an image is consistent.
+//!
+//! An image retains its blob files and the WAL after it. A new one is written
+//!
+//! - at a graceful stop;
+//! - at once, if the current one is older than the snapshot or retains too much garbage. If that
+//!   fails the current one is deleted, which bounds the disk space that an image retains;
+//! - otherwise when it would shorten a start, within a [`Budget`].
+
+use std::io;
+use std::sync::Weak;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::{INTERVAL, Inner, Writer};
+use crate::base::blocking::tidy;
+use crate::base::mmap;
+use crate::persist::applied_state::Durable;
+use crate::persist::flush_policy::{VOLUME_BYTES_MAX, volume_bytes};
+use crate::persist::index_image::{self, Backend, Origin, Position, REPLAY_BYTES_MIN};
+use crate::state::{Footprint, Packing};
+use crate::storage::blob_store::Shelf;
+use crate::storage::wal::Log;
+
+/// A smaller state gets no image at a stop, because its checkpoint is read in no time.
+const STOP_STATE_BYTES_MIN: u64 = if cfg!(any(test, feature = "simulation")) { 1 } else { 8 << 20 };
+/// A smaller state gets no periodic image. Its checkpoint is read in a few tenths of a second.
+const STATE_BYTES_MIN: u64 = 32 << 20;
+/// A larger state takes seconds to read from the checkpoint. Under load it gets a new image for
+/// every [`LAG_BYTES_MAX`] of WAL, as far as the budget allows.
+const LARGE_STATE_BYTES: u64 = 256 << 20;
+const LAG_BYTES_MAX: u64 = 64 << 20;
+/// Writes stall while the keys on leases are copied, about 10 ms for this many. With more, a busy
+/// member keeps to [`BUSY_INTERVAL`].
+const ATTACHED_KEYS_MAX: usize = if cfg!(test) { 200 } else { 200_000 };
+/// This much WAL for each key is replayed in half the time that loading the index takes.
+const REPLAY_BYTES_PER_KEY: u64 = 4;
+/// An image may retain garbage up to this fraction of the state, or [`STATE_BYTES_MIN`].
+const GARBAGE_ONE_IN: u64 = 4;
+/// With less free space than twice this and the garbage, an image may retain none.
+const FREE_BYTES_MIN: u64 = 64 << 20;
+/// Bytes of WAL that pay for one byte of an image.
+const PRICE: u64 = 4;
+/// A member is idle when its WAL has grown by at most this much at each of so many polls.
+const IDLE_BYTES_MAX: u64 = 64 << 10;
+const IDLE_POLLS_MIN: u32 = 2;
+/// The usual time between two images of a busy member.
+const BUSY_INTERVAL: Duration = Duration::from_secs(60);
+/// A busy member spends at most this fraction of the thread's time on images.
+const BUSY_TIME_ONE_IN: u32 = 10;
+/// The time limit for the image at a stop. Tests get more, because their disk may be busy.
+const STOP_TIME_MAX: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 1 });
+/// Each million keys beyond this many extends the limit, because rebuilding their index would take
+/// ten times as long. The stop still ends within Kubernetes' grace period of 30 s.
+const STOP_KEYS: u64 = 2_000_000;
+const STOP_TIME_PER_MILLION: Duration = Duration::from_millis(500);
+const STOP_EXTRA_TIME_MAX: Duration = Duration::from_secs(20);
+
+/// The thread's knowledge of images. The default writes no periodic ones.
+#[derive(Default)]
+pub(super) struct Images {
+    pub(super) log: Weak<Log>,
+    /// The time of the last poll, and the last entry of the WAL then.
+    polled: Option<(Duration, u64)>,
+    budget: Budget,
+    current: Option<Current>,
+}
+
+/// The image on disk.
+struct Current {
+    position: Position,
+    /// See [`Origin::is_outdated`].
+    is_outdated: bool,
+    /// Bytes of the blob files that were written only for it. They are not garbage.
+    copied_bytes: u64,
+    /// The store's count of installed snapshots.
+    replacements: u64,
+}
+
+/// Rate limit for images. Over time their uncompressed size is at most a quarter of the WAL's.
+#[derive(Default)]
+struct Budget {
+    /// Bytes of WAL that past images still have to be paid with, and the cost of the last one.
+    debt_bytes: u64,
+    cost_bytes: u64,
+    idle_polls: u32,
+    /// The end of the last attempt, or the first poll, and the duration of that attempt.
+    last: Option<(Duration, Duration)>,
+}
+
+impl Budget {
+    fn poll(&mut self, log_bytes: u64, now: Duration) {
+        self.debt_bytes = self.debt_bytes.saturating_sub(log_bytes);
+        self.idle_polls = if log_bytes <= IDLE_BYTES_MAX { self.idle_polls.saturating_add(1) } else { 0 };
+        self.last.get_or_insert((now, Duration::ZERO));
+    }
+
+    /// An idle member may owe one image, because the end of a burst is often the last change for a
+    /// while.
+    fn allows(&self, now: Duration, is_lagging: bool) -> bool {
+        if self.idle_polls >= IDLE_POLLS_MIN {
+            return self.debt_bytes <= self.cost_bytes;
+        }
+        let interval = if is_lagging { Duration::ZERO } else { BUSY_INTERVAL };
+        self.debt_bytes == 0 && self.last.is_some_and(|(end, took)| now >= end + interval.max(BUSY_TIME_ONE_IN * took))
+    }
+
+    /// Forced images do not add up to more than one beyond the budget. Snapshots and compactions
+    /// limit their rate.
+    fn spend(&mut self, bytes: u64, took: Duration, now: Duration) {
+        self.cost_bytes = PRICE * bytes;
+        self.debt_bytes = self.debt_bytes.min(self.cost_bytes) + self.cost_bytes;
+        self.last = Some((now, took));
+    }
+}
+
+impl Images {
+    /// For a member with this WAL, which started from `origin` if that is given.
+    pub(super) fn new(log: Weak<Log>, origin: Option<&Origin>) -> Self {
+        let current = |&Origin { position, is_outdated, .. }: &Origin| Current {
+            position,
+            is_outdated,
+            copied_bytes: 0,
+            replacements: 0,
+        };
+        Self { log, current: origin.map(current), ..Self::default() }
+    }
+}
+
+/// The index of the last entry in the WAL, purged or not.
+pub(super) fn last_index(log: &Log) -> u64 {
+    let state = log.state();
+    state.last.map_or(state.first_index.saturating_sub(1), |(index, _)| index)
+}
+
+/// The time that the stop of a member with so many keys may take beyond the usual, for its image.
+pub fn more_time_to_end(keys: u64) -> Duration {
+    let millions = keys.saturating_sub(STOP_KEYS) as f64 / 1e6;
+    STOP_TIME_PER_MILLION.mul_f64(millions).min(STOP_EXTRA_TIME_MAX)
+}
+
+impl Writer {
+    /// Polls, unless the last poll was much less than [`INTERVAL`] ago.
+    pub(super) fn maintain_image(&mut self, inner: &Inner) {
+        let is_recent = |(at, _): (Duration, u64)| inner.clock.now().abs_diff(at) < INTERVAL * 9 / 10;
+        if !self.images.polled.is_some_and(is_recent) && !inner.requests.lock().close {
+            self.poll_image(inner);
+        }
+    }
+
+    /// Writes an image if one is due, and deletes the current one if it must not stay.
+    pub(super) fn poll_image(&mut self, inner: &Inner) {
+        let (Some(shelf), Some(log)) = (self.shelf.clone(), self.images.log.upgrade()) else { return };
+        let (store, began, last) = (self.replica.store.clone(), inner.clock.now(), last_index(&log));
+        let before = self.images.polled.replace((began, last)).map_or(last, |(_, index)| index);
+        self.images.budget.poll(log.bytes_behind(before), began);
+        let is_invalid = |it: &mut Current| it.replacements != store.replacements() || !it.position.is_valid(&log);
+        if self.images.current.take_if(is_invalid).is_some() {
+            shelf.remove_image();
+        }
+
+        let (sizes, hot_bytes) = (store.sizes(), mmap::hot_bytes() as u64);
+        let state_bytes = sizes.live_bytes + sizes.history_bytes;
+        let (mut saved_bytes, mut is_stale, mut is_forced) = (u64::MAX, false, false);
+        if let Some(current) = &self.images.current {
+            let unapplied_bytes = log.bytes_behind(self.replica.applied_index());
+            saved_bytes = log.bytes_behind(current.position.index).saturating_sub(unapplied_bytes);
+            let garbage_bytes = shelf.retained_bytes().saturating_sub(current.copied_bytes);
+            let is_short = || !store.alarms().is_empty() || !shelf.has_room(garbage_bytes + FREE_BYTES_MIN);
+            is_stale = current.is_outdated || garbage_bytes >= volume_bytes() as u64;
+            is_forced = current.position.index < inner.snapshot_index.load(Ordering::Acquire)
+                || garbage_bytes > (state_bytes / GARBAGE_ONE_IN).max(STATE_BYTES_MIN.min(hot_bytes))
+                || garbage_bytes > 0 && is_short();
+        }
+        drop(log);
+        is_stale |= saved_bytes > REPLAY_BYTES_MIN.min(hot_bytes).max(REPLAY_BYTES_PER_KEY * sizes.keys);
+        let is_lagging = state_bytes > LARGE_STATE_BYTES
+            && saved_bytes > LAG_BYTES_MAX
+            && store.attached_keys() <= ATTACHED_KEYS_MAX;
+        let is_periodic = state_bytes > STATE_BYTES_MIN.min(hot_bytes);
+
+        if is_periodic && (is_forced || is_stale && self.images.budget.allows(began, is_lagging)) {
+            let written = self.write_image(inner, &shelf, &|| !inner.requests.lock().close);
+            tidy();
+            let now = inner.clock.now();
+            // A failed attempt has a cost, too.
+            self.images.budget.spend(written.unwrap_or(REPLAY_BYTES_MIN), now.saturating_sub(began), now);
+            // A stop that interrupted the attempt makes its own.
+            is_forced &= written.is_none() && !inner.requests.lock().close;
+        }
+        if is_forced {
+            self.images.current = None;
+            shelf.remove_image();
+        }
+        let retained = self.images.current.as_ref().filter(|_| is_periodic);
+        inner.image_index.store(retained.map_or(u64::MAX, |current| current.position.index), Ordering::Release);
+    }
+
+    /// Writes the image of a graceful stop, if the state is large enough. Returns whether it did.
+    pub(super) fn write_last_image(&mut self, inner: &Inner) -> bool {
+        let Some(shelf) = self.shelf.clone() else { return false };
+        shelf.reset_starts();
+        let sizes = self.replica.store.sizes();
+        let deadline = inner.clock.now() + STOP_TIME_MAX + more_time_to_end(sizes.keys);
+        sizes.live_bytes + sizes.history_bytes >= STOP_STATE_BYTES_MIN.min(mmap::hot_bytes() as u64)
+            && self.write_image(inner, &shelf, &|| inner.clock.now() < deadline).is_some()
+    }
+
+    /// Writes an image and logs the outcome. Returns the uncompressed bytes written, blob files
+    /// included.
+    pub(super) fn write_image(&mut self, inner: &Inner, shelf: &Shelf, proceed: &dyn Fn() -> bool) -> Option<u64> {
+        let began = inner.clock.now();
+        match self.try_write_image(inner, shelf, proceed) {
+            Ok((current, bytes)) => {
+                let took = inner.clock.now().saturating_sub(began);
+                tracing::info!(?took, bytes, applied_index = current.position.index, "index image written");
+                self.images.current = Some(current);
+                Some(bytes)
+            }
+            Err(error) => {
+                tracing::info!(%error, "no new index image was written; the next start may be slower");
+                None
+            }
+        }
+    }
+
+    fn try_write_image(&self, inner: &Inner, shelf: &Shelf, proceed: &dyn Fn() -> bool) -> io::Result<(Current, u64)> {
+        let store = &self.replica.store;
+        if inner.is_distrusted.load(Ordering::Acquire) {
+            return Err(io::Error::other("a blob file is corrupt"));
+        }
+        let Footprint { index_bytes, record_bytes, lease_bytes, .. } = store.footprint();
+        if !shelf.has_room(index_bytes + record_bytes + lease_bytes + shelf.nameless_bytes()) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let (applied_state, mut image, replacements) = {
+            let applied_state = self.replica.applied_state.lock();
+            (applied_state.clone(), store.image(), store.replacements())
+        };
+        let position = Position::of(&applied_state, store.sizes());
+        // The backend and the waiting volumes belong to the state before an installed snapshot.
+        let is_followed = replacements == self.replacements;
+        let mut flush = |packing: Packing| match proceed() {
+            true => shelf.put(packing.as_bytes()).map(|bytes| packing.at(bytes)),
+            false => Err(io::ErrorKind::Interrupted.into()),
+        };
+        let put_bytes = shelf.put_bytes();
+        image.gather(store, self.waiting.iter().filter(|_| is_followed), VOLUME_BYTES_MAX, &mut flush)?;
+        if store.replacements() != replacements {
+            return Err(io::Error::other("a snapshot was installed meanwhile"));
+        }
+        let bytes = index_image::write(shelf, &image, &applied_state, &self.backend(inner, is_followed), proceed)?;
+        let copied_bytes = shelf.put_bytes() - put_bytes;
+        Ok((Current { position, is_outdated: false, copied_bytes, replacements }, bytes + copied_bytes))
+    }
+
+    /// The backend's progress, for an image. It counts as empty if it has to be rebuilt.
+    pub(super) fn backend(&self, inner: &Inner, is_followed: bool) -> Backend {
+        let (index, revision) = (inner.index.load(Ordering::Acquire), inner.revision.load(Ordering::Acquire));
+        let durable = Durable { index, revision, compacted: *inner.compacted.borrow() };
+        let durable = if is_followed && !self.rebuild { durable } else { Durable::default() };
+        Backend { durable, dropped: self.dropped.clone(), removals: self.removals, ahead_max: self.ahead_max }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: u64 = 1 << 20;
+
+    /// The polls, a second apart, that write an image of 10 MB if one is always wanted.
+    fn written_at(log_bytes: impl Iterator<Item = u64>, is_lagging: bool) -> Vec<u64> {
+        let mut budget = Budget::default();
+        let is_written = |&(second, log_bytes): &(u64, u64)| {
+            let now = Duration::from_secs(second);
+            budget.poll(log_bytes, now);
+            let is_allowed = budget.allows(now, is_lagging);
+            if is_allowed {
+                budget.spend(10 * MB, Duration::from_millis(500), now);
+            }
+            is_allowed
+        };
+        (0..).zip(log_bytes).filter(is_written).map(|(second, _)| second).collect()
+    }
+
+    #[test]
+    fn images_are_limited_by_wal_bytes_and_by_time() {
+        let steadily = |bytes, seconds| std::iter::repeat_n(bytes, seconds);
+        assert_eq!(written_at(steadily(0, 10_000), false), [1, 2], "an idle member stops writing");
+        assert_eq!(written_at(steadily(IDLE_BYTES_MAX, 1400), false), [1, 2, 641, 1281]);
+        assert_eq!(written_at(steadily(MB / 4, 400), false), [60, 220, 380]);
+        assert_eq!(written_at(steadily(20 * MB, 200), false), [60, 120, 180]);
+        assert_eq!(written_at(steadily(20 * MB, 10).chain(steadily(0, 2)), false), [11]);
+        assert_eq!(written_at(steadily(20 * MB, 12), true), [0, 5, 10], "a tenth of the time");
+        assert_eq!(written_at(steadily(4 * MB, 22), true), [0, 10, 20], "a quarter of the WAL");
+    }
+}

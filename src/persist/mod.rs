@@ -1,0 +1,11 @@
+//! Durable copies of the applied state: the checkpoint, the index image and snapshot files. None
+//! of them is on the write path, where the WAL alone provides durability. They bound the length
+//! of the WAL and the time that a restart takes.
+
+pub mod applied_state;
+pub mod checkpoint;
+pub mod evictor;
+pub mod flush_policy;
+pub mod index_image;
+pub mod raft_types;
+pub mod snapshot;

@@ -1,0 +1,100 @@
+//! What the log tells of users, roles and members when somebody changes them, in etcd's words and on every member. Called by
+//! `replica` for what has happened.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use crate::logging::list;
+use crate::persist::raft_types::MemberInfo;
+use crate::state::auth::{Auth, Caller, Change};
+
+/// Tells of a change of users and roles, by whoever is known to have made it.
+pub(super) fn users(change: &Change, caller: Option<&Caller>, before: &Auth, after: &Auth) {
+    let roles = |auth: &Auth, user: &str| json!(auth.user(user).map(|user| user.roles().to_vec()).unwrap_or_default());
+    let text = |bytes: &[u8]| json!(String::from_utf8_lossy(bytes));
+    let (what, mut fields): (_, Vec<(&str, Value)>) = match change {
+        Change::Enable(_) | Change::Disable(_) if before.is_enabled() == after.is_enabled() => return,
+        Change::Enable(_) => ("enabled authentication", Vec::new()),
+        Change::Disable(_) => ("disabled authentication", Vec::new()),
+        Change::UserAdd(request) => ("added a user", vec![("user-name", json!(request.name))]),
+        Change::UserDelete(request) => {
+            let had = roles(before, &request.name);
+            ("deleted a user", vec![("user-name", json!(request.name)), ("user-roles", had)])
+        }
+        Change::UserChangePassword(request) => {
+            let has = roles(after, &request.name);
+            ("changed a password of a user", vec![("user-name", json!(request.name)), ("user-roles", has)])
+        }
+        Change::UserGrantRole(request) => (
+            "granted a role to a user",
+            vec![
+                ("user-name", json!(request.user)),
+                ("user-roles", roles(after, &request.user)),
+                ("added-role-name", json!(request.role)),
+            ],
+        ),
+        Change::UserRevokeRole(request) => (
+            "revoked a role from a user",
+            vec![
+                ("user-name", json!(request.name)),
+                ("old-user-roles", roles(before, &request.name)),
+                ("new-user-roles", roles(after, &request.name)),
+                ("revoked-role-name", json!(request.role)),
+            ],
+        ),
+        Change::RoleAdd(request) => ("created a role", vec![("role-name", json!(request.name))]),
+        Change::RoleDelete(request) => ("deleted a role", vec![("role-name", json!(request.role))]),
+        Change::RoleGrantPermission(request) => {
+            let permission = request.perm.clone().unwrap_or_default();
+            let fields = vec![
+                // It is the role's, whatever etcd calls it.
+                ("user-name", json!(request.name)),
+                ("permission-name", json!(permission.perm_type().as_str_name())),
+                ("key", text(&permission.key)),
+                ("range-end", text(&permission.range_end)),
+            ];
+            ("granted/updated a permission to a user", fields)
+        }
+        Change::RoleRevokePermission(request) => (
+            "revoked a permission on range",
+            vec![
+                ("role-name", json!(request.role)),
+                ("key", text(&request.key)),
+                ("range-end", text(&request.range_end)),
+            ],
+        ),
+    };
+    fields.extend(caller.map(Caller::name).filter(|name| !name.is_empty()).map(|name| ("by", json!(name))));
+    tracing::info!(fields = list(&fields), "{what}");
+}
+
+/// Who is in the cluster: where peers reach each member, and whether it is a learner.
+pub(super) type Members = BTreeMap<u64, (MemberInfo, bool)>;
+
+/// What etcd calls a member's id, URLs and role in each line.
+const ADDED: [&str; 3] = ["added-peer-id", "added-peer-peer-urls", "added-peer-is-learner"];
+const UPDATED: [&str; 3] = ["updated-remote-peer-id", "updated-remote-peer-urls", "updated-remote-peer-is-learner"];
+const PROMOTED: [&str; 3] = ["promoted-member-id", "promoted-member-urls", "promoted-member-is-learner"];
+const REMOVED: [&str; 3] = ["removed-remote-peer-id", "removed-remote-peer-urls", "removed-remote-peer-is-learner"];
+
+/// Tells of members that came, went, moved or were promoted.
+pub(super) fn members(local_id: u64, before: &Members, after: &Members) {
+    let tell = |what: &str, keys: [&str; 3], id: u64, (info, is_learner): &(MemberInfo, bool)| {
+        let values = [json!(format!("{id:x}")), json!(info.peer_urls), json!(is_learner)];
+        let mut fields = vec![("local-member-id", json!(format!("{local_id:x}")))];
+        fields.extend(keys.into_iter().zip(values));
+        tracing::info!(fields = list(&fields), "{what}");
+    };
+    for (&id, member) in after {
+        match before.get(&id) {
+            None => tell("added member", ADDED, id, member),
+            Some((info, _)) if info.peer_urls != member.0.peer_urls => tell("updated member", UPDATED, id, member),
+            Some((_, true)) if !member.1 => tell("promote member", PROMOTED, id, member),
+            Some(_) => {}
+        }
+    }
+    for (&id, member) in before.iter().filter(|(id, _)| !after.contains_key(id)) {
+        tell("removed member", REMOVED, id, member);
+    }
+}

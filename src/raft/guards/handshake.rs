@@ -1,0 +1,68 @@
+//! The handshake between members: a `Confirm` call whose response carries the responder's
+//! [origin](super::origin) and the [acknowledgements](super::acks) that it knows of.
+//!
+//! A member makes that call to authenticate each new peer process ([`super::admission`]), so it has
+//! both before it acts on any message from that process. It also calls all members at its start,
+//! before its first vote, and for as long as it has no leader.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+
+use super::member_files::ORIGIN_FILE;
+use crate::raft::{Node, read_index};
+
+impl Node {
+    /// Makes the handshake with every member that responds in time.
+    pub(crate) async fn shake_hands(&self) {
+        join_all(self.peers.all().iter().map(|peer| peer.shake_hands())).await;
+        self.detect_own_rollback();
+    }
+
+    /// Makes the first handshakes, then adopts the leader's origin if this member has none.
+    pub(crate) async fn run_handshakes(self: Arc<Self>) {
+        // A new member has nothing to compare, and most of a new cluster may not be up yet.
+        if self.log_store.vote().is_some() {
+            self.shake_hands().await;
+        }
+        self.has_shaken_hands.send_replace(true);
+        let mut leadership = self.watch_leadership();
+        while self.identity.origin.get().is_none() {
+            if let Some(origin) = self.leader_peer().and_then(|leader| leader.origin()) {
+                self.identity.origin.get_or_init(|| origin);
+                if let Some(files) = &self.identity.files
+                    && let Err(error) = files.write(ORIGIN_FILE, origin.to_file()).await
+                {
+                    tracing::warn!(%error, "cannot store the cluster's origin; the next start adopts it again");
+                }
+            } else if leadership.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// The reason to exit, if the members that were restored from other snapshots leave this one
+    /// without a possible quorum.
+    pub(crate) fn origin_failure(&self) -> Option<String> {
+        self.identity.origin.get()?;
+        let peers = self.peers.all();
+        let others: BTreeSet<u64> = peers.iter().filter(|peer| peer.has_other_origin()).map(|peer| peer.id).collect();
+        if others.is_empty() {
+            return None;
+        }
+        let roster = self.replica.roster();
+        let membership = roster.membership.membership();
+        let rest = membership.voter_ids().filter(|id| !others.contains(id)).collect();
+        if read_index::is_quorum(membership, &rest) {
+            return None;
+        }
+        let me = self.identity.member_id;
+        let others = others.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(", ");
+        Some(format!(
+            "member {me:x} was not restored from the same snapshot as {others}, and has no quorum without them. Restore every \
+             member from one file, with the same --bump-revision. If the others serve already, restore only this member from \
+             their file, or remove it from the cluster (etcdctl member remove {me:x}) and add it again without data"
+        ))
+    }
+}

@@ -1,0 +1,74 @@
+//! Small files in `member/` that the Raft layer writes while it runs. The server reads them at a
+//! start.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::storage::data_dir::DataDir;
+use crate::storage::fs::{self, Disk};
+use crate::storage::write_gate::Workplace;
+
+/// Exists from the detection of a rollback until its repair. Only its existence counts; it holds
+/// the evidence as text for the operator.
+pub const ROLLED_BACK_FILE: &str = "member/rolled-back";
+/// Holds the [`Origin`](super::origin::Origin) of a cluster that was restored from a snapshot.
+pub const ORIGIN_FILE: &str = "member/origin";
+
+/// Access to these files in an open data directory.
+#[derive(Clone)]
+pub struct MemberFiles {
+    disk: Arc<dyn Disk>,
+    root: PathBuf,
+    workplace: Arc<Workplace>,
+}
+
+impl std::fmt::Debug for MemberFiles {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.root.fmt(f)
+    }
+}
+
+impl MemberFiles {
+    /// The files of this directory.
+    pub fn of(dir: &DataDir) -> Self {
+        Self { disk: dir.disk().clone(), root: dir.root().to_owned(), workplace: dir.workplace().clone() }
+    }
+
+    /// Reads a file; `None` if it does not exist. Blocks.
+    ///
+    /// # Errors
+    /// The disk's, with the path.
+    pub fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        self.with_path(name, |path| self.disk.exists(path)?.then(|| fs::read(&*self.disk, path)).transpose())
+    }
+
+    /// Replaces a file atomically and durably, on the blocking pool.
+    ///
+    /// # Errors
+    /// The disk's, with the path.
+    pub async fn write(&self, name: &'static str, text: String) -> io::Result<()> {
+        let files = self.clone();
+        let write = move || files.with_path(name, |path| fs::replace(&*files.disk, path, text.as_bytes()));
+        crate::base::blocking::spawn(write).await.map_err(io::Error::other)?
+    }
+
+    /// Removes a file durably, if it exists. Blocks.
+    ///
+    /// # Errors
+    /// The disk's, with the path.
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        self.with_path(name, |path| {
+            if self.disk.exists(path)? {
+                self.disk.remove(path)?;
+                self.disk.sync_dir(fs::parent_of(path))?;
+            }
+            Ok(())
+        })
+    }
+
+    fn with_path<T>(&self, name: &str, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+        let (_present, path) = (self.workplace.enter()?, self.root.join(name));
+        act(&path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+    }
+}

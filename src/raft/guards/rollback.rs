@@ -1,0 +1,157 @@
+//! Rollback detection: a member that has lost votes or log entries that it acknowledged, because
+//! its directory is an older copy or its WAL has lost its tail.
+//!
+//! Raft is not safe with such a member: it may elect a leader that lacks committed entries (Raft
+//! thesis, §3.8). The member cannot see the loss by itself, so the others tell it:
+//!
+//! 1. The leader records every acknowledgement ([`super::acks`]), and its own durable position. It
+//!    sends the records to the followers, so that they outlive its term and its process.
+//! 2. A member receives the records in each [handshake](super::handshake), and compares its log
+//!    with them before it admits any message.
+//! 3. If something is missing, it rejects all messages and stops campaigning. It writes a marker
+//!    that keeps it from starting again, tells the others, and exits.
+//! 4. The leader steps down if a lost acknowledgement is for an uncommitted entry, because openraft
+//!    would go on counting it. The next leader counts from nothing.
+//!
+//! A member of an older release ignores the records. The leader sees its loss as a conflict at an
+//! acknowledged entry, and treats it as unreachable for the rest of the term (`network`).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::raft::VoteRequest;
+
+use super::member_files::ROLLED_BACK_FILE;
+use crate::persist::raft_types::{Membership, Vote, log_id};
+use crate::proto::peer;
+use crate::raft::Node;
+use crate::raft::transport::Peer;
+
+impl Node {
+    /// Whether this member is known to be rolled back. [`Node::failed`] follows.
+    pub fn is_rolled_back(&self) -> bool {
+        self.peers.acks().own_loss().is_some()
+    }
+
+    /// Tracks the voters, and the learners that have published their names. Any other member is
+    /// new and may start again without data (`membership`).
+    pub(crate) fn track_acks(&self, membership: &Membership) {
+        let mut tracked: BTreeSet<u64> = membership.voter_ids().collect();
+        if membership.nodes().count() > tracked.len() {
+            let published = self.store().members();
+            tracked.extend(published.iter().filter(|member| !member.name.is_empty()).map(|member| member.id));
+        }
+        self.peers.acks().track(tracked);
+    }
+
+    /// Compares this member's log with what it is known to have acknowledged.
+    pub(super) fn detect_own_rollback(&self) {
+        let acks = self.peers.acks();
+        let ack = acks.of(self.identity.member_id);
+        // An installed snapshot is applied before the log is purged up to it.
+        let applied = log_id(self.replica.applied_term(), self.replica.applied_index());
+        let last = self.log_store.last().max(Some(applied));
+        // Read last: a new leader's vote is saved before that leader truncates the log.
+        let term = self.log_store.vote().map_or(0, |vote| vote.leader_id.term);
+        if let Some(lost) = ack.missing_from(term, last) {
+            acks.note_own_loss(lost);
+        }
+    }
+
+    /// The acknowledgements that this member knows of, for another member.
+    pub(crate) fn report_acks(&self) -> Vec<peer::Acknowledgement> {
+        let (acks, me) = (self.peers.acks(), self.identity.member_id);
+        if let Some(durable) = self.raft.watch_log_progress().get()
+            && durable.vote == Vote::new_committed(durable.vote.leader_id.term, me)
+        {
+            acks.record(me, durable.vote.leader_id.term, durable.last_log_id);
+        }
+        acks.report(self.log_store.committed())
+    }
+
+    /// Takes what an admitted `Confirm` request says about acknowledgements.
+    pub fn hear_of_acks(&self, request: &peer::ConfirmRequest) {
+        let acks = self.peers.acks();
+        if let Some(envelope) = request.envelope.filter(|_| request.is_rolled_back) {
+            acks.note_rolled_back(envelope.from);
+        }
+        if !request.acknowledgements.is_empty() {
+            acks.merge(&request.acknowledgements);
+            self.detect_own_rollback();
+        }
+    }
+
+    /// Sends new acknowledgements to the followers, once per heartbeat interval at most. An idle
+    /// cluster sends nothing.
+    pub(crate) async fn run_ack_reports(self: Arc<Self>) {
+        loop {
+            self.peers.acks().recorded.notified().await;
+            tokio::time::sleep(Duration::from_millis(self.options.heartbeat_interval_ms)).await;
+            self.send_acks(false, |peer| peer.is_connected()).await;
+        }
+    }
+
+    async fn send_acks(&self, is_rolled_back: bool, is_recipient: impl Fn(&Peer) -> bool) {
+        let request =
+            peer::ConfirmRequest { acknowledgements: self.report_acks(), is_rolled_back, ..Default::default() };
+        let sent = self.peers.all().into_iter().filter(|peer| is_recipient(peer)).map(|peer| {
+            let request = peer::ConfirmRequest { envelope: peer.envelope(), ..request.clone() };
+            async move {
+                if let Err(failure) = peer.control(peer.answer_deadline * 2, &request).await {
+                    tracing::debug!(%failure, "acknowledgements were not passed on");
+                }
+            }
+        });
+        join_all(sent).await;
+    }
+
+    /// Acts on each detected rollback, and returns after this member's own.
+    pub(crate) async fn run_rollbacks(self: Arc<Self>) {
+        let acks = self.peers.acks();
+        let lost = loop {
+            acks.detected.notified().await;
+            if let Some(lost) = acks.own_loss() {
+                break lost;
+            }
+            for member in acks.rolled_back() {
+                self.withdraw_ack_of(member).await;
+            }
+            // A member that resumed from an image of its memory makes no new handshake.
+            acks.recorded.notify_one();
+        };
+        self.raft.runtime_config().elect(false);
+        let me = self.identity.member_id;
+        let cause = format!("member {me:x} was rolled back: {lost}");
+        let marked = async {
+            let Some(files) = &self.identity.files else { return };
+            if let Err(error) = files.write(ROLLED_BACK_FILE, format!("{cause}\n")).await {
+                tracing::error!(%error, "cannot mark this member as rolled back; do not restart it without a repair");
+            }
+        };
+        tokio::join!(marked, self.send_acks(true, |_| true));
+        self.end_with(format!(
+            "{cause}. Its data directory is an older copy, or its WAL has lost its tail, so it must not vote. Start it with \
+             --resync-from-peers, or remove it from the cluster (etcdctl member remove {me:x}) and add it again without data"
+        ));
+    }
+
+    /// Steps down if a lost acknowledgement of `member` could still count towards a commit.
+    async fn withdraw_ack_of(&self, member: u64) {
+        let ack = self.peers.acks().of(member);
+        let is_counted_here = self.log_store.vote() == Some(Vote::new_committed(ack.term, self.identity.member_id));
+        if !is_counted_here || ack.matching <= self.log_store.committed() {
+            return;
+        }
+        tracing::warn!(member = format!("{member:x}"), "stepping down to discard a lost acknowledgement");
+        // openraft has no call to step down. Granting a vote in the next term has that effect, and
+        // is safe: the rolled-back member never receives it.
+        let next = ack.term + 1;
+        let mut request = VoteRequest::new(Vote::new(next, member), Some(log_id(next, 0)));
+        request.leadership_transfer = true;
+        if let Err(error) = self.raft.vote(request).await {
+            tracing::debug!(%error, "raft has ended before it stepped down");
+        }
+    }
+}

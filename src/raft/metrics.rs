@@ -1,0 +1,313 @@
+//! What Raft counts and times: proposals, applied entries and what they did, reads, compactions. Knows nothing of how
+//! these work; called by the rest of `raft`, and read by `rpc` for its own measuring.
+//!
+//! On the way of a put stand two readings of the clock for the proposal and one for each command applied; everything
+//! else is counted once an entry.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+
+use super::error::Error;
+use crate::base::clock::Clock;
+use crate::config::{ETCD_CLUSTER_VERSION, ETCD_VERSION, minor_of};
+use crate::metrics::{Metrics, Op};
+use crate::proto::etcdserverpb as pb;
+use crate::proto::redact::loggable;
+use crate::state::auth::Change;
+use crate::state::{Applied, Command, Effects, LeaseChange, OpCounts, Response};
+use pb::alarm_request::AlarmAction;
+
+/// A read that waits longer for its index is slow, as etcd's retry of one.
+const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
+
+/// Counts and times.
+pub struct Meter {
+    /// Where it goes.
+    pub metrics: Arc<Metrics>,
+    /// By which time is measured.
+    pub clock: Clock,
+    /// `--warning-apply-duration`.
+    slow_apply: Duration,
+}
+
+impl Meter {
+    /// Over a member's metrics and clock; an entry that takes longer than `slow_apply` is logged.
+    pub fn new(metrics: Arc<Metrics>, clock: Clock, slow_apply: Duration) -> Self {
+        Self { metrics, clock, slow_apply }
+    }
+
+    /// The time since `started`, by the meter's clock.
+    pub fn since(&self, started: Duration) -> Duration {
+        self.clock.now().saturating_sub(started)
+    }
+
+    /// Counts a proposal's fate.
+    pub(super) fn proposed(&self, op: Op, started: Duration, fate: &Result<Applied, Error>) {
+        let server = &self.metrics.server;
+        server.request_duration_seconds.observe(op, fate.is_ok(), self.since(started));
+        match fate {
+            // What was refused at the door, here or at a shutdown, is no failed proposal in etcd either.
+            Ok(_) | Err(Error::TooManyRequests | Error::Unreadable(_) | Error::Stopped) => {}
+            Err(Error::NoLeader | Error::NotLeader | Error::LeaderChanged | Error::Timeout | Error::Fatal(_)) => {
+                server.proposals_failed.inc();
+            }
+        }
+    }
+
+    /// Counts a read index that was asked for.
+    pub(super) fn read_index<T>(&self, started: Duration, fate: &Result<T, Error>) {
+        let server = &self.metrics.server;
+        if fate.is_err() {
+            server.read_indexes_failed.inc();
+        }
+        let took = self.since(started);
+        if took > SLOW_READ_INDEX {
+            server.slow_read_indexes.inc();
+            tracing::warn!(?took, "waiting for ReadIndex response took too long, retrying");
+        }
+        if matches!(fate, Err(Error::Timeout)) {
+            tracing::warn!(
+                timeout = ?took,
+                "timed out waiting for read index response (local node might have slow network)"
+            );
+        }
+    }
+
+    /// Counts a slice of a compaction, which held the index and dropped so many revisions.
+    pub(crate) fn compaction_slice(&self, started: Duration, dropped: usize) {
+        let (mvcc, milliseconds) = (&self.metrics.mvcc, self.since(started).as_secs_f64() * 1e3);
+        mvcc.db_compaction_pause_milliseconds.observe(milliseconds);
+        mvcc.index_compaction_pause_milliseconds.observe(milliseconds);
+        mvcc.db_compaction_keys.inc_by(dropped as u64);
+    }
+
+    /// Counts a compaction that is done.
+    pub(crate) fn compaction(&self, started: Duration) {
+        let mvcc = &self.metrics.mvcc;
+        mvcc.db_compaction_total_milliseconds.observe(self.since(started).as_secs_f64() * 1e3);
+        mvcc.db_compaction_last.set(i64::try_from(self.clock.unix_millis() / 1000).unwrap_or(i64::MAX));
+    }
+
+    /// Tells of a range that was read and took longer than applying may.
+    pub fn read(&self, took: Duration, request: &pb::RangeRequest, answer: Option<&pb::RangeResponse>) {
+        if took <= self.slow_apply {
+            return;
+        }
+        self.metrics.server.slow_apply.inc();
+        let (keys, bytes) = answer.map_or((0, 0), |answer| (answer.kvs.len(), answer.encoded_len()));
+        tracing::warn!(
+            ?took,
+            "expected-duration" = ?self.slow_apply,
+            prefix = "read-only range ",
+            request = loggable("etcdserverpb.RangeRequest", &request.encode_to_vec()),
+            response = format!("range_response_count:{keys} size:{bytes}"),
+            "apply request took too long"
+        );
+    }
+
+    /// Tells, on every member, as which release the cluster acts from now on.
+    fn cluster_version(&self, from: &str, to: &str) {
+        self.metrics.server.set_cluster_version(from);
+        self.metrics.server.set_cluster_version(to);
+        if from == to {
+            return;
+        }
+        tracing::info!(from = minor_of(from), to = minor_of(to), "updated cluster version");
+        if to != ETCD_CLUSTER_VERSION {
+            tracing::info!("target-version" = to, "server-version" = ETCD_VERSION, "The server is ready to downgrade");
+        }
+    }
+
+    /// Begins an entry.
+    pub(super) fn entry(&self) -> EntryMeter<'_> {
+        let now = self.clock.now();
+        EntryMeter { meter: self, started: now, before: now, operations: OpCounts::default(), txns: 0, slowest: None }
+    }
+}
+
+/// One entry being applied.
+pub struct EntryMeter<'a> {
+    meter: &'a Meter,
+    started: Duration,
+    /// When the command before was done.
+    before: Duration,
+    operations: OpCounts,
+    /// Commands of more than one operation.
+    txns: u64,
+    /// The command that took longest, if that was too long.
+    slowest: Option<Slow>,
+}
+
+/// A command that took long, as the log tells it.
+struct Slow {
+    took: Duration,
+    request: String,
+    response_bytes: usize,
+}
+
+impl EntryMeter<'_> {
+    /// Counts a command of the entry.
+    pub(super) fn command(&mut self, command: &Command, applied: &Applied, effects: &Effects) {
+        let now = self.meter.clock.now();
+        let took = now.saturating_sub(self.before);
+        self.before = now;
+        self.meter.metrics.server.apply_duration_seconds.observe(op(command), applied.response.is_ok(), took);
+        if took > self.meter.slow_apply && self.slowest.as_ref().is_none_or(|slowest| slowest.took < took) {
+            self.slowest = Some(Slow { took, request: shown(command), response_bytes: response_bytes(applied) });
+        }
+        let OpCounts { puts, deletes, ranges } = effects.operations;
+        self.operations.puts += puts;
+        self.operations.deletes += deletes;
+        self.operations.ranges += ranges;
+        self.txns += u64::from(puts + deletes + ranges > 1);
+        if let Some(change) = &effects.lease {
+            self.lease(change);
+        }
+        if let (Command::Alarm(request), Ok(Response::Alarm(alarms))) = (command.parts().1, &applied.response)
+            && request.action() != AlarmAction::Get
+        {
+            let is_raised = request.action() == AlarmAction::Activate;
+            alarms.iter().for_each(|alarm| self.meter.metrics.server.set_alarm(alarm, is_raised));
+        }
+        if let Ok(Response::Downgraded { from, to }) = &applied.response {
+            self.meter.cluster_version(from, to);
+        }
+    }
+
+    fn lease(&self, change: &LeaseChange) {
+        let lease = &self.meter.metrics.lease;
+        match change {
+            LeaseChange::Granted { ttl, .. } => {
+                lease.granted.inc();
+                lease.ttl_seconds.observe(*ttl as f64);
+            }
+            LeaseChange::Revoked { .. } => lease.revoked.inc(),
+            // What was granted and revoked on the way to the new state was counted where it was applied.
+            LeaseChange::Replaced { .. } => {}
+        }
+    }
+
+    /// Ends the entry: everything of it is visible.
+    pub(super) fn end(self, index: u64, commands: usize) {
+        let mvcc = &self.meter.metrics.mvcc;
+        mvcc.put.inc_by(self.operations.puts);
+        mvcc.delete.inc_by(self.operations.deletes);
+        mvcc.range.inc_by(self.operations.ranges);
+        mvcc.txn.inc_by(self.txns);
+        let took = self.meter.since(self.started);
+        if took > self.meter.slow_apply {
+            self.meter.metrics.server.slow_apply.inc();
+            let many = || Slow { took, request: format!("{commands} requests"), response_bytes: 0 };
+            let Slow { took, request, response_bytes } = self.slowest.unwrap_or_else(many);
+            tracing::warn!(
+                ?took,
+                "expected-duration" = ?self.meter.slow_apply,
+                prefix = "",
+                request,
+                response = format!("size:{response_bytes}"),
+                index,
+                "apply request took too long"
+            );
+        }
+    }
+}
+
+/// A command as the log tells it, without values.
+fn shown(command: &Command) -> String {
+    let shown = |kind: &str, name: &str, encoded: Vec<u8>| format!("{kind}:<{}>", loggable(name, &encoded));
+    match command.parts().1 {
+        Command::Put(request) => shown("put", "etcdserverpb.PutRequest", request.encode_to_vec()),
+        Command::DeleteRange(request) => {
+            shown("delete_range", "etcdserverpb.DeleteRangeRequest", request.encode_to_vec())
+        }
+        Command::Txn(request) => shown("txn", "etcdserverpb.TxnRequest", request.encode_to_vec()),
+        Command::Compact(request) => shown("compaction", "etcdserverpb.CompactionRequest", request.encode_to_vec()),
+        Command::LeaseGrant(request) => shown("lease_grant", "etcdserverpb.LeaseGrantRequest", request.encode_to_vec()),
+        Command::LeaseRevoke(request) => {
+            shown("lease_revoke", "etcdserverpb.LeaseRevokeRequest", request.encode_to_vec())
+        }
+        command => op(command).name().to_owned(),
+    }
+}
+
+fn response_bytes(applied: &Applied) -> usize {
+    match &applied.response {
+        Ok(Response::Put(answer)) => answer.encoded_len(),
+        Ok(Response::DeleteRange(answer)) => answer.encoded_len(),
+        Ok(Response::Txn(answer)) => answer.encoded_len(),
+        Ok(_) | Err(_) => 0,
+    }
+}
+
+/// What a command is in the metrics.
+pub fn op(command: &Command) -> Op {
+    match command.parts().1 {
+        Command::Put(_) => Op::Put,
+        Command::DeleteRange(_) => Op::DeleteRange,
+        Command::Txn(_) => Op::Txn,
+        Command::Compact(_) => Op::Compaction,
+        Command::LeaseGrant(_) => Op::LeaseGrant,
+        Command::LeaseRevoke(_) => Op::LeaseRevoke,
+        Command::Alarm(_) => Op::Alarm,
+        Command::Publish(_) => Op::ClusterMemberAttrSet,
+        Command::Login(_) => Op::Authenticate,
+        Command::Downgrade(_) => Op::DowngradeInfoSet,
+        Command::Auth(change) => match change {
+            Change::Enable(_) => Op::AuthEnable,
+            Change::Disable(_) => Op::AuthDisable,
+            Change::UserAdd(_) => Op::AuthUserAdd,
+            Change::UserDelete(_) => Op::AuthUserDelete,
+            Change::UserChangePassword(_) => Op::AuthUserChangePassword,
+            Change::UserGrantRole(_) => Op::AuthUserGrantRole,
+            Change::UserRevokeRole(_) => Op::AuthUserRevokeRole,
+            Change::RoleAdd(_) => Op::AuthRoleAdd,
+            Change::RoleDelete(_) => Op::AuthRoleDelete,
+            Change::RoleGrantPermission(_) => Op::AuthRoleGrantPermission,
+            Change::RoleRevokePermission(_) => Op::AuthRoleRevokePermission,
+        },
+        Command::For(_) => unreachable!("what somebody asks for is none of these"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use crate::logging::logged;
+
+    #[test]
+    fn only_what_takes_longer_than_expected_is_a_slow_apply() {
+        let (metrics, clock) = (Arc::new(Metrics::new(&Config::for_test())), Clock::system());
+        let meter = Meter::new(metrics.clone(), clock.clone(), Duration::from_secs(1000));
+        meter.entry().end(1, 0);
+        assert_eq!(metrics.server.slow_apply.get(), 0);
+        let entry = meter.entry();
+        clock.skew(Duration::from_secs(2000).as_nanos() as i64);
+        entry.end(2, 0);
+        assert_eq!(metrics.server.slow_apply.get(), 1);
+    }
+
+    #[test]
+    fn a_read_that_waits_long_is_told_in_etcds_words() {
+        let clock = Clock::system();
+        let meter = Meter::new(Arc::new(Metrics::new(&Config::for_test())), clock.clone(), Duration::MAX);
+        let started = clock.now();
+        assert_eq!(logged(|| meter.read_index(started + Duration::from_secs(1000), &Ok(()))), "");
+        clock.skew(Duration::from_secs(2000).as_nanos() as i64);
+        let said = logged(|| meter.read_index::<()>(started, &Err(Error::Timeout)));
+        assert!(said.contains("waiting for ReadIndex response took too long, retrying"), "{said}");
+        assert!(said.contains("timed out waiting for read index response"), "{said}");
+    }
+
+    #[test]
+    fn a_proposal_refused_at_the_door_has_not_failed() {
+        let metrics = Arc::new(Metrics::new(&Config::for_test()));
+        let meter = Meter::new(metrics.clone(), Clock::system(), Duration::MAX);
+        for error in [Error::TooManyRequests, Error::Stopped, Error::Timeout, Error::NoLeader] {
+            meter.proposed(Op::Put, Duration::ZERO, &Err(error));
+        }
+        assert_eq!(metrics.server.proposals_failed.get(), 2);
+    }
+}

@@ -1,0 +1,513 @@
+//! The nodes of the index, leaves and branches, behind `Arc`.
+//!
+//! Whoever changes a node does it through `Arc::make_mut`: in place while nobody else holds the node, else on a copy. A
+//! copy shares everything below it. All leaves are equally deep, so recursion goes as deep as the tree is high.
+
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+
+use super::blob_table::Blocks;
+use super::branch::{BRANCH_MAX, Branch, MERGED_BRANCH_MAX};
+use super::entries::Entries;
+use super::entry::Entry;
+use super::leaf::{Leaf, MERGED_LEAF_MAX};
+use super::prefetch::{FETCH, fetch};
+use super::separators::{Separators, separator};
+use super::sparse::mask;
+use super::stats::{Bounds, Delta, Share, Stats};
+use super::versions::{Garbage, Size, Version};
+use crate::proto::Record;
+use crate::state::mvcc::event::Revision;
+use crate::state::mvcc::image_codec::{Input, Output};
+
+/// A node with its statistics. Where `blocks` are asked for, they are those of its index.
+#[derive(Clone, Debug)]
+pub struct Subtree {
+    /// Of everything below.
+    pub stats: Stats,
+    node: Arc<Node>,
+}
+
+/// The right half of a node that became too large, and the separator before it.
+pub struct Split {
+    /// At or before all keys on the right, after all on the left.
+    pub separator: Box<[u8]>,
+    /// What was moved out.
+    pub right: Subtree,
+}
+
+#[derive(Clone, Debug)]
+enum Node {
+    Leaf(Leaf),
+    Branch(Branch),
+}
+
+impl Subtree {
+    /// No key at all.
+    pub fn empty() -> Self {
+        Self::of(Node::Leaf(Leaf::default()))
+    }
+
+    /// Sorted entries, at most [`super::leaf::LEAF_MAX`]; `reshaped` as in [`Stats`].
+    pub fn leaf(entries: Entries, reshaped: i64) -> Self {
+        let mut subtree = Self::of(Node::Leaf(Leaf::new(entries)));
+        subtree.stats.reshaped = reshaped;
+        subtree
+    }
+
+    /// Sorted subtrees of one height, 1 to [`super::branch::BRANCH_MAX`] of them.
+    pub fn branch(children: Vec<Subtree>) -> Self {
+        let separators: Vec<Box<[u8]>> = children
+            .windows(2)
+            .map(|pair| {
+                separator(pair[0].last_key().unwrap_or_default(), pair[1].first_key().unwrap_or_default()).into()
+            })
+            .collect();
+        let separators = Arc::new(Separators::new(separators.iter().map(|key| &**key)));
+        Self::of(Node::Branch(Branch { separators, children }))
+    }
+
+    /// Writes it without its records, unless the output wants no more.
+    pub fn write_to(&self, blocks: &Blocks, output: &mut Output<'_>) {
+        output.number(self.stats.reshaped as u64);
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                output.number(0);
+                leaf.write_to(blocks, output);
+            }
+            Node::Branch(branch) => {
+                output.number(branch.children.len() as u64);
+                branch.separators.write_to(output);
+                for child in &branch.children {
+                    if !output.goes_on() {
+                        return;
+                    }
+                    child.write_to(blocks, output);
+                }
+            }
+        }
+    }
+
+    /// The subtree that was written, if it is no higher than `height_max`.
+    pub fn read_from(input: &mut Input<'_>, blocks: &mut Blocks, height_max: usize) -> Option<Self> {
+        let (reshaped, width) = (input.number()? as i64, input.count()?);
+        let node = if width == 0 {
+            Node::Leaf(Leaf::read_from(input, blocks)?)
+        } else {
+            let height_max = height_max.checked_sub(1).filter(|_| width <= BRANCH_MAX)?;
+            let separators = Arc::new(Separators::read_from(input).filter(|separators| separators.len() + 1 == width)?);
+            let mut children = Vec::with_capacity(width);
+            for _ in 0..width {
+                children.push(Self::read_from(input, blocks, height_max)?);
+            }
+            Node::Branch(Branch { separators, children })
+        };
+        let mut subtree = Self::of(node);
+        subtree.stats.reshaped = reshaped;
+        Some(subtree)
+    }
+
+    /// A root over the two halves of the old root.
+    pub fn grow(self, split: Split) -> Self {
+        let separators = Arc::new(Separators::new(std::iter::once(&*split.separator)));
+        Self::of(Node::Branch(Branch { separators, children: vec![self, split.right] }))
+    }
+
+    /// The only child, when there is but one: a root that became too high.
+    pub fn only_child(&self) -> Option<Self> {
+        match &*self.node {
+            Node::Branch(branch) if branch.children.len() == 1 => Some(branch.children[0].clone()),
+            _ => None,
+        }
+    }
+
+    fn of(node: Node) -> Self {
+        Self { stats: node.stats(), node: Arc::new(node) }
+    }
+
+    /// Adds what it takes in memory; one leaf in `step` stands for those beside it.
+    pub fn measure(&self, blocks: &Blocks, size: &mut Size, step: usize) {
+        size.index += size_of::<Node>();
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                size.index += leaf.heads.capacity() * size_of::<u64>() + leaf.entries.bytes();
+                leaf.entries.iter(blocks).for_each(|entry| entry.measure(size));
+            }
+            Node::Branch(branch) => {
+                size.index += branch.separators.bytes() + branch.children.capacity() * size_of::<Self>();
+                let is_lowest = branch.children.first().is_some_and(|child| matches!(*child.node, Node::Leaf(_)));
+                let (mut seen, mut looked_at) = (Size::default(), 0);
+                for child in branch.children.iter().step_by(if is_lowest { step } else { 1 }) {
+                    child.measure(blocks, &mut seen, step);
+                    looked_at += 1;
+                }
+                let of_all = |bytes: usize| bytes * branch.children.len() / looked_at.max(1);
+                size.index += of_all(seen.index);
+                size.records += of_all(seen.records);
+            }
+        }
+    }
+
+    /// The entry of a key.
+    pub fn get<'a>(&'a self, key: &[u8], blocks: &'a Blocks) -> Option<Entry<'a>> {
+        let leaf = self.leaf_of(key);
+        leaf.find(key).ok().map(|at| leaf.entries.get(at, blocks))
+    }
+
+    /// Where a key is or would be.
+    pub fn leaf_of(&self, key: &[u8]) -> &Leaf {
+        let mut node = &*self.node;
+        loop {
+            match node {
+                Node::Leaf(leaf) => return leaf,
+                Node::Branch(branch) => node = &branch.children[branch.separators.child_of(key)].node,
+            }
+        }
+    }
+
+    /// Keys in `bounds` that exist.
+    pub fn count(&self, bounds: Bounds<'_>) -> u64 {
+        if bounds.is_open() {
+            return self.stats.live;
+        }
+        match &*self.node {
+            Node::Leaf(leaf) => u64::from((leaf.entries.live() & mask(leaf.within(bounds))).count_ones()),
+            Node::Branch(branch) => branch.within(bounds).map(|(child, bounds)| child.count(bounds)).sum(),
+        }
+    }
+
+    /// As [`Subtree::count`], with the bytes of their records.
+    pub fn sum(&self, bounds: Bounds<'_>) -> (u64, u64) {
+        if bounds.is_open() {
+            return (self.stats.live, self.stats.bytes);
+        }
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                let within = leaf.within(bounds);
+                let bytes = leaf.entries.live_bytes(within.clone());
+                (u64::from((leaf.entries.live() & mask(within)).count_ones()), bytes)
+            }
+            Node::Branch(branch) => {
+                let sums = branch.within(bounds).map(|(child, bounds)| child.sum(bounds));
+                sums.fold((0, 0), |(keys, bytes), (more_keys, more_bytes)| (keys + more_keys, bytes + more_bytes))
+            }
+        }
+    }
+
+    /// Keys in `bounds` that existed at main revision `at`. Walks the leaves where keys were created or removed since;
+    /// `None` when these are more than `leaves_max`.
+    pub fn count_at(&self, bounds: Bounds<'_>, at: i64, blocks: &Blocks, leaves_max: &mut usize) -> Option<u64> {
+        if self.stats.reshaped <= at {
+            return Some(self.count(bounds));
+        }
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                *leaves_max = leaves_max.checked_sub(1)?;
+                let entries = leaf.entries.within(leaf.within(bounds), blocks);
+                Some(entries.filter(|entry| entry.exists_at(at)).count() as u64)
+            }
+            Node::Branch(branch) => {
+                branch.within(bounds).map(|(child, bounds)| child.count_at(bounds, at, blocks, leaves_max)).sum()
+            }
+        }
+    }
+
+    /// Visits every entry in key order. Unlike a scan, it looks at no record that lies in a block.
+    pub fn for_each<'a>(&'a self, blocks: &'a Blocks, visit: &mut impl FnMut(Entry<'a>)) {
+        match &*self.node {
+            Node::Leaf(leaf) => runs(0..leaf.entries.len()).for_each(|places| {
+                leaf.entries.fetch_alone(places.clone());
+                leaf.entries.within(places, blocks).for_each(&mut *visit);
+            }),
+            Node::Branch(branch) => branch.children.iter().for_each(|child| child.for_each(blocks, visit)),
+        }
+    }
+
+    /// Visits the entries in `bounds` in key order; subtrees for which `skip` holds are left out.
+    pub fn scan<'a, B>(
+        &'a self,
+        bounds: Bounds<'_>,
+        blocks: &'a Blocks,
+        skip: &impl Fn(&Stats) -> bool,
+        visit: &mut impl FnMut(Entry<'a>) -> ControlFlow<B>,
+    ) -> ControlFlow<B> {
+        if skip(&self.stats) {
+            return ControlFlow::Continue(());
+        }
+        match &*self.node {
+            Node::Leaf(leaf) => runs(leaf.within(bounds)).try_for_each(|places| {
+                fetch(leaf.entries.records(places.clone()));
+                leaf.entries.within(places, blocks).try_for_each(&mut *visit)
+            }),
+            Node::Branch(branch) => {
+                branch.within(bounds).try_for_each(|(child, bounds)| child.scan(bounds, blocks, skip, visit))
+            }
+        }
+    }
+
+    /// As [`Subtree::scan`], from the last key to the first.
+    pub fn scan_back<'a, B>(
+        &'a self,
+        bounds: Bounds<'_>,
+        blocks: &'a Blocks,
+        skip: &impl Fn(&Stats) -> bool,
+        visit: &mut impl FnMut(Entry<'a>) -> ControlFlow<B>,
+    ) -> ControlFlow<B> {
+        if skip(&self.stats) {
+            return ControlFlow::Continue(());
+        }
+        match &*self.node {
+            Node::Leaf(leaf) => runs(leaf.within(bounds)).rev().try_for_each(|places| {
+                fetch(leaf.entries.records(places.clone()));
+                leaf.entries.within(places, blocks).rev().try_for_each(&mut *visit)
+            }),
+            Node::Branch(branch) => {
+                branch.within(bounds).rev().try_for_each(|(child, bounds)| child.scan_back(bounds, blocks, skip, visit))
+            }
+        }
+    }
+
+    /// Gives `key` the version that `make` makes of its entry so far.
+    pub fn write(
+        &mut self,
+        key: &[u8],
+        blocks: &mut Blocks,
+        make: impl FnOnce(Option<Entry<'_>>) -> Version,
+    ) -> Option<Split> {
+        self.write_below(key, blocks, make).1
+    }
+
+    fn write_below(
+        &mut self,
+        key: &[u8],
+        blocks: &mut Blocks,
+        make: impl FnOnce(Option<Entry<'_>>) -> Version,
+    ) -> (Delta, Option<Split>) {
+        let (delta, right) = match Arc::make_mut(&mut self.node) {
+            Node::Leaf(leaf) => {
+                let (delta, half) = leaf.write(key, blocks, make);
+                (delta, half.map(|(key, half)| (key, Node::Leaf(half))))
+            }
+            Node::Branch(branch) => {
+                let at = branch.separators.child_of(key);
+                let (delta, split) = branch.children[at].write_below(key, blocks, make);
+                (delta, split.and_then(|split| branch.insert(at, split)).map(|(key, half)| (key, Node::Branch(half))))
+            }
+        };
+        self.stats.add(delta);
+        let split = right.map(|(separator, node)| {
+            let reshaped = self.stats.reshaped;
+            self.stats = Stats { reshaped, ..self.node.stats() };
+            let mut right = Self::of(node);
+            right.stats.reshaped = reshaped;
+            Split { separator, right }
+        });
+        (delta, split)
+    }
+
+    /// Lets the version of a record's key that was written at `revision` be read from there. Returns the record that is of no
+    /// more use: the one that it had, or this one if there is no such version.
+    pub fn settle(&mut self, revision: Revision, record: Record, blocks: &mut Blocks) -> Record {
+        match Arc::make_mut(&mut self.node) {
+            Node::Leaf(leaf) => {
+                let Some(at) = leaf.place_of_written(record.key(), revision, blocks) else { return record };
+                leaf.entries.settle(at, revision, record, blocks)
+            }
+            Node::Branch(branch) => {
+                let at = branch.separators.child_of(record.key());
+                branch.children[at].settle(revision, record, blocks)
+            }
+        }
+    }
+
+    /// Gives every key in `bounds` that exists the tombstone that `make` makes for it, in key order.
+    pub fn retire(&mut self, bounds: Bounds<'_>, blocks: &mut Blocks, make: &mut impl FnMut(Entry<'_>) -> Version) {
+        if self.count(bounds) == 0 {
+            return;
+        }
+        match Arc::make_mut(&mut self.node) {
+            Node::Leaf(leaf) => {
+                for at in leaf.within(bounds) {
+                    let entry = leaf.entries.get(at, blocks);
+                    if entry.live().is_some() {
+                        let before = Share::of(entry);
+                        let tombstone = make(entry);
+                        leaf.entries.write(at, tombstone, blocks);
+                        self.stats.add(Delta::between(before, leaf.entries.get(at, blocks)));
+                    }
+                }
+            }
+            Node::Branch(branch) => {
+                for (at, bounds) in branch.positions(bounds) {
+                    branch.children[at].retire(bounds, blocks, make);
+                }
+                self.stats = branch.stats();
+            }
+        }
+    }
+
+    /// Compacts entries from `lower` on (see [`Versions::compact`](super::versions::Versions::compact)), whole leaves, until
+    /// at least `budget` entries were visited. Returns the key to go on from, `None` at the end.
+    pub fn compact(
+        &mut self,
+        lower: Option<&[u8]>,
+        at: i64,
+        budget: &mut usize,
+        blocks: &mut Blocks,
+        garbage: &mut Garbage,
+    ) -> Option<Vec<u8>> {
+        if self.stats.stale == 0 {
+            return None;
+        }
+        if matches!(*self.node, Node::Leaf(_)) {
+            return self.compact_leaf(lower, at, budget, blocks, garbage);
+        }
+        // A branch is not copied for a view's sake before something below it has to change; but by then most have.
+        let Node::Branch(branch) = Arc::make_mut(&mut self.node) else { return None };
+        let mut next = None;
+        for (position, bounds) in branch.positions(Bounds { lower, upper: None }) {
+            next = branch.children[position].compact(bounds.lower, at, budget, blocks, garbage);
+            if next.is_some() {
+                break;
+            }
+        }
+        branch.tidy();
+        self.stats = branch.stats();
+        next
+    }
+
+    fn compact_leaf(
+        &mut self,
+        lower: Option<&[u8]>,
+        at: i64,
+        budget: &mut usize,
+        blocks: &mut Blocks,
+        garbage: &mut Garbage,
+    ) -> Option<Vec<u8>> {
+        let Node::Leaf(leaf) = &*self.node else { return None };
+        if leaf.entries.is_empty() || lower.is_some_and(|lower| leaf.last_key().is_some_and(|last| last < lower)) {
+            return None;
+        }
+        *budget = budget.saturating_sub(leaf.entries.len());
+        // Only then is the key looked at, which may have to come from a disk.
+        let next = if *budget == 0 { leaf.last_key().map(|last| [last, &[0]].concat()) } else { None };
+        if leaf.entries.iter(blocks).any(|entry| entry.has_garbage(at))
+            && let Node::Leaf(leaf) = Arc::make_mut(&mut self.node)
+        {
+            leaf.compact(at, blocks, garbage);
+            self.stats = Stats { reshaped: self.stats.reshaped, ..leaf.stats() };
+        }
+        next
+    }
+
+    /// Whether there is no entry at all.
+    pub fn is_empty(&self) -> bool {
+        match &*self.node {
+            Node::Leaf(leaf) => leaf.entries.is_empty(),
+            Node::Branch(branch) => branch.children.is_empty(),
+        }
+    }
+
+    fn width(&self) -> usize {
+        match &*self.node {
+            Node::Leaf(leaf) => leaf.entries.len(),
+            Node::Branch(branch) => branch.children.len(),
+        }
+    }
+
+    /// Whether it and its right neighbour would leave room in one node.
+    pub fn may_merge_with(&self, right: &Self) -> bool {
+        let max = if matches!(*self.node, Node::Leaf(_)) { MERGED_LEAF_MAX } else { MERGED_BRANCH_MAX };
+        self.width() + right.width() <= max
+    }
+
+    /// Takes over what its right neighbour holds; `separator` stood between them.
+    pub fn merge(&mut self, separator: &[u8], right: Self) {
+        match (Arc::make_mut(&mut self.node), Arc::unwrap_or_clone(right.node)) {
+            (Node::Leaf(left), Node::Leaf(right)) => {
+                left.entries.append(right.entries);
+                *left = Leaf::new(std::mem::take(&mut left.entries));
+            }
+            (Node::Branch(left), Node::Branch(right)) => {
+                let between = std::iter::once(separator);
+                let keys = left.separators.iter().chain(between).chain(right.separators.iter());
+                left.separators = Arc::new(Separators::new(keys));
+                left.children.extend(right.children);
+            }
+            _ => unreachable!("neighbours are equally high"),
+        }
+        self.stats = self.stats.plus(&right.stats);
+    }
+
+    fn first_key(&self) -> Option<&[u8]> {
+        match &*self.node {
+            Node::Leaf(leaf) => leaf.first_key(),
+            Node::Branch(branch) => branch.children.first()?.first_key(),
+        }
+    }
+
+    fn last_key(&self) -> Option<&[u8]> {
+        match &*self.node {
+            Node::Leaf(leaf) => leaf.last_key(),
+            Node::Branch(branch) => branch.children.last()?.last_key(),
+        }
+    }
+
+    /// Asserts everything that holds of a tree; returns its height.
+    #[cfg(test)]
+    pub fn check(&self, blocks: &Blocks, bounds: Bounds<'_>) -> usize {
+        let exact = self.node.stats();
+        let counts = |stats: &Stats| (stats.live, stats.bytes, stats.stale);
+        assert_eq!(counts(&self.stats), counts(&exact), "statistics");
+        assert!(self.stats.reshaped >= exact.reshaped, "reshaped {:?} < {exact:?}", self.stats);
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                assert_eq!(leaf.heads.len(), leaf.entries.len());
+                assert!(leaf.entries.len() <= super::leaf::LEAF_MAX);
+                leaf.entries.check();
+                for (entry, found) in leaf.entries.iter(blocks).zip(&leaf.heads) {
+                    assert_eq!(*found, super::search::head(entry.key(), leaf.skip));
+                    assert!(bounds.lower.is_none_or(|lower| lower <= entry.key()));
+                    assert!(bounds.upper.is_none_or(|upper| upper > entry.key()));
+                    let versions: Vec<_> = entry.versions().map(|version| version.revision()).collect();
+                    assert!(versions.is_sorted_by(|a, b| a > b), "versions {versions:?}");
+                    assert!(entry.versions().all(|version| version.record().key() == entry.key()));
+                }
+                1
+            }
+            Node::Branch(branch) => {
+                assert!(branch.children.len() <= super::branch::BRANCH_MAX);
+                assert_eq!(branch.separators.len() + 1, branch.children.len());
+                let last = branch.children.len() - 1;
+                let heights = branch.children.iter().enumerate().map(|(at, child)| {
+                    child.check(
+                        blocks,
+                        Bounds {
+                            lower: if at == 0 { bounds.lower } else { Some(branch.separators.get(at - 1)) },
+                            upper: if at == last { bounds.upper } else { Some(branch.separators.get(at)) },
+                        },
+                    )
+                });
+                let heights: Vec<usize> = heights.collect();
+                assert!(heights.iter().all(|height| *height == heights[0]), "leaves are equally deep");
+                heights[0] + 1
+            }
+        }
+    }
+}
+
+impl Node {
+    /// Exact, but for `reshaped` of a leaf, which its entries do not tell.
+    fn stats(&self) -> Stats {
+        match self {
+            Self::Leaf(leaf) => leaf.stats(),
+            Self::Branch(branch) => branch.stats(),
+        }
+    }
+}
+
+/// Places by runs, whose records are fetched together.
+fn runs(places: Range<usize>) -> impl DoubleEndedIterator<Item = Range<usize>> {
+    let end = places.end;
+    places.step_by(FETCH).map(move |start| start..end.min(start + FETCH))
+}

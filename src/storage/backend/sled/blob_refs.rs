@@ -1,0 +1,211 @@
+//! Files with long values: whoever writes them reads them, too, as memory that is mapped, and so the bytes are on the disk once.
+//! The store has no more of such a value than where it lies, and counts which parts of a file are still named.
+//!
+//! Files lie within sled's own directory, so that they go wherever that goes. Each is written once, and is durable before an entry
+//! names it; it is removed once the disk knows that none does any more.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+use super::STORED;
+use super::sync::{io, sync_dir};
+use crate::storage::backend::{Error, Stored, is_reserved};
+
+/// The directory, within sled's.
+pub const VALUES_DIR: &str = "values";
+/// How an entry says where its value lies.
+pub const STORED_BYTES: usize = 16;
+/// A file of which less than one in so many bytes is named is given up.
+const NAMED_ONE_IN: u64 = 2;
+
+/// The files of a store.
+#[derive(Default)]
+pub struct Values {
+    /// By number, those that entries name.
+    files: BTreeMap<u32, Usage>,
+    /// Of which less may be named than when they were last looked at.
+    shrunk: BTreeSet<u32>,
+    /// The number of the next file.
+    next: u32,
+    /// Whether the directory has names that may not be durable.
+    is_dir_new: bool,
+    /// The file that was read last; neighbours lie in one.
+    recent: RefCell<Option<(u32, Vec<u8>)>>,
+}
+
+/// What entries name of a file.
+#[derive(Default)]
+struct Usage {
+    entries: u64,
+    bytes: u64,
+    /// The least and the greatest of their keys so far.
+    first: Vec<u8>,
+    last: Vec<u8>,
+}
+
+/// The entry of a value that lies in a file.
+pub fn entry_of(stored: &Stored) -> Vec<u8> {
+    let mut entry = vec![STORED];
+    for number in [stored.file, stored.at, stored.bytes, stored.crc] {
+        entry.extend_from_slice(&number.to_le_bytes());
+    }
+    entry
+}
+
+/// Where an entry's value lies, if in a file. The engine's own entries, pieces among them, may be any bytes.
+pub fn stored_in(key: &[u8], entry: &[u8]) -> Option<Stored> {
+    let [STORED, numbers @ ..] = entry else { return None };
+    if is_reserved(key) {
+        return None;
+    }
+    let numbers: &[u8; STORED_BYTES] = numbers.try_into().ok()?;
+    let number = |at: usize| u32::from_le_bytes([numbers[at], numbers[at + 1], numbers[at + 2], numbers[at + 3]]);
+    Some(Stored { file: number(0), at: number(4), bytes: number(8), crc: number(12) })
+}
+
+impl Values {
+    /// Notes an entry that is there.
+    pub fn count_in(&mut self, key: &[u8], entry: &[u8]) {
+        let Some(stored) = stored_in(key, entry) else { return };
+        let usage = self.files.entry(stored.file).or_default();
+        if usage.entries == 0 || *key < *usage.first {
+            usage.first = key.to_vec();
+        }
+        if *key > *usage.last {
+            usage.last = key.to_vec();
+        }
+        usage.entries += 1;
+        usage.bytes += u64::from(stored.bytes);
+    }
+
+    /// Notes an entry that is gone.
+    pub fn count_out(&mut self, key: &[u8], entry: &[u8]) {
+        let Some(stored) = stored_in(key, entry) else { return };
+        if let Some(usage) = self.files.get_mut(&stored.file) {
+            usage.entries = usage.entries.saturating_sub(1);
+            usage.bytes = usage.bytes.saturating_sub(stored.bytes.into());
+            self.shrunk.insert(stored.file);
+        }
+    }
+
+    /// A value, if it is as it was written.
+    pub fn read(&self, sled_dir: impl Fn() -> PathBuf, stored: &Stored) -> Result<Vec<u8>, Error> {
+        let mut recent = self.recent.borrow_mut();
+        let path = || path(&sled_dir(), stored.file);
+        if recent.as_ref().is_none_or(|(file, _)| *file != stored.file) {
+            let path = path();
+            // Into the same memory again: a start reads all files.
+            let (_, mut bytes) = recent.take().unwrap_or_default();
+            bytes.clear();
+            let read = fs::File::open(&path).and_then(|mut file| file.read_to_end(&mut bytes));
+            read.map_err(io("read", &path))?;
+            *recent = Some((stored.file, bytes));
+        }
+        let file = recent.as_ref().map_or_else(Default::default, |(_, bytes)| bytes.as_slice());
+        stored.read(file).map(<[u8]>::to_vec).ok_or_else(|| Error::Corrupt {
+            path: path(),
+            reason: format!("the value at byte {} is not as it was written", stored.at),
+        })
+    }
+
+    /// Gives back what reading took.
+    pub fn forget(&self) {
+        self.recent.take();
+    }
+
+    /// Number and path of a new file.
+    pub fn begin(&mut self, sled_dir: &Path) -> Result<(u32, PathBuf), Error> {
+        let dir = sled_dir.join(VALUES_DIR);
+        match fs::create_dir(&dir) {
+            Ok(()) => sync_dir(sled_dir)?,
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(io("create", &dir)(error)),
+        }
+        self.is_dir_new = true;
+        self.next += 1;
+        Ok((self.next, path(sled_dir, self.next)))
+    }
+
+    /// Makes the names of new files durable; before an entry names one.
+    pub fn sync(&mut self, sled_dir: &Path) -> Result<(), Error> {
+        if std::mem::take(&mut self.is_dir_new) { sync_dir(&sled_dir.join(VALUES_DIR)) } else { Ok(()) }
+    }
+
+    /// Removes files of which nothing is named, as soon as the disk knows that; and after an opening, which has counted all
+    /// entries, what no entry ever named. Files that stay are removed at the next opening.
+    pub fn remove_unused(&mut self, sled_dir: &Path, is_opening: bool) {
+        let unused: Vec<u32> = match is_opening {
+            false => self.shrunk.iter().copied().filter(|file| self.is_unused(*file)).collect(),
+            true => {
+                let found = list(sled_dir).unwrap_or_else(|error| {
+                    tracing::warn!(%error, "unused blob files of the checkpoint stay until it is opened again");
+                    Vec::new()
+                });
+                // The entries name every file in use, even if the listing failed.
+                self.next = found.iter().chain(self.files.keys()).copied().max().unwrap_or(0);
+                self.shrunk = self.files.keys().copied().collect();
+                found.into_iter().filter(|file| self.is_unused(*file)).collect()
+            }
+        };
+        for file in unused {
+            self.files.remove(&file);
+            self.shrunk.remove(&file);
+            let path = path(sled_dir, file);
+            if let Err(error) = fs::remove_file(&path) {
+                tracing::warn!(%error, path = %path.display(), "a file of the checkpoint that is not needed stays");
+            }
+        }
+    }
+
+    fn is_unused(&self, file: u32) -> bool {
+        self.files.get(&file).is_none_or(|usage| usage.entries == 0)
+    }
+
+    /// A file that is mostly garbage.
+    pub fn sparse(&mut self, sled_dir: &Path) -> Result<Option<Sparse>, Error> {
+        while let Some(file) = self.shrunk.pop_first() {
+            let Some(usage) = self.files.get(&file).filter(|usage| usage.entries > 0) else { continue };
+            let path = path(sled_dir, file);
+            let bytes = fs::metadata(&path).map_err(io("stat", &path))?.len();
+            if usage.bytes * NAMED_ONE_IN < bytes {
+                return Ok(Some((file, usage.first.clone(), usage.last.clone())));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// The numbers of all files.
+fn list(sled_dir: &Path) -> Result<Vec<u32>, Error> {
+    let dir = sled_dir.join(VALUES_DIR);
+    let names = match fs::read_dir(&dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        names => names.and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(io("list", &dir))?,
+    };
+    Ok(names.iter().filter_map(|name| name.file_name().to_str()?.parse().ok()).collect())
+}
+
+/// A file's number, with the least and the greatest key whose entries may name it.
+type Sparse = (u32, Vec<u8>, Vec<u8>);
+
+/// Where a file is.
+pub fn path(sled_dir: &Path, file: u32) -> PathBuf {
+    sled_dir.join(VALUES_DIR).join(file.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_listing_does_not_reuse_the_number_of_a_file_in_use() {
+        let (dir, mut values) = (tempfile::tempdir().unwrap(), Values::default());
+        values.count_in(b"key", &entry_of(&Stored { file: 7, at: 0, bytes: 1, crc: 0 }));
+        fs::write(dir.path().join(VALUES_DIR), "not a directory").unwrap();
+        values.remove_unused(dir.path(), true);
+        assert_eq!(values.begin(dir.path()).unwrap().0, 8);
+    }
+}

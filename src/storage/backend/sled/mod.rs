@@ -1,0 +1,1054 @@
+//! [`Engine`] on sled 1.0 alpha: the long memory behind the log.
+//!
+//! sled is an alpha that nobody maintains, so this file trusts it with nothing. What its source showed, and what is done:
+//!
+//! | sled | here |
+//! |---|---|
+//! | its flusher thread aborts the process on any error | no flusher; [`Engine::flush`] is the only flush |
+//! | after a failed flush the next one, also that of a drop, waits for ever | after any error the store is left alone, never dropped |
+//! | every iterator flushes when dropped, and hides the error | a scan flushes what is pending itself, before |
+//! | it does not sync its `durability_cookie` nor directories it made | `sync_tree` when a store is made or found |
+//! | a damaged metadata log makes it older, silently | `Seal` in each batch and in the `MANIFEST`, counted again at open |
+//! | damaged pages make it panic, or spin for ever | opened and counted on a thread, with a deadline |
+//! | or wait for ever, within its own opening, for a flush that has failed | seen within seconds, see `stall` |
+//! | such a thread would go on removing files by their paths | the store that takes its place has other paths: a generation |
+//! | opened with a snapshot and no log it deletes the snapshot | an empty log is put there before |
+//! | a store that failed keeps its lock for as long as the process lives | `succeed`: its files go on under another path |
+//! | on a full disk it fails for good | it is not called while there is no room, see `SledEngine::check_room` |
+//! | what was written or read stays in memory, whatever the cache's size | [`SledEngine::reopen_if_over`] |
+//! | a range with an end reads all leaves behind that, too | it is given none |
+//! | a leaf of 128 entries is written as a whole | long values are cut in pieces; meta keys have a leaf of their own |
+//!
+//! ```text
+//! <dir>/MANIFEST               what must be there, see `manifest`
+//! <dir>/APPLIED                a hint of the last WAL entry in the store, see `outside`
+//! <dir>/UNFINISHED             there, and locked, while the store is made: without a MANIFEST beside it nothing was ever in it
+//! <dir>/sled-<generation>/...  sled's own files, format of its version 1.0.0-alpha.124
+//!
+//! entry  := key  ->  00 value  |  01 value_bytes:u64le            (the latter: in pieces)
+//!                |   02 file:u32le at:u32le bytes:u32le crc:u32le    a part of the file values/<file> in sled's directory
+//!           where the manifest names a data key, values are encrypted with it, about their key, which is a revision
+//! piece  := RESERVED 'c' key number:u32be  ->  up to PIECE_BYTES of the value
+//! seal   := MAIN_ZERO  ->  Seal of all other entries
+//! filler := RESERVED 'f' number:u8  ->  empty                     (see `SledEngine::create`)
+//! ```
+
+use std::any::Any;
+use std::borrow::Cow;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry as MapEntry;
+use std::fs;
+use std::io::ErrorKind;
+use std::mem;
+use std::ops::ControlFlow;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::thread;
+use std::time::Duration;
+
+use self::blob_refs::{STORED_BYTES, Values, stored_in};
+use self::hang_detector::{LOOK_INTERVAL, Stall};
+use self::manifest::{Manifest, Seal};
+use self::quarantine::{discard_outdated, discard_set_aside, is_held, remove_generations_but, set_aside, succeed};
+use self::sync::{bytes_below, io, sync_dir, sync_tree};
+use super::{
+    Engine, Error, Found, MAIN_ZERO, RESERVED, REVISIONS_END, REVISIONS_START, UnreadVisitor, Visitor, WriteBatch,
+    assert_key, is_reserved,
+};
+use crate::base::mutants::{Mutant, planted};
+use crate::base::{memory_budget, mmap};
+use crate::storage::encryption::{Cipher, DataKey};
+use crate::storage::fs::{Disk, RealDisk, is_passing};
+
+mod blob_refs;
+mod hang_detector;
+mod manifest;
+mod offline;
+mod quarantine;
+mod sync;
+#[cfg(test)]
+mod tests;
+
+/// Entries of a sled leaf. Cannot change for a store that exists.
+const FANOUT: usize = 128;
+/// Longest part of a value within one entry: a leaf stays below 128 times this.
+const PIECE_BYTES: usize = 16 << 10;
+/// A store that is being opened goes on while the process reads more than this within the deadline. Looking reads a little, too.
+const PROGRESS_BYTES_MIN: u64 = 1 << 20;
+/// It is given so many deadlines at most, for in a member that serves others read as well.
+const DEADLINES_MAX: u32 = 24;
+/// sled's own choice, 3, takes twice the time for a tenth less.
+const ZSTD_LEVEL: i32 = 1;
+const STALLED: &str = "it is damaged: opening it waits for what never comes";
+const SLED_DIR: &str = "sled";
+const UNFINISHED: &str = "UNFINISHED";
+/// What an entry takes in sled's memory beside key and value: its place in a leaf, and two counts of references with their rounding.
+const ENTRY_BYTES: u64 = 48;
+/// Bytes counted between two pauses.
+const PACE_BYTES: u64 = 1 << 20;
+/// What sled may come to hold while its entries are counted, or files are taken in, beside a member that serves.
+const PASSED_BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
+/// To open sled takes time for each of its leaves. With more entries than these it may hold as many times more before that, so that the time
+/// for each byte that passes stays the same, …
+const SMALL_ENTRIES_MAX: u64 = if cfg!(test) { 1 << 10 } else { 1 << 19 };
+/// … but no more than this part of the memory that is left, for short entries take several times their bytes.
+const SPARE_ONE_IN: u64 = 8;
+/// What sled may need besides what it is given: it writes leaves as a whole, and its own lists anew.
+const ROOM_BYTES_MIN: u64 = 4 << 20;
+const FIRST_GENERATION: u32 = 1;
+const WHOLE: u8 = 0;
+const PIECES: u8 = 1;
+const STORED: u8 = 2;
+/// How often opening is tried when the store is locked: the threads of one just closed let go a moment later.
+const LOCK_TRIES: u32 = 100;
+const LOCK_PAUSE: Duration = Duration::from_millis(50);
+
+type Db = sled::Db<FANOUT>;
+
+/// What a batch does to sled's entries, by key.
+type Plan = BTreeMap<Vec<u8>, Change>;
+
+/// One of sled's entries, before and after.
+struct Change {
+    old: Option<sled::InlineArray>,
+    new: Option<Vec<u8>>,
+}
+
+/// Where the store is and what it may use.
+#[derive(Clone, Debug)]
+pub struct SledConfig {
+    /// Its directory, which is nobody else's.
+    pub dir: PathBuf,
+    /// What sled takes for the limit of what it keeps; it keeps more, see [`SledEngine::reopen_if_over`].
+    pub cache_bytes: usize,
+    /// Opening and checking may go on for so long without reading; then the store is set aside. A large one on a slow disk
+    /// takes its time and loses nothing.
+    pub open_deadline: Duration,
+    /// Entries are counted no faster than this, beside a member that serves; `None` as fast as can be.
+    pub bytes_per_second: Option<u64>,
+    /// Has the keys of values; `None` when they are in clear.
+    pub cipher: Option<Cipher>,
+}
+
+impl SledConfig {
+    fn key_id(&self) -> u64 {
+        self.cipher.as_ref().map_or(0, Cipher::current_id)
+    }
+}
+
+/// A store that was moved out of the way: its owner rebuilds from snapshot and log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetAside {
+    /// Why.
+    pub reason: String,
+    /// Where it is now.
+    pub path: PathBuf,
+}
+
+/// See the module.
+pub struct SledEngine {
+    config: SledConfig,
+    /// How many stores stood in this directory before, and one; part of the path of sled's files.
+    generation: u32,
+    /// Values are encrypted with it, for as long as there is the store.
+    key: Option<Arc<DataKey>>,
+    /// `None` only while reopening.
+    db: Option<Db>,
+    seal: Seal,
+    /// The greatest key ever put; keys above it need not be looked up before a write.
+    greatest: Vec<u8>,
+    /// Long values that lie beside sled's own files.
+    values: Values,
+    /// Whether sled holds batches that were not flushed.
+    pending: Cell<bool>,
+    /// The seal in the manifest.
+    promised: Option<Seal>,
+    /// Whether a call failed; then nothing is called any more.
+    failed: Cell<bool>,
+    /// Bytes put and read since sled was opened; it keeps them all in memory.
+    held_bytes: Cell<u64>,
+    /// Bytes put since the last flush: the disk does not have them yet.
+    bytes_unflushed: Cell<u64>,
+    /// Where the entry lay that was read last.
+    last_read: Cell<u64>,
+    /// How often sled was opened anew to be rid of what it held.
+    reopenings: u64,
+    /// Whether the entries are still to be counted, and what a scan has found of the revisions among them.
+    is_uncounted: bool,
+    revisions: Cell<Option<Count>>,
+}
+
+/// Entries that were counted.
+#[derive(Default)]
+struct Count {
+    seal: Seal,
+    /// The greatest key among them.
+    greatest: Vec<u8>,
+    /// What they name.
+    values: Values,
+}
+
+impl Count {
+    fn add(&mut self, key: &[u8], value: &[u8]) {
+        self.seal.add(key, value);
+        self.values.count_in(key, value);
+        if *key > *self.greatest {
+            self.greatest.clear();
+            self.greatest.extend_from_slice(key);
+        }
+    }
+}
+
+impl SledEngine {
+    /// Opens the store, or makes an empty one where there is none; counts its entries and compares them with the seal
+    /// and the manifest. In the caller's thread, which a damaged store may hold for ever:
+    /// [`SledEngine::open_or_set_aside`] is for servers.
+    ///
+    /// Opening runs the program `sync` twice, because sled does; it waits for all dirty pages of the machine. Where no
+    /// such program is on the `PATH` (our own sees to that, in `main/programs`), sled goes on without, and misses nothing.
+    ///
+    /// # Errors
+    /// [`Error`]
+    pub fn open(config: SledConfig) -> Result<Self, Error> {
+        let is_new = is_absent(&config.dir)?;
+        Self::open_and(config, is_new, |_| Ok(Ok(()))).map(|opened| opened.expect("nothing was found wrong"))
+    }
+
+    /// Lets `check` look at the entries before they are counted, so that one scan over the revisions serves both. What it has
+    /// read is worth something only when this returns the engine. `Err` within `Ok` is what it found wrong.
+    ///
+    /// `is_new` says whether there was no store when somebody decided to open one. Who comes too late, when another store has
+    /// taken its place, makes none.
+    fn open_and(
+        config: SledConfig,
+        is_new: bool,
+        check: impl FnOnce(&Self) -> Result<Result<(), String>, Error>,
+    ) -> Result<Result<Self, String>, Error> {
+        if is_new {
+            let engine = Self::create(config, FIRST_GENERATION)?;
+            return Ok(check(&engine)?.map(|()| engine));
+        }
+        let promised = manifest::read(&config.dir)?;
+        // sled writes its lists anew when it opens.
+        check_room(&config.dir, 0)?;
+        remove_generations_but(&config.dir, promised.generation);
+        mend_metadata(&sled_dir(&config.dir, promised.generation))?;
+        // What sled runs `sync` for: it builds on files that a killed process may not have synced, nor their names.
+        sync_tree(&sled_dir(&config.dir, promised.generation))?;
+        config.dir.ancestors().take(2).filter(|dir| !dir.as_os_str().is_empty()).try_for_each(sync_dir)?;
+        let key = match promised.key {
+            0 => None,
+            id => {
+                let unknown = || crate::storage::encryption::Error::Unknown(id).to_string();
+                let key = config.cipher.as_ref().and_then(|cipher| cipher.key(id));
+                Some(key.ok_or_else(|| Error::Corrupt { path: config.dir.clone(), reason: unknown() })?)
+            }
+        };
+        let mut engine = Self::new(config, promised.generation, key)?;
+        engine.is_uncounted = true;
+        if let Err(reason) = check(&engine)? {
+            return Ok(Err(reason));
+        }
+        engine.count(&promised.seal)?;
+        sync_tree(&engine.sled_dir())?;
+        Ok(Ok(engine))
+    }
+
+    /// Opens the store on a thread of its own and lets `check` look at it there. If that fails, panics or takes too
+    /// long, the directory is renamed to `<dir>.bad-<n>` and an empty store takes its place.
+    ///
+    /// `check` says what does not fit, for instance that the applied state is behind the log's start.
+    ///
+    /// # Errors
+    /// When the machine is at fault and not the store (no permission, no space, a lock held by another process), when
+    /// the directory cannot be renamed, or when the empty store cannot be made.
+    pub fn open_or_set_aside(
+        config: SledConfig,
+        check: impl FnOnce(&Self) -> Result<(), String> + Send + 'static,
+    ) -> Result<(Self, Option<SetAside>), Error> {
+        // Nobody misses them, and they may be in clear.
+        discard_outdated(&config.dir, config.key_id());
+        let reason = match Self::open_on_thread(config.clone(), check)? {
+            Ok(engine) => return Ok((engine, None)),
+            Err(reason) => reason,
+        };
+        let (path, generation) = set_aside(&config.dir)?;
+        tracing::error!(
+            dir = %config.dir.display(), moved_to = %path.display(), %reason,
+            "checkpoint store set aside; it is rebuilt from the snapshot file and the log"
+        );
+        discard_outdated(&config.dir, config.key_id());
+        Ok((Self::create(config, generation)?, Some(SetAside { reason, path })))
+    }
+
+    /// As [`SledEngine::open_or_set_aside`], for a directory that no other process has open: a lock on it is that of an
+    /// engine which failed in this one, and is no obstacle.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn reopen_or_set_aside(
+        config: SledConfig,
+        check: impl FnOnce(&Self) -> Result<(), String> + Send + 'static,
+    ) -> Result<(Self, Option<SetAside>), Error> {
+        if !is_absent(&config.dir)? && is_held(&config.dir) {
+            check_room(&config.dir, 0)?;
+            if let Err(error) = succeed(&config.dir) {
+                let (path, generation) = set_aside(&config.dir)?;
+                let reason = error.to_string();
+                tracing::error!(moved_to = %path.display(), %reason, "failed checkpoint store set aside; it is rebuilt");
+                return Ok((Self::create(config, generation)?, Some(SetAside { reason, path })));
+            }
+        }
+        Self::open_or_set_aside(config, check)
+    }
+
+    /// Makes an empty store in the place of one whose values are not encrypted as they would be now, and which is gone on return,
+    /// with all others that were set aside. `None` if there is none. Nobody has it open.
+    ///
+    /// # Errors
+    /// As [`SledEngine::open_or_set_aside`].
+    pub fn replace_outdated(config: &SledConfig) -> Result<Option<Self>, Error> {
+        let key = config.key_id();
+        if is_absent(&config.dir)? || manifest::read(&config.dir).is_ok_and(|manifest| manifest.key == key) {
+            return Ok(None);
+        }
+        check_room(&config.dir, 0)?;
+        let (_, generation) = set_aside(&config.dir)?;
+        discard_outdated(&config.dir, key);
+        Self::create(config.clone(), generation).map(Some)
+    }
+
+    /// Opens the store as [`SledEngine::open_or_set_aside`] does and closes it; if something is wrong with it, it stays where
+    /// it is, and `Err` within `Ok` says what.
+    ///
+    /// # Errors
+    /// When the machine is at fault.
+    pub fn examine(
+        config: SledConfig,
+        check: impl FnOnce(&Self) -> Result<(), String> + Send + 'static,
+    ) -> Result<Result<(), String>, Error> {
+        Ok(Self::open_on_thread(config, check)?.map(drop))
+    }
+
+    /// The engine, or why it is unusable; an error when the machine is at fault.
+    fn open_on_thread(
+        config: SledConfig,
+        check: impl FnOnce(&Self) -> Result<(), String> + Send + 'static,
+    ) -> Result<Result<Self, String>, Error> {
+        let (dir, deadline) = (config.dir.clone(), config.open_deadline);
+        let is_new = is_absent(&dir)?;
+        let ((done, opened), mut stall) = (sync_channel(1), Stall::default());
+        let introduce = stall.introduction();
+        let opener = thread::Builder::new().name("sled-open".to_owned()).spawn(move || {
+            introduce();
+            let result = Self::open_and(config, is_new, |engine| guard("be checked", || Ok(check(engine))));
+            // Nobody waits any more after the deadline; the engine is then dropped here.
+            drop(done.send(result));
+        });
+        opener.map_err(io("start a thread for", &dir))?;
+        let mut bytes_read = process_bytes_read();
+        let mut wait = || {
+            let mut left = deadline;
+            loop {
+                let outcome = opened.recv_timeout(left.min(LOOK_INTERVAL));
+                left = left.saturating_sub(LOOK_INTERVAL);
+                match outcome {
+                    Err(RecvTimeoutError::Timeout) if stall.is_for_good() => return Ok(Ok(Err(STALLED.to_owned()))),
+                    Err(RecvTimeoutError::Timeout) if !left.is_zero() => {}
+                    outcome => return outcome,
+                }
+            }
+        };
+        let mut outcome = wait();
+        for _ in 1..DEADLINES_MAX {
+            let before = mem::replace(&mut bytes_read, process_bytes_read());
+            if !matches!(outcome, Err(RecvTimeoutError::Timeout)) || bytes_read < before + PROGRESS_BYTES_MIN {
+                break;
+            }
+            tracing::info!(dir = %dir.display(), "the checkpoint is still being read");
+            outcome = wait();
+        }
+        match outcome {
+            Ok(Ok(verdict)) => Ok(verdict),
+            Ok(Err(error)) if is_machines_fault(&error) => Err(error),
+            Ok(Err(error)) => Ok(Err(error.to_string())),
+            Err(RecvTimeoutError::Timeout) => {
+                Ok(Err(Error::Deadline { path: dir, seconds: deadline.as_secs() }.to_string()))
+            }
+            Err(RecvTimeoutError::Disconnected) => Ok(Err("the opening thread panicked".to_owned())),
+        }
+    }
+
+    /// Makes an empty store, durably.
+    ///
+    /// The fillers make sled split its first leaf so that the seal and all meta keys lie left of the split: each flush
+    /// rewrites that small leaf and the one at the right edge, not the oldest revisions too.
+    fn create(config: SledConfig, generation: u32) -> Result<Self, Error> {
+        let sled_dir = sled_dir(&config.dir, generation);
+        let made_from = sled_dir.ancestors().find(|dir| dir.is_dir()).map(Path::to_owned);
+        fs::create_dir_all(&config.dir).map_err(io("create", &config.dir))?;
+        check_room(&config.dir, 0)?;
+        let unfinished = config.dir.join(UNFINISHED);
+        let making = fs::File::create(&unfinished).map_err(io("create", &unfinished))?;
+        making.lock().map_err(io("lock", &unfinished))?;
+        fs::create_dir_all(&sled_dir).map_err(io("create", &sled_dir))?;
+        let key = config.cipher.as_ref().and_then(Cipher::current);
+        let mut engine = Self::new(config, generation, key)?;
+        sync_tree(&sled_dir)?;
+        let filler = |number: usize| [&RESERVED[..], b"f", &[number as u8]].concat();
+        let put = |number| (filler(number), Change { old: None, new: Some(Vec::new()) });
+        let remove = |number| (filler(number), Change { old: Some(sled::InlineArray::default()), new: None });
+        engine.apply((0..FANOUT).map(put).collect())?;
+        engine.apply((1..FANOUT).map(remove).collect())?;
+        engine.flush()?;
+        fs::remove_file(&unfinished).map_err(io("remove", &unfinished))?;
+        drop(making);
+        // The flush has synced what is in the directory; its own name is in its parent, and the parent's may be new too.
+        for dir in engine.config.dir.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty()) {
+            sync_dir(dir)?;
+            if Some(dir) == made_from.as_deref() {
+                break;
+            }
+        }
+        Ok(engine)
+    }
+
+    fn new(config: SledConfig, generation: u32, key: Option<Arc<DataKey>>) -> Result<Self, Error> {
+        let db = guard("open", || open_db(&sled_dir(&config.dir, generation), config.cache_bytes))?;
+        Ok(Self {
+            config,
+            generation,
+            key,
+            db: Some(db),
+            seal: Seal::default(),
+            greatest: Vec::new(),
+            values: Values::default(),
+            pending: Cell::new(false),
+            promised: None,
+            failed: Cell::new(false),
+            held_bytes: Cell::new(0),
+            last_read: Cell::new(0),
+            reopenings: 0,
+            bytes_unflushed: Cell::new(0),
+            is_uncounted: false,
+            revisions: Cell::new(None),
+        })
+    }
+
+    fn sled_dir(&self) -> PathBuf {
+        sled_dir(&self.config.dir, self.generation)
+    }
+
+    /// Whether the disk has room for what sled holds and `more` bytes. While it has not, sled is not called: it would fail
+    /// for good.
+    fn check_room(&self, more: u64) -> Result<(), Error> {
+        if self.failed.get() {
+            return Err(Error::Failed);
+        }
+        check_room(&self.config.dir, self.bytes_unflushed.get() + more)
+    }
+
+    /// Closes and opens the store when more than `bytes` were put or read since it was opened, for sled gives such pages
+    /// back only then; a large store is given more. Takes some hundred milliseconds; not for a request's path. Returns whether it did.
+    ///
+    /// # Errors
+    /// [`Error`]; the store must then be opened anew with [`SledEngine::open_or_set_aside`].
+    pub fn reopen_if_over(&mut self, bytes: u64) -> Result<bool, Error> {
+        // Opening takes room as well; while there is none, memory has to do.
+        let held = self.held_bytes.get();
+        if held <= bytes || held <= step_bytes(bytes, self.seal.entries) || self.check_room(0).is_err() {
+            return Ok(false);
+        }
+        // What is flushed here need not be flushed by the drop, which could not say that it failed.
+        self.flush()?;
+        self.reopen(Some(&self.seal.encode()))?;
+        Ok(true)
+    }
+
+    /// Closes and opens sled, which has nothing to flush, and must have this seal afterwards.
+    fn reopen(&mut self, seal: Option<&[u8]>) -> Result<(), Error> {
+        let db = self.db.take();
+        let reopened = guard("reopen", || {
+            drop(db);
+            open_db(&self.sled_dir(), self.config.cache_bytes)
+        });
+        let db = reopened.inspect_err(|_| self.failed.set(true))?;
+        let found = guard("read", || self.stored(&db, &MAIN_ZERO)).inspect_err(|_| self.failed.set(true))?;
+        if found.as_deref() != seal {
+            self.failed.set(true);
+            mem::forget(db);
+            return Err(self.corrupt("the seal changed while the store was reopened".to_owned()));
+        }
+        self.db = Some(db);
+        self.reopenings += 1;
+        tracing::debug!(times = self.reopenings, held_bytes = self.held_bytes.get(), "checkpoint store opened anew");
+        self.held_bytes.set(0);
+        Ok(())
+    }
+
+    /// Runs a call into sled; whatever it fails with is the last thing this engine does.
+    fn call<T>(&self, what: &'static str, run: impl FnOnce(&Db) -> Result<T, Error>) -> Result<T, Error> {
+        let Some(db) = self.db.as_ref().filter(|_| !self.failed.get()) else {
+            return Err(Error::Failed);
+        };
+        guard(what, || run(db)).inspect_err(|error| self.failed.set(!matches!(error, Error::Visitor(_))))
+    }
+
+    /// Compares what is there with the seal, and the seal with the manifest.
+    fn count(&mut self, promised: &Seal) -> Result<(), Error> {
+        self.is_uncounted = false;
+        let found = self.revisions.take();
+        let spans: &[(&[u8], Option<&[u8]>)] = match found {
+            Some(_) => &[(b"", Some(REVISIONS_START)), (REVISIONS_END, None)],
+            None => &[(b"", None)],
+        };
+        let mut counted = found.unwrap_or_default();
+        let sealed = self.call("count", |db| self.stored(db, &MAIN_ZERO))?;
+        for &(from, to) in spans {
+            let mut from = from.to_vec();
+            while let Some(next) = self.count_some(&from, to, promised.entries, &mut counted)? {
+                // Opening takes room; while there is none, memory has to do.
+                if self.check_room(0).is_ok() {
+                    self.reopen(sealed.as_deref())?;
+                }
+                from = next;
+            }
+        }
+        let seal = sealed.as_deref().and_then(Seal::decode);
+        let Count { seal: mut counted, greatest, values } = counted;
+        let refuse = |reason: String| {
+            self.failed.set(true);
+            Err(self.corrupt(reason))
+        };
+        let Some(seal) = seal else { return refuse("there is no seal".to_owned()) };
+        counted.batches = seal.batches;
+        if counted != seal {
+            return refuse(format!("the entries are {counted:?}, the seal says {seal:?}"));
+        }
+        if seal.batches < promised.batches || (seal.batches == promised.batches && seal != *promised) {
+            return refuse(format!("the store is at {seal:?}, the manifest promises {promised:?}"));
+        }
+        self.seal = seal;
+        self.promised = Some(*promised);
+        self.greatest = greatest;
+        self.values = values;
+        self.values.remove_unused(&self.sled_dir(), true);
+        Ok(())
+    }
+
+    /// Counts entries from a key on, in a store of about so many. Beside a member that serves it stops when sled has read much, and gives
+    /// the first key that is left.
+    fn count_some(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        entries: u64,
+        counted: &mut Count,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let read_bytes_max = step_bytes(passed_bytes_max(), entries);
+        let (mut read_bytes, mut unpaid_bytes, mut next) = (0, 0, None);
+        let mut visit = |key: &[u8], value: &[u8]| {
+            if self.config.bytes_per_second.is_some() && read_bytes >= read_bytes_max {
+                next = Some(key.to_vec());
+                return Ok(ControlFlow::Break(()));
+            }
+            if key != MAIN_ZERO {
+                counted.add(key, value);
+            }
+            if let Some(stored) = stored_in(key, value) {
+                unpaid_bytes += u64::from(stored.bytes);
+                self.values.read(|| self.sled_dir(), &stored)?;
+            }
+            read_bytes += (key.len() + value.len()) as u64;
+            unpaid_bytes += (key.len() + value.len()) as u64;
+            if let Some(rate) = self.config.bytes_per_second.filter(|_| unpaid_bytes >= PACE_BYTES) {
+                thread::sleep(Duration::from_nanos(unpaid_bytes * 1_000_000_000 / rate));
+                unpaid_bytes = 0;
+            }
+            Ok(ControlFlow::Continue(()))
+        };
+        self.call("count", |db| self.each(db, from, to, &mut visit))?;
+        Ok(next)
+    }
+
+    fn corrupt(&self, reason: String) -> Error {
+        Error::Corrupt { path: self.config.dir.clone(), reason }
+    }
+
+    fn stored(&self, db: &Db, key: &[u8]) -> Result<Option<sled::InlineArray>, Error> {
+        let entry = db.get(key).map_err(io("read", &self.config.dir))?;
+        // With an entry sled reads its leaf, where neighbouring revisions lie: mostly half as many as there is room for.
+        let place = key.first_chunk::<8>().map_or(0, |main| u64::from_be_bytes(*main) / (FANOUT / 2) as u64);
+        if self.last_read.replace(place) != place {
+            self.hold(entry.as_ref().map_or(0, |entry| (entry.len() * FANOUT / 2) as u64));
+        }
+        Ok(entry)
+    }
+
+    fn hold(&self, bytes: u64) {
+        self.held_bytes.set(self.held_bytes.get() + bytes);
+    }
+
+    /// Visits sled's entries from a key on, up to another if there is one.
+    fn each(&self, db: &Db, from: &[u8], to: Option<&[u8]>, visit: &mut Visitor<'_>) -> Result<(), Error> {
+        for entry in db.range(from..) {
+            let (key, value) = entry.map_err(io("read", &self.config.dir))?;
+            if to.is_some_and(|to| *key >= *to) {
+                break;
+            }
+            self.hold((key.len() + value.len()) as u64);
+            if let ControlFlow::Break(()) = visit(&key, &value)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn encrypt<'a>(&self, key: &[u8], value: &'a [u8]) -> Cow<'a, [u8]> {
+        self.key.as_ref().map_or(value.into(), |data_key| data_key.encrypt(key, value).into())
+    }
+
+    fn decrypt<'a>(&self, key: &[u8], value: Cow<'a, [u8]>) -> Result<Cow<'a, [u8]>, Error> {
+        let Some(data_key) = &self.key else { return Ok(value) };
+        let decrypted = data_key.decrypt(key, &value).map(Cow::from);
+        decrypted.ok_or_else(|| self.corrupt("a value is not as it was encrypted".to_owned()))
+    }
+
+    /// The value of an entry.
+    fn join<'a>(&self, db: &Db, key: &[u8], entry: &'a [u8]) -> Result<Cow<'a, [u8]>, Error> {
+        if let Some(stored) = stored_in(key, entry) {
+            return self.values.read(|| self.sled_dir(), &stored).map(Cow::Owned);
+        }
+        let pieces = pieces_of(entry).map_err(|reason| self.corrupt(reason))?;
+        if pieces == 0 {
+            return Ok(entry[1..].into());
+        }
+        let mut value = Vec::new();
+        for number in 0..pieces {
+            let piece = self.stored(db, &piece_key(key, number))?;
+            let missing = || self.corrupt(format!("piece {number} of a value is missing"));
+            value.extend_from_slice(&piece.ok_or_else(missing)?);
+        }
+        Ok(value.into())
+    }
+
+    /// Adds a change of one of sled's entries to a plan, with what is there now.
+    fn plan(&self, db: &Db, plan: &mut Plan, key: Vec<u8>, new: Option<Vec<u8>>) -> Result<(), Error> {
+        match plan.entry(key) {
+            MapEntry::Occupied(mut planned) => planned.get_mut().new = new,
+            MapEntry::Vacant(unplanned) => {
+                let old = if *unplanned.key() > self.greatest { None } else { self.stored(db, unplanned.key())? };
+                unplanned.insert(Change { old, new });
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds to a plan that an entry takes the place of what is there, and of its pieces.
+    fn replace(&self, db: &Db, plan: &mut Plan, key: &[u8], new: Option<Vec<u8>>) -> Result<(), Error> {
+        self.plan(db, plan, key.to_vec(), new)?;
+        let old = plan.get(key).and_then(|change| change.old.as_deref());
+        let old_pieces = old.map_or(Ok(0), pieces_of).map_err(|reason| self.corrupt(reason))?;
+        (0..old_pieces).try_for_each(|number| self.plan(db, plan, piece_key(key, number), None))
+    }
+
+    /// Writes a plan and the seal that counts its entries, as one.
+    fn apply(&mut self, plan: Plan) -> Result<(), Error> {
+        let mut seal = self.seal;
+        let mut bytes = 0;
+        let mut batch = sled::Batch::default();
+        for (key, change) in &plan {
+            if let Some(old) = &change.old {
+                seal.remove(key, old);
+                self.values.count_out(key, old);
+            }
+            match &change.new {
+                Some(new) => {
+                    seal.add(key, new);
+                    self.values.count_in(key, new);
+                    bytes += (key.len() + new.len()) as u64;
+                    batch.insert(&key[..], &new[..]);
+                }
+                None if change.old.is_some() => batch.remove(&key[..]),
+                None => {}
+            }
+        }
+        seal.batches += 1;
+        batch.insert(&MAIN_ZERO[..], &seal.encode()[..]);
+        self.pending.set(true);
+        self.call("write", |db| db.apply_batch(batch).map_err(io("write", &self.config.dir)))?;
+        self.seal = seal;
+        self.hold(bytes + ENTRY_BYTES * plan.len() as u64);
+        self.bytes_unflushed.set(self.bytes_unflushed.get() + bytes);
+        let last_put = plan.into_iter().rev().find(|(_, change)| change.new.is_some());
+        if let Some((key, _)) = last_put.filter(|(key, _)| *key > self.greatest) {
+            self.greatest = key;
+        }
+        Ok(())
+    }
+
+    /// Hands what is pending to the disk, without the manifest.
+    fn flush_sled(&self) -> Result<(), Error> {
+        if self.pending.get() {
+            self.check_room(0)?;
+        }
+        self.call("flush", |db| match self.pending.get() {
+            true => db.flush().map(drop).map_err(io("flush", &self.config.dir)),
+            false => Ok(()),
+        })?;
+        self.pending.set(false);
+        self.bytes_unflushed.set(0);
+        Ok(())
+    }
+}
+
+impl Engine for SledEngine {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        if is_reserved(key) {
+            return Ok(None);
+        }
+        self.call("read", |db| {
+            let Some(entry) = self.stored(db, key)? else { return Ok(None) };
+            let value = self.decrypt(key, self.join(db, key, &entry)?)?;
+            Ok(Some(value.into_owned()))
+        })
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), Error> {
+        self.scan_unread(from, to, &mut |key, found| match found {
+            Found::Value(value) => visit(key, value),
+            Found::Stored(stored) => visit(key, &self.values.read(|| self.sled_dir(), &stored)?),
+        })
+    }
+
+    fn scan_unread(&self, from: &[u8], to: &[u8], visit: &mut UnreadVisitor<'_>) -> Result<(), Error> {
+        // sled flushes at the end of an iteration and keeps the error to itself; so there must be nothing to flush.
+        self.flush_sled()?;
+        let is_of_all = (from, to) == (REVISIONS_START, REVISIONS_END);
+        let mut count = (self.is_uncounted && is_of_all).then(Count::default);
+        self.call("scan", |db| {
+            self.each(db, from, Some(to), &mut |key, entry| {
+                if is_reserved(key) {
+                    return Ok(ControlFlow::Continue(()));
+                }
+                if let Some(count) = &mut count {
+                    count.add(key, entry);
+                }
+                let goes_on = match stored_in(key, entry) {
+                    Some(stored) => visit(key, Found::Stored(stored))?,
+                    None => visit(key, Found::Value(&self.decrypt(key, self.join(db, key, entry)?)?))?,
+                };
+                if goes_on.is_break() {
+                    count = None;
+                }
+                Ok(goes_on)
+            })?;
+            db.check_error().map_err(io("scan", &self.config.dir))
+        })?;
+        if count.is_some() {
+            self.revisions.set(count);
+        }
+        Ok(())
+    }
+
+    fn file(&self, number: u32) -> Option<PathBuf> {
+        Some(blob_refs::path(&self.sled_dir(), number))
+    }
+
+    fn write(&mut self, batch: &WriteBatch) -> Result<(), Error> {
+        self.check_room(batch.bytes() as u64)?;
+        let changes = batch.changes();
+        changes.iter().for_each(|(key, _)| assert_key(key));
+        self.values.sync(&self.sled_dir()).inspect_err(|_| self.failed.set(true))?;
+        let plan = self.call("write", |db| {
+            let mut plan = Plan::new();
+            for (key, stored) in batch.stored() {
+                self.replace(db, &mut plan, key, Some(blob_refs::entry_of(stored)))?;
+            }
+            for (key, value) in changes {
+                let value = value.map(|value| self.encrypt(key, value));
+                let value = value.as_deref();
+                self.replace(db, &mut plan, key, value.map(entry_of))?;
+                for (piece, number) in value.into_iter().flat_map(pieces).zip(0..) {
+                    self.plan(db, &mut plan, piece_key(key, number), Some(piece.to_vec()))?;
+                }
+            }
+            Ok(plan)
+        })?;
+        self.apply(plan)
+    }
+
+    fn flush(&mut self) -> Result<(), Error> {
+        self.flush_sled()?;
+        if self.promised == Some(self.seal) {
+            return Ok(());
+        }
+        let manifest = Manifest { generation: self.generation, seal: self.seal, key: self.key_id() };
+        let written = manifest::write(&self.config.dir, &manifest);
+        // After a failed fsync nothing written before it can be trusted.
+        written.inspect_err(|_| self.failed.set(true))?;
+        self.promised = Some(self.seal);
+        self.values.remove_unused(&self.sled_dir(), false);
+        Ok(())
+    }
+
+    fn note_applied(&mut self, index: u64) {
+        if let Err(error) = offline::write_applied(&self.config.dir, index) {
+            tracing::warn!(%error, dir = %self.config.dir.display(), "cannot record the checkpoint's applied index");
+        }
+    }
+
+    fn begin_file(&mut self, bytes: usize) -> Result<Option<(u32, PathBuf)>, Error> {
+        // Whoever maps a file cannot decrypt it.
+        if self.key.is_some() {
+            return Ok(None);
+        }
+        self.check_room(bytes as u64)?;
+        self.values.begin(&self.sled_dir()).map(Some)
+    }
+
+    /// What is left of such a file moves into sled.
+    fn tidy(&mut self) -> Result<(), Error> {
+        while let Some((file, first, mut end)) = self.values.sparse(&self.sled_dir())? {
+            end.push(0);
+            // As before a scan.
+            self.flush_sled()?;
+            let mut batch = WriteBatch::default();
+            self.call("tidy", |db| {
+                self.each(db, &first, Some(&end), &mut |key, entry| {
+                    if stored_in(key, entry).is_some_and(|stored| stored.file == file) {
+                        batch.put(key, &self.join(db, key, entry)?);
+                    }
+                    Ok(ControlFlow::Continue(()))
+                })
+            })?;
+            self.write(&batch)?;
+            self.flush()?;
+            self.reopen_if_over(passed_bytes_max())?;
+        }
+        self.values.forget();
+        Ok(())
+    }
+
+    fn key_id(&self) -> u64 {
+        self.key.as_ref().map_or(0, |key| key.id())
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.key_id() != self.config.key_id()
+    }
+
+    fn held_bytes(&self) -> u64 {
+        self.held_bytes.get()
+    }
+
+    fn relieve(&mut self, held_bytes_max: u64) -> Result<(), Error> {
+        self.reopen_if_over(held_bytes_max).map(drop)
+    }
+
+    fn size_on_disk(&self) -> Result<u64, Error> {
+        bytes_below(&self.config.dir)
+    }
+}
+
+impl Drop for SledEngine {
+    fn drop(&mut self) {
+        let Some(db) = self.db.take() else { return };
+        if self.failed.get() || (self.pending.get() && self.check_room(0).is_err()) {
+            // Dropping it would flush, and after a failure that waits for ever.
+            mem::forget(db);
+        } else if let Err(error) = guard("close", || {
+            drop(db);
+            Ok(())
+        }) {
+            tracing::warn!(dir = %self.config.dir.display(), %error, "checkpoint store did not close");
+        }
+    }
+}
+
+fn passed_bytes_max() -> u64 {
+    PASSED_BYTES_MAX.min(memory_budget::CHECKPOINT.bytes() as u64)
+}
+
+/// What sled may hold with so many entries, where a small store may hold `bytes`.
+fn step_bytes(bytes: u64, entries: u64) -> u64 {
+    if entries <= SMALL_ENTRIES_MAX {
+        return bytes;
+    }
+    let (limit, used) = (mmap::memory_bytes(), mmap::Resident::now().map_or(0, |resident| resident.own_bytes));
+    let spare = (limit - memory_budget::RESERVE.of(limit)).saturating_sub(used);
+    let most = memory_budget::LARGE_CHECKPOINT.of(limit).min(spare / SPARE_ONE_IN);
+    (bytes.saturating_mul(entries) / SMALL_ENTRIES_MAX).min(most).max(bytes)
+}
+
+fn sled_dir(dir: &Path, generation: u32) -> PathBuf {
+    dir.join(format!("{SLED_DIR}-{generation}"))
+}
+
+/// What this process has read, by the kernel's count; all that can be seen of sled while it opens. What came from the disk counts
+/// once more, for only there mapped files are seen. 0 where nobody counts.
+fn process_bytes_read() -> u64 {
+    let counts = fs::read_to_string("/proc/self/io").unwrap_or_default();
+    let count = |name: &str| counts.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
+    count("rchar:").unwrap_or(0) + count("read_bytes:").unwrap_or(0)
+}
+
+/// Whether the file system of a store has room for so many bytes more. If need be, stores that were set aside make it.
+fn check_room(dir: &Path, bytes: u64) -> Result<(), Error> {
+    let needed = ROOM_BYTES_MIN + 2 * bytes;
+    let free = || -> Result<u64, Error> {
+        let space = RealDisk.space(dir).map_err(io("read the free space of", dir))?;
+        Ok(space.map_or(u64::MAX, |space| space.free_bytes))
+    };
+    if free()? >= needed || (discard_set_aside(dir) && free()? >= needed) {
+        return Ok(());
+    }
+    Err(Error::NoRoom { path: dir.to_owned(), free: free()?, needed })
+}
+
+fn open_db(sled_dir: &Path, cache_bytes: usize) -> Result<Db, Error> {
+    let options = sled::Config::new()
+        .path(sled_dir)
+        .flush_every_ms(None)
+        .cache_capacity_bytes(cache_bytes)
+        .zstd_compression_level(ZSTD_LEVEL);
+    let mut tries = 1;
+    loop {
+        match options.open() {
+            Err(error) if error.kind() == ErrorKind::WouldBlock && tries < LOCK_TRIES => {
+                tries += 1;
+                thread::sleep(LOCK_PAUSE);
+            }
+            other => return other.map_err(io("open", sled_dir)),
+        }
+    }
+}
+
+/// Turns a panic into an error, as the library below panics on what it does not expect.
+fn guard<T>(what: &'static str, run: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+    let panicked = |payload: Box<dyn Any + Send>| {
+        let text = payload.downcast_ref::<&str>().map(|text| (*text).to_owned());
+        let message = text.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_default();
+        Error::Panicked { what, message }
+    };
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|payload| Err(panicked(payload)))
+}
+
+fn piece_key(key: &[u8], number: u32) -> Vec<u8> {
+    [&RESERVED[..], b"c", key, &number.to_be_bytes()].concat()
+}
+
+/// The entry of a value: the value, or how long it is in pieces.
+fn entry_of(value: &[u8]) -> Vec<u8> {
+    let mut entry = Vec::with_capacity(1 + value.len().min(PIECE_BYTES));
+    if value.len() <= PIECE_BYTES {
+        entry.push(WHOLE);
+        entry.extend_from_slice(value);
+    } else {
+        entry.push(PIECES);
+        entry.extend_from_slice(&(value.len() as u64).to_le_bytes());
+    }
+    entry
+}
+
+/// The pieces of a value; none of one that is kept whole.
+fn pieces(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    value.chunks(PIECE_BYTES).filter(|_| value.len() > PIECE_BYTES)
+}
+
+/// How many pieces an entry's value has.
+fn pieces_of(entry: &[u8]) -> Result<u32, String> {
+    let bytes = match entry {
+        [WHOLE, ..] => return Ok(0),
+        [STORED, place @ ..] if place.len() == STORED_BYTES => return Ok(0),
+        [PIECES, bytes @ ..] => <[u8; 8]>::try_from(bytes).ok().map(u64::from_le_bytes),
+        _ => None,
+    };
+    let pieces = bytes.and_then(|bytes| u32::try_from(bytes.div_ceil(PIECE_BYTES as u64)).ok());
+    pieces.ok_or_else(|| "an entry that is neither whole nor in pieces".to_owned())
+}
+
+/// Whether there is no store yet: no directory, an empty one, or one that a killed process has not finished; what is in
+/// that is removed.
+fn is_absent(dir: &Path) -> Result<bool, Error> {
+    await_maker(&dir.join(UNFINISHED))?;
+    match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
+        Ok(true) => Ok(true),
+        Ok(false) if planted(Mutant::UnfinishedIsBad) => Ok(false),
+        Ok(false) if dir.join(UNFINISHED).exists() && !dir.join(manifest::MANIFEST).exists() => {
+            fs::remove_dir_all(dir).map_err(io("remove", dir))?;
+            Ok(true)
+        }
+        Ok(false) => Ok(false),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
+        Err(source) => Err(Error::Io { what: "list", path: dir.to_owned(), source }),
+    }
+}
+
+/// Waits while a store is made: a member that was killed within this process may have a thread that is still at it.
+fn await_maker(unfinished: &Path) -> Result<(), Error> {
+    let Ok(file) = fs::File::open(unfinished) else { return Ok(()) };
+    for _ in 0..LOCK_TRIES {
+        if file.try_lock().is_ok() {
+            return Ok(());
+        }
+        thread::sleep(LOCK_PAUSE);
+    }
+    Err(io("lock", unfinished)(ErrorKind::WouldBlock.into()))
+}
+
+/// A store whose process died between writing the metadata snapshot and making the next log has a snapshot and no log.
+/// sled then writes the snapshot again, under the same name, and deletes it as the old one. An empty log prevents it.
+///
+/// # Errors
+/// [`Error::Corrupt`] if the snapshot or a log after it is missing. sled would open such a store
+/// without some of its leaves, and then spin on the first lookup.
+fn mend_metadata(sled_dir: &Path) -> Result<(), Error> {
+    let dir = sled_dir.join("metadata");
+    let (mut snapshot, mut logs) = (None, Vec::new());
+    for entry in fs::read_dir(&dir).map_err(io("list", &dir))? {
+        let name = entry.map_err(io("list", &dir))?.file_name();
+        let number = |prefix: &str| {
+            let hex = name.to_str()?.strip_prefix(prefix)?;
+            u64::from_str_radix(hex, 16).ok()
+        };
+        snapshot = snapshot.max(number("snapshot_"));
+        logs.extend(number("log_"));
+    }
+    // Logs are numbered from 1, and a snapshot has the number of the last log that it includes.
+    let included = snapshot.unwrap_or(0);
+    logs.retain(|log| *log > included);
+    if logs.iter().max().is_some_and(|last| last - included != logs.len() as u64) {
+        return Err(Error::Corrupt { path: dir, reason: "a metadata snapshot or log is missing".to_owned() });
+    }
+    if let Some(number) = snapshot.filter(|_| logs.is_empty()) {
+        let path = dir.join(format!("log_{:016x}", number + 1));
+        fs::File::create(&path).map_err(io("create", &path))?;
+        sync_dir(&dir)?;
+    }
+    Ok(())
+}
+
+/// Whether an error says nothing about the store's bytes.
+fn is_machines_fault(error: &Error) -> bool {
+    match error {
+        Error::Io { source, .. } if is_passing(source) => true,
+        Error::Io { source, .. } => matches!(
+            source.kind(),
+            ErrorKind::PermissionDenied
+                | ErrorKind::StorageFull
+                | ErrorKind::QuotaExceeded
+                | ErrorKind::ReadOnlyFilesystem
+        ),
+        Error::NoRoom { .. } => true,
+        Error::Corrupt { .. }
+        | Error::Panicked { .. }
+        | Error::Deadline { .. }
+        | Error::Ending
+        | Error::Failed
+        | Error::Visitor(_) => false,
+    }
+}

@@ -1,0 +1,127 @@
+//! Access to a store without opening it, because opening sled rewrites its files. Used by the
+//! read-only phase of a start and by the offline tools, through `storage::durable`.
+//!
+//! ```text
+//! <dir>/APPLIED := index:u64le  crc32:u32le (of the index)
+//! ```
+//!
+//! `APPLIED` is a hint: it is written before a flush and never synced. It only tells a start
+//! whether a copy of the store is worth examining.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use super::SledEngine;
+use super::blob_refs::VALUES_DIR;
+use crate::storage::fs::{PAGE_BYTES, is_passing};
+
+const APPLIED: &str = "APPLIED";
+/// Bytes of a file that are copied at a time.
+const COPY_BYTES: usize = 1 << 20;
+
+fn encode(index: u64) -> Vec<u8> {
+    let index = index.to_le_bytes();
+    [&index[..], &crc32fast::hash(&index).to_le_bytes()].concat()
+}
+
+/// Writes the hint.
+pub fn write_applied(dir: &Path, index: u64) -> io::Result<()> {
+    let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(APPLIED))?;
+    file.write_all_at(&encode(index), 0)
+}
+
+impl SledEngine {
+    /// The last WAL entry that the store in `dir` probably holds; `None` without a readable hint.
+    pub fn applied_hint(dir: &Path) -> Option<u64> {
+        let bytes = fs::read(dir.join(APPLIED)).ok()?;
+        Some(u64::from_le_bytes(*bytes.first_chunk()?)).filter(|index| encode(*index) == bytes)
+    }
+
+    /// Copies the store in `from` to the new directory `to`. Blob files are immutable, so they
+    /// become symbolic links. Unreadable parts are left out or zeroed, and count as corruption
+    /// when the copy is opened.
+    ///
+    /// # Errors
+    /// Any error of the copy; [`io::ErrorKind::FileTooLarge`] if it would exceed `bytes_max`; an
+    /// error of the source that says nothing about its content, such as a missing permission.
+    pub fn copy(from: &Path, to: &Path, mut bytes_max: u64) -> io::Result<()> {
+        copy_dir(&std::path::absolute(from)?, to, &mut bytes_max)
+    }
+}
+
+fn copy_dir(from: &Path, to: &Path, bytes_left: &mut u64) -> io::Result<()> {
+    fs::create_dir(to)?;
+    let has_blobs = from.ends_with(VALUES_DIR);
+    for entry in unless_corrupt(fs::read_dir(from))?.into_iter().flatten() {
+        let Some(entry) = unless_corrupt(entry)? else { break };
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if has_blobs {
+            std::os::unix::fs::symlink(from, to)?;
+        } else if from.is_dir() {
+            copy_dir(&from, &to, bytes_left)?;
+        } else if let Some(file) = unless_corrupt(fs::File::open(&from))? {
+            let bytes = unless_corrupt(file.metadata())?.map_or(0, |metadata| metadata.len());
+            *bytes_left = bytes_left.checked_sub(bytes).ok_or(io::ErrorKind::FileTooLarge)?;
+            copy_file(&file, &fs::File::create_new(to)?, bytes)?;
+        }
+    }
+    Ok(())
+}
+
+fn unless_corrupt<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if is_passing(&error) || error.kind() == io::ErrorKind::PermissionDenied => Err(error),
+        result => Ok(result.ok()),
+    }
+}
+
+fn copy_file(from: &fs::File, to: &fs::File, bytes: u64) -> io::Result<()> {
+    let (mut at, mut buffer) = (0, vec![0; bytes.min(COPY_BYTES as u64) as usize]);
+    while at < bytes {
+        let part = &mut buffer[..(bytes - at).min(COPY_BYTES as u64) as usize];
+        if from.read_exact_at(part, at).is_err() {
+            for (offset, page) in (at..).step_by(PAGE_BYTES).zip(part.chunks_mut(PAGE_BYTES)) {
+                if from.read_exact_at(page, offset).is_err() {
+                    page.fill(0);
+                }
+            }
+        }
+        to.write_all_at(part, at)?;
+        at += part.len() as u64;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hint_has_a_stable_format_and_a_corrupt_one_is_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(SledEngine::applied_hint(dir.path()), None);
+        write_applied(dir.path(), 300).unwrap();
+        let path = dir.path().join(APPLIED);
+        assert_eq!(fs::read(&path).unwrap(), b"\x2c\x01\x00\x00\x00\x00\x00\x00\xc4\xa3\x8c\x6d");
+        assert_eq!(SledEngine::applied_hint(dir.path()), Some(300));
+        fs::write(&path, [&[1][..], &encode(300)[1..]].concat()).unwrap();
+        assert_eq!(SledEngine::applied_hint(dir.path()), None);
+    }
+
+    #[test]
+    fn a_copy_links_blob_files_and_respects_its_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        fs::create_dir_all(path("from").join(VALUES_DIR)).unwrap();
+        fs::write(path("from/slab"), "four").unwrap();
+        fs::write(path("from").join(VALUES_DIR).join("1"), "not counted").unwrap();
+        let error = SledEngine::copy(&path("from"), &path("small"), 3).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
+        SledEngine::copy(&path("from"), &path("to"), 4).unwrap();
+        assert_eq!(fs::read(path("to/slab")).unwrap(), b"four");
+        let blob = path("to").join(VALUES_DIR).join("1");
+        assert!(blob.is_symlink() && fs::read(blob).unwrap() == b"not counted");
+    }
+}

@@ -1,0 +1,462 @@
+//! The data directory: its layout, its locks, and the two phases in which a start opens it.
+//!
+//! `member/` is the whole member, as it is for etcd. What a directory holds is decided from
+//! `member/` and the WAL directory, without writing (`survey`).
+//!
+//! ```text
+//! member/version           format number and a newline; written last when a member is created
+//! member/incarnation-ID    empty; ties this member to its WAL and its state (`pairing`)
+//! member/identity          ids of the member and its cluster; identity.copy is the same
+//! member/keys              wrapped data keys of an encrypted member; keys.copy is the same
+//! member/imported          fingerprint of the etcd files that were imported (`etcd_files`)
+//! member/log/              the WAL, unless --wal-dir names another directory
+//! member/state/            snapshots, checkpoint, blob files and index image
+//! member/wal/              a guard file that stops etcd from starting; an imported etcd WAL
+//! member/snap/             an imported etcd database, under another name than `db`
+//!
+//! member/importing         marker: an import from etcd is incomplete
+//! member/restoring         marker: a restore or `kelson migrate` is filling the directory
+//! member/unstarted         marker: a restore is complete and no member has started on it
+//! member/restored          marker: the member has not taken part in its cluster since a restore
+//! member/refetching        marker: --resync-from-peers is replacing WAL and state
+//! member/alone             marker: --force-new-cluster has had its effect
+//! member/rolled-back       marker: peers have shown that this member lost acknowledged entries
+//! member/origin            digest of the snapshot that the cluster was restored from
+//! member/nospace           marker: the disk has raised the NOSPACE alarm (`crate::reserve`)
+//!
+//! lock, version, restoring beside `member/`, for earlier releases; `lock` holds the pid
+//! ```
+//!
+//! [`DataDir::open`] locks and reads; it writes only where there is no member yet.
+//! [`DataDir::seal`] is called once the start is certain, and does every deferred write. The
+//! server keeps the [`DataDir`] until every file in it is closed.
+
+mod error;
+mod etcd_files;
+mod filling;
+mod identity;
+mod keys;
+mod locks;
+mod pairing;
+mod quarantine;
+mod survey;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub use self::error::Error;
+use self::error::at;
+pub use self::etcd_files::{EtcdFiles, frozen_database_note};
+pub use self::filling::{SCRATCH_PREFIX, begin_restore, give_up_restore, is_vacant, is_vacant_for_wal};
+use self::keys::DeferredKeys;
+use self::locks::Locks;
+pub use self::survey::{Contents, classify, is_restoring};
+use self::survey::{Purpose, Survey};
+use super::etcd_wal;
+use super::fs::{self, Disk, Kind, Open};
+use super::write_gate::Workplace;
+use crate::storage::encryption::Cipher;
+
+/// Version of the layout. Releases that kept `version` only beside `member/` read the same format.
+pub const FORMAT: u32 = 1;
+/// The database of an etcd member.
+pub const ETCD_DB: &str = "member/snap/db";
+/// The WAL of an etcd member without `--wal-dir`.
+pub const ETCD_WAL: &str = "member/wal";
+/// The directory that a new file system has at its top. Only root can move it or list it.
+pub const LOST_AND_FOUND: &str = "lost+found";
+
+const MEMBER: &str = "member";
+const ETCD_SNAP: &str = "member/snap";
+/// Names below `member/`. `VERSION` and `RESTORING` also exist beside it.
+const VERSION: &str = "version";
+const RESTORING: &str = "restoring";
+const IMPORTING: &str = "importing";
+const IMPORTED: &str = "imported";
+const UNSTARTED: &str = "unstarted";
+const RESTORED: &str = "restored";
+const REFETCHING: &str = "refetching";
+const ALONE: &str = "alone";
+const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
+/// In the data directory and in a `--wal-dir`.
+const LOCK: &str = "lock";
+
+/// The directories of a member.
+#[derive(Clone, Debug)]
+struct Paths {
+    root: PathBuf,
+    member: PathBuf,
+    state: PathBuf,
+    log: PathBuf,
+    /// Whether `--wal-dir` named `log`. etcd would look for its WAL there, too.
+    has_wal_dir: bool,
+}
+
+impl Paths {
+    fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Self {
+        Self {
+            root: data_dir.to_owned(),
+            member: data_dir.join(MEMBER),
+            state: state_of(data_dir),
+            log: log_of(data_dir, wal_dir),
+            has_wal_dir: wal_dir.is_some(),
+        }
+    }
+
+    /// The directories in which etcd may have its WAL, `--wal-dir` first.
+    fn etcd_wal_dirs(&self) -> Vec<PathBuf> {
+        let usual = self.root.join(ETCD_WAL);
+        let flagged = Some(self.log.clone()).filter(|log| self.has_wal_dir && !is_same_dir(log, &usual));
+        flagged.into_iter().chain([usual]).collect()
+    }
+}
+
+/// An opened and locked data directory. Dropping it releases the locks.
+pub struct DataDir {
+    disk: Arc<dyn Disk>,
+    paths: Paths,
+    purpose: Purpose,
+    is_new: bool,
+    /// Whether etcd's files are there without an import record that vouches for them.
+    has_unrecorded_etcd: bool,
+    cipher: Option<Cipher>,
+    deferred_keys: DeferredKeys,
+    workplace: Arc<Workplace>,
+    locks: Locks,
+}
+
+impl DataDir {
+    /// Opens `data_dir` for a start; the WAL is in `wal_dir` if that is given. An existing member
+    /// is only locked and read. For a new member the directories are created, durably.
+    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+        Self::open_for(Purpose::Start, disk, data_dir, wal_dir)
+    }
+
+    /// Opens a directory that [`begin_restore`] has marked.
+    pub fn open_restoring(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+        Self::open_for(Purpose::Restore, disk, data_dir, wal_dir)
+    }
+
+    /// Opens the directory of a member whose data is corrupt, to replace the data.
+    pub fn open_damaged(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+        Self::open_for(Purpose::Resync, disk, data_dir, wal_dir)
+    }
+
+    /// Opens the directory of a stopped member with the checks of a start. Nothing is written or
+    /// created, so the file system may be read-only.
+    pub fn open_to_read(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+        Self::open_for(Purpose::Read, disk, data_dir, wal_dir)
+    }
+
+    /// As [`DataDir::open_to_read`], but the WAL, `version` and `identity` may be missing or
+    /// corrupt. Files of two members are still refused.
+    pub fn open_to_salvage(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+        Self::open_for(Purpose::Salvage, disk, data_dir, wal_dir)
+    }
+
+    /// Opens the directory of an etcd member to import it. The import counts once
+    /// [`DataDir::end_import`] has returned; what an interrupted one wrote is removed here.
+    pub fn open_beside_etcd(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+        Self::open_for(Purpose::Import, disk, data_dir, wal_dir)
+    }
+
+    fn open_for(purpose: Purpose, disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+        let paths = Paths::new(data_dir, wal_dir);
+        check_paths(data_dir, wal_dir)?;
+        let mut locks = Locks::new(matches!(purpose, Purpose::Read | Purpose::Salvage));
+        locks.take_existing(&*disk, &paths)?;
+        let mut survey = Survey::of(&*disk, &paths)?;
+        let mut is_new = survey.admit(purpose)?;
+        if is_new && !purpose.is_read_only() {
+            create(&*disk, &paths.member)?;
+            create(&*disk, &paths.log)?;
+            // Another process may have created a member before these directories could be locked.
+            locks.take_existing(&*disk, &paths)?;
+            survey = Survey::of(&*disk, &paths)?;
+            is_new = survey.admit(purpose)?;
+        }
+        if purpose == Purpose::Start {
+            survey.check_writable()?;
+        }
+        let has_unrecorded_etcd = survey.has_unrecorded_etcd();
+        let deferred_keys = DeferredKeys::new(purpose == Purpose::Start && !is_new);
+        let workplace = Arc::default();
+        let mut dir =
+            Self { disk, paths, purpose, is_new, has_unrecorded_etcd, cipher: None, deferred_keys, workplace, locks };
+        match purpose {
+            Purpose::Start if is_new => dir.prepare()?,
+            Purpose::Restore => dir.prepare_restore()?,
+            Purpose::Import => dir.prepare_import()?,
+            Purpose::Start | Purpose::Resync | Purpose::Read | Purpose::Salvage => {}
+        }
+        Ok(dir)
+    }
+
+    /// Readies the directories of a new member for its WAL and state.
+    fn prepare(&mut self) -> Result<(), Error> {
+        self.locks.create_files(&*self.disk, &self.paths)?;
+        self.remove_outer_version()?;
+        pairing::pair(&*self.disk, &self.paths)?;
+        // A process that was killed here may have left names that are not durable.
+        for dir in [&self.paths.root, &self.paths.member] {
+            unless_denied(self.disk.sync_dir(dir).map_err(at("sync", dir)))?;
+        }
+        Ok(())
+    }
+
+    /// With a stale `version`, an earlier release would start on a half-written member.
+    fn remove_outer_version(&self) -> Result<(), Error> {
+        unless_denied(set_marker(&*self.disk, &self.paths.root.join(VERSION), false))
+    }
+
+    /// Commits a start: writes what [`DataDir::open`] and [`DataDir::unlock`] have deferred, and
+    /// brings the layout of an earlier release forward. A new member's WAL must be durable by now,
+    /// because from here on its absence is a loss.
+    ///
+    /// Every step leaves a directory that opens. A full disk does not stop an existing member: the
+    /// next start repeats the steps.
+    pub fn seal(&mut self) -> Result<(), Error> {
+        assert!(!self.purpose.is_read_only(), "{} was opened to be read", self.paths.root.display());
+        self.locks.create_files(&*self.disk, &self.paths)?;
+        self.write_deferred_keys()?;
+        self.set_marker(UNSTARTED, false)?;
+        match self.write_layout() {
+            Err(error) if error.is_disk_full() && !self.is_new => {
+                tracing::warn!(%error, "the data directory keeps its earlier layout until a start finds free space");
+            }
+            written => written?,
+        }
+        self.is_new = false;
+        self.guard_against_etcd();
+        self.write_outer_version();
+        Ok(())
+    }
+
+    fn write_layout(&mut self) -> Result<(), Error> {
+        pairing::pair(&*self.disk, &self.paths)?;
+        self.repair_identity()?;
+        if self.has_unrecorded_etcd {
+            etcd_files::record(&*self.disk, &self.paths)?;
+            self.has_unrecorded_etcd = false;
+        }
+        // Its absence tells that the operator has emptied the member as one empties etcd.
+        create(&*self.disk, &self.paths.root.join(ETCD_SNAP))?;
+        let path = self.paths.member.join(VERSION);
+        if kind(&*self.disk, &path)?.is_none() {
+            fs::replace(&*self.disk, &path, format!("{FORMAT}\n").as_bytes()).map_err(at("write", &path))?;
+        }
+        Ok(())
+    }
+
+    /// Stops etcd from starting here, empty or with the data it once had, and its database from
+    /// passing for a backup. The member itself needs neither.
+    fn guard_against_etcd(&self) {
+        for dir in self.paths.etcd_wal_dirs() {
+            if let Err(error) = etcd_wal::guard(&*self.disk, &dir) {
+                tracing::warn!(%error, dir = %dir.display(), "nothing keeps etcd from starting on this data directory");
+            }
+        }
+        if let Err(error) = etcd_files::freeze(&*self.disk, &self.paths) {
+            tracing::warn!(%error, "member/snap/db keeps its name, although it is not written and is no backup");
+        }
+    }
+
+    /// Lets an earlier release start here. Without the file it refuses.
+    fn write_outer_version(&self) {
+        let (path, text) = (self.paths.root.join(VERSION), format!("{FORMAT}\n"));
+        if !fs::read(&*self.disk, &path).is_ok_and(|found| found == text.as_bytes())
+            && let Err(error) = fs::replace(&*self.disk, &path, text.as_bytes())
+        {
+            tracing::info!(%error, file = %path.display(), "not written; only an earlier release needs this file");
+        }
+    }
+
+    /// Whether `data_dir` holds a kelson member, however incomplete. Writes nothing.
+    pub fn is_made(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
+        Ok(Survey::of(disk, &Paths::new(data_dir, None))?.has_member())
+    }
+
+    /// Whether the member has yet to be created. Only then may its WAL be missing
+    /// ([`super::log::LogOptions::must_exist`]).
+    pub fn is_new(&self) -> bool {
+        self.is_new
+    }
+
+    /// The files of etcd beside this member, if no import record vouches for them: an earlier
+    /// release imported them, or the record is lost. The caller must compare them with the state
+    /// before it serves that state or calls [`DataDir::seal`], which records them as imported.
+    pub fn unrecorded_etcd(&self) -> Result<Option<EtcdFiles>, Error> {
+        self.has_unrecorded_etcd.then(|| EtcdFiles::read(&*self.disk, &self.paths)).transpose()
+    }
+
+    /// The refusal of a directory in which etcd's files are not the imported ones.
+    pub fn two_stores(&self, reason: String) -> Error {
+        Error::TwoStores { data_dir: self.paths.root.clone(), log_dir: self.paths.log.clone(), reason }
+    }
+
+    /// Whether [`DataDir::set_restored`] was last called with `true`.
+    pub fn was_restored(&self) -> Result<bool, Error> {
+        Ok(kind(&*self.disk, &self.paths.member.join(RESTORED))?.is_some())
+    }
+
+    /// Records durably whether all data comes from a snapshot and the member has not taken part in
+    /// its cluster since.
+    pub fn set_restored(&self, was_restored: bool) -> Result<(), Error> {
+        self.set_marker(RESTORED, was_restored)
+    }
+
+    /// Whether [`DataDir::set_forced_alone`] was last called with `true`.
+    pub fn was_forced_alone(&self) -> Result<bool, Error> {
+        Ok(kind(&*self.disk, &self.paths.member.join(ALONE))?.is_some())
+    }
+
+    /// Records durably whether --force-new-cluster has had its effect.
+    pub fn set_forced_alone(&self, was_forced: bool) -> Result<(), Error> {
+        self.set_marker(ALONE, was_forced)
+    }
+
+    fn set_marker(&self, name: &str, is_there: bool) -> Result<(), Error> {
+        set_marker(&*self.disk, &self.paths.member.join(name), is_there)
+    }
+
+    /// The member's keys; `None` if nothing is encrypted.
+    pub fn cipher(&self) -> Option<&Cipher> {
+        self.cipher.as_ref()
+    }
+
+    /// The data directory, as given.
+    pub fn root(&self) -> &Path {
+        &self.paths.root
+    }
+
+    /// The directory of the WAL.
+    pub fn log_dir(&self) -> &Path {
+        &self.paths.log
+    }
+
+    /// The directory of the checkpoint and the member's snapshots.
+    pub fn state_dir(&self) -> PathBuf {
+        self.paths.state.clone()
+    }
+
+    /// The directory of the checkpoint.
+    pub fn checkpoint_dir(&self) -> PathBuf {
+        checkpoint_of(&self.paths.root)
+    }
+
+    /// The directory of the member's snapshots.
+    pub fn snapshot_dir(&self) -> PathBuf {
+        snapshot_of(&self.paths.root)
+    }
+
+    /// The write gate for threads that may outlive the member.
+    pub fn workplace(&self) -> &Arc<Workplace> {
+        &self.workplace
+    }
+
+    /// The disk that holds the directory.
+    pub fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+}
+
+/// Refuses a `--wal-dir` that is the data directory itself.
+pub fn check_paths(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Error> {
+    match wal_dir {
+        Some(wal_dir) if is_same_dir(data_dir, wal_dir) => Err(Error::SameDirectory(data_dir.to_owned())),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Whether two paths name one directory, through symbolic links if both exist.
+fn is_same_dir(one: &Path, other: &Path) -> bool {
+    let resolve = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
+    one == other || resolve(one).is_some_and(|one| Some(one) == resolve(other))
+}
+
+fn kind(disk: &dyn Disk, path: &Path) -> Result<Option<Kind>, Error> {
+    disk.kind(path).map_err(at("open", path))
+}
+
+/// The names in a directory, sorted; none if it is missing.
+fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, Error> {
+    match kind(disk, dir)? {
+        Some(Kind::File) => Err(Error::NotADirectory(dir.to_owned())),
+        Some(Kind::Dir) => disk.read_dir(dir).map_err(at("list", dir)),
+        None => Ok(Vec::new()),
+    }
+}
+
+fn create(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
+    match kind(disk, dir)? {
+        Some(Kind::File) => Err(Error::NotADirectory(dir.to_owned())),
+        Some(Kind::Dir) => Ok(()),
+        None => disk.create_dir_all(dir).map_err(at("create", dir)),
+    }
+}
+
+/// Creates or removes a file whose presence is all that counts, durably.
+fn set_marker(disk: &dyn Disk, path: &Path, is_there: bool) -> Result<(), Error> {
+    if kind(disk, path)?.is_some() == is_there {
+        return Ok(());
+    }
+    match is_there {
+        true => disk.open(path, Open::Create).map(drop),
+        false => disk.remove(path),
+    }
+    .and_then(|()| disk.sync_dir(fs::parent_of(path)))
+    .map_err(at("write", path))
+}
+
+/// Tolerates a missing permission beside `member/`: a service may own nothing but `member/`.
+fn unless_denied(result: Result<(), Error>) -> Result<(), Error> {
+    match result {
+        Err(Error::NotWritable { .. }) => Ok(()),
+        result => result,
+    }
+}
+
+/// Removes a file, or a directory with everything in it. Not yet durable.
+fn remove_all(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    if disk.kind(path)? != Some(Kind::Dir) {
+        return disk.remove(path);
+    }
+    for name in disk.read_dir(path)? {
+        remove_all(disk, &path.join(name))?;
+    }
+    disk.remove_dir(path)
+}
+
+/// The number and extension of a file of the WAL, such as `0000000007.log`.
+fn wal_file(name: &str) -> Option<(u32, &str)> {
+    let (number, extension) = name.split_once('.').filter(|(number, _)| number.len() == 10)?;
+    Some((number.parse().ok()?, extension))
+}
+
+/// Whether a name is that of a WAL segment.
+fn is_segment(name: &str) -> bool {
+    wal_file(name).is_some_and(|(_, extension)| extension == "log")
+}
+
+/// See [`DataDir::log_dir`].
+pub(super) fn log_of(data_dir: &Path, wal_dir: Option<&Path>) -> PathBuf {
+    wal_dir.map_or_else(|| data_dir.join("member/log"), Path::to_owned)
+}
+
+/// See [`DataDir::state_dir`].
+pub(super) fn state_of(data_dir: &Path) -> PathBuf {
+    data_dir.join("member/state")
+}
+
+/// See [`DataDir::checkpoint_dir`].
+pub(super) fn checkpoint_of(data_dir: &Path) -> PathBuf {
+    state_of(data_dir).join("checkpoint")
+}
+
+/// See [`DataDir::snapshot_dir`].
+pub(super) fn snapshot_of(data_dir: &Path) -> PathBuf {
+    state_of(data_dir).join("snapshot")
+}

@@ -1,0 +1,165 @@
+//! What a member's file systems have left, and the reserve of it that the member keeps for itself.
+//!
+//! The last bytes of a disk are for what makes room again: deletions, compactions, the snapshot behind which the log is
+//! purged. So writes of clients end while there is still a reserve (`crate::reserve` raises the alarm), and the
+//! log waits for room instead of failing where there is none at all.
+
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::fs::{Disk, Space};
+use crate::base::mutants::{Mutant, planted};
+use crate::config::DiskReserve;
+
+/// The reserve, unless the operator chose another: this, or a part of a small file system.
+const RESERVE_BYTES: u64 = 64 << 20;
+const RESERVE_ONE_IN: u64 = 8;
+
+/// A reserve in bytes, on a file system.
+pub fn reserve_of(reserve: DiskReserve, space: Space) -> u64 {
+    match reserve {
+        DiskReserve::Usual => RESERVE_BYTES.min(space.total_bytes / RESERVE_ONE_IN),
+        DiskReserve::Bytes(bytes) => bytes,
+        DiskReserve::Off => 0,
+    }
+}
+
+/// A file system with too little left.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    /// A directory on it.
+    pub dir: PathBuf,
+    /// What is left.
+    pub free_bytes: u64,
+    /// What there should be.
+    pub needed_bytes: u64,
+}
+
+impl fmt::Display for Shortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if planted(Mutant::FullUnsaid) {
+            return f.write_str("when Write Log");
+        }
+        let (free, needed) = (megabytes(self.free_bytes), megabytes(self.needed_bytes));
+        write!(f, "disk full: the file system of {} has {free} left, {needed} are needed", self.dir.display())
+    }
+}
+
+fn megabytes(bytes: u64) -> String {
+    format!("{}.{} MiB", bytes >> 20, ((bytes & 0xf_ffff) * 10) >> 20)
+}
+
+impl From<Shortage> for io::Error {
+    fn from(shortage: Shortage) -> Self {
+        Self::new(io::ErrorKind::StorageFull, shortage.to_string())
+    }
+}
+
+/// Looks for `bytes` on the file system of a directory; nothing is missing where nobody can tell.
+///
+/// # Errors
+/// [`io::ErrorKind::StorageFull`] with a [`Shortage`]; the disk's.
+pub fn look_for(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
+    match disk.space(dir)? {
+        Some(Space { free_bytes, .. }) if free_bytes < bytes => {
+            Err(Shortage { dir: dir.to_owned(), free_bytes, needed_bytes: bytes }.into())
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// The room of one member.
+pub struct Room {
+    disk: Arc<dyn Disk>,
+    /// Those that may be on file systems of their own.
+    dirs: Vec<PathBuf>,
+    reserve: DiskReserve,
+    /// As of the last look.
+    is_short: AtomicBool,
+    /// See [`Room::set_tmpfs_short`].
+    is_tmpfs_short: AtomicBool,
+}
+
+impl Room {
+    /// Of a member with files in these directories.
+    pub fn new(disk: Arc<dyn Disk>, dirs: Vec<PathBuf>, reserve: DiskReserve) -> Self {
+        Self { disk, dirs, reserve, is_short: AtomicBool::new(false), is_tmpfs_short: AtomicBool::new(false) }
+    }
+
+    /// Looks whether the reserve is touched, and where. One that was touched must be there again with a quarter of it
+    /// more, lest it is touched and whole by turns.
+    pub fn look(&self) -> Option<Shortage> {
+        let was_short = self.is_short.load(Ordering::Acquire);
+        let short = self.dirs.iter().find_map(|dir| {
+            let space = match self.disk.space(dir) {
+                Ok(space) => space?,
+                Err(error) => {
+                    tracing::debug!(%error, dir = %dir.display(), "nobody can tell how much room there is");
+                    return None;
+                }
+            };
+            let reserve = reserve_of(self.reserve, space);
+            let needed_bytes = if was_short { reserve + reserve / 4 } else { reserve };
+            let free_bytes = space.free_bytes;
+            (free_bytes < needed_bytes).then(|| Shortage { dir: dir.clone(), free_bytes, needed_bytes })
+        });
+        self.is_short.store(short.is_some(), Ordering::Release);
+        short
+    }
+
+    /// What each file system has, by a directory on it; none where nobody can tell.
+    pub fn spaces(&self) -> Vec<(PathBuf, Space)> {
+        self.dirs.iter().filter_map(|dir| Some((dir.clone(), self.disk.space(dir).ok()??))).collect()
+    }
+
+    /// Bytes of the smallest of the file systems; `None` where nobody can tell.
+    pub fn total_bytes(&self) -> Option<u64> {
+        self.dirs.iter().filter_map(|dir| Some(self.disk.space(dir).ok()??.total_bytes)).min()
+    }
+
+    /// Records whether the files are on tmpfs and memory is short. That counts as a full disk, so
+    /// that the WAL is purged and garbage is collected early.
+    pub fn set_tmpfs_short(&self, is_short: bool) {
+        self.is_tmpfs_short.store(is_short, Ordering::Release);
+    }
+
+    /// Returns whether the free space was below the reserve at the last poll.
+    pub fn is_short(&self) -> bool {
+        self.is_short.load(Ordering::Acquire) || self.is_tmpfs_short.load(Ordering::Acquire)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::fs::{Faults, Open, SimDisk};
+
+    #[test]
+    fn the_reserve_is_touched_once_and_whole_once_while_the_room_goes_to_and_fro() {
+        let disk = SimDisk::new();
+        disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
+        let room = Room::new(Arc::new(disk.clone()), vec!["/".into()], DiskReserve::Bytes(100));
+        let file = disk.open(Path::new("/f"), Open::Create).unwrap();
+        let short = |used| {
+            file.set_len(used).unwrap();
+            room.look().is_some()
+        };
+        assert_eq!([900, 901, 890, 876, 875, 890, 900].map(short), [false, true, true, true, false, false, false]);
+        let shortage = {
+            file.set_len(950).unwrap();
+            room.look().unwrap()
+        };
+        assert_eq!((shortage.free_bytes, shortage.needed_bytes), (50, 100));
+        assert!(look_for(&disk, Path::new("/"), 50).is_ok());
+        assert_eq!(look_for(&disk, Path::new("/"), 51).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    }
+
+    #[test]
+    fn a_small_file_system_has_a_small_reserve() {
+        let of = |total_bytes| reserve_of(DiskReserve::Usual, Space { free_bytes: 0, total_bytes });
+        assert_eq!([of(1 << 40), of(1 << 30), of(128 << 20)], [64 << 20, 64 << 20, 16 << 20]);
+    }
+}

@@ -1,0 +1,703 @@
+//! Scans the WAL that a process has left, or says why it must not be used. The scan changes
+//! nothing; [`repair`](super::repair) does that once the start is known to go ahead.
+//!
+//! A power cut loses writes that were not fsynced, in any order, and leaves garbage of pages; it never loses acknowledged
+//! ones. So the stream is read up to its first bad record, at X. If a later record of the same epoch states that it was
+//! written when positions beyond X were durable, then acknowledged bytes are damaged, and opening is refused: a
+//! member that forgot what it promised breaks the cluster. Else the rest was never acknowledged and is cut.
+//!
+//! Entries must follow each other without gaps, segments too, and what is missing at the start must be purged.
+//! A missing end is noticed by the [watermark](super::watermark), and by the outline of the
+//! segment before it.
+//!
+//! Of a long log the older segments are not read where they have an [outline](super::outline). If outlines do not fit each other and the
+//! segments that are read, none is believed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::index::Index;
+use super::preallocate::Stock;
+use super::segment::{self, FIRST_OFFSET, LOG, NEW, OUTLINE, SPARE, Segment, open_header};
+use super::segment_buf::Image;
+use super::segment_index::{Draft, Outline, Step};
+use super::watermark::Watermark;
+use super::{Error, INDEX_MAX, LogEntry, LogOptions, at, unread};
+use crate::base::mutants::{Mutant, planted};
+use crate::storage::encryption::{self, Cipher};
+use crate::storage::fs::{Disk, File, PAGE_BYTES, parent_of};
+use crate::storage::wal::format::{
+    HeaderError, Kind, Position, RECORD_ALIGN, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader,
+    StreamState, Stub,
+};
+
+/// The result of a scan.
+pub(super) struct Found {
+    /// By number, without gaps; the last one is written next.
+    pub segments: BTreeMap<u32, Arc<Segment>>,
+    pub index: Index,
+    /// All entries from this one on were read.
+    pub unread_end: u64,
+    /// Content that only stubs hold. Readers need it until the repair has written it to its place.
+    pub patches: Vec<Patch>,
+    pub pending: Pending,
+}
+
+/// Everything that the repair has to do.
+pub(super) struct Pending {
+    pub tail: Tail,
+    pub ending: Ending,
+    pub rest: Rest,
+    /// Unfinished segments and unusable spares.
+    pub leftovers: Vec<PathBuf>,
+    /// Segments whose entries are purged or were never acknowledged.
+    pub unusable: Vec<PathBuf>,
+    /// Segments that have an outline but are not full segments of the stream.
+    pub stale_outlines: Vec<PathBuf>,
+    /// Outlines to write, with the end of each one's segment.
+    pub drafts: Vec<(Draft, Position)>,
+}
+
+/// A page that is incomplete or corrupt at its place, completed from a stub.
+pub(super) struct Patch {
+    pub at: Position,
+    pub page: Bytes,
+}
+
+impl Patch {
+    /// Overlays the page on `bytes`, which were read at `start`, where the two overlap.
+    pub fn apply(&self, start: Position, bytes: &mut [u8]) {
+        let (from, to) =
+            (self.at.0.max(start.0), (self.at.0 + self.page.len() as u64).min(start.0 + bytes.len() as u64));
+        if from < to {
+            let within = |base: Position| (from - base.0) as usize..(to - base.0) as usize;
+            bytes[within(start)].copy_from_slice(&self.page[within(self.at)]);
+        }
+    }
+}
+
+/// Where and how the writer goes on.
+pub(super) struct Tail {
+    /// The segment written next.
+    pub segment: Arc<Segment>,
+    /// Of each segment, an index from which on no entry stands in an older one.
+    pub starts: VecDeque<(u32, u64)>,
+    /// As of the end of the stream.
+    pub stream: StreamState,
+    /// Where the next record goes; everything before is durable.
+    pub end: Position,
+    /// The highest `durable` that a record states.
+    pub stated: Position,
+    /// End of the last record that was promised to anybody.
+    pub content_end: Position,
+    /// Of the segment written next, so far.
+    pub outline: Draft,
+    pub stock: Stock,
+}
+
+/// Reads the WAL in `dir` without changing it; `None` if there is none yet.
+pub(super) fn scan(disk: &dyn Disk, dir: &Path, options: &LogOptions) -> Result<Option<Found>, Error> {
+    let cipher = options.cipher.as_ref();
+    let files = list(disk, dir, options.segment_bytes(), cipher.map_or(0, Cipher::current_id))?;
+    let watermark = match &options.watermark {
+        Some(path) => Watermark::read(disk, path).map_err(at("read", path))?,
+        None => None,
+    };
+    let Some(last) = files.numbers.last().copied() else {
+        return if watermark.is_some() { Err(Error::Missing { dir: dir.to_owned() }) } else { Ok(None) };
+    };
+    // Removing purged files need not reach the disk in order, so older ones may stand before a gap. What they held
+    // is purged, or the entries missing behind the gap are noticed.
+    let mut first = last;
+    while first > 0 && files.numbers.binary_search(&(first - 1)).is_ok() {
+        first -= 1;
+    }
+    let mut segments = Vec::new();
+    let mut unusable = Vec::new();
+    for number in first..=last {
+        match open_segment(disk, dir, number, cipher)? {
+            Opened::Segment(segment) => segments.push(Arc::new(segment)),
+            Opened::NoHeader(path) if number == last && number > first => unusable.push(path),
+            Opened::NoHeader(path) => return Err(damaged(&path, 0, HeaderError::Damaged.to_string())),
+        }
+    }
+    let headers = segments.iter().map(|segment| segment.header.epoch).chain(files.spare_epochs);
+    let last_epoch = headers.max().unwrap_or(0);
+    if last_epoch >= u64::MAX / 2 {
+        return Err(damaged(dir, 0, "a segment has the last epoch there is".to_owned()));
+    }
+    let stock = Stock {
+        dir: dir.to_owned(),
+        segment_bytes: options.segment_bytes(),
+        spares_max: options.spares_max,
+        spares: files.spares,
+        last_epoch,
+        ready: None,
+        cipher: options.cipher.clone(),
+    };
+    let (mut replay, used) = replay(disk, &segments, options)?;
+    let newest = segments.last().expect("the first segment was read").clone();
+    let rest = segments.split_off(used);
+    let (ending, are_used) = replay.check_tail(&segments, &rest)?;
+    if !planted(Mutant::LostWalTailAccepted) {
+        check_successor(&newest, &files.outlines)?;
+        watermark.map_or(Ok(()), |watermark| replay.check_watermark(&segments, watermark))?;
+    }
+    let (drafts, mut patches) = (std::mem::take(&mut replay.drafts), std::mem::take(&mut replay.patches));
+    let unread_end = replay.last_unread;
+    let (index, tail) = replay.finish(&segments, stock)?;
+    patches.extend(patches_of(&tail.segment, &ending.bytes, &ending.stubs));
+    // The tail goes on, so an outline of it would no longer be true.
+    let full = first..tail.segment.number();
+    let path_of = |number: &u32| segment::path(dir, *number, LOG);
+    let stale_outlines = files.outlines.iter().filter(|number| !full.contains(number)).map(path_of).collect();
+    unusable.extend(files.numbers.iter().filter(|number| **number < first).map(path_of));
+    let rest = rest.into_iter().zip(are_used).collect();
+    Ok(Some(Found {
+        segments: segments.into_iter().map(|segment| (segment.number(), segment)).collect(),
+        unread_end: unread_end.map_or(0, |number| index.last_in(number) + 1),
+        index,
+        patches,
+        pending: Pending { tail, ending, rest, leftovers: files.leftovers, unusable, stale_outlines, drafts },
+    }))
+}
+
+/// Checks that no segment is missing after the newest one. The writer creates the outline of a
+/// segment only when the next segment is durable.
+fn check_successor(newest: &Segment, outlines: &[u32]) -> Result<(), Error> {
+    let Some(full) = outlines.iter().find(|number| **number >= newest.number()) else { return Ok(()) };
+    let reason = format!("the file is missing or has no header, but {full:010}.{OUTLINE} shows that it was in use");
+    Err(damaged(&successor(newest), 0, reason))
+}
+
+fn successor(segment: &Segment) -> PathBuf {
+    segment::path(parent_of(&segment.path), segment.number().saturating_add(1), LOG)
+}
+
+fn patches_of<'a>(segment: &'a Segment, bytes: &'a [u8], stubs: &'a [Stub]) -> impl Iterator<Item = Patch> + 'a {
+    stubs.iter().filter(|stub| stub.is_missing).map(|stub| Patch {
+        at: Position::new(segment.number(), stub.offset as u32),
+        page: Bytes::copy_from_slice(&bytes[stub.offset..bytes.len().min(stub.offset + PAGE_BYTES)]),
+    })
+}
+
+/// Goes through the stream, by outlines if it is long; also gives how many of the segments belong to it.
+fn replay(disk: &dyn Disk, segments: &[Arc<Segment>], options: &LogOptions) -> Result<(Replay, usize), Error> {
+    let bytes: u64 = segments.iter().map(|segment| segment.header.bytes).sum();
+    let is_long = options.long_bytes.is_some_and(|long_bytes| bytes >= long_bytes);
+    if is_long {
+        let mut replay = Replay::new(options.tail_bytes_max, is_long);
+        match replay.run(segments, &|segment| Outline::read(disk, segment)) {
+            Ok(used) if replay.last_unread != Some(segments[used - 1].number()) => return Ok((replay, used)),
+            Err(error) if replay.last_unread.is_none() => return Err(error),
+            Ok(_) | Err(_) => tracing::warn!("the log is not as its outlines say, and is read whole"),
+        }
+    }
+    let mut replay = Replay::new(options.tail_bytes_max, is_long);
+    let used = replay.run(segments, &|_| None)?;
+    Ok((replay, used))
+}
+
+pub(super) fn damaged(file: &Path, offset: u64, reason: String) -> Error {
+    Error::Damaged { file: file.to_owned(), offset, reason }
+}
+
+#[derive(Default)]
+struct Files {
+    /// Of segments, ascending.
+    numbers: Vec<u32>,
+    /// The numbers that have an outline.
+    outlines: Vec<u32>,
+    spares: Vec<PathBuf>,
+    spare_epochs: Vec<u64>,
+    /// See [`Pending::leftovers`].
+    leftovers: Vec<PathBuf>,
+}
+
+/// Classifies the directory's files.
+fn list(disk: &dyn Disk, dir: &Path, segment_bytes: u64, key: u64) -> Result<Files, Error> {
+    let mut files = Files::default();
+    for name in disk.read_dir(dir).map_err(at("list", dir))? {
+        let path = dir.join(&name);
+        match segment::parse_name(&name) {
+            Some((number, LOG)) => files.numbers.push(number),
+            Some((number, OUTLINE)) => files.outlines.push(number),
+            Some((_, NEW)) => files.leftovers.push(path),
+            Some((_, SPARE)) => match spare_epoch(disk, &path, segment_bytes, key) {
+                Ok(Some(epoch)) => {
+                    files.spares.push(path);
+                    files.spare_epochs.push(epoch);
+                }
+                // Nothing in it is needed, be it readable or not.
+                Ok(None) | Err(_) => files.leftovers.push(path),
+            },
+            _ => {}
+        }
+    }
+    Ok(files)
+}
+
+/// A spare's epoch; `None` if it cannot be used: of another size, or of unknown epoch, so that its records could come
+/// back to life under a new header; or with another key, for what is in it is to go.
+fn spare_epoch(disk: &dyn Disk, path: &Path, segment_bytes: u64, key: u64) -> Result<Option<u64>, Error> {
+    let (file, header) = open_header(disk, path)?;
+    let len = file.len().map_err(at("read", path))?;
+    Ok(header.ok().filter(|header| len == segment_bytes && header.key == key).map(|header| header.epoch))
+}
+
+enum Opened {
+    Segment(Segment),
+    /// The header is bad, and no record behind it is known to have been acknowledged.
+    NoHeader(PathBuf),
+}
+
+fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, cipher: Option<&Cipher>) -> Result<Opened, Error> {
+    let path = segment::path(dir, number, LOG);
+    let (file, header) = open_header(disk, &path)?;
+    let len = file.len().map_err(at("read", &path))?;
+    let header = match header {
+        Ok(header) => header,
+        Err(HeaderError::Format(found)) => return Err(Error::Format { file: path, found }),
+        Err(HeaderError::Damaged) => {
+            let bytes = read_whole(&*file, len).map_err(unread(&path, 0))?;
+            // Records of the file's earlier uses state smaller segment numbers.
+            let strays = stray_records(&bytes, FIRST_OFFSET as usize, None);
+            let promised = strays.iter().any(|durable| *durable > Position::new(number, 0));
+            if promised || len < SEGMENT_HEADER_BYTES as u64 {
+                return Err(damaged(&path, 0, HeaderError::Damaged.to_string()));
+            }
+            return Ok(Opened::NoHeader(path));
+        }
+    };
+    if header.segment != number {
+        return Err(damaged(&path, 0, format!("it is segment {}, under another's name", header.segment)));
+    }
+    if header.bytes > u64::from(u32::MAX) {
+        return Err(damaged(&path, 0, format!("it says that it was made with {} bytes", header.bytes)));
+    }
+    if len < header.bytes {
+        return Err(damaged(&path, len, format!("the file ends there, but was made with {} bytes", header.bytes)));
+    }
+    let key = cipher.and_then(|cipher| cipher.key(header.key));
+    Ok(Opened::Segment(Segment { header, path, file, key }))
+}
+
+/// Pages of zeroes, of which a new segment consists, take no memory: nobody writes to them here.
+fn read_whole(file: &dyn File, len: u64) -> io::Result<Image> {
+    static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
+    let mut bytes = Image::zeroed(len as usize)?;
+    let mut piece = ZEROES.to_vec();
+    let mut end = 0;
+    while end < bytes.len() {
+        let wanted = piece.len().min(bytes.len() - end);
+        let read = file.read_at(end as u64, &mut piece[..wanted])?;
+        if piece[..read] != ZEROES[..read] {
+            bytes[end..end + read].copy_from_slice(&piece[..read]);
+        }
+        end += read;
+        if read < wanted {
+            break;
+        }
+    }
+    bytes.truncate(end);
+    Ok(bytes)
+}
+
+/// The same of a segment that is full, into memory that was used before.
+fn read_full(file: &dyn File, len: u64, bytes: Image) -> io::Result<Image> {
+    let mut bytes = bytes.used(len as usize)?;
+    let read = file.read_at(0, &mut bytes)?;
+    bytes.truncate(read);
+    Ok(bytes)
+}
+
+/// Finds records by trying, not by following the stream: what each valid one at or behind `from` states as durable,
+/// wherever it begins; of one epoch or of any.
+fn stray_records(bytes: &[u8], from: usize, epoch: Option<u64>) -> Vec<Position> {
+    const ZEROES: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+    let mut found = Vec::new();
+    let mut offset = from;
+    while offset + RECORD_HEADER_BYTES <= bytes.len() {
+        if offset.is_multiple_of(PAGE_BYTES) && bytes.get(offset..offset + PAGE_BYTES) == Some(&ZEROES) {
+            offset += PAGE_BYTES;
+            continue;
+        }
+        let epoch = epoch.unwrap_or_else(|| Record::epoch_of(&bytes[offset..]));
+        if let Some((_, durable)) = Record::decode(&bytes[offset..], epoch) {
+            found.push(durable);
+        }
+        offset += RECORD_ALIGN;
+    }
+    found
+}
+
+/// Whether a segment may have a first record, at its place or in a stub: what is only prepared need not be read whole to see that.
+fn may_begin(segment: &Segment) -> io::Result<bool> {
+    let SegmentHeader { epoch, bytes, .. } = segment.header;
+    let stubs = (segment.header.records_end()..bytes).step_by(PAGE_BYTES);
+    for offset in std::iter::once(u64::from(FIRST_OFFSET)).chain(stubs) {
+        let mut record = [0; RECORD_HEADER_BYTES];
+        segment.file.read_at(offset, &mut record)?;
+        if Record::epoch_of(&record) == epoch {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The place behind a record of so many bytes.
+fn behind(segment: &Segment, position: Position, record_bytes: usize) -> Position {
+    let end = segment.header.next_offset(position.offset() as usize + record_bytes);
+    Position::new(segment.number(), end as u32)
+}
+
+/// The segments behind the tail, and whether each has a record.
+pub(super) type Rest = Vec<(Arc<Segment>, bool)>;
+
+/// How the tail segment ends.
+pub(super) struct Ending {
+    /// The bytes of its records, with what the stubs held in its place.
+    pub bytes: Image,
+    pub stubs: Vec<Stub>,
+    /// Behind the last good record stands something that is to be cut.
+    pub is_torn: bool,
+}
+
+/// Reads the stream in order and keeps what it says.
+struct Replay {
+    index: Index,
+    stream: StreamState,
+    starts: VecDeque<(u32, u64)>,
+    end: Position,
+    stated: Position,
+    content_end: Position,
+    /// Of the segment read last that has records, the bytes of these and the stubs, for the tail to be checked.
+    bytes: Image,
+    stubs: Vec<Stub>,
+    tail_bytes_max: usize,
+    /// Whether so much follows that nothing of the segment at hand will stay in memory.
+    is_old: bool,
+    /// Of the segment at hand.
+    outline: Draft,
+    /// Of a long log, those of the full segments that had to be read, and where these end.
+    drafts: Vec<(Draft, Position)>,
+    /// Of the full segments that were read.
+    patches: Vec<Patch>,
+    is_long: bool,
+    /// The last segment that was taken from its outline.
+    last_unread: Option<u32>,
+}
+
+impl Replay {
+    fn new(tail_bytes_max: usize, is_long: bool) -> Self {
+        Self {
+            index: Index::new(0, tail_bytes_max),
+            stream: StreamState::default(),
+            starts: VecDeque::new(),
+            end: Position::default(),
+            stated: Position::default(),
+            content_end: Position::default(),
+            bytes: Image::default(),
+            stubs: Vec::new(),
+            tail_bytes_max,
+            is_old: false,
+            outline: Draft::default(),
+            drafts: Vec::new(),
+            patches: Vec::new(),
+            is_long,
+            last_unread: None,
+        }
+    }
+
+    /// Reads segments, or the outlines of old ones, up to the one in which the stream ends; returns how many those are.
+    fn run(
+        &mut self,
+        segments: &[Arc<Segment>],
+        outline_of: &dyn Fn(&Segment) -> Option<Outline>,
+    ) -> Result<usize, Error> {
+        let mut buffer = Image::default();
+        for (used, segment) in segments.iter().enumerate() {
+            // The last two may be nearly empty.
+            let full = segments[used + 1..].split_last_chunk::<2>().map(|(full, _)| full);
+            let full_bytes = full.unwrap_or_default().iter().map(|segment| segment.header.bytes).sum::<u64>();
+            self.is_old = full_bytes > self.tail_bytes_max as u64;
+            let previous = used.checked_sub(1).map(|previous| &*segments[previous]);
+            if self.is_old
+                && let Some(outline) = outline_of(segment)
+            {
+                self.pass_over(segment, previous, outline)?;
+                continue;
+            }
+            if used > 0 && !may_begin(segment).map_err(unread(&segment.path, 0))? {
+                return Ok(used);
+            }
+            let (file, len) = (&*segment.file, segment.header.bytes);
+            let read = match full {
+                Some(_) => read_full(file, len, std::mem::take(&mut buffer)),
+                None => read_whole(file, len),
+            };
+            let mut bytes = read.map_err(unread(&segment.path, 0))?;
+            let stubs = segment.header.place_stubs(&mut bytes);
+            bytes.truncate(segment.header.records_end() as usize);
+            let records = bytes.get(FIRST_OFFSET as usize..).unwrap_or_default();
+            let first = Record::decode(records, segment.header.epoch);
+            let start = first.and_then(|(record, durable)| Some((StreamState::decode(&record)?, record, durable)));
+            match start {
+                Some((start, record, durable)) => self.begin(segment, previous, start, (record.bytes(), durable))?,
+                None if used == 0 => {
+                    let reason = "the first record is bad, and no older segment is there".to_owned();
+                    return Err(damaged(&segment.path, u64::from(FIRST_OFFSET), reason));
+                }
+                None => return Ok(used),
+            }
+            self.collect_patches(previous);
+            self.records(segment, &bytes)?;
+            buffer = std::mem::replace(&mut self.bytes, bytes);
+            self.stubs = stubs;
+        }
+        Ok(segments.len())
+    }
+
+    /// Notes what the stubs of the segment that was read last, which is full, restore of its pages.
+    fn collect_patches(&mut self, previous: Option<&Segment>) {
+        if let (Some(previous), stubs) = (previous, std::mem::take(&mut self.stubs)) {
+            self.patches.extend(patches_of(previous, &self.bytes, &stubs));
+        }
+    }
+
+    /// Takes a segment's entries from its outline; all else that it says, the next one begins with.
+    fn pass_over(&mut self, segment: &Segment, previous: Option<&Segment>, outline: Outline) -> Result<(), Error> {
+        let begun = self.begin(segment, previous, outline.start, (0, Position::default()));
+        self.last_unread = Some(segment.number());
+        begun?;
+        self.collect_patches(previous);
+        for step in outline.steps {
+            match step {
+                Step::Entry { term, offset, payload_bytes } => {
+                    let position = Position::new(segment.number(), offset);
+                    let payload_bytes = segment.plain_bytes(payload_bytes as usize) as u32;
+                    self.index.append_on_disk(self.index.next(), term, position, payload_bytes);
+                }
+                Step::Truncate(index) => self.truncate_from(index),
+                Step::Purge(index) => self.index.purge_before(index + 1),
+            }
+        }
+        self.end = outline.end;
+        Ok(())
+    }
+
+    fn begin(
+        &mut self,
+        segment: &Segment,
+        previous: Option<&Segment>,
+        start: StreamState,
+        (start_bytes, durable): (usize, Position),
+    ) -> Result<(), Error> {
+        if let Some(previous) = previous {
+            if start.previous_end != self.end {
+                let reason =
+                    format!("the next segment says that this one has valid records up to {}", start.previous_end);
+                return Err(damaged(&previous.path, u64::from(self.end.offset()), reason));
+            }
+            if start.next_index != self.index.next() {
+                let (next, stated) = (self.index.next(), start.next_index);
+                let reason = format!("it goes on at entry {stated}, but the segment before ends before {next}");
+                return Err(damaged(&segment.path, u64::from(FIRST_OFFSET), reason));
+            }
+        } else {
+            self.index = Index::new(start.next_index, self.tail_bytes_max);
+        }
+        let before = std::mem::replace(&mut self.outline, Draft::new(&segment.header, &start));
+        if self.is_long && previous.is_some_and(|previous| self.last_unread != Some(previous.number())) {
+            self.drafts.push((before, self.end));
+        }
+        self.starts.push_back((segment.number(), start.next_index));
+        let purged = start.purged.as_ref().map_or(0, |(index, _)| *index);
+        let first = Position::new(segment.number(), FIRST_OFFSET);
+        self.check_index(segment, first, start.next_index.max(purged))?;
+        self.stream = start;
+        self.check_stated(segment, first, durable)?;
+        self.end = behind(segment, first, start_bytes);
+        self.content_end = self.end;
+        Ok(())
+    }
+
+    /// Reads the records behind a segment's first, to the first bad one.
+    fn records(&mut self, segment: &Segment, bytes: &[u8]) -> Result<(), Error> {
+        while let Some((record, durable)) = Record::decode(&bytes[self.end.offset() as usize..], segment.header.epoch) {
+            self.check_stated(segment, self.end, durable)?;
+            self.check_index(segment, self.end, record.index.max(record.term))?;
+            self.record(segment, &record)?;
+            self.outline.note(&record, self.end);
+            self.end = behind(segment, self.end, record.bytes());
+            if !matches!(record.kind, Kind::Durable | Kind::Committed) {
+                self.content_end = self.end;
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes what the record at `position` states as durable, which was written before it.
+    fn check_stated(&mut self, segment: &Segment, position: Position, durable: Position) -> Result<(), Error> {
+        if durable > position {
+            let reason = format!("the record there says that {durable} was reached before it");
+            return Err(damaged(&segment.path, u64::from(position.offset()), reason));
+        }
+        self.stated = self.stated.max(durable);
+        Ok(())
+    }
+
+    fn check_index(&self, segment: &Segment, position: Position, index: u64) -> Result<(), Error> {
+        if index <= INDEX_MAX {
+            return Ok(());
+        }
+        let reason = format!("the record there speaks of entry {index}");
+        Err(damaged(&segment.path, u64::from(position.offset()), reason))
+    }
+
+    fn record(&mut self, segment: &Segment, record: &Record<'_>) -> Result<(), Error> {
+        let payload = || Bytes::copy_from_slice(record.payload);
+        match record.kind {
+            Kind::Start => {
+                let reason = "a segment begins again in its middle".to_owned();
+                return Err(damaged(&segment.path, u64::from(self.end.offset()), reason));
+            }
+            Kind::Stub => {
+                let reason = "the beginning of a page stands among the records".to_owned();
+                return Err(damaged(&segment.path, u64::from(self.end.offset()), reason));
+            }
+            Kind::Entry if record.index != self.index.next() => {
+                let reason = format!("entry {} stands where {} must", record.index, self.index.next());
+                return Err(damaged(&segment.path, u64::from(self.end.offset()), reason));
+            }
+            // A key is forgotten when what it has encrypted is purged, though the files may be there still: `finish` looks.
+            Kind::Entry if self.is_old || segment.is_sealed() => {
+                let payload_bytes = segment.plain_bytes(record.payload.len()) as u32;
+                self.index.append_on_disk(record.index, record.term, self.end, payload_bytes);
+            }
+            Kind::Entry => {
+                let decrypted = segment.decrypt(record);
+                let decrypted =
+                    decrypted.map_err(|reason| damaged(&segment.path, u64::from(self.end.offset()), reason))?;
+                let payload = decrypted.map_or_else(payload, Bytes::from);
+                let entry = LogEntry { index: record.index, term: record.term, kind: record.tag, payload };
+                self.index.append_at(entry, self.end);
+            }
+            Kind::Vote => self.stream.vote = Some(payload()),
+            Kind::Committed => self.stream.committed = Some(payload()),
+            Kind::Truncate => self.truncate_from(record.index),
+            Kind::Purge => {
+                self.stream.purged = Some((record.index, payload()));
+                self.index.purge_before(record.index + 1);
+            }
+            Kind::Durable => {}
+        }
+        Ok(())
+    }
+
+    fn truncate_from(&mut self, from: u64) {
+        self.index.truncate_from(from);
+        self.starts.iter_mut().for_each(|(_, start)| *start = (*start).min(from));
+    }
+
+    /// Decides whether what stands behind the end may be cut. `rest` are the segments behind the tail; also gives whether each has a
+    /// record.
+    fn check_tail(&mut self, segments: &[Arc<Segment>], rest: &[Arc<Segment>]) -> Result<(Ending, Vec<bool>), Error> {
+        let tail = segments.last().expect("the first segment was read");
+        let bytes = std::mem::take(&mut self.bytes);
+        let from = self.end.offset() as usize;
+        let epoch = tail.header.epoch;
+        let mut is_torn = bytes.len() - from >= RECORD_HEADER_BYTES && Record::epoch_of(&bytes[from..]) == epoch;
+        for durable in stray_records(&bytes, from, Some(epoch)) {
+            self.check_promise(&tail.path, from, durable)?;
+            is_torn = true;
+        }
+        let stubs = std::mem::take(&mut self.stubs);
+        for stub in &stubs {
+            self.check_promise(&tail.path, from, stub.durable)?;
+            self.stated = self.stated.max(stub.durable);
+            is_torn |= stub.end > from;
+        }
+        let mut are_used = Vec::with_capacity(rest.len());
+        for segment in rest {
+            let bytes = read_whole(&*segment.file, segment.header.bytes).map_err(unread(&segment.path, 0))?;
+            let strays = stray_records(&bytes, FIRST_OFFSET as usize, Some(segment.header.epoch));
+            are_used.push(!strays.is_empty());
+            for durable in strays {
+                // Past the next segment's start, it is that start which is bad.
+                if durable > Position::new(rest[0].number(), FIRST_OFFSET) {
+                    self.check_promise(&rest[0].path, FIRST_OFFSET as usize, durable)?;
+                }
+                self.check_promise(&tail.path, from, durable)?;
+            }
+        }
+        Ok((Ending { bytes, stubs, is_torn }, are_used))
+    }
+
+    fn check_promise(&self, path: &Path, offset: usize, durable: Position) -> Result<(), Error> {
+        if durable <= self.end {
+            return Ok(());
+        }
+        let reason =
+            format!("no valid record stands there, but a later one says that {durable} was reached and synced");
+        Err(damaged(path, offset as u64, reason))
+    }
+
+    /// Checks that this is the WAL which the watermark describes, and that it reaches that far.
+    fn check_watermark(&self, segments: &[Arc<Segment>], watermark: Watermark) -> Result<(), Error> {
+        let Watermark { end, epoch, next_index } = watermark;
+        let named = segments.iter().find(|segment| segment.number() == end.segment());
+        if let Some(other) = named.filter(|segment| segment.header.epoch != epoch) {
+            let reason = "it is not the file that this member wrote: the WAL is from another member or another time";
+            return Err(damaged(&other.path, 0, reason.to_owned()));
+        }
+        if end <= self.end {
+            return Ok(());
+        }
+        let tail = segments.last().expect("the first segment was read");
+        let (last, acknowledged) = (self.index.next().saturating_sub(1), next_index.saturating_sub(1));
+        let evidence = format!(
+            "the WAL ends at {} with entry {last}, but this member had synced it up to {end} with entry {acknowledged}",
+            self.end
+        );
+        Err(match named {
+            Some(_) => {
+                let reason = format!("the file is corrupt or an older copy: {evidence}");
+                damaged(&tail.path, u64::from(self.end.offset()), reason)
+            }
+            None => damaged(&successor(tail), 0, format!("the file is missing or an older copy: {evidence}")),
+        })
+    }
+
+    fn finish(mut self, segments: &[Arc<Segment>], stock: Stock) -> Result<(Index, Tail), Error> {
+        let needed_from = self.stream.purged.as_ref().map_or(0, |(index, _)| index + 1);
+        if self.index.first() > needed_from {
+            let oldest = &segments[0];
+            let missing = oldest.path.with_file_name(format!("{:010}.{LOG}", oldest.number().saturating_sub(1)));
+            let reason = format!("the file is missing, with entries {} to {}", needed_from, self.index.first() - 1);
+            return Err(damaged(&missing, 0, reason));
+        }
+        self.index.purge_before(needed_from);
+        let is_needed = |segment: &Segment| self.index.first_segment().is_some_and(|first| first <= segment.number());
+        if let Some(sealed) = segments.iter().find(|segment| segment.is_sealed() && is_needed(segment)) {
+            let reason = encryption::Error::Unknown(sealed.header.key).to_string();
+            return Err(damaged(&sealed.path, u64::from(FIRST_OFFSET), reason));
+        }
+        self.stream.next_index = self.index.next();
+        let tail = Tail {
+            segment: segments.last().expect("the first segment was read").clone(),
+            starts: self.starts,
+            stream: self.stream,
+            end: self.end,
+            stated: self.stated,
+            content_end: self.content_end,
+            outline: self.outline,
+            stock,
+        };
+        Ok((self.index, tail))
+    }
+}

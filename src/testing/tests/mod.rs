@@ -1,0 +1,434 @@
+//! The cluster's own promises: what is kept and lost over a kill, and who reaches whom.
+
+mod stopping;
+
+use super::*;
+use crate::client;
+use crate::proto::etcdserverpb::kv_client::KvClient;
+use crate::raft;
+use crate::state::Command;
+
+async fn put(cluster: &Cluster, number: usize, key: &str) -> Result<i64, tonic::Status> {
+    let request = pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..pb::PutRequest::default() };
+    let answer = KvClient::new(cluster.member(number).channel()).put(request).await?.into_inner();
+    Ok(answer.header.unwrap().revision)
+}
+
+#[tokio::test]
+async fn clusters_of_every_small_size_start_and_agree() {
+    for size in [1, 2, 3, 5] {
+        let cluster = Cluster::start(size).await.unwrap();
+        for number in 0..size {
+            put(&cluster, number, "k").await.unwrap();
+        }
+        assert_eq!(cluster.await_same_state().await.revision, 1 + size as i64);
+        assert_eq!(cluster.membership().len(), size);
+        assert_eq!(cluster.endpoints().len(), size);
+        cluster.shutdown().await;
+    }
+}
+
+/// Raft hears of no answer that commits nothing, if another one is to come; of the last one it must.
+#[tokio::test]
+async fn a_leader_gets_to_know_how_far_everybody_is() {
+    let cluster = Cluster::start(3).await.unwrap();
+    let leader = cluster.leader().await;
+    for n in 0..100 {
+        put(&cluster, leader, &format!("k{n}")).await.unwrap();
+    }
+    let node = cluster.member(leader).server().node();
+    for other in cluster.running().into_iter().filter(|&other| other != leader) {
+        let id = cluster.member(other).id();
+        let is_known = || {
+            let (last, matched) = node.progress(id);
+            matched == Some(last)
+        };
+        while !is_known() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_killed_cluster_comes_back_with_everything_that_was_answered() {
+    for on_disk in [false, true] {
+        let builder = Cluster::builder();
+        let mut cluster = if on_disk { builder.on_disk() } else { builder }.start().await.unwrap();
+        let mut revision = 0;
+        for n in 0..20 {
+            revision = put(&cluster, n % 3, &format!("k{n}")).await.unwrap();
+        }
+        let (before, ids) = (cluster.await_same_state().await, [0, 1, 2].map(|n| cluster.member(n).id()));
+        cluster.restart_all(&[0, 1, 2]).await.unwrap();
+        assert_eq!((cluster.await_same_state().await, before.revision), (before, revision));
+        assert_eq!([0, 1, 2].map(|n| cluster.member(n).id()), ids);
+        put(&cluster, 0, "after").await.unwrap();
+        assert!(cluster.await_same_state().await.revision > revision);
+    }
+}
+
+#[tokio::test]
+async fn a_member_that_is_alone_again_has_its_snapshot_and_the_log_behind_it() {
+    let mut cluster =
+        Cluster::builder().members(1).config(|config| config.snapshot_catchup_entries = 0).start().await.unwrap();
+    for n in 0..10 {
+        put(&cluster, 0, &format!("k{n}")).await.unwrap();
+    }
+    cluster.snapshot(0).await;
+    let log = || cluster.member(0).server().node().log().sizes().entries;
+    while log() > 5 {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    put(&cluster, 0, "behind").await.unwrap();
+    let before = cluster.await_same_state().await;
+    cluster.restart(0).await.unwrap();
+    assert_eq!(cluster.await_same_state().await, before);
+}
+
+#[tokio::test]
+async fn a_cut_is_one_way_and_healing_opens_every_way() {
+    let cluster = Cluster::start(3).await.unwrap();
+    let id = |number| cluster.member(number).id();
+    cluster.cut(0, 1);
+    assert!(!cluster.links.is_open(id(0), id(1)) && cluster.links.is_open(id(1), id(0)));
+    cluster.partition(&[&[0], &[1, 2]]);
+    let open = |from, to| cluster.links.is_open(id(from), id(to));
+    assert!(open(1, 2) && open(2, 1) && !open(0, 1) && !open(1, 0) && !open(0, 2) && !open(2, 0));
+    cluster.heal();
+    assert!(open(0, 1));
+}
+
+#[tokio::test]
+async fn members_come_go_stand_still_and_go_on() {
+    let mut cluster = Cluster::start(3).await.unwrap();
+    let added = cluster.add_member().await.unwrap();
+    put(&cluster, added, "k").await.unwrap();
+    cluster.pause(added).await;
+    assert!(cluster.member(added).is_paused());
+    put(&cluster, 0, "k").await.unwrap();
+    cluster.resume(added);
+    cluster.await_same_state().await;
+    cluster.remove_member(added).await.unwrap();
+    assert_eq!((cluster.membership().len(), cluster.endpoints().len(), cluster.running()), (3, 3, vec![0, 1, 2]));
+    let learner = cluster.add_learner().await.unwrap();
+    assert!(cluster.member(learner).server().node().is_learner());
+    // A paused member ends like any other.
+    cluster.pause(0).await;
+    cluster.shutdown().await;
+}
+
+/// Followers first spoke to each other after five seconds, and five more passed until one of them, leading by then, could take
+/// another member.
+#[tokio::test]
+async fn followers_are_connected_to_each_other_as_soon_as_to_the_leader() {
+    let cluster = Cluster::start(3).await.unwrap();
+    let connected_for = |from: usize, to: usize| {
+        let node = cluster.member(from).server().node();
+        node.peers().get(cluster.member(to).id()).and_then(|peer| peer.connected_for())
+    };
+    let pairs = [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)];
+    let times = loop {
+        let times: Option<Vec<Duration>> = pairs.iter().map(|&(from, to)| connected_for(from, to)).collect();
+        match times {
+            Some(times) => break times,
+            None => tokio::time::sleep(Duration::from_millis(10)).await,
+        }
+    };
+    let (first, last) = (times.iter().max().unwrap(), times.iter().min().unwrap());
+    assert!(*first - *last < Duration::from_secs(4), "{times:?}");
+    cluster.shutdown().await;
+}
+
+/// The leader before had begun to remove it. Its next change was made upon that half, so that it had no place in the
+/// membership any more when it was to write the second half of its own: a broken invariant where there are debug assertions.
+#[tokio::test]
+async fn a_leader_whose_removal_is_half_done_finishes_that_before_it_changes_anything() {
+    let mut cluster = Cluster::start(3).await.unwrap();
+    let leader = cluster.leader().await;
+    let (gone, last) = ((leader + 1) % 3, (leader + 2) % 3);
+    let node = cluster.member(leader).server().node().clone();
+    node.begin_removal(cluster.member(leader).id()).await;
+    let removal = node.change(Change::Remove(cluster.member(gone).id()));
+    tokio::select! {
+        reason = cluster.failed() => assert!(reason.contains("permanently removed"), "{reason}"),
+        // Whoever leads next has done it.
+        _ = async { drop(removal.await); std::future::pending::<()>().await } => unreachable!("for ever"),
+    }
+    cluster.kill(leader).await;
+    let by = cluster.leader_among(&[gone, last]).await;
+    let members = cluster.member(by).server().node().members();
+    assert!(members.iter().all(|member| member.id != cluster.member(leader).id()));
+    cluster.shutdown().await;
+}
+
+/// It was called certain that nothing had been proposed; the next leader may have it in its log all the same.
+#[tokio::test]
+async fn what_a_leader_has_proposed_when_it_loses_its_quorum_is_unknown() {
+    // It is to be the leader still when it is asked, on whatever machine.
+    let cluster = Cluster::builder().timing(50, 3000).start().await.unwrap();
+    let leader = cluster.leader().await;
+    let node = cluster.member(leader).server().node().clone();
+    let command = || Command::Put(pb::PutRequest { key: "k".into(), ..pb::PutRequest::default() });
+    cluster.partition(&[]);
+    let unknown = node.propose_as_leader(command()).await.unwrap_err();
+    assert_eq!(unknown, raft::Error::LeaderChanged);
+    let certain = node.propose_as_leader(command()).await.unwrap_err();
+    assert_eq!(certain, raft::Error::NotLeader);
+    cluster.heal();
+    cluster.shutdown().await;
+}
+
+/// Its answer is lost, and whether it was made nobody knows; it used to be called timed out.
+#[tokio::test]
+async fn a_removal_whose_leader_dies_before_it_answers_is_asked_for_again() {
+    let mut cluster = Cluster::start(3).await.unwrap();
+    cluster.await_connections().await;
+    let leader = cluster.leader().await;
+    let asked = cluster.member((leader + 1) % 3).server().node().clone();
+    let id = cluster.member(leader).id();
+    cluster.pause(leader).await;
+    let node = asked.clone();
+    let removal = tokio::spawn(async move { node.change(Change::Remove(id)).await });
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    cluster.kill(leader).await;
+    removal.await.unwrap().expect("the next leader does it");
+    assert!(asked.members().iter().all(|member| member.id != id));
+    cluster.shutdown().await;
+}
+
+/// Until it is whole, nothing is decided without a majority of those who were there before.
+#[tokio::test]
+async fn a_removal_that_is_half_done_is_finished_without_being_asked_for_again() {
+    let mut cluster = Cluster::start(3).await.unwrap();
+    let leader = cluster.leader().await;
+    let gone = (leader + 1) % 3;
+    let node = cluster.member(leader).server().node().clone();
+    node.begin_removal(cluster.member(gone).id()).await;
+    let reason = cluster.failed().await;
+    assert!(reason.contains("permanently removed"), "{reason}");
+    cluster.kill(gone).await;
+    // Whoever was removed may know it sooner.
+    while node.members().len() != 2 {
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    put(&cluster, leader, "k").await.unwrap();
+    cluster.shutdown().await;
+}
+
+/// It had no business to: openraft is no leader any more and still takes what it is given, which ended the member with a
+/// broken invariant where there are debug assertions.
+#[tokio::test]
+async fn a_leader_that_has_removed_itself_changes_the_membership_no_more() {
+    let mut cluster = Cluster::start(2).await.unwrap();
+    cluster.await_connections().await;
+    let leader = cluster.leader().await;
+    let node = cluster.member(leader).server().node().clone();
+    let removal = node.change(Change::Remove(node.status().member_id));
+    let addition = node.change(Change::Add { peer_urls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true });
+    let (removed, reason) = tokio::join!(removal, async {
+        tokio::select! {
+            reason = cluster.failed() => reason,
+            // Its turn comes right behind the removal; by whom it is done in the end does not matter.
+            _ = async { drop(addition.await); std::future::pending::<()>().await } => unreachable!("for ever"),
+        }
+    });
+    removed.unwrap();
+    assert!(reason.contains("permanently removed"), "{reason}");
+    cluster.kill(leader).await;
+    cluster.leader_among(&[1 - leader]).await;
+    cluster.shutdown().await;
+}
+
+/// Test runners use all cores, and the usual 1024 are too few for twenty clusters at a time.
+#[tokio::test]
+async fn a_process_may_open_files_for_many_clusters() {
+    let limit = getrlimit(Resource::Nofile);
+    let wanted = limit.maximum.unwrap_or(u64::MAX).min(FILES);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(wanted.min(FILES / 4)), ..limit }).unwrap();
+    Cluster::start(1).await.unwrap().shutdown().await;
+    assert!(getrlimit(Resource::Nofile).current.is_none_or(|current| current >= wanted));
+}
+
+#[tokio::test]
+async fn the_clusters_client_goes_to_whoever_can_serve() {
+    let mut cluster = Cluster::start(3).await.unwrap();
+    let client = cluster.client();
+    client.put("k", "0").await.unwrap();
+    cluster.kill(0).await;
+    client.put("k", "1").await.unwrap();
+    cluster.restart(0).await.unwrap();
+    cluster.pause(0).await;
+    client.put("k", "2").await.unwrap();
+    cluster.resume(0);
+    cluster.partition(&[&[0], &[1, 2]]);
+    client.put("k", "3").await.unwrap();
+    cluster.heal();
+    let own = cluster.member(0).client();
+    assert_eq!(own.get("k").await.unwrap().unwrap().value, "3");
+    cluster.kill(0).await;
+    assert!(matches!(own.get("k").await, Err(client::Error::NobodyRuns)));
+    cluster.restart(0).await.unwrap();
+    let found = own.get("k").await.unwrap().unwrap();
+    assert_eq!((found.value, found.mod_revision, found.version), ("3".into(), 5, 4));
+}
+
+/// It ended with its member, and while that was paused it heard nothing of what others took.
+#[tokio::test]
+async fn a_watch_goes_where_its_client_goes_and_misses_nothing() {
+    let mut cluster = Cluster::start(3).await.unwrap();
+    let client = cluster.client();
+    let mut watch = client.watch("k").await.unwrap();
+    client.put("k", "0").await.unwrap();
+    cluster.kill(0).await;
+    client.put("k", "1").await.unwrap();
+    cluster.restart(0).await.unwrap();
+    // So that the next watch begins behind it.
+    assert_eq!(client.get("k").await.unwrap().unwrap().value, "1");
+    let mut of_paused = client.watch("k").await.unwrap();
+    cluster.pause(0).await;
+    client.put("k", "2").await.unwrap();
+    for value in ["0", "1", "2"] {
+        assert_eq!(watch.next().await.unwrap().value.unwrap(), value);
+    }
+    assert_eq!(of_paused.next().await.unwrap().value.unwrap(), "2");
+    cluster.shutdown().await;
+}
+
+/// It counted as paused from then on: nobody led, and the cluster's client was told that no member runs.
+#[tokio::test]
+async fn a_pause_that_nobody_ends_is_over_by_itself() {
+    let mut cluster = Cluster::start(1).await.unwrap();
+    cluster.members[0].pause(Duration::from_millis(50)).await;
+    cluster.reroute();
+    let client = cluster.client();
+    assert_eq!(cluster.leader().await, 0);
+    assert!(!cluster.member(0).is_paused());
+    client.put("k", "v").await.unwrap();
+    cluster.pause(0).await;
+    assert!(cluster.member(0).is_paused(), "it can be paused again");
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_client_does_all_that_a_test_needs() {
+    use crate::client::{Compare, Error, Event, Op, Txn};
+    let cluster = Cluster::start(1).await.unwrap();
+    let client = cluster.client();
+    let mut watch = client.watch_prefix("a/").await.unwrap();
+    // So impatient a client may not live to see its own watch begin.
+    let impatient = client.patience(Duration::from_millis(20));
+    let mut other = loop {
+        match impatient.watch("b").await {
+            Err(Error::Late(_)) => {}
+            begun => break begun.unwrap(),
+        }
+    };
+    let client = cluster.client();
+    for key in ["a/1", "a/2", "c"] {
+        client.put(key, "v").await.unwrap();
+    }
+    let keys: Vec<_> = client.get_prefix("a/").await.unwrap().into_iter().map(|found| found.key).collect();
+    assert_eq!(keys, ["a/1", "a/2"]);
+    assert_eq!(client.get_prefix("").await.unwrap().len(), 3);
+    assert!(client.delete("a/1").await.unwrap() && !client.delete("a/1").await.unwrap());
+    let event = |key: &'static str, value: Option<&'static str>, revision| Event {
+        key: key.into(),
+        value: value.map(Into::into),
+        revision,
+    };
+    for expected in [event("a/1", Some("v"), 2), event("a/2", Some("v"), 3), event("a/1", None, 5)] {
+        assert_eq!(watch.next().await.unwrap(), expected);
+    }
+    assert!(matches!(other.next().await, Err(Error::Late(_))));
+
+    let swap = || {
+        let unchanged = [Compare::mod_revision("c", 4), Compare::absent("a/1")];
+        Txn::when(unchanged).then([Op::put("c", "w"), Op::get("c"), Op::delete("a/2")]).otherwise([Op::get("a/2")])
+    };
+    let first = client.txn(swap()).await.unwrap();
+    assert!(first.succeeded && first.revision == 6 && first.found[0].as_ref().unwrap().value == "w", "{first:?}");
+    let second = client.txn(swap()).await.unwrap();
+    assert!(!second.succeeded && second.found == [None], "{second:?}");
+
+    let lease = client.grant(Duration::from_secs(60)).await.unwrap();
+    client.put_leased("leased", "v", lease).await.unwrap();
+    let lock = Txn::when([Compare::absent("lock")]).then([Op::put_leased("lock", "mine", lease)]);
+    assert!(client.txn(lock).await.unwrap().succeeded);
+    assert!(client.keep_alive(lease).await.unwrap());
+    client.revoke(lease).await.unwrap();
+    assert!(!client.keep_alive(lease).await.unwrap() && client.get("leased").await.unwrap().is_none());
+    assert!(client.get("lock").await.unwrap().is_none());
+    assert_eq!(client.delete_prefix("").await.unwrap(), 1);
+    let refused = client.put("", "v").await.unwrap_err();
+    assert_eq!(refused.to_string(), "etcdserver: key is not provided");
+    client.compact(first.revision).await.unwrap();
+    let ended = client.watch_prefix_from("", 2).await.unwrap().next().await.unwrap_err();
+    assert!(matches!(ended, Error::WatchEnded(_)), "{ended}");
+}
+
+/// Each `#[tokio::test]` has a runtime of its own. The client's connection was in that of the test which had started the cluster: the
+/// others waited in vain, and when that test was over, no call worked any more.
+#[test]
+fn one_cluster_serves_tests_with_runtimes_of_their_own() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (first, second) = (runtime(), runtime());
+    let mut cluster = first.block_on(Cluster::start(1)).unwrap();
+    let client = cluster.client();
+    first.block_on(client.put("k", "1")).unwrap();
+    second.block_on(client.put("k", "2")).unwrap();
+    drop(first);
+    assert_eq!(second.block_on(client.get("k")).unwrap().unwrap().value, "2");
+    second.block_on(cluster.restart(0)).unwrap();
+    assert_eq!(runtime().block_on(client.get("k")).unwrap().unwrap().value, "2");
+    drop((second, cluster));
+}
+
+#[test]
+fn a_cluster_serves_a_test_without_a_runtime_and_threads_of_it() {
+    let mut cluster = blocking::Cluster::start(3).unwrap();
+    let (client, mut watch) = (cluster.client(), cluster.client_of(1).watch_prefix("").unwrap());
+    let writers: Vec<_> = (0..4)
+        .map(|n| {
+            let client = client.clone();
+            std::thread::spawn(move || client.put(format!("k{n}"), "v").unwrap())
+        })
+        .collect();
+    let mut revisions: Vec<i64> = writers.into_iter().map(|writer| writer.join().unwrap()).collect();
+    revisions.sort_unstable();
+    assert_eq!(revisions, [2, 3, 4, 5]);
+    assert_eq!(watch.by_ref().take(4).map(|event| event.unwrap().revision).collect::<Vec<_>>(), revisions);
+    let leader = cluster.leader();
+    cluster.kill(leader);
+    assert_eq!(client.get_prefix("").unwrap().len(), 4);
+    cluster.restart(leader).unwrap();
+    assert_eq!(cluster.await_same_state().revision, 5);
+    let added = cluster.with(async |cluster| cluster.add_member().await).unwrap();
+    assert_eq!(cluster.client_of(added).get_prefix("").unwrap().len(), 4);
+}
+
+#[tokio::test]
+async fn a_directory_takes_one_cluster_of_several_and_a_lone_member_again_and_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let three = || Cluster::builder().directory(directory.path().join("three"));
+    let mut cluster = three().start().await.unwrap();
+    cluster.client().put("k", "v").await.unwrap();
+    cluster.restart_all(&[0, 1, 2]).await.unwrap();
+    assert_eq!(cluster.client().get("k").await.unwrap().unwrap().value, "v");
+    cluster.shutdown().await;
+    let refused = three().start().await.err().expect("its members had other addresses").to_string();
+    assert!(refused.contains("member-0") && refused.contains("choose a new directory"), "{refused}");
+
+    let alone = || {
+        let data_dir = Some(directory.path().join("alone"));
+        Cluster::builder().config(|config| config.data_dir = data_dir).as_configured()
+    };
+    for version in 1..3 {
+        let mut cluster = alone().start().await.unwrap();
+        let client = cluster.client();
+        client.put("k", "v").await.unwrap();
+        cluster.restart(0).await.unwrap();
+        assert_eq!(client.get("k").await.unwrap().unwrap().version, version);
+        assert_eq!(cluster.member(0).name(), "default");
+    }
+}
