@@ -52,7 +52,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.map_err(Error::from).and_then(|runtime| runtime.block_on(run(Arc::new(options)))) {
+    match runtime.map_err(Error::from).and_then(|runtime| runtime.block_on(run_member(Arc::new(options)))) {
         Ok(false) => ExitCode::SUCCESS,
         Ok(true) => ExitCode::FAILURE,
         Err(error) => {
@@ -63,7 +63,7 @@ fn main() -> ExitCode {
 }
 
 /// One whole run: connect, prepare, warm up, measure, report. Returns whether anything failed.
-async fn run(options: Arc<Options>) -> Result<bool, Error> {
+async fn run_member(options: Arc<Options>) -> Result<bool, Error> {
     let clock = Clock::system();
     let counter = Counter::new();
     let mut channels = Vec::new();

@@ -59,7 +59,7 @@ impl Bench {
 
     /// What the index takes by its own account.
     fn index(&self) {
-        println!("{:>32}: {} B a key", "index", self.store.footprint().index_bytes as usize / self.keys);
+        println!("{:>32}: {} B a key", "index", self.store.memory_usage().index_bytes as usize / self.keys);
     }
 
     fn puts(&self, what: &str, range: std::ops::Range<usize>) {

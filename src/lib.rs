@@ -32,6 +32,7 @@ mod backup;
 mod base;
 mod bootstrap;
 pub mod client;
+mod compat;
 pub mod config;
 mod embed;
 #[doc(hidden)]
@@ -60,5 +61,7 @@ pub mod tls;
 
 #[doc(hidden)]
 pub use bootstrap::restore;
+#[doc(hidden)]
+pub use compat::{cipher, corrupt, rpc};
 pub use config::Config;
 pub use embed::{Error, Server};

@@ -9,41 +9,41 @@ use hyper::body::Incoming;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use super::middleware::slow_log::Stopwatch;
-use super::router::Answer;
+use super::middleware::slow_log::SlowLog;
+use super::router::ResponseFuture;
 use crate::api::gateway;
-use crate::api::grpc::authn::{Access, Credentials};
+use crate::api::grpc::authn::{Authenticator, Credentials};
 use crate::api::http;
 use crate::base::blocking::Pool;
 use crate::base::escape;
 use crate::config::Config;
 use crate::metrics::code_name;
-use crate::net::conn_stats::Load;
-use crate::net::listener::remote;
+use crate::net::conn_stats::ConnStats;
+use crate::net::listener::format_remote_addr;
 use crate::proto::etcdserverpb as pb;
-use crate::raft::Usage;
+use crate::raft::PrefixUsage;
 
 /// What `kelson explain` asks for beside metrics.
-const REPORT: &str = "/debug/report";
+const REPORT_PATH: &str = "/debug/report";
 /// What the store is used for.
-const PREFIXES: &str = "/debug/prefixes";
+const PREFIXES_PATH: &str = "/debug/prefixes";
 /// Who uses it, with `--enable-ui`.
-const LOAD: &str = "/debug/load";
+const LOAD_PATH: &str = "/debug/load";
 
 /// Those who wait while keys or connections are being counted.
-const WAITING_MAX: usize = 8;
+const QUEUED_SCANS_MAX: usize = 8;
 
 /// The pages of one member.
-pub struct PrivatePages {
+pub struct AdminEndpoints {
     /// Whether there are users, and who they are.
-    pub access: Arc<Access>,
+    pub authn: Arc<Authenticator>,
     /// Of the member.
     pub config: Arc<Config>,
     /// The clients' connections, if they count.
-    pub load: Option<Arc<Load>>,
+    pub conn_stats: Option<Arc<ConnStats>>,
     /// Knows the slowest calls.
-    pub stopwatch: Arc<Stopwatch>,
-    counting: Pool,
+    pub slow_log: Arc<SlowLog>,
+    scan_pool: Pool,
 }
 
 /// Why somebody does not see a page.
@@ -58,49 +58,55 @@ const WEAK_LISTENER: HttpError = HttpError(
 );
 const BUSY: HttpError = HttpError(StatusCode::SERVICE_UNAVAILABLE, "too many ask for this at once: try again\n");
 
-impl PrivatePages {
+impl AdminEndpoints {
     /// The pages of a member.
-    pub fn new(access: Arc<Access>, config: Arc<Config>, load: Option<Arc<Load>>, stopwatch: Arc<Stopwatch>) -> Self {
-        Self { access, config, load, stopwatch, counting: Pool::new(1, WAITING_MAX) }
+    pub fn new(
+        authn: Arc<Authenticator>,
+        config: Arc<Config>,
+        conn_stats: Option<Arc<ConnStats>>,
+        slow_log: Arc<SlowLog>,
+    ) -> Self {
+        Self { authn, config, conn_stats, slow_log, scan_pool: Pool::new(1, QUEUED_SCANS_MAX) }
     }
 
     /// Whether a request is for one of them.
-    pub fn has(&self, request: &Request<Incoming>) -> bool {
+    pub fn matches(&self, request: &Request<Incoming>) -> bool {
         let path = request.uri().path();
-        let is_there = [REPORT, PREFIXES].contains(&path) || path == LOAD && self.load.is_some();
-        is_there && request.method() == Method::GET
+        let is_known_path =
+            [REPORT_PATH, PREFIXES_PATH].contains(&path) || path == LOAD_PATH && self.conn_stats.is_some();
+        is_known_path && request.method() == Method::GET
     }
 
     /// Answers; `pages` know who may ask at all, and from where.
-    pub fn answer(self: &Arc<Self>, request: Request<Incoming>, pages: Arc<http::Pages>) -> Answer {
-        let private = self.clone();
-        let (head, _) = request.into_parts();
+    pub fn serve(self: &Arc<Self>, request: Request<Incoming>, endpoints: Arc<http::HttpEndpoints>) -> ResponseFuture {
+        let this = self.clone();
+        let (parts, _) = request.into_parts();
         Box::pin(async move {
-            if let Some(answer) = pages.first_answer(&head) {
-                return answer.map(Body::new);
+            if let Some(response) = endpoints.intercept(&parts) {
+                return response.map(Body::new);
             }
-            let who = Credentials::of(&head.headers, &head.extensions);
-            let told = match head.uri.path() {
-                _ if head.extensions.get::<http::key_names::Visible>().is_none() => Err(WEAK_LISTENER),
-                REPORT => private.report(&who).await,
-                LOAD => private.load(&who).await,
-                _ => private.prefixes(&who).await,
+            let credentials = Credentials::from_headers(&parts.headers, &parts.extensions);
+            let result = match parts.uri.path() {
+                _ if parts.extensions.get::<http::key_names::Visible>().is_none() => Err(WEAK_LISTENER),
+                REPORT_PATH => this.report(&credentials).await,
+                LOAD_PATH => this.client_load(&credentials).await,
+                _ => this.prefixes(&credentials).await,
             };
-            let mut response =
-                told.map_or_else(|HttpError(code, text)| gateway::plain(code, text), |json| shown(&json));
-            response.headers_mut().extend::<HeaderMap>(pages.cors(&head));
+            let mut response = result
+                .map_or_else(|HttpError(code, text)| gateway::text_error(code, text), |json| json_response(&json));
+            response.headers_mut().extend::<HeaderMap>(endpoints.cors_headers(&parts));
             response
         })
     }
 
-    async fn allow_root(&self, who: &Credentials) -> Result<(), HttpError> {
-        self.access.root(who).await.map_err(|_| ROOT_ONLY)
+    async fn require_root(&self, credentials: &Credentials) -> Result<(), HttpError> {
+        self.authn.require_root(credentials).await.map_err(|_| ROOT_ONLY)
     }
 
     /// Settings, disks and the newest warnings.
-    async fn report(&self, who: &Credentials) -> Result<String, HttpError> {
-        self.allow_root(who).await?;
-        let spaces = self.access.node().room().spaces();
+    async fn report(&self, credentials: &Credentials) -> Result<String, HttpError> {
+        self.require_root(credentials).await?;
+        let spaces = self.authn.node().disk_space().spaces();
         let disks = spaces.iter().map(|(dir, space)| {
             json!({ "directory": dir, "free_bytes": space.free_bytes, "total_bytes": space.total_bytes })
         });
@@ -114,61 +120,61 @@ impl PrivatePages {
     }
 
     /// The clients that do most, and the calls that took longest.
-    async fn load(&self, who: &Credentials) -> Result<String, HttpError> {
-        self.allow_root(who).await?;
-        let load = self.load.clone().ok_or(BUSY)?;
-        let clients = self.counting.run(move || load.look()).await.map_err(|_| BUSY)?;
+    async fn client_load(&self, credentials: &Credentials) -> Result<String, HttpError> {
+        self.require_root(credentials).await?;
+        let conn_stats = self.conn_stats.clone().ok_or(BUSY)?;
+        let clients = self.scan_pool.run(move || conn_stats.top_clients()).await.map_err(|_| BUSY)?;
         let clients = clients.iter().map(|client| {
             json!({
-                "address": remote(client.from),
+                "address": format_remote_addr(client.address),
                 "connections": client.connections,
-                "agent": client.agent.as_ref().and_then(|agent| agent.to_str().ok()),
-                "user": self.access.name(&client.credentials),
+                "agent": client.user_agent.as_ref().and_then(|agent| agent.to_str().ok()),
+                "user": self.authn.display_name(&client.credentials),
                 "requests_per_second": client.requests,
                 "received_bytes_per_second": client.received_bytes,
                 "sent_bytes_per_second": client.sent_bytes,
             })
         });
-        let slowest = self.stopwatch.slowest.as_ref().map(|slowest| slowest.list(self.stopwatch.clock.now()));
+        let slowest = self.slow_log.slowest.as_ref().map(|slowest| slowest.list(self.slow_log.clock.now()));
         let slowest = slowest.iter().flatten().map(|slow| {
             json!({
-                "seconds": slow.took.as_secs_f64(),
+                "seconds": slow.elapsed.as_secs_f64(),
                 "ended_unix_seconds": slow.ended_unix_millis / 1000,
                 "method": slow.method,
-                "request": slow.about,
-                "client": remote(slow.from),
+                "request": slow.request_summary,
+                "client": format_remote_addr(slow.remote_addr),
                 "result": code_name(slow.code),
-                "answer_bytes": slow.answer_bytes,
+                "answer_bytes": slow.response_bytes,
             })
         });
-        Ok(format!("{{\"clients\":{},\n\"slowest\":{}}}\n", list(clients), list(slowest)))
+        Ok(format!("{{\"clients\":{},\n\"slowest\":{}}}\n", json_array(clients), json_array(slowest)))
     }
 
     /// What the store is used for, a line a prefix: of those that the client may read as a whole.
-    async fn prefixes(&self, who: &Credentials) -> Result<String, HttpError> {
-        self.access.anybody(who).await.map_err(|_| USERS_ONLY)?;
-        let caller = self.access.identify(who).map_err(|_| USERS_ONLY)?;
-        let node = self.access.node().clone();
-        let usages = self.counting.run(move || node.usage()).await.map_err(|_| BUSY)?;
-        let may_read = |usage: &&Usage| {
+    async fn prefixes(&self, credentials: &Credentials) -> Result<String, HttpError> {
+        self.authn.require_user(credentials).await.map_err(|_| USERS_ONLY)?;
+        let caller = self.authn.identify(credentials).map_err(|_| USERS_ONLY)?;
+        let node = self.authn.node().clone();
+        let usages = self.scan_pool.run(move || node.prefix_usage()).await.map_err(|_| BUSY)?;
+        let may_read = |usage: &&PrefixUsage| {
             let [key, range_end] = match &usage.name[..] {
                 // Those without a slash lie among all others.
                 [] => [Bytes::from_static(b"\0"), Bytes::from_static(b"\0")],
                 name => [b'/', b'/' + 1].map(|end| [name, &[end]].concat().into()),
             };
             let range = pb::RangeRequest { key, range_end, ..Default::default() };
-            self.access.node().store().permit(caller.as_ref(), |guard| guard.range(&range)).is_ok()
+            self.authn.node().store().authorize_with(caller.as_ref(), |guard| guard.check_range(&range)).is_ok()
         };
-        let lines = usages.iter().filter(may_read).map(|Usage { name, keys, bytes, writes, watchers }| {
+        let lines = usages.iter().filter(may_read).map(|PrefixUsage { name, keys, bytes, writes, watchers }| {
             let prefix = String::from_utf8_lossy(name);
             json!({ "prefix": prefix, "keys": keys, "bytes": bytes, "writes": writes, "watchers": watchers })
         });
-        Ok(format!("{}\n", list(lines)))
+        Ok(format!("{}\n", json_array(lines)))
     }
 }
 
 /// A line for each.
-fn list(values: impl Iterator<Item = Value>) -> String {
+fn json_array(values: impl Iterator<Item = Value>) -> String {
     let lines: Vec<_> = values.map(|value| value.to_string()).collect();
     format!(
         "[{}]",
@@ -179,7 +185,7 @@ fn list(values: impl Iterator<Item = Value>) -> String {
     )
 }
 
-fn shown(json: &str) -> Response<Body> {
+fn json_response(json: &str) -> Response<Body> {
     let json = escape::json(json).into_owned();
     let mut response = Response::new(Body::new(Full::new(Bytes::from(json))));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json; charset=utf-8"));

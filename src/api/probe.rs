@@ -12,10 +12,10 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tonic::body::Body;
 
-use super::admin_endpoints::PrivatePages;
-use super::router::{Answer, PageHandler};
+use super::admin_endpoints::AdminEndpoints;
+use super::router::{HttpHandler, ResponseFuture};
 use crate::api::gateway::Gateway;
-use crate::api::http::{self, Check, Hashing, Probe, RaftStatus, key_names};
+use crate::api::http::{self, CheckFuture, HashFuture, Probe, RaftStatus, key_names};
 use crate::backup;
 use crate::base::blocking::Pool;
 use crate::config::{Config, Url};
@@ -29,97 +29,97 @@ use crate::watch::Hub;
 
 /// How much of a body is read that a page may not want, and for how long.
 const BODY_BYTES_MAX: usize = 64 << 10;
-const BODY_PATIENCE: Duration = Duration::from_secs(1);
+const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Prefixes of keys that have metrics.
 const PREFIXES_MAX: usize = 50;
 /// Hashes that wait for the one being computed.
-const HASHES_WAITING_MAX: usize = 8;
+const QUEUED_HASHES_MAX: usize = 8;
 
-impl PageHandler for Arc<http::Pages> {
-    fn call(&self, request: Request<Incoming>) -> Answer {
-        let pages = self.clone();
+impl HttpHandler for Arc<http::HttpEndpoints> {
+    fn call(&self, request: Request<Incoming>) -> ResponseFuture {
+        let endpoints = self.clone();
         Box::pin(async move {
-            let (head, body) = request.into_parts();
-            pages.handle(Request::from_parts(head, beginning(body).await)).await.map(Body::new)
+            let (parts, body) = request.into_parts();
+            endpoints.handle(Request::from_parts(parts, read_body(body).await)).await.map(Body::new)
         })
     }
 }
 
 /// Reads a body that a page may not want: whoever is answered in the middle of his request may see that it was broken off,
 /// and not the answer.
-async fn beginning(mut body: Incoming) -> Bytes {
-    let mut read = BytesMut::new();
+async fn read_body(mut body: Incoming) -> Bytes {
+    let mut buffer = BytesMut::new();
     if body.is_end_stream() {
         return Bytes::new();
     }
     let reading = async {
         while let Some(Ok(frame)) = body.frame().await {
-            read.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
-            if read.len() > BODY_BYTES_MAX {
+            buffer.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
+            if buffer.len() > BODY_BYTES_MAX {
                 return;
             }
         }
     };
     // What has come by then is all there is.
-    let _is_whole = tokio::time::timeout(BODY_PATIENCE, reading).await.is_ok();
-    read.freeze()
+    let _is_complete = tokio::time::timeout(BODY_TIMEOUT, reading).await.is_ok();
+    buffer.freeze()
 }
 
 /// The pages of one listener. Marks the requests whose responses may contain key names.
-pub struct ListenerPages {
-    pages: Arc<dyn PageHandler>,
+pub struct ListenerHandler {
+    endpoints: Arc<dyn HttpHandler>,
     /// For plaintext and for TLS connections, because one port can serve both.
     has_key_names: [bool; 2],
 }
 
-impl ListenerPages {
+impl ListenerHandler {
     /// Wraps `pages` for the listener with these URLs.
-    pub fn wrap(pages: Arc<dyn PageHandler>, urls: &[&Url], config: &Config) -> Arc<dyn PageHandler> {
+    pub fn wrap(endpoints: Arc<dyn HttpHandler>, urls: &[&Url], config: &Config) -> Arc<dyn HttpHandler> {
         let has_key_names = [false, true]
             .map(|is_tls| urls.iter().any(|url| url.is_tls() == is_tls && key_names::are_visible_at(url, config)));
-        Arc::new(Self { pages, has_key_names })
+        Arc::new(Self { endpoints, has_key_names })
     }
 }
 
-impl PageHandler for ListenerPages {
-    fn call(&self, mut request: Request<Incoming>) -> Answer {
+impl HttpHandler for ListenerHandler {
+    fn call(&self, mut request: Request<Incoming>) -> ResponseFuture {
         let is_tls = request.extensions().get::<Encrypted>().is_some();
         if self.has_key_names[usize::from(is_tls)] {
             request.extensions_mut().insert(key_names::Visible);
         }
-        self.pages.call(request)
+        self.endpoints.call(request)
     }
 }
 
 /// What the clients' ports answer by HTTP: the API below `/v3/`, pages elsewhere.
 #[derive(Clone)]
-pub struct ClientPages {
+pub struct ClientHandler {
     /// The pages, which also say who may ask.
-    pub pages: Arc<http::Pages>,
+    pub endpoints: Arc<http::HttpEndpoints>,
     /// `None` without `--enable-grpc-gateway`.
     pub gateway: Option<Arc<Gateway>>,
     /// Pages with names on them, which know whether there are users.
-    pub private: Arc<PrivatePages>,
+    pub admin: Arc<AdminEndpoints>,
 }
 
-impl PageHandler for ClientPages {
-    fn call(&self, request: Request<Incoming>) -> Answer {
+impl HttpHandler for ClientHandler {
+    fn call(&self, request: Request<Incoming>) -> ResponseFuture {
         let path = request.uri().path();
-        if self.private.has(&request) {
-            return self.private.answer(request, self.pages.clone());
+        if self.admin.matches(&request) {
+            return self.admin.serve(request, self.endpoints.clone());
         }
         let Some(gateway) = self.gateway.clone().filter(|_| path.starts_with("/v3/") || path.starts_with("/v3beta/"))
         else {
-            return self.pages.call(request);
+            return self.endpoints.call(request);
         };
-        let pages = self.pages.clone();
+        let endpoints = self.endpoints.clone();
         Box::pin(async move {
-            let (head, body) = request.into_parts();
-            if let Some(answer) = pages.first_answer(&head) {
-                return answer.map(Body::new);
+            let (parts, body) = request.into_parts();
+            if let Some(response) = endpoints.intercept(&parts) {
+                return response.map(Body::new);
             }
-            let cors = pages.cors(&head);
-            let mut response = gateway.serve(Request::from_parts(head, body)).await;
+            let cors = endpoints.cors_headers(&parts);
+            let mut response = gateway.serve(Request::from_parts(parts, body)).await;
             response.headers_mut().extend(cors);
             response
         })
@@ -130,24 +130,24 @@ impl PageHandler for ClientPages {
 pub struct NodeProbe {
     node: Arc<Node>,
     /// One hash at a time: it walks over everything.
-    hashes: Pool,
-    backups: Option<Arc<backup::Status>>,
+    hash_pool: Pool,
+    backups: Option<Arc<backup::BackupStatus>>,
     /// Whether the data has yet to be compared with the other members'.
-    is_unchecked: AtomicBool,
+    is_check_pending: AtomicBool,
 }
 
 impl NodeProbe {
     /// Of this node, and of its backups if it keeps any.
-    pub fn new(node: Arc<Node>, backups: Option<Arc<backup::Status>>) -> Self {
-        Self { node, hashes: Pool::new(1, HASHES_WAITING_MAX), backups, is_unchecked: AtomicBool::new(false) }
+    pub fn new(node: Arc<Node>, backups: Option<Arc<backup::BackupStatus>>) -> Self {
+        Self { node, hash_pool: Pool::new(1, QUEUED_HASHES_MAX), backups, is_check_pending: AtomicBool::new(false) }
     }
 
     /// Says whether the data has yet to be compared with the other members' before anybody is served.
-    pub fn note_unchecked(&self, is_unchecked: bool) {
-        self.is_unchecked.store(is_unchecked, Ordering::Release);
+    pub fn set_check_pending(&self, is_check_pending: bool) {
+        self.is_check_pending.store(is_check_pending, Ordering::Release);
     }
 
-    fn answer(&self, hash: HashKv) -> pb::HashKvResponse {
+    fn hash_response(&self, hash: HashKv) -> pb::HashKvResponse {
         pb::HashKvResponse {
             header: Some(self.node.header(self.node.store().revision())),
             hash: hash.hash,
@@ -180,29 +180,29 @@ impl Probe for NodeProbe {
 
     fn warnings(&self) -> Vec<String> {
         let now = self.node.meter().clock.unix_millis();
-        let trouble = self.backups.as_ref().and_then(|backups| backups.trouble(now));
-        self.node.warnings().into_iter().chain(trouble.map(|trouble| format!("backup: {trouble}"))).collect()
+        let problem = self.backups.as_ref().and_then(|backups| backups.problem(now));
+        self.node.warnings().into_iter().chain(problem.map(|problem| format!("backup: {problem}"))).collect()
     }
 
-    fn backup(&self) -> Result<String, String> {
+    fn backup_status(&self) -> Result<String, String> {
         let now = self.node.meter().clock.unix_millis();
         let backups = self.backups.as_ref().ok_or("there are none: give --backup-dir or --backup-url")?;
         backups.report(self.node.is_leader(), now)
     }
 
-    fn keeps_backups(&self) -> bool {
+    fn has_backups_enabled(&self) -> bool {
         self.backups.is_some()
     }
 
-    fn linearizable_read(&self) -> Check<'_> {
+    fn linearizable_read(&self) -> CheckFuture<'_> {
         Box::pin(async {
             self.node.read_barrier().await.map_err(|error| format!("etcdserver: {error}"))?;
             self.serializable_read().await
         })
     }
 
-    fn serializable_read(&self) -> Check<'_> {
-        if self.is_unchecked.load(Ordering::Acquire) {
+    fn serializable_read(&self) -> CheckFuture<'_> {
+        if self.is_check_pending.load(Ordering::Acquire) {
             let reason = "etcdserver: the data is being compared with the other members'".to_owned();
             return Box::pin(std::future::ready(Err(reason)));
         }
@@ -212,7 +212,7 @@ impl Probe for NodeProbe {
         Box::pin(std::future::ready(read))
     }
 
-    fn raft(&self) -> RaftStatus {
+    fn raft_status(&self) -> RaftStatus {
         let status = self.node.status();
         RaftStatus {
             id: status.member_id,
@@ -231,21 +231,21 @@ impl Probe for NodeProbe {
         self.node.members()
     }
 
-    fn hash_kv(&self, revision: i64) -> Hashing<'_> {
+    fn hash_kv(&self, revision: i64) -> HashFuture<'_> {
         Box::pin(async move {
             if let Some(hash) = self.node.compaction_hash(revision).await {
-                return Ok(self.answer(hash));
+                return Ok(self.hash_response(hash));
             }
             let store = self.node.store().clone();
-            let hash = self.hashes.run(move || store.hash_kv(revision)).await.map_err(|error| error.to_string())?;
+            let hash = self.hash_pool.run(move || store.hash_kv(revision)).await.map_err(|error| error.to_string())?;
             let hash = hash.map_err(|error| format!("mvcc: {error}"))?;
-            Ok(self.answer(hash))
+            Ok(self.hash_response(hash))
         })
     }
 }
 
 /// Adds to the status page's history for ever.
-pub async fn record(node: Arc<Node>) -> Infallible {
+pub async fn record_history(node: Arc<Node>) -> Infallible {
     let Meter { metrics, clock, .. } = node.meter();
     loop {
         metrics.sample(clock).await;
@@ -254,67 +254,67 @@ pub async fn record(node: Arc<Node>) -> Infallible {
 }
 
 /// Fills in, whenever the metrics are read, those that mirror the node and the hub.
-pub fn mirror(metrics: &Metrics, node: &Arc<Node>, hub: &Arc<Hub>) {
+pub fn register_gauges(metrics: &Metrics, node: &Arc<Node>, hub: &Arc<Hub>) {
     let (node, hub): (Weak<Node>, Weak<Hub>) = (Arc::downgrade(node), Arc::downgrade(hub));
-    let mirrored = node.clone();
+    let weak_node = node.clone();
     metrics.set_refresh(move |metrics| {
-        if let (Some(node), Some(hub)) = (mirrored.upgrade(), hub.upgrade()) {
-            mirror_node(metrics, &node);
-            mirror_hub(metrics, &hub);
+        if let (Some(node), Some(hub)) = (weak_node.upgrade(), hub.upgrade()) {
+            refresh_node_gauges(metrics, &node);
+            refresh_watch_gauges(metrics, &hub);
         }
     });
     metrics.set_refresh_prefixes(move |metrics| {
         if let Some(node) = node.upgrade() {
-            mirror_prefixes(metrics, &node);
+            refresh_prefix_gauges(metrics, &node);
         }
     });
 }
 
-fn mirror_node(metrics: &Metrics, node: &Node) {
+fn refresh_node_gauges(metrics: &Metrics, node: &Node) {
     let (status, store) = (node.status(), node.store());
     let server = &metrics.server;
     server.has_leader.set(i64::from(status.leader.is_some()));
     server.is_leader.set(i64::from(node.is_leader()));
     server.is_learner.set(i64::from(status.is_learner));
-    server.proposals_committed.set(count(status.committed_index));
-    server.proposals_applied.set(count(status.applied_index));
-    server.proposals_pending.set(count(node.proposals_pending() as u64));
-    server.auth_revision.set(count(store.auth().load().revision()));
+    server.proposals_committed.set(saturating_i64(status.committed_index));
+    server.proposals_applied.set(saturating_i64(status.applied_index));
+    server.proposals_pending.set(saturating_i64(node.proposals_pending() as u64));
+    server.auth_revision.set(saturating_i64(store.auth().load().revision()));
     server.set_cluster_version(&store.cluster_version());
     // Those that were raised before this process began.
     store.alarms().iter().for_each(|alarm| server.set_alarm(alarm, true));
-    let (sizes, db_bytes) = (store.sizes(), count(node.db_bytes()));
+    let (sizes, db_bytes) = (store.sizes(), saturating_i64(node.db_bytes()));
     let mvcc = &metrics.mvcc;
-    mvcc.keys.set(count(sizes.keys));
+    mvcc.keys.set(saturating_i64(sizes.keys));
     mvcc.current_revision.set(store.revision());
     mvcc.compact_revision.set(store.compact_revision());
-    mvcc.total_put_bytes.set(count(sizes.put_bytes));
+    mvcc.total_put_bytes.set(saturating_i64(sizes.put_bytes));
     mvcc.db_in_use_bytes.set(db_bytes);
-    mvcc.db_total_bytes.set(count(node.db_file_bytes()).max(db_bytes));
-    mvcc.db_logical_bytes.set(count(sizes.live_bytes));
-    metrics.lease.count.set(count(store.lease_count() as u64));
-    metrics.disk.wal_write_bytes.set(count(node.log().sizes().written_bytes));
-    metrics.disk.checkpoint_failures.set(count(node.checkpoint().failures()));
+    mvcc.db_total_bytes.set(saturating_i64(node.db_file_bytes()).max(db_bytes));
+    mvcc.db_logical_bytes.set(saturating_i64(sizes.live_bytes));
+    metrics.lease.count.set(saturating_i64(store.lease_count() as u64));
+    metrics.disk.wal_write_bytes.set(saturating_i64(node.wal().sizes().written_bytes));
+    metrics.disk.checkpoint_failures.set(saturating_i64(node.checkpoint().failures()));
 }
 
-fn mirror_prefixes(metrics: &Metrics, node: &Node) {
+fn refresh_prefix_gauges(metrics: &Metrics, node: &Node) {
     // Names of keys are for those who may read them; whoever reads metrics has not said who he is.
-    let usages = if node.store().auth().load().is_enabled() { Vec::new() } else { node.usage() };
+    let usages = if node.store().auth().load().is_enabled() { Vec::new() } else { node.prefix_usage() };
     metrics.prefixes.set(usages.iter().take(PREFIXES_MAX).map(|usage| {
         let counts = [usage.keys, usage.bytes, usage.writes, usage.watchers];
         (&usage.name, counts)
     }));
 }
 
-fn mirror_hub(metrics: &Metrics, hub: &Hub) {
+fn refresh_watch_gauges(metrics: &Metrics, hub: &Hub) {
     let mvcc = &metrics.mvcc;
-    mvcc.watchers.set(count(hub.watchers() as u64));
-    mvcc.watch_streams.set(count(hub.streams() as u64));
-    mvcc.slow_watchers.set(count(hub.unsynced_watchers() as u64));
-    mvcc.pending_events.set(count(hub.pending_batches() as u64));
+    mvcc.watchers.set(saturating_i64(hub.watchers() as u64));
+    mvcc.watch_streams.set(saturating_i64(hub.streams() as u64));
+    mvcc.slow_watchers.set(saturating_i64(hub.unsynced_watchers() as u64));
+    mvcc.pending_events.set(saturating_i64(hub.pending_batches() as u64));
     mvcc.events.inc_by((hub.events_sent() as u64).saturating_sub(mvcc.events.get()));
 }
 
-fn count(number: u64) -> i64 {
+fn saturating_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }

@@ -20,44 +20,44 @@ use crate::net::listener::Handler;
 use crate::tls::Encrypted;
 
 /// A boxed answer, as tonic's generated services give it.
-pub type Answer = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
 /// The gRPC services of one member.
-pub trait Services: Send + Sync + 'static {
+pub trait GrpcHandler: Send + Sync + 'static {
     /// The answer of the service that the path names, or that there is none of that name.
-    fn call(&self, request: Request<Incoming>, from: Option<SocketAddr>) -> Answer;
+    fn call(&self, request: Request<Incoming>, remote_addr: Option<SocketAddr>) -> ResponseFuture;
 }
 
 /// The HTTP pages of one member.
-pub trait PageHandler: Send + Sync + 'static {
+pub trait HttpHandler: Send + Sync + 'static {
     /// Answers.
-    fn call(&self, request: Request<Incoming>) -> Answer;
+    fn call(&self, request: Request<Incoming>) -> ResponseFuture;
 }
 
 /// What one listener serves.
 #[derive(Clone)]
-pub struct Dispatch {
+pub struct Router {
     /// gRPC, unless the listener is for pages only.
-    pub services: Option<Arc<dyn Services>>,
+    pub services: Option<Arc<dyn GrpcHandler>>,
     /// Pages, unless the listener is for gRPC only.
-    pub pages: Option<Arc<dyn PageHandler>>,
+    pub endpoints: Option<Arc<dyn HttpHandler>>,
 }
 
-impl Handler for Dispatch {
+impl Handler for Router {
     fn call(
         &self,
         request: Request<Incoming>,
-        from: Option<SocketAddr>,
+        remote_addr: Option<SocketAddr>,
     ) -> impl Future<Output = Response<Body>> + Send + use<> {
-        let is_clear = request.version() == http::Version::HTTP_2 && request.extensions().get::<Encrypted>().is_none();
-        match (is_grpc(&request), &self.services, &self.pages) {
-            (true, Some(services), _) => Either::Left(services.call(request, from)),
-            (false, Some(_), _) if is_clear => Either::Right(std::future::ready(not_grpc(&request))),
-            (false, _, Some(pages)) if request.version() == http::Version::HTTP_2 => {
-                Either::Left(dated(pages.call(path::decoded(request))))
+        let is_h2c = request.version() == http::Version::HTTP_2 && request.extensions().get::<Encrypted>().is_none();
+        match (is_grpc(&request), &self.services, &self.endpoints) {
+            (true, Some(services), _) => Either::Left(services.call(request, remote_addr)),
+            (false, Some(_), _) if is_h2c => Either::Right(std::future::ready(invalid_content_type(&request))),
+            (false, _, Some(endpoints)) if request.version() == http::Version::HTTP_2 => {
+                Either::Left(with_date(endpoints.call(path::decode_unreserved(request))))
             }
-            (false, _, Some(pages)) => Either::Left(pages.call(path::decoded(request))),
-            (true, None, _) => Either::Right(std::future::ready(unknown(&request, false).into_http())),
+            (false, _, Some(endpoints)) => Either::Left(endpoints.call(path::decode_unreserved(request))),
+            (true, None, _) => Either::Right(std::future::ready(unknown_method(&request, false).into_http())),
             (false, _, None) => Either::Right(std::future::ready(not_found())),
         }
     }
@@ -65,9 +65,9 @@ impl Handler for Dispatch {
 
 /// Whether it says so, or asks for a service, whose names have dots: pages' have none.
 fn is_grpc(request: &Request<Incoming>) -> bool {
-    let says_so = |content_type: &HeaderValue| content_type.as_bytes().starts_with(b"application/grpc");
+    let is_grpc_type = |content_type: &HeaderValue| content_type.as_bytes().starts_with(b"application/grpc");
     request.version() == http::Version::HTTP_2
-        && (request.headers().get(header::CONTENT_TYPE).is_some_and(says_so)
+        && (request.headers().get(header::CONTENT_TYPE).is_some_and(is_grpc_type)
             || service_name(request.uri().path()).contains('.'))
 }
 
@@ -79,12 +79,12 @@ pub fn service_name(path: &str) -> &str {
 
 /// Nothing is where the request goes, in grpc-go's words. `is_service` says whether the service is there, and only has no
 /// such method.
-pub fn unknown<B>(request: &Request<B>, is_service: bool) -> Status {
+pub fn unknown_method<B>(request: &Request<B>, service_exists: bool) -> Status {
     // A query is part of the method's name.
     let path = request.uri().path_and_query().map_or("", PathAndQuery::as_str);
     let text = match path.strip_prefix('/').and_then(|path| path.rsplit_once('/')) {
         None => format!("malformed method name: \"{path}\""),
-        Some((service, method)) if is_service && service == service_name(path) => {
+        Some((service, method)) if service_exists && service == service_name(path) => {
             format!("unknown method {method} for service {service}")
         }
         Some((service, _)) => format!("unknown service {service}"),
@@ -93,9 +93,9 @@ pub fn unknown<B>(request: &Request<B>, is_service: bool) -> Status {
 }
 
 /// Over HTTP/2 in the clear there is nothing but gRPC, as with etcd: this is grpc-go's answer to all else.
-fn not_grpc(request: &Request<Incoming>) -> Response<Body> {
-    let asked = request.headers().get(header::CONTENT_TYPE).map_or("", |name| name.to_str().unwrap_or_default());
-    let text = format!("invalid gRPC request content-type {asked:?}");
+fn invalid_content_type(request: &Request<Incoming>) -> Response<Body> {
+    let content_type = request.headers().get(header::CONTENT_TYPE).map_or("", |name| name.to_str().unwrap_or_default());
+    let text = format!("invalid gRPC request content-type {content_type:?}");
     let response = Response::builder()
         .status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
         .header(header::CONTENT_TYPE, "application/grpc")
@@ -105,12 +105,12 @@ fn not_grpc(request: &Request<Incoming>) -> Response<Body> {
 }
 
 /// The answer with the time, which HTTP asks of whoever has a clock.
-fn dated(answer: Answer) -> Answer {
-    Box::pin(answer.map(|mut answer| {
+fn with_date(response: ResponseFuture) -> ResponseFuture {
+    Box::pin(response.map(|mut response| {
         let now = UNIX_EPOCH + Duration::from_millis(Clock::system().unix_millis());
         let date = HeaderValue::try_from(httpdate::fmt_http_date(now)).expect("a date has letters, digits and colons");
-        answer.headers_mut().insert(header::DATE, date);
-        answer
+        response.headers_mut().insert(header::DATE, date);
+        response
     }))
 }
 
@@ -125,10 +125,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_there_is_named_as_go_names_it() {
+    fn unknown_method_errors_match_grpc_go() {
         let unknown = |path: &str| {
             let request = Request::builder().uri(path).body(()).unwrap();
-            unknown(&request, service_name(path) == "etcdserverpb.KV").message().to_owned()
+            unknown_method(&request, service_name(path) == "etcdserverpb.KV").message().to_owned()
         };
         assert_eq!(unknown("/etcdserverpb.KV/Range?x=1"), "unknown method Range?x=1 for service etcdserverpb.KV");
         assert_eq!(unknown("/etcdserverpb.KV/Range/"), "unknown service etcdserverpb.KV/Range");

@@ -12,12 +12,12 @@
 
 use std::{io, iter};
 
-use super::store::{Depot, Item};
+use super::store::{BackupStore, ObjectInfo};
 use super::timestamp;
 
 /// A state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Base {
+pub struct BaseBackup {
     /// Its object.
     pub name: String,
     /// Of that.
@@ -53,16 +53,16 @@ pub struct Timeline {
     /// What the names of its objects begin with.
     pub name: String,
     /// Whose it is.
-    pub cluster: u64,
+    pub cluster_id: u64,
     /// Oldest first.
-    pub bases: Vec<Base>,
+    pub bases: Vec<BaseBackup>,
     /// By their first entry.
     pub segments: Vec<Segment>,
 }
 
 /// A point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum At {
+pub enum RestorePoint {
     /// As far as there is anything.
     Newest,
     /// When this revision was made.
@@ -75,40 +75,40 @@ pub enum At {
 
 /// From what a state can be made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct RestorePlan {
     /// In which timeline.
     pub timeline: String,
     /// The best one first; the others if that is damaged, or leads nowhere.
-    pub bases: Vec<Base>,
+    pub bases: Vec<BaseBackup>,
     /// By their first entry; some may lie before the base.
     pub segments: Vec<Segment>,
 }
 
 /// Everything in a depot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Catalogue {
+pub struct Catalog {
     /// Oldest first.
     pub timelines: Vec<Timeline>,
 }
 
 /// The name of a timeline by its beginning.
-fn name_timeline(cluster: u64, unix_millis: u64) -> String {
-    format!("{cluster:016x}-{}", timestamp::compact(unix_millis))
+fn timeline_name(cluster_id: u64, unix_millis: u64) -> String {
+    format!("{cluster_id:016x}-{}", timestamp::format_compact(unix_millis))
 }
 
 /// Whose timeline it is, and when it began; `None` when it is the name of none.
 pub fn parse_timeline(name: &str) -> Option<(u64, u64)> {
-    let (cluster, began) = name.split_once('-').filter(|(cluster, _)| cluster.len() == 16)?;
-    Some((u64::from_str_radix(cluster, 16).ok()?, timestamp::parse_compact(began)?))
+    let (cluster_id, start_millis) = name.split_once('-').filter(|(cluster_id, _)| cluster_id.len() == 16)?;
+    Some((u64::from_str_radix(cluster_id, 16).ok()?, timestamp::parse_compact(start_millis)?))
 }
 
-impl Base {
+impl BaseBackup {
     /// Its object's name.
     pub fn name(timeline: &str, unix_millis: u64, revision: i64, index: u64) -> String {
-        format!("{timeline}/base-{}-r{revision}-i{index}.db", timestamp::compact(unix_millis))
+        format!("{timeline}/base-{}-r{revision}-i{index}.db", timestamp::format_compact(unix_millis))
     }
 
-    fn parse(item: &Item) -> Option<Self> {
+    fn parse(item: &ObjectInfo) -> Option<Self> {
         let mut parts = item.name.split_once("/base-")?.1.strip_suffix(".db")?.split('-');
         let (time, revision, index) = (parts.next()?, parts.next()?, parts.next()?);
         let unix_millis = timestamp::parse_compact(time)?;
@@ -126,7 +126,7 @@ impl Base {
 impl Segment {
     /// Its object's name.
     pub fn name(timeline: &str, unix_millis: u64, revision: i64, first: u64, last: u64) -> String {
-        format!("{timeline}/log-{}-r{revision}-i{first}-{last}", timestamp::compact(unix_millis))
+        format!("{timeline}/log-{}-r{revision}-i{first}-{last}", timestamp::format_compact(unix_millis))
     }
 
     /// Such a name with the term of the last entry, by which that is known also to a member that cannot decrypt it.
@@ -139,16 +139,16 @@ impl Segment {
         self.name.rsplit_once("-t")?.1.parse().ok()
     }
 
-    fn parse(item: &Item) -> Option<Self> {
+    fn parse(item: &ObjectInfo) -> Option<Self> {
         let mut parts = item.name.split_once("/log-")?.1.split('-');
         let (time, revision, first, last) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
         let unix_millis = timestamp::parse_compact(time)?;
         let revision = revision.strip_prefix('r')?.parse().ok()?;
         let (first, last) = (first.strip_prefix('i')?.parse().ok()?, last.parse().ok()?);
-        let Item { name, bytes } = item.clone();
+        let ObjectInfo { name, bytes } = item.clone();
         let is_term = |part: &str| part.strip_prefix('t').is_some_and(|term| term.parse::<u64>().is_ok());
-        let is_whole = parts.next().is_none_or(is_term) && parts.next().is_none();
-        (is_whole && first <= last).then_some(Self { name, bytes, first, last, revision, unix_millis })
+        let is_well_formed = parts.next().is_none_or(is_term) && parts.next().is_none();
+        (is_well_formed && first <= last).then_some(Self { name, bytes, first, last, revision, unix_millis })
     }
 }
 
@@ -160,13 +160,13 @@ impl Timeline {
     }
 
     /// Until when it is known.
-    pub fn until_unix_millis(&self) -> u64 {
+    pub fn end_unix_millis(&self) -> u64 {
         let bases = self.bases.iter().map(|base| base.unix_millis);
         bases.chain(self.segments.iter().map(|segment| segment.unix_millis)).max().unwrap_or(0)
     }
 
     /// The first entry from which on there is every one; 0 without any.
-    pub fn whole_from(&self) -> u64 {
+    pub fn contiguous_from(&self) -> u64 {
         let mut from = self.segments.last().map_or(0, |last| last.first);
         for segment in self.segments.iter().rev() {
             if segment.last + 1 < from {
@@ -184,10 +184,10 @@ impl Timeline {
         let segments = self.segments.iter_mut().map(|segment| (segment.last, &mut segment.unix_millis));
         let mut times: Vec<(u64, &mut u64)> = bases.chain(segments).collect();
         times.sort();
-        let are_right = find_right(&times.iter().map(|(_, time)| **time).collect::<Vec<_>>());
+        let reliable = find_reliable_times(&times.iter().map(|(_, time)| **time).collect::<Vec<_>>());
         let mut next = 0;
-        for ((_, time), is_right) in times.into_iter().zip(are_right).rev() {
-            if is_right {
+        for ((_, time), is_reliable) in times.into_iter().zip(reliable).rev() {
+            if is_reliable {
                 next = *time;
             } else {
                 *time = next;
@@ -197,20 +197,20 @@ impl Timeline {
 
     /// Whether something here claims to be later than a time that lies behind the last one: either clock was wrong, and nobody can tell
     /// which.
-    fn is_disputed(&self, at: At) -> bool {
-        let At::Time(millis) = at else { return false };
+    fn is_ambiguous(&self, target: RestorePoint) -> bool {
+        let RestorePoint::Time(millis) = target else { return false };
         let bases = self.bases.iter().map(|base| &*base.name);
         let mut claimed = bases.chain(self.segments.iter().map(|segment| &*segment.name)).filter_map(claimed_time);
-        self.until_unix_millis() < millis && claimed.any(|claimed| claimed > millis)
+        self.end_unix_millis() < millis && claimed.any(|claimed| claimed > millis)
     }
 
-    fn reaches(&self, at: At) -> bool {
+    fn covers(&self, target: RestorePoint) -> bool {
         let Some(first) = self.bases.first() else { return false };
-        match at {
-            At::Newest => true,
-            At::Revision(revision) => (first.revision..=self.revision()).contains(&revision),
-            At::Time(millis) => first.unix_millis <= millis,
-            At::Entry(index) => first.index <= index,
+        match target {
+            RestorePoint::Newest => true,
+            RestorePoint::Revision(revision) => (first.revision..=self.revision()).contains(&revision),
+            RestorePoint::Time(millis) => first.unix_millis <= millis,
+            RestorePoint::Entry(index) => first.index <= index,
         }
     }
 }
@@ -222,50 +222,51 @@ fn claimed_time(name: &str) -> Option<u64> {
 
 /// Which of these times, in the order of what they belong to, a right clock told: the most that never go back, and the last one with
 /// them, for that is of now.
-fn find_right(times: &[u64]) -> Vec<bool> {
+fn find_reliable_times(times: &[u64]) -> Vec<bool> {
     let newest = times.last().copied().unwrap_or(0);
     // Where the row of each length ends that is best to go on with, and what stands before each time in its row.
-    let (mut ends, mut before): (Vec<usize>, _) = (Vec::new(), vec![None; times.len()]);
-    for (place, time) in times.iter().enumerate().filter(|(_, time)| **time <= newest) {
+    let (mut ends, mut predecessors): (Vec<usize>, _) = (Vec::new(), vec![None; times.len()]);
+    for (position, time) in times.iter().enumerate().filter(|(_, time)| **time <= newest) {
         let length = ends.partition_point(|end| times[*end] <= *time);
-        before[place] = length.checked_sub(1).map(|last| ends[last]);
+        predecessors[position] = length.checked_sub(1).map(|last| ends[last]);
         match ends.get_mut(length) {
-            Some(end) => *end = place,
-            None => ends.push(place),
+            Some(end) => *end = position,
+            None => ends.push(position),
         }
     }
-    let mut are_right = vec![false; times.len()];
-    iter::successors(ends.last().copied(), |place| before[*place]).for_each(|place| are_right[place] = true);
-    are_right
+    let mut reliable = vec![false; times.len()];
+    iter::successors(ends.last().copied(), |position| predecessors[*position])
+        .for_each(|position| reliable[position] = true);
+    reliable
 }
 
-impl Catalogue {
+impl Catalog {
     /// Looks what there is.
     ///
     /// # Errors
     /// The depot's.
-    pub fn read(depot: &dyn Depot) -> io::Result<Self> {
-        Ok(Self::of(&depot.list()?))
+    pub fn read(store: &dyn BackupStore) -> io::Result<Self> {
+        Ok(Self::from_objects(&store.list()?))
     }
 
     /// What objects of these names are; those with others are passed over.
-    pub fn of(items: &[Item]) -> Self {
+    pub fn from_objects(items: &[ObjectInfo]) -> Self {
         let mut timelines: Vec<(u64, Timeline)> = Vec::new();
         for item in items {
             let name = item.name.split('/').next().unwrap_or_default();
-            let Some((cluster, began)) = parse_timeline(name) else { continue };
-            let (base, segment) = (Base::parse(item), Segment::parse(item));
+            let Some((cluster_id, start_millis)) = parse_timeline(name) else { continue };
+            let (base, segment) = (BaseBackup::parse(item), Segment::parse(item));
             if base.is_none() && segment.is_none() {
                 continue;
             }
             if timelines.last().is_none_or(|(_, last)| last.name != name) {
-                timelines.push((began, Timeline { name: name.to_owned(), cluster, ..Timeline::default() }));
+                timelines.push((start_millis, Timeline { name: name.to_owned(), cluster_id, ..Timeline::default() }));
             }
             let (_, timeline) = timelines.last_mut().expect("there is one by now");
             timeline.bases.extend(base);
             timeline.segments.extend(segment);
         }
-        timelines.sort_by_key(|(began, _)| *began);
+        timelines.sort_by_key(|(start_millis, _)| *start_millis);
         let sorted = timelines.into_iter().map(|(_, mut timeline)| {
             timeline.bases.sort_by_key(|base| base.index);
             timeline.segments.sort_by_key(|segment| (segment.first, segment.last));
@@ -277,58 +278,59 @@ impl Catalogue {
 
     /// Only what is of one timeline.
     #[must_use]
-    pub fn only(mut self, timeline: &str) -> Self {
-        self.timelines.retain(|found| found.name == timeline);
+    pub fn restrict_to(mut self, timeline: &str) -> Self {
+        self.timelines.retain(|candidate| candidate.name == timeline);
         self
     }
 
     /// The newest timeline of a cluster.
-    pub fn newest(&self, cluster: u64) -> Option<&Timeline> {
-        self.timelines.iter().rfind(|timeline| timeline.cluster == cluster)
+    pub fn newest(&self, cluster_id: u64) -> Option<&Timeline> {
+        self.timelines.iter().rfind(|timeline| timeline.cluster_id == cluster_id)
     }
 
     /// What a timeline of a cluster is called that begins now, so that it is the newest: also where a clock was ahead once.
-    pub fn name_next(&self, cluster: u64, unix_millis: u64) -> String {
-        let last = self.newest(cluster).and_then(|newest| parse_timeline(&newest.name));
-        name_timeline(cluster, last.map_or(unix_millis, |(_, began)| unix_millis.max(began + 1)))
+    pub fn next_timeline_name(&self, cluster_id: u64, unix_millis: u64) -> String {
+        let last = self.newest(cluster_id).and_then(|newest| parse_timeline(&newest.name));
+        timeline_name(cluster_id, last.map_or(unix_millis, |(_, start_millis)| unix_millis.max(start_millis + 1)))
     }
 
     /// From what the state at a point in time can be made. Of several timelines that have it, the newest counts.
     ///
     /// # Errors
     /// Why it cannot, and what can be had instead.
-    pub fn plan(&self, at: At) -> Result<Plan, String> {
+    pub fn plan(&self, target: RestorePoint) -> Result<RestorePlan, String> {
         let Some(newest) = self.timelines.last() else { return Err("there is no backup".to_owned()) };
-        if let Some(other) = self.timelines.iter().find(|timeline| timeline.cluster != newest.cluster) {
+        if let Some(other) = self.timelines.iter().find(|timeline| timeline.cluster_id != newest.cluster_id) {
             return Err(format!(
                 "there are backups of several clusters: add the name of a timeline to --from, such as /{} or /{}",
                 newest.name, other.name
             ));
         }
-        let Some(timeline) = self.timelines.iter().rfind(|timeline| timeline.reaches(at)) else {
-            return Err(format!("that is not in the backup, which has {}", self.span()));
+        let Some(timeline) = self.timelines.iter().rfind(|timeline| timeline.covers(target)) else {
+            return Err(format!("that is not in the backup, which has {}", self.describe_coverage()));
         };
-        if timeline.is_disputed(at) {
+        if timeline.is_ambiguous(target) {
             return Err("clocks disagree on what was there by then: name a revision in place of a time".to_owned());
         }
-        let is_before = |base: &&Base| match at {
-            At::Newest => true,
-            At::Revision(revision) => base.revision < revision,
-            At::Time(millis) => base.unix_millis <= millis,
-            At::Entry(index) => base.index <= index,
+        let is_before = |base: &&BaseBackup| match target {
+            RestorePoint::Newest => true,
+            RestorePoint::Revision(revision) => base.revision < revision,
+            RestorePoint::Time(millis) => base.unix_millis <= millis,
+            RestorePoint::Entry(index) => base.index <= index,
         };
-        let mut bases: Vec<Base> = timeline.bases.iter().filter(is_before).rev().cloned().collect();
+        let mut bases: Vec<BaseBackup> = timeline.bases.iter().filter(is_before).rev().cloned().collect();
         // Of two states at one revision the later one may be compacted further, so that it is made from one before, if it can be.
-        let is_there = |base: &&Base| matches!(at, At::Revision(revision) if base.revision == revision);
-        bases.extend(timeline.bases.iter().filter(is_there).cloned());
-        Ok(Plan { timeline: timeline.name.clone(), bases, segments: timeline.segments.clone() })
+        let is_exact =
+            |base: &&BaseBackup| matches!(target, RestorePoint::Revision(revision) if base.revision == revision);
+        bases.extend(timeline.bases.iter().filter(is_exact).cloned());
+        Ok(RestorePlan { timeline: timeline.name.clone(), bases, segments: timeline.segments.clone() })
     }
 
     /// What can be had, in words.
-    pub fn span(&self) -> String {
+    pub fn describe_coverage(&self) -> String {
         let spans = self.timelines.iter().filter_map(|timeline| {
             let first = timeline.bases.first()?;
-            let (from, to) = (timestamp::format(first.unix_millis), timestamp::format(timeline.until_unix_millis()));
+            let (from, to) = (timestamp::format(first.unix_millis), timestamp::format(timeline.end_unix_millis()));
             Some(format!("revisions {} to {}, of {from} to {to}", first.revision, timeline.revision()))
         });
         let spans: Vec<String> = spans.collect();
@@ -337,51 +339,54 @@ impl Catalogue {
 
     /// When the oldest of a cluster's newest `count` states was; 0 if there are fewer. As many as belong to the time for which they
     /// are kept are not removed, however old they are: by a clock that is ahead, or after a long pause, nearly all would go at once.
-    pub fn time_of_newest(&self, cluster: u64, count: usize) -> u64 {
-        let own = self.timelines.iter().filter(|timeline| timeline.cluster == cluster);
+    pub fn nth_newest_base_time(&self, cluster_id: u64, count: usize) -> u64 {
+        let own = self.timelines.iter().filter(|timeline| timeline.cluster_id == cluster_id);
         let mut times: Vec<u64> = own.flat_map(|timeline| &timeline.bases).map(|base| base.unix_millis).collect();
         times.sort_unstable();
         match count {
             0 => u64::MAX,
-            _ => times.len().checked_sub(count).map_or(0, |place| times[place]),
+            _ => times.len().checked_sub(count).map_or(0, |position| times[position]),
         }
     }
 
     /// What time it is, at `unix_millis`, to tell which objects of a timeline are old: never later than its last one. By that the times of
     /// the others are corrected, and if a clock that is behind gave it, all of them seem old by any other clock.
-    pub fn now(&self, timeline: &str, unix_millis: u64) -> u64 {
+    pub fn retention_now(&self, timeline: &str, unix_millis: u64) -> u64 {
         let own = self.timelines.iter().find(|own| own.name == timeline);
-        own.map_or(unix_millis, |own| own.until_unix_millis().min(unix_millis))
+        own.map_or(unix_millis, |own| own.end_unix_millis().min(unix_millis))
     }
 
     /// The objects of a cluster without which every point in time from `since` on can still be had, as long as nothing is
     /// damaged. What is newest always stays. `timeline` is the one that the cluster writes now.
-    pub fn surplus(&self, timeline: &str, since_unix_millis: u64) -> Vec<&str> {
-        let Some((cluster, began)) = parse_timeline(timeline) else { return Vec::new() };
-        let own: Vec<&Timeline> = self.timelines.iter().filter(|timeline| timeline.cluster == cluster).collect();
-        let is_old = |base: &Base| base.unix_millis <= since_unix_millis;
+    pub fn expired_objects(&self, timeline: &str, since_unix_millis: u64) -> Vec<&str> {
+        let Some((cluster_id, start_millis)) = parse_timeline(timeline) else { return Vec::new() };
+        let own: Vec<&Timeline> = self.timelines.iter().filter(|timeline| timeline.cluster_id == cluster_id).collect();
+        let is_old = |base: &BaseBackup| base.unix_millis <= since_unix_millis;
         // The state from which the oldest of these points is made.
-        let Some(kept) = own.iter().rposition(|timeline| timeline.bases.iter().any(is_old)) else { return Vec::new() };
-        let mut surplus = Vec::new();
-        for (place, timeline) in own[..=kept].iter().copied().enumerate() {
+        let Some(oldest_needed) = own.iter().rposition(|timeline| timeline.bases.iter().any(is_old)) else {
+            return Vec::new();
+        };
+        let mut expired = Vec::new();
+        for (position, timeline) in own[..=oldest_needed].iter().copied().enumerate() {
             let Timeline { bases, segments, .. } = timeline;
             // One that went on when this one had begun was not replaced by it: it is of a cluster with the same id, such as the one that
             // a copy was made of, which may stand still.
-            if place < kept && timeline.until_unix_millis() <= since_unix_millis.min(began) {
-                surplus.extend(bases.iter().map(|base| &*base.name));
-                surplus.extend(segments.iter().map(|segment| &*segment.name));
+            if position < oldest_needed && timeline.end_unix_millis() <= since_unix_millis.min(start_millis) {
+                expired.extend(bases.iter().map(|base| &*base.name));
+                expired.extend(segments.iter().map(|segment| &*segment.name));
                 continue;
             }
             let Some(base) = bases.iter().rfind(|base| is_old(base)) else { continue };
             // Where nobody writes, later ones have the same entry.
-            let is_surplus = |other: &&Base| is_old(other) && other.index <= base.index && other.name != base.name;
-            surplus.extend(bases.iter().filter(is_surplus).map(|older| &*older.name));
+            let is_superseded =
+                |other: &&BaseBackup| is_old(other) && other.index <= base.index && other.name != base.name;
+            expired.extend(bases.iter().filter(is_superseded).map(|older| &*older.name));
             // The last segment also says whose timeline it is.
             let last = segments.last().map(|segment| segment.last);
-            let is_done = |segment: &&Segment| segment.last <= base.index && Some(segment.last) != last;
-            surplus.extend(segments.iter().filter(is_done).map(|segment| &*segment.name));
+            let is_covered = |segment: &&Segment| segment.last <= base.index && Some(segment.last) != last;
+            expired.extend(segments.iter().filter(is_covered).map(|segment| &*segment.name));
         }
-        surplus
+        expired
     }
 }
 
@@ -392,15 +397,15 @@ mod tests {
     use super::*;
 
     /// One entry and one revision a second. A base every so many, segments of so many, for each timeline.
-    fn items(timelines: &[(u64, u64, u64)]) -> Vec<Item> {
+    fn items(timelines: &[(u64, u64, u64)]) -> Vec<ObjectInfo> {
         let (mut items, mut now) = (Vec::new(), 1000);
-        let mut put = |name| items.push(Item { name, bytes: 1 });
+        let mut put = |name| items.push(ObjectInfo { name, bytes: 1 });
         for &(length, base_every, segment_length) in timelines {
-            let (began, name) = (now, name_timeline(7, now * 1000));
-            for second in began..began + length {
-                let index = second - began + 1;
+            let (start_second, name) = (now, timeline_name(7, now * 1000));
+            for second in start_second..start_second + length {
+                let index = second - start_second + 1;
                 if (index - 1).is_multiple_of(base_every) {
-                    put(Base::name(&name, second * 1000, index as i64, index));
+                    put(BaseBackup::name(&name, second * 1000, index as i64, index));
                 }
                 if index.is_multiple_of(segment_length) {
                     put(Segment::name(&name, second * 1000, index as i64, index + 1 - segment_length, index));
@@ -413,15 +418,15 @@ mod tests {
     }
 
     /// The last entry that can be come to by a plan, and what it takes.
-    fn follow(plan: &Plan, at: At) -> (u64, Vec<String>) {
+    fn simulate_restore(plan: &RestorePlan, target: RestorePoint) -> (u64, Vec<String>) {
         let base = &plan.bases[0];
         let (mut index, mut used) = (base.index, vec![base.name.clone()]);
         for segment in &plan.segments {
-            let is_wanted = match at {
-                At::Newest => true,
-                At::Revision(revision) => (index as i64) < revision,
-                At::Time(millis) => segment.unix_millis <= millis,
-                At::Entry(last) => index < last,
+            let is_wanted = match target {
+                RestorePoint::Newest => true,
+                RestorePoint::Revision(revision) => (index as i64) < revision,
+                RestorePoint::Time(millis) => segment.unix_millis <= millis,
+                RestorePoint::Entry(last) => index < last,
             };
             if is_wanted && segment.first <= index + 1 && segment.last > index {
                 index = segment.last;
@@ -433,131 +438,135 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_removed_is_needed_by_no_point_in_time_that_is_kept(
+        fn expiry_preserves_every_retained_restore_point(
             timelines in prop::collection::vec((1_u64..40, 1_u64..15, 1_u64..9), 1..4),
             since in 990_u64..1150,
         ) {
             let items = items(&timelines);
-            let whole = Catalogue::of(&items);
-            let surplus = whole.surplus(&whole.newest(7).unwrap().name, since * 1000);
-            let kept: Vec<Item> = items.iter().filter(|item| !surplus.contains(&&*item.name)).cloned().collect();
-            let kept = Catalogue::of(&kept);
+            let full = Catalog::from_objects(&items);
+            let expired = full.expired_objects(&full.newest(7).unwrap().name, since * 1000);
+            let kept: Vec<ObjectInfo> = items.iter().filter(|item| !expired.contains(&&*item.name)).cloned().collect();
+            let kept = Catalog::from_objects(&kept);
             for second in since..1150 {
-                let at = At::Time(second * 1000);
-                match (whole.plan(at), kept.plan(at)) {
-                    (Ok(whole), Ok(kept)) => prop_assert_eq!(follow(&whole, at), follow(&kept, at)),
-                    (whole, kept) => prop_assert!(whole.is_err() && kept.is_err(), "{:?} {:?}", whole, kept),
+                let target = RestorePoint::Time(second * 1000);
+                match (full.plan(target), kept.plan(target)) {
+                    (Ok(full), Ok(kept)) => prop_assert_eq!(simulate_restore(&full, target), simulate_restore(&kept, target)),
+                    (full, kept) => prop_assert!(full.is_err() && kept.is_err(), "{:?} {:?}", full, kept),
                 }
             }
-            prop_assert_eq!(kept.newest(7).map(|last| last.segments.last()), whole.newest(7).map(|last| last.segments.last()));
+            prop_assert_eq!(kept.newest(7).map(|last| last.segments.last()), full.newest(7).map(|last| last.segments.last()));
         }
     }
 
     #[test]
-    fn a_segments_name_may_have_its_last_entrys_term() {
-        let without = Segment::name(&name_timeline(7, 1000), 2000, 5, 3, 9);
+    fn term_in_segment_name_is_optional() {
+        let without = Segment::name(&timeline_name(7, 1000), 2000, 5, 3, 9);
         for (name, term) in [(Segment::with_term(&without, 12), Some(12)), (without, None)] {
-            let found = Segment::parse(&Item { name, bytes: 1 }).unwrap();
-            assert_eq!((found.first, found.last, found.term()), (3, 9, term));
-            let unfinished = Item { name: format!("{}.part", found.name), bytes: 1 };
+            let parsed = Segment::parse(&ObjectInfo { name, bytes: 1 }).unwrap();
+            assert_eq!((parsed.first, parsed.last, parsed.term()), (3, 9, term));
+            let unfinished = ObjectInfo { name: format!("{}.part", parsed.name), bytes: 1 };
             assert_eq!(Segment::parse(&unfinished), None);
         }
     }
 
     #[test]
-    fn of_several_timelines_that_have_a_revision_the_newest_counts() {
-        let catalogue = Catalogue::of(&items(&[(30, 10, 5), (12, 10, 5)]));
-        let timeline = |at| catalogue.plan(at).map(|plan| plan.timeline);
-        let [old, new] = [0, 1].map(|place| Ok(catalogue.timelines[place].name.clone()));
-        assert_eq!(timeline(At::Revision(11)), new);
-        assert_eq!(timeline(At::Revision(25)), old);
-        assert_eq!(timeline(At::Time(1_020_000)), old);
-        assert_eq!(timeline(At::Newest), new);
-        assert!(timeline(At::Revision(31)).unwrap_err().contains("revisions 1 to 30"));
-        assert!(timeline(At::Time(999_000)).is_err());
-        assert_eq!(catalogue.plan(At::Revision(25)).unwrap().bases[0].revision, 21);
+    fn newest_covering_timeline_is_chosen() {
+        let catalog = Catalog::from_objects(&items(&[(30, 10, 5), (12, 10, 5)]));
+        let timeline = |target| catalog.plan(target).map(|plan| plan.timeline);
+        let [old, new] = [0, 1].map(|position| Ok(catalog.timelines[position].name.clone()));
+        assert_eq!(timeline(RestorePoint::Revision(11)), new);
+        assert_eq!(timeline(RestorePoint::Revision(25)), old);
+        assert_eq!(timeline(RestorePoint::Time(1_020_000)), old);
+        assert_eq!(timeline(RestorePoint::Newest), new);
+        assert!(timeline(RestorePoint::Revision(31)).unwrap_err().contains("revisions 1 to 30"));
+        assert!(timeline(RestorePoint::Time(999_000)).is_err());
+        assert_eq!(catalog.plan(RestorePoint::Revision(25)).unwrap().bases[0].revision, 21);
     }
 
     #[test]
-    fn a_clock_that_is_wrong_for_a_while_costs_no_point_in_time() {
-        let name = name_timeline(7, 1000);
+    fn temporary_clock_error_loses_no_restore_point() {
+        let name = timeline_name(7, 1000);
         for wrong_millis in [0, 1_000_000] {
             let mut items = Vec::new();
             for second in 1..100_u64 {
                 let millis = if (50..53).contains(&second) { wrong_millis } else { second * 1000 };
                 if second.is_multiple_of(10) {
-                    items.push(Item { name: Base::name(&name, millis, second as i64, second), bytes: 1 });
+                    items.push(ObjectInfo { name: BaseBackup::name(&name, millis, second as i64, second), bytes: 1 });
                 }
-                items.push(Item { name: Segment::name(&name, millis, second as i64, second, second), bytes: 1 });
+                items.push(ObjectInfo { name: Segment::name(&name, millis, second as i64, second, second), bytes: 1 });
             }
-            let catalogue = Catalogue::of(&items);
-            let base_at = |second: u64| catalogue.plan(At::Time(second * 1000)).unwrap().bases[0].index;
+            let catalog = Catalog::from_objects(&items);
+            let base_at = |second: u64| catalog.plan(RestorePoint::Time(second * 1000)).unwrap().bases[0].index;
             assert_eq!([45, 52, 53, 99].map(base_at), [40, 40, 50, 90], "{wrong_millis}");
             // All bases before the last old one, and the segments up to there.
-            let surplus = |since| catalogue.surplus(&name, since).len();
-            assert_eq!([45_000, 75_000].map(surplus), [3 + 40, 6 + 70], "{wrong_millis}");
+            let expired = |since| catalog.expired_objects(&name, since).len();
+            assert_eq!([45_000, 75_000].map(expired), [3 + 40, 6 + 70], "{wrong_millis}");
         }
     }
 
     /// Keeping a state takes minutes, and somebody else may lead by then. Nearly all that was kept seemed as old as his clock said.
     #[test]
-    fn a_new_leader_whose_clock_is_behind_makes_nothing_old() {
-        let name = name_timeline(7, 1000);
+    fn slow_clock_of_new_leader_expires_nothing() {
+        let name = timeline_name(7, 1000);
         for (last_millis, removed) in [(5000, 0), (1_100_000, 50)] {
-            let base = |second: u64| Item { name: Base::name(&name, second * 1000, second as i64, second), bytes: 1 };
-            let mut items: Vec<Item> = (1000..1100).map(base).collect();
-            items.push(Item { name: Segment::name(&name, last_millis, 1100, 1100, 1100), bytes: 1 });
-            let catalogue = Catalogue::of(&items);
-            let since = catalogue.now(&name, 1_100_000).saturating_sub(50_000);
-            assert_eq!(catalogue.surplus(&name, since).len(), removed, "{last_millis}");
+            let base = |second: u64| ObjectInfo {
+                name: BaseBackup::name(&name, second * 1000, second as i64, second),
+                bytes: 1,
+            };
+            let mut items: Vec<ObjectInfo> = (1000..1100).map(base).collect();
+            items.push(ObjectInfo { name: Segment::name(&name, last_millis, 1100, 1100, 1100), bytes: 1 });
+            let catalog = Catalog::from_objects(&items);
+            let since = catalog.retention_now(&name, 1_100_000).saturating_sub(50_000);
+            assert_eq!(catalog.expired_objects(&name, since).len(), removed, "{last_millis}");
         }
     }
 
     /// Whoever asked for the time before a mistake got what it had left, if the last leader's clock was hours behind.
     #[test]
-    fn a_time_on_which_clocks_disagree_is_refused() {
-        let name = name_timeline(7, 1000);
-        let segment = |second: u64, index: u64| Item {
+    fn ambiguous_time_is_rejected() {
+        let name = timeline_name(7, 1000);
+        let segment = |second: u64, index: u64| ObjectInfo {
             name: Segment::name(&name, second * 1000, index as i64, index, index),
             bytes: 1,
         };
-        let mut items = vec![Item { name: Base::name(&name, 1000, 1, 1), bytes: 1 }];
+        let mut items = vec![ObjectInfo { name: BaseBackup::name(&name, 1000, 1, 1), bytes: 1 }];
         items.extend((2..100).map(|second| segment(second, second)));
         items.push(segment(50, 100));
-        let catalogue = Catalogue::of(&items);
-        let plan = |second: u64| catalogue.plan(At::Time(second * 1000));
+        let catalog = Catalog::from_objects(&items);
+        let plan = |second: u64| catalog.plan(RestorePoint::Time(second * 1000));
         assert!(plan(40).is_ok() && plan(100).is_ok());
         assert!(plan(70).unwrap_err().contains("revision"));
     }
 
     #[test]
-    fn where_nobody_writes_old_bases_go_all_the_same() {
-        let name = name_timeline(7, 1000);
-        let items = [1000, 2000, 3000, 4000].map(|millis| Item { name: Base::name(&name, millis, 5, 9), bytes: 1 });
-        let catalogue = Catalogue::of(&items);
-        assert_eq!(catalogue.surplus(&name, 3500), [&*items[0].name, &*items[1].name]);
+    fn old_bases_expire_on_idle_cluster() {
+        let name = timeline_name(7, 1000);
+        let items =
+            [1000, 2000, 3000, 4000].map(|millis| ObjectInfo { name: BaseBackup::name(&name, millis, 5, 9), bytes: 1 });
+        let catalog = Catalog::from_objects(&items);
+        assert_eq!(catalog.expired_objects(&name, 3500), [&*items[0].name, &*items[1].name]);
     }
 
     #[test]
-    fn a_restored_copy_that_keeps_its_backups_in_the_same_place_costs_the_first_cluster_none() {
-        let [first, copy] = [1000, 5000].map(|millis| name_timeline(7, millis));
-        let catalogue = |stands_still_at| {
+    fn restored_copy_in_same_store_does_not_expire_source_backups() {
+        let [first, copy] = [1000, 5000].map(|millis| timeline_name(7, millis));
+        let catalog = |last_write_second| {
             let mut items = Vec::new();
-            for (name, seconds) in [(&first, 1..stands_still_at), (&copy, 5..20_u64)] {
+            for (name, seconds) in [(&first, 1..last_write_second), (&copy, 5..20_u64)] {
                 for second in seconds {
                     let (millis, revision) = (second * 1000, second as i64);
-                    items.push(Item { name: Base::name(name, millis, revision, second), bytes: 1 });
-                    items.push(Item { name: Segment::name(name, millis, revision, second, second), bytes: 1 });
+                    items.push(ObjectInfo { name: BaseBackup::name(name, millis, revision, second), bytes: 1 });
+                    items.push(ObjectInfo { name: Segment::name(name, millis, revision, second, second), bytes: 1 });
                 }
             }
-            Catalogue::of(&items)
+            Catalog::from_objects(&items)
         };
-        let oldest = |stands_still_at, own: &str| {
-            let catalogue = catalogue(stands_still_at);
-            let surplus = catalogue.surplus(own, 10_000);
-            let stays = |base: &&Base| !surplus.contains(&&*base.name);
-            let oldest = |timeline: &Timeline| timeline.bases.iter().find(stays).map(|base| base.unix_millis);
-            catalogue.timelines.iter().map(oldest).collect::<Vec<_>>()
+        let oldest = |last_write_second, own: &str| {
+            let catalog = catalog(last_write_second);
+            let expired = catalog.expired_objects(own, 10_000);
+            let is_retained = |base: &&BaseBackup| !expired.contains(&&*base.name);
+            let oldest = |timeline: &Timeline| timeline.bases.iter().find(is_retained).map(|base| base.unix_millis);
+            catalog.timelines.iter().map(oldest).collect::<Vec<_>>()
         };
         assert_eq!(oldest(20, &first), [Some(10_000), Some(10_000)]);
         assert_eq!(oldest(20, &copy), [Some(10_000), Some(10_000)]);
@@ -566,24 +575,24 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_hole_only_a_later_base_counts() {
+    fn contiguous_range_starts_after_last_gap() {
         let segment = |first, last| Segment { name: String::new(), bytes: 1, first, last, revision: 1, unix_millis: 1 };
-        let of = |segments| Timeline { segments, ..Timeline::default() }.whole_from();
-        assert_eq!(of(vec![]), 0);
-        assert_eq!(of(vec![segment(3, 5), segment(5, 9), segment(10, 12)]), 3);
-        assert_eq!(of(vec![segment(3, 5), segment(7, 9), segment(10, 12)]), 7);
+        let contiguous_from = |segments| Timeline { segments, ..Timeline::default() }.contiguous_from();
+        assert_eq!(contiguous_from(vec![]), 0);
+        assert_eq!(contiguous_from(vec![segment(3, 5), segment(5, 9), segment(10, 12)]), 3);
+        assert_eq!(contiguous_from(vec![segment(3, 5), segment(7, 9), segment(10, 12)]), 7);
     }
 
     #[test]
-    fn backups_of_another_cluster_are_neither_mixed_nor_removed() {
+    fn other_clusters_backups_are_neither_used_nor_expired() {
         let mut items = items(&[(30, 10, 5)]);
-        items.push(Item { name: Base::name(&name_timeline(9, 5_000_000), 5_000_000, 3, 3), bytes: 1 });
-        items.push(Item { name: "notes/readme.txt".to_owned(), bytes: 1 });
-        let catalogue = Catalogue::of(&items);
-        assert!(catalogue.plan(At::Newest).unwrap_err().contains("several clusters"));
-        assert_eq!(catalogue.surplus(&name_timeline(9, 5_000_000), u64::MAX), Vec::<&str>::new());
-        let name = catalogue.timelines[0].name.clone();
-        assert!(catalogue.surplus(&name, u64::MAX).iter().all(|name| name.starts_with("0000000000000007-")));
-        assert_eq!(catalogue.only(&name).plan(At::Newest).map(|plan| plan.timeline), Ok(name));
+        items.push(ObjectInfo { name: BaseBackup::name(&timeline_name(9, 5_000_000), 5_000_000, 3, 3), bytes: 1 });
+        items.push(ObjectInfo { name: "notes/readme.txt".to_owned(), bytes: 1 });
+        let catalog = Catalog::from_objects(&items);
+        assert!(catalog.plan(RestorePoint::Newest).unwrap_err().contains("several clusters"));
+        assert_eq!(catalog.expired_objects(&timeline_name(9, 5_000_000), u64::MAX), Vec::<&str>::new());
+        let name = catalog.timelines[0].name.clone();
+        assert!(catalog.expired_objects(&name, u64::MAX).iter().all(|name| name.starts_with("0000000000000007-")));
+        assert_eq!(catalog.restrict_to(&name).plan(RestorePoint::Newest).map(|plan| plan.timeline), Ok(name));
     }
 }

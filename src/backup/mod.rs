@@ -27,12 +27,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-pub use encrypted::Encrypted;
+pub use encrypted::EncryptedStore;
 pub use uploader::run;
 
-use catalog::{At, Catalogue, parse_timeline};
-use restore::{Rewound, rewind};
-use store::{Depot, Directory};
+use catalog::{Catalog, RestorePoint, parse_timeline};
+use restore::{RestoredState, restore_to};
+use store::{BackupStore, DirectoryStore};
 
 use crate::config::{Backup, Config, DiskReserve, Encryption};
 use crate::storage::encryption::Cipher;
@@ -48,19 +48,19 @@ const INTERVALS_MAX: u64 = 2;
 ///
 /// # Errors
 /// What is wrong with `--backup-url`, or missing in the environment. Nobody is asked yet.
-pub fn depot_of(config: &Config) -> Result<Option<Arc<dyn Depot>>, String> {
+pub fn configured_store(config: &Config) -> Result<Option<Arc<dyn BackupStore>>, String> {
     let Backup { dir, url, .. } = &config.backup;
     if !url.is_empty() {
-        let scratch = config.data_dir.as_ref().map_or_else(std::env::temp_dir, |dir| dir.join(SNAPSHOT_DIR));
-        return place(url, scratch, config.disk_reserve).map(Some);
+        let staging_dir = config.data_dir.as_ref().map_or_else(std::env::temp_dir, |dir| dir.join(SNAPSHOT_DIR));
+        return open_url(url, staging_dir, config.disk_reserve).map(Some);
     }
-    Ok(dir.as_ref().map(|dir| Arc::new(Directory::new(dir, config.disk_reserve)) as _))
+    Ok(dir.as_ref().map(|dir| Arc::new(DirectoryStore::new(dir, config.disk_reserve)) as _))
 }
 
-fn place(url: &str, scratch: PathBuf, reserve: DiskReserve) -> Result<Arc<dyn Depot>, String> {
+fn open_url(url: &str, staging_dir: PathBuf, reserve: DiskReserve) -> Result<Arc<dyn BackupStore>, String> {
     match url.strip_prefix("file://") {
-        Some(path) => Ok(Arc::new(Directory::new(Path::new(path), reserve))),
-        None => bucket::open(url, scratch, reserve),
+        Some(path) => Ok(Arc::new(DirectoryStore::new(Path::new(path), reserve))),
+        None => bucket::open(url, staging_dir, reserve),
     }
 }
 
@@ -69,15 +69,15 @@ fn place(url: &str, scratch: PathBuf, reserve: DiskReserve) -> Result<Arc<dyn De
 ///
 /// # Errors
 /// When there is no such place.
-pub fn open(from: &str, encryption: &Encryption) -> Result<(Arc<dyn Depot>, Catalogue), String> {
+pub fn open(from: &str, encryption: &Encryption) -> Result<(Arc<dyn BackupStore>, Catalog), String> {
     let trimmed = from.trim_end_matches('/');
     let timeline = trimmed.rsplit('/').next().filter(|name| parse_timeline(name).is_some());
-    let place_of = timeline.map_or(trimmed, |name| trimmed[..trimmed.len() - name.len()].trim_end_matches('/'));
-    let depot: Arc<dyn Depot> = if place_of.contains("://") {
-        place(place_of, std::env::temp_dir(), DiskReserve::Off)?
+    let location = timeline.map_or(trimmed, |name| trimmed[..trimmed.len() - name.len()].trim_end_matches('/'));
+    let store: Arc<dyn BackupStore> = if location.contains("://") {
+        open_url(location, std::env::temp_dir(), DiskReserve::Off)?
     } else {
-        let dir = Path::new(if !place_of.is_empty() {
-            place_of
+        let dir = Path::new(if !location.is_empty() {
+            location
         } else if from.starts_with('/') {
             "/"
         } else {
@@ -86,30 +86,30 @@ pub fn open(from: &str, encryption: &Encryption) -> Result<(Arc<dyn Depot>, Cata
         if !dir.is_dir() {
             return Err(format!("there is no directory {}: --from takes what --backup-dir was", dir.display()));
         }
-        Arc::new(Directory::new(dir, DiskReserve::Off))
+        Arc::new(DirectoryStore::new(dir, DiskReserve::Off))
     };
     let cipher = Cipher::for_files(encryption).map_err(|error| error.to_string())?;
-    let depot = Arc::new(Encrypted::new(depot, cipher));
-    let catalogue = Catalogue::read(&*depot).map_err(|error| error.to_string())?;
-    let catalogue = match timeline {
-        Some(name) => catalogue.only(name),
-        None => catalogue,
+    let store = Arc::new(EncryptedStore::new(store, cipher));
+    let catalog = Catalog::read(&*store).map_err(|error| error.to_string())?;
+    let catalog = match timeline {
+        Some(name) => catalog.restrict_to(name),
+        None => catalog,
     };
-    for (name, error) in depot.unreadable().map_err(|error| error.to_string())? {
-        if timeline.map_or_else(|| may_supersede(&name, &catalogue), |chosen| chosen == name) {
+    for (name, error) in store.unreadable_groups().map_err(|error| error.to_string())? {
+        if timeline.map_or_else(|| may_supersede(&name, &catalog), |chosen| chosen == name) {
             return Err(format!(
                 "{error}; this timeline may hold newer backups: fix its permissions, or add the name of another timeline to --from"
             ));
         }
     }
-    Ok((depot, catalogue))
+    Ok((store, catalog))
 }
 
 /// True if skipping the unreadable directory `name` could make a restore return an outdated state.
-fn may_supersede(name: &str, readable: &Catalogue) -> bool {
-    let Some((cluster, began)) = parse_timeline(name) else { return false };
+fn may_supersede(name: &str, readable: &Catalog) -> bool {
+    let Some((cluster, started)) = parse_timeline(name) else { return false };
     let mut others = readable.timelines.iter().filter_map(|timeline| parse_timeline(&timeline.name));
-    readable.timelines.is_empty() || others.any(|(other, other_began)| other == cluster && other_began < began)
+    readable.timelines.is_empty() || others.any(|(other, other_started)| other == cluster && other_started < started)
 }
 
 /// Writes the state at a point in time, a revision or a time, to a snapshot file; without one the newest. With keys, the file is
@@ -117,7 +117,12 @@ fn may_supersede(name: &str, readable: &Catalogue) -> bool {
 ///
 /// # Errors
 /// What is wrong, missing or damaged.
-pub fn write_snapshot(from: &str, at: Option<&str>, encryption: &Encryption, to: &Path) -> Result<Rewound, String> {
+pub fn write_snapshot(
+    from: &str,
+    at: Option<&str>,
+    encryption: &Encryption,
+    to: &Path,
+) -> Result<RestoredState, String> {
     let disk = crate::storage::fs::encrypted::disk_for(encryption).map_err(|error| error.to_string())?;
     write_snapshot_on(from, at, encryption, &disk, to)
 }
@@ -132,68 +137,70 @@ pub fn write_snapshot_on(
     encryption: &Encryption,
     disk: &Arc<dyn Disk>,
     to: &Path,
-) -> Result<Rewound, String> {
-    let at = at.map_or(Ok(At::Newest), parse_at)?;
-    let (depot, catalogue) = open(from, encryption)?;
-    let rewound = rewind(&*depot, &catalogue, at).map_err(|reason| format!("{from}: {reason}"))?;
-    rewound.past.write(disk, to).map_err(|error| error.to_string())?;
-    Ok(rewound)
+) -> Result<RestoredState, String> {
+    let at = at.map_or(Ok(RestorePoint::Newest), parse_at)?;
+    let (store, catalog) = open(from, encryption)?;
+    let restored = restore_to(&*store, &catalog, at).map_err(|reason| format!("{from}: {reason}"))?;
+    restored.state.write(disk, to).map_err(|error| error.to_string())?;
+    Ok(restored)
 }
 
-fn parse_at(text: &str) -> Result<At, String> {
-    let revision = text.parse().ok().filter(|revision| *revision > 0).map(At::Revision);
-    revision.or_else(|| timestamp::parse(text).map(At::Time)).ok_or_else(|| {
+fn parse_at(text: &str) -> Result<RestorePoint, String> {
+    let revision = text.parse().ok().filter(|revision| *revision > 0).map(RestorePoint::Revision);
+    revision.or_else(|| timestamp::parse(text).map(RestorePoint::Time)).ok_or_else(|| {
         format!("--at is a revision such as 1234, or a time such as 2026-12-19T01:07:33Z, not \"{text}\"")
     })
 }
 
-impl fmt::Display for Rewound {
+impl fmt::Display for RestoredState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (revision, time) = (self.past.store().revision(), timestamp::format(self.unix_millis));
+        let (revision, time) = (self.state.store().revision(), timestamp::format(self.unix_millis));
         write!(f, "revision {revision}, as it was at {time}, from {}", self.base.name)?;
-        self.damage.iter().try_for_each(|damage| write!(f, "\nwarning: passed over, as it is damaged: {damage}"))
+        self.corruptions
+            .iter()
+            .try_for_each(|corruption| write!(f, "\nwarning: passed over, as it is damaged: {corruption}"))
     }
 }
 
 /// How the backups of this member are, for its pages.
 #[derive(Debug)]
-pub struct Status {
+pub struct BackupStatus {
     interval: Duration,
-    known: Mutex<Known>,
+    state: Mutex<StatusState>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct StatusState {
     base_unix_millis: Option<u64>,
-    trouble: Option<String>,
+    last_error: Option<String>,
 }
 
-impl Status {
+impl BackupStatus {
     /// Nothing is known yet.
     pub fn new(interval: Duration) -> Self {
-        Self { interval, known: Mutex::default() }
+        Self { interval, state: Mutex::default() }
     }
 
     fn reset(&self) {
-        *self.known.lock() = Known::default();
+        *self.state.lock() = StatusState::default();
     }
 
-    fn set_trouble(&self, trouble: Option<String>) {
-        self.known.lock().trouble = trouble;
+    fn set_error(&self, last_error: Option<String>) {
+        self.state.lock().last_error = last_error;
     }
 
     fn set_base(&self, unix_millis: Option<u64>) {
-        self.known.lock().base_unix_millis = unix_millis;
+        self.state.lock().base_unix_millis = unix_millis;
     }
 
     /// What is wrong now, if anything is: backups fail, or the last good one is too old. Only the leader knows.
-    pub fn trouble(&self, now_unix_millis: u64) -> Option<String> {
-        let known = self.known.lock();
-        if let Some(trouble) = &known.trouble {
-            return Some(trouble.clone());
+    pub fn problem(&self, now_unix_millis: u64) -> Option<String> {
+        let state = self.state.lock();
+        if let Some(last_error) = &state.last_error {
+            return Some(last_error.clone());
         }
-        let enough = u64::try_from(self.interval.as_millis()).unwrap_or(u64::MAX).saturating_mul(INTERVALS_MAX);
-        let last = known.base_unix_millis.filter(|last| now_unix_millis.abs_diff(*last) > enough)?;
+        let age_max_millis = u64::try_from(self.interval.as_millis()).unwrap_or(u64::MAX).saturating_mul(INTERVALS_MAX);
+        let last = state.base_unix_millis.filter(|last| now_unix_millis.abs_diff(*last) > age_max_millis)?;
         Some(format!("the last good one is of {}", timestamp::format(last)))
     }
 
@@ -202,10 +209,10 @@ impl Status {
     /// # Errors
     /// As [`Status::trouble`] says it; on a leader also that there is none yet.
     pub fn report(&self, is_leader: bool, now_unix_millis: u64) -> Result<String, String> {
-        if let Some(trouble) = self.trouble(now_unix_millis) {
-            return Err(trouble);
+        if let Some(problem) = self.problem(now_unix_millis) {
+            return Err(problem);
         }
-        match self.known.lock().base_unix_millis {
+        match self.state.lock().base_unix_millis {
             Some(last) => Ok(format!("the last good one is {} s old", now_unix_millis.saturating_sub(last) / 1000)),
             None if is_leader => Err("there is no good one yet".to_owned()),
             None => Ok("the leader keeps them".to_owned()),
@@ -218,9 +225,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_point_in_time_is_a_revision_or_a_time() {
-        assert_eq!(parse_at("17"), Ok(At::Revision(17)));
-        assert_eq!(parse_at("1970-01-01T00:00:02Z"), Ok(At::Time(2000)));
+    fn at_accepts_a_revision_or_a_timestamp() {
+        assert_eq!(parse_at("17"), Ok(RestorePoint::Revision(17)));
+        assert_eq!(parse_at("1970-01-01T00:00:02Z"), Ok(RestorePoint::Time(2000)));
         for text in ["0", "-1", "soon", ""] {
             assert!(parse_at(text).unwrap_err().contains("--at"), "{text}");
         }
@@ -236,12 +243,12 @@ mod tests {
             sets.effective = rustix::thread::CapabilitySet::empty();
             rustix::thread::set_capabilities(None, sets).unwrap();
             let dir = tempfile::tempdir().unwrap();
-            let depot = Directory::new(dir.path(), DiskReserve::Off);
+            let store = DirectoryStore::new(dir.path(), DiskReserve::Off);
             let timeline = |cluster: u64, day: u64| format!("{cluster:016x}-202612{day}T010733.123Z");
-            depot.put(&catalog::Base::name(&timeline(7, 19), 1000, 1, 1), b"").unwrap();
-            let count = |below: &str| {
-                let opened = open(dir.path().join(below).to_str().unwrap(), &Encryption::default());
-                opened.map(|(_, catalogue)| catalogue.timelines.len())
+            store.put(&catalog::BaseBackup::name(&timeline(7, 19), 1000, 1, 1), b"").unwrap();
+            let count = |subdir: &str| {
+                let opened = open(dir.path().join(subdir).to_str().unwrap(), &Encryption::default());
+                opened.map(|(_, catalog)| catalog.timelines.len())
             };
             let cases =
                 [("#recycle".into(), true), (timeline(8, 20), true), (timeline(7, 18), true), (timeline(7, 20), false)];
@@ -249,10 +256,10 @@ mod tests {
                 let path = dir.path().join(&name);
                 std::fs::create_dir(&path).unwrap();
                 std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o000)).unwrap();
-                assert_eq!(depot.list().unwrap().len(), 1, "{name}");
+                assert_eq!(store.list().unwrap().len(), 1, "{name}");
                 assert_eq!(count("").is_ok(), is_skipped, "{name}");
                 assert_eq!(count(&timeline(7, 19)), Ok(1), "{name}");
-                let findings = verify::verify(&depot, &Catalogue::read(&depot).unwrap()).findings.concat();
+                let findings = verify::verify(&store, &Catalog::read(&store).unwrap()).findings.concat();
                 assert_eq!(findings.contains(&name), name.starts_with("0000000000000007"), "{findings}");
                 std::fs::remove_dir(&path).unwrap();
             }
@@ -261,17 +268,17 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_that_fails_or_is_too_old_is_trouble() {
-        let status = Status::new(Duration::from_secs(10));
-        assert_eq!(status.trouble(u64::MAX), None, "it does not lead");
+    fn status_reports_failed_and_overdue_backups() {
+        let status = BackupStatus::new(Duration::from_secs(10));
+        assert_eq!(status.problem(u64::MAX), None, "it does not lead");
         status.set_base(Some(1_000));
-        assert_eq!(status.trouble(21_000), None);
-        let old = status.trouble(21_001).unwrap();
+        assert_eq!(status.problem(21_000), None);
+        let old = status.problem(21_001).unwrap();
         assert_eq!(old, "the last good one is of 1970-01-01T00:00:01.000Z");
         assert_eq!(status.report(true, 21_000).as_deref(), Ok("the last good one is 20 s old"));
         assert_eq!(status.report(true, 21_001), Err(old));
-        status.set_trouble(Some("disk full".to_owned()));
-        assert_eq!(status.trouble(1_000).as_deref(), Some("disk full"));
+        status.set_error(Some("disk full".to_owned()));
+        assert_eq!(status.problem(1_000).as_deref(), Some("disk full"));
         status.reset();
         assert!(status.report(true, 1_000).is_err() && status.report(false, 1_000).is_ok());
     }

@@ -12,18 +12,18 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::backup::source::Instant;
+use crate::backup::source::TimeMark;
 use crate::storage::wal::LogEntry;
 
 const MAGIC: &[u8; 8] = b"kelsonbk";
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 12;
-const RECORD_BYTES: usize = 28;
-const INSTANT_BYTES: usize = 16;
+const RECORD_HEADER_BYTES: usize = 28;
+const TIME_MARK_BYTES: usize = 16;
 
-const ENTRY: u8 = 1;
-const INSTANT: u8 = 2;
-const END: u8 = 3;
+const KIND_ENTRY: u8 = 1;
+const KIND_TIME_MARK: u8 = 2;
+const KIND_END: u8 = 3;
 
 /// What stands in a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum Record {
     /// A committed entry.
     Entry(LogEntry),
     /// How far the member was.
-    Instant(Instant),
+    TimeMark(TimeMark),
 }
 
 /// The bytes of a segment.
@@ -42,21 +42,21 @@ pub fn encode(records: &[Record]) -> Vec<u8> {
     for record in records {
         match record {
             Record::Entry(entry) => {
-                put(&mut out, [ENTRY, entry.kind], entry.index, entry.term, &entry.payload);
+                put_record(&mut out, [KIND_ENTRY, entry.kind], entry.index, entry.term, &entry.payload);
             }
-            Record::Instant(instant) => {
-                let mut payload = [0; INSTANT_BYTES];
-                payload[..8].copy_from_slice(&instant.unix_millis.to_le_bytes());
-                payload[8..].copy_from_slice(&instant.revision.to_le_bytes());
-                put(&mut out, [INSTANT, 0], instant.index, 0, &payload);
+            Record::TimeMark(mark) => {
+                let mut payload = [0; TIME_MARK_BYTES];
+                payload[..8].copy_from_slice(&mark.unix_millis.to_le_bytes());
+                payload[8..].copy_from_slice(&mark.revision.to_le_bytes());
+                put_record(&mut out, [KIND_TIME_MARK, 0], mark.index, 0, &payload);
             }
         }
     }
-    put(&mut out, [END, 0], records.len() as u64, 0, &[]);
+    put_record(&mut out, [KIND_END, 0], records.len() as u64, 0, &[]);
     out
 }
 
-fn put(out: &mut Vec<u8>, [kind, tag]: [u8; 2], index: u64, term: u64, payload: &[u8]) {
+fn put_record(out: &mut Vec<u8>, [kind, tag]: [u8; 2], index: u64, term: u64, payload: &[u8]) {
     let start = out.len();
     out.put_u32_le(0);
     out.put_u32_le(u32::try_from(payload.len()).expect("an entry of the log is smaller"));
@@ -85,14 +85,14 @@ pub fn decode(bytes: impl Into<Bytes>) -> Result<Vec<Record>, String> {
     let mut records = Vec::new();
     loop {
         let number = records.len() + 1;
-        if rest.len() < RECORD_BYTES {
+        if rest.len() < RECORD_HEADER_BYTES {
             return Err(format!("it is cut off in record {number}"));
         }
         let (crc, length) = ((&rest[..]).get_u32_le(), (&rest[4..]).get_u32_le() as usize);
-        if rest.len() - RECORD_BYTES < length {
+        if rest.len() - RECORD_HEADER_BYTES < length {
             return Err(format!("it is cut off in record {number}, or that is damaged"));
         }
-        let mut record = rest.split_to(RECORD_BYTES + length);
+        let mut record = rest.split_to(RECORD_HEADER_BYTES + length);
         if crc32c::crc32c(&record[4..]) != crc {
             return Err(format!("the checksum of record {number} does not match"));
         }
@@ -101,11 +101,11 @@ pub fn decode(bytes: impl Into<Bytes>) -> Result<Vec<Record>, String> {
         record.advance(2);
         let (index, term) = (record.get_u64_le(), record.get_u64_le());
         records.push(match kind {
-            ENTRY => Record::Entry(LogEntry { index, term, kind: tag, payload: record }),
-            INSTANT if record.len() == INSTANT_BYTES => {
-                Record::Instant(Instant { unix_millis: record.get_u64_le(), revision: record.get_i64_le(), index })
+            KIND_ENTRY => Record::Entry(LogEntry { index, term, kind: tag, payload: record }),
+            KIND_TIME_MARK if record.len() == TIME_MARK_BYTES => {
+                Record::TimeMark(TimeMark { unix_millis: record.get_u64_le(), revision: record.get_i64_le(), index })
             }
-            END if index == records.len() as u64 && rest.is_empty() => return Ok(records),
+            KIND_END if index == records.len() as u64 && rest.is_empty() => return Ok(records),
             _ => return Err(format!("no sense can be made of record {number}")),
         });
     }
@@ -119,29 +119,29 @@ mod tests {
         let entry = |index, payload: &'static [u8]| LogEntry { index, term: 3, kind: 1, payload: payload.into() };
         vec![
             Record::Entry(entry(7, b"one")),
-            Record::Instant(Instant { index: 7, revision: 12, unix_millis: 1_797_642_453_123 }),
+            Record::TimeMark(TimeMark { index: 7, revision: 12, unix_millis: 1_797_642_453_123 }),
             Record::Entry(entry(8, b"")),
-            Record::Instant(Instant { index: 8, revision: 0, unix_millis: 1_797_642_454_123 }),
+            Record::TimeMark(TimeMark { index: 8, revision: 0, unix_millis: 1_797_642_454_123 }),
         ]
     }
 
     #[test]
-    fn a_segment_is_read_as_it_was_written() {
+    fn segment_round_trips() {
         assert_eq!(decode(encode(&records())), Ok(records()));
         assert_eq!(decode(encode(&[])), Ok(Vec::new()));
     }
 
     #[test]
-    fn no_cut_and_no_flipped_bit_goes_unnoticed() {
-        let whole = encode(&records());
-        for end in 0..whole.len() {
-            assert!(decode(whole[..end].to_vec()).is_err(), "cut at {end}");
+    fn every_truncation_and_bit_flip_is_detected() {
+        let encoded = encode(&records());
+        for end in 0..encoded.len() {
+            assert!(decode(encoded[..end].to_vec()).is_err(), "cut at {end}");
         }
-        for bit in 0..whole.len() * 8 {
-            let mut flipped = whole.clone();
+        for bit in 0..encoded.len() * 8 {
+            let mut flipped = encoded.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             assert!(decode(flipped).is_err(), "bit {bit}");
         }
-        assert!(decode([whole, vec![0]].concat()).is_err(), "something behind the end");
+        assert!(decode([encoded, vec![0]].concat()).is_err(), "something behind the end");
     }
 }

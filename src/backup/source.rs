@@ -6,21 +6,21 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::persist::applied_state::{AppliedState, LoadedState};
-use crate::persist::flush_policy::keep_on;
+use crate::persist::flush_policy::blob_sink;
 use crate::persist::snapshot::{self, StateView};
 use crate::raft::Node;
 use crate::raft::log_store::is_proposal;
-use crate::state::{Answers, Command, Store};
-use crate::storage::etcd_snapshot::Finished;
+use crate::state::{Command, ResponseMode, Store};
+use crate::storage::etcd_snapshot::FileSummary;
 use crate::storage::fs::Disk;
 use crate::storage::wal::{self, LogEntry};
 
 /// Keys looked at by one step of physical compaction.
-const COMPACTED_AT_ONCE: usize = 10_000;
+const COMPACTION_STEP_KEYS: usize = 10_000;
 
 /// How far a member was at a time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Instant {
+pub struct TimeMark {
     /// The last applied entry with commands; 0 before the first.
     pub index: u64,
     /// The state's revision behind it.
@@ -31,19 +31,19 @@ pub struct Instant {
 
 impl Node {
     /// How far this member is. Waits for an entry that is being applied, so not for a thread that serves others.
-    pub fn instant(&self) -> Instant {
-        let applied_state = self.replica.applied_state.lock();
-        self.instant_of(&applied_state, self.store().revision())
+    pub fn time_mark(&self) -> TimeMark {
+        let applied_state = self.applier.applied_state.lock();
+        self.time_mark_of(&applied_state, self.store().revision())
     }
 
-    fn instant_of(&self, applied_state: &AppliedState, revision: i64) -> Instant {
+    fn time_mark_of(&self, applied_state: &AppliedState, revision: i64) -> TimeMark {
         let index = applied_state.batches.values().map(|batch| batch.index).max().unwrap_or(0);
-        Instant { index, revision, unix_millis: self.meter().clock.unix_millis() }
+        TimeMark { index, revision, unix_millis: self.meter().clock.unix_millis() }
     }
 
     /// Index of the last applied entry of any kind; never waits.
     pub fn applied_index(&self) -> u64 {
-        self.replica.applied_index()
+        self.applier.applied_index()
     }
 
     /// Writes the state to a snapshot file at `path` of `disk`, slowly enough for the log to have the disk; gives the index of its last
@@ -51,14 +51,14 @@ impl Node {
     ///
     /// # Errors
     /// The disk's; [`io::ErrorKind::StorageFull`] without having begun; [`io::ErrorKind::Interrupted`] when the member ends.
-    pub fn copy_to(&self, disk: &Arc<dyn Disk>, path: &Path) -> io::Result<(u64, Instant)> {
-        let state = StateView::of(&self.replica);
+    pub fn write_base_backup(&self, disk: &Arc<dyn Disk>, path: &Path) -> io::Result<(u64, TimeMark)> {
+        let state = StateView::capture(&self.applier);
         let index = state.applied_state.log_id.map_or(0, |id| id.index);
-        let instant = self.instant_of(&state.applied_state, state.view.revision());
+        let mark = self.time_mark_of(&state.applied_state, state.view.revision());
         let sizes = self.store().sizes();
         let bytes = sizes.live_bytes + sizes.history_bytes;
-        self.snapshots.write_beside(&state, disk, path, bytes, &self.meter().clock)?;
-        Ok((index, instant))
+        self.snapshots.export_throttled(&state, disk, path, bytes, &self.meter().clock)?;
+        Ok((index, mark))
     }
 
     /// Applied entries from `start` to `end`, both with, about `bytes_max` bytes of them but at least one, if there is one.
@@ -68,7 +68,7 @@ impl Node {
     /// [`log::Error::Purged`]; the disk's.
     pub fn applied_entries(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<LogEntry>, wal::Error> {
         let end = end.min(self.applied_index());
-        if start > end { Ok(Vec::new()) } else { self.log.read(start, end + 1, bytes_max) }
+        if start > end { Ok(Vec::new()) } else { self.wal.read(start, end + 1, bytes_max) }
     }
 }
 
@@ -78,18 +78,18 @@ pub fn has_commands(entry: &LogEntry) -> bool {
 }
 
 /// A state of before, on its way forward.
-pub struct Past {
+pub struct ReplayState {
     store: Store,
     applied_state: AppliedState,
 }
 
-impl Past {
+impl ReplayState {
     /// The state in a file that [`Node::copy_to`] wrote, whose hash is checked. Blocks.
     ///
     /// # Errors
     /// The disk's; [`io::ErrorKind::InvalidData`] and others when the file is damaged.
     pub fn open(disk: &dyn Disk, path: &Path) -> io::Result<Self> {
-        let LoadedState { store, applied_state } = snapshot::load(disk, path, keep_on(None))?;
+        let LoadedState { store, applied_state } = snapshot::load(disk, path, blob_sink(None))?;
         Ok(Self { store, applied_state })
     }
 
@@ -115,11 +115,11 @@ impl Past {
             let reason = format!("entry {} follows entry {}", entry.index, self.index());
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        for command in self.applied_state.take(entry)? {
+        for command in self.applied_state.advance_raw(entry)? {
             // The answers belong to clients that have them.
-            self.store.apply_answering(&command, Answers::Unheard);
-            if matches!(command.parts().1, Command::Compact(_)) {
-                while !self.store.compact_slice(self.store.revision(), COMPACTED_AT_ONCE).done {}
+            self.store.apply_with_mode(&command, ResponseMode::StatusOnly);
+            if matches!(command.split_caller().1, Command::Compact(_)) {
+                while !self.store.compact_slice(self.store.revision(), COMPACTION_STEP_KEYS).done {}
             }
             if self.store.revision() >= revision {
                 return Ok(true);
@@ -132,7 +132,7 @@ impl Past {
     ///
     /// # Errors
     /// The disk's.
-    pub fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> io::Result<Finished> {
+    pub fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> io::Result<FileSummary> {
         let state =
             StateView { applied_state: self.applied_state.clone(), meta: self.store.meta(), view: self.store.view() };
         Ok(state.write(disk, path)?)

@@ -10,19 +10,19 @@ use tempfile::TempDir;
 use crate::config::DiskReserve;
 use crate::storage::data_dir::LOST_AND_FOUND;
 use crate::storage::disk_space;
-use crate::storage::fs::{Disk, Open, RealDisk, parent_of};
+use crate::storage::fs::{Disk, OpenMode, RealDisk, parent_of};
 
 /// Ends the names of what is being written.
-const PART: &str = ".part";
+const PARTIAL_SUFFIX: &str = ".part";
 /// What a file adds to the records in it, at most, but for this part of them.
-pub(super) const FILE_BYTES_MIN: u64 = 1 << 20;
+pub(super) const FILE_OVERHEAD_BYTES: u64 = 1 << 20;
 
 /// What is wrong with a place that cannot be trusted.
-pub(super) const NOT_THE_SAME: &str = "what was written is not what is read";
+pub(super) const READ_BACK_MISMATCH: &str = "what was written is not what is read";
 
 /// An object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Item {
+pub struct ObjectInfo {
     /// Two words with a slash between them.
     pub name: String,
     /// Its length.
@@ -30,7 +30,7 @@ pub struct Item {
 }
 
 /// A file of this machine that is an object, or is to become one.
-pub struct Local {
+pub struct LocalFile {
     /// The file.
     pub path: PathBuf,
     /// Whether it goes with this.
@@ -39,18 +39,18 @@ pub struct Local {
     _dir: Option<TempDir>,
 }
 
-impl Local {
+impl LocalFile {
     /// A file in a directory that goes with it.
     #[cfg(feature = "full")]
-    pub(super) fn within(dir: TempDir, name: &str) -> Self {
+    pub(super) fn in_temp_dir(dir: TempDir, name: &str) -> Self {
         Self { path: dir.path().join(name), is_temporary: false, _dir: Some(dir) }
     }
 }
 
-impl Drop for Local {
+impl Drop for LocalFile {
     fn drop(&mut self) {
         if self.is_temporary {
-            remove(&self.path);
+            remove_partial(&self.path);
         }
     }
 }
@@ -59,7 +59,7 @@ impl Drop for Local {
 ///
 /// Contract: an object appears whole, and durably, or not at all, also when the process ends in the middle; what was put or kept
 /// has been read again and was the same, and is listed from then on. Errors name the place and the object.
-pub trait Depot: Send + Sync {
+pub trait BackupStore: Send + Sync {
     /// Through this the large files are written and read for which [`Depot::begin`] and [`Depot::fetch`] give the paths.
     fn disk(&self) -> Arc<dyn Disk> {
         Arc::new(RealDisk)
@@ -69,13 +69,13 @@ pub trait Depot: Send + Sync {
     ///
     /// # Errors
     /// When it cannot be reached or read.
-    fn list(&self) -> io::Result<Vec<Item>>;
+    fn list(&self) -> io::Result<Vec<ObjectInfo>>;
 
     /// The groups that [`Depot::list`] skips because they cannot be read, each with its error.
     ///
     /// # Errors
     /// If the depot itself cannot be read.
-    fn unreadable(&self) -> io::Result<Vec<(String, io::Error)>> {
+    fn unreadable_groups(&self) -> io::Result<Vec<(String, io::Error)>> {
         Ok(Vec::new())
     }
 
@@ -83,7 +83,7 @@ pub trait Depot: Send + Sync {
     ///
     /// # Errors
     /// The same.
-    fn has(&self, name: &str) -> io::Result<bool>;
+    fn exists(&self, name: &str) -> io::Result<bool>;
 
     /// An object's bytes; for small ones.
     ///
@@ -95,7 +95,7 @@ pub trait Depot: Send + Sync {
     ///
     /// # Errors
     /// The same.
-    fn fetch(&self, name: &str) -> io::Result<Local>;
+    fn fetch(&self, name: &str) -> io::Result<LocalFile>;
 
     /// Keeps a small object.
     ///
@@ -107,13 +107,13 @@ pub trait Depot: Send + Sync {
     ///
     /// # Errors
     /// The same.
-    fn begin(&self, name: &str, bytes: u64) -> io::Result<Local>;
+    fn stage(&self, name: &str, bytes: u64) -> io::Result<LocalFile>;
 
     /// Makes a written file, whose own checksum was compared, the object that it was begun for.
     ///
     /// # Errors
     /// The same.
-    fn keep(&self, name: &str, file: Local) -> io::Result<()>;
+    fn commit(&self, name: &str, file: LocalFile) -> io::Result<()>;
 
     /// Removes an object; nothing to do if it is gone.
     ///
@@ -129,47 +129,47 @@ pub trait Depot: Send + Sync {
 }
 
 /// A directory, of this machine or of a network.
-pub struct Directory {
+pub struct DirectoryStore {
     path: PathBuf,
     reserve: DiskReserve,
 }
 
-impl Directory {
+impl DirectoryStore {
     /// Leaves `reserve` free on its file system, which may be the one that the member itself is on.
     pub fn new(path: &Path, reserve: DiskReserve) -> Self {
         Self { path: path.to_owned(), reserve }
     }
 
-    fn at(&self, name: &str) -> PathBuf {
+    fn object_path(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
-    fn part(&self, name: &str) -> Local {
-        Local { path: self.path.join(format!("{name}{PART}")), is_temporary: true, _dir: None }
+    fn partial_file(&self, name: &str) -> LocalFile {
+        LocalFile { path: self.path.join(format!("{name}{PARTIAL_SUFFIX}")), is_temporary: true, _dir: None }
     }
 
     /// Makes the directory of a new object, if there is room for it.
-    fn make_room(&self, name: &str, bytes: u64) -> io::Result<()> {
-        let path = self.at(name);
+    fn prepare_dir(&self, name: &str, bytes: u64) -> io::Result<()> {
+        let path = self.object_path(name);
         let dir = parent_of(&path);
-        RealDisk.create_dir_all(dir).map_err(named(dir))?;
-        if let Some(space) = RealDisk.space(dir).map_err(named(dir))? {
+        RealDisk.create_dir_all(dir).map_err(with_path(dir))?;
+        if let Some(space) = RealDisk.space(dir).map_err(with_path(dir))? {
             // A quarter more, lest the member's own alarm comes and goes with each backup.
-            let reserve = disk_space::reserve_of(self.reserve, space);
-            disk_space::look_for(&RealDisk, dir, bytes + reserve + reserve / 4)?;
+            let reserve = disk_space::reserve_size_bytes(self.reserve, space);
+            disk_space::require_free_space(&RealDisk, dir, bytes + reserve + reserve / 4)?;
         }
         Ok(())
     }
 
     /// Reads every subdirectory. One that cannot be read does not affect the others.
-    fn groups(&self) -> io::Result<Vec<(String, io::Result<Vec<Item>>)>> {
+    fn groups(&self) -> io::Result<Vec<(String, io::Result<Vec<ObjectInfo>>)>> {
         let mut groups = Vec::new();
         let entries = match fs::read_dir(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(groups),
-            entries => entries.map_err(named(&self.path))?,
+            entries => entries.map_err(with_path(&self.path))?,
         };
         for entry in entries {
-            let entry = entry.map_err(named(&self.path))?;
+            let entry = entry.map_err(with_path(&self.path))?;
             let (name, path) = (entry.file_name().display().to_string(), entry.path());
             if entry.file_type().is_ok_and(|kind| !kind.is_dir()) || name == LOST_AND_FOUND {
                 continue;
@@ -177,14 +177,14 @@ impl Directory {
             match read_group(&path, &name) {
                 // The directory was removed together with its last object.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                items => groups.push((name, items.map_err(named(&path)))),
+                items => groups.push((name, items.map_err(with_path(&path)))),
             }
         }
         Ok(groups)
     }
 }
 
-fn read_group(path: &Path, group: &str) -> io::Result<Vec<Item>> {
+fn read_group(path: &Path, group: &str) -> io::Result<Vec<ObjectInfo>> {
     let mut items = Vec::new();
     for entry in fs::read_dir(path)? {
         let entry = entry?;
@@ -194,13 +194,13 @@ fn read_group(path: &Path, group: &str) -> io::Result<Vec<Item>> {
             // The entry is foreign, or was removed in the meantime.
             Ok(_) | Err(_) => continue,
         };
-        items.push(Item { name: format!("{group}/{}", entry.file_name().display()), bytes });
+        items.push(ObjectInfo { name: format!("{group}/{}", entry.file_name().display()), bytes });
     }
     Ok(items)
 }
 
-impl Depot for Directory {
-    fn list(&self) -> io::Result<Vec<Item>> {
+impl BackupStore for DirectoryStore {
+    fn list(&self) -> io::Result<Vec<ObjectInfo>> {
         let mut items = Vec::new();
         for (_, group) in self.groups()? {
             match group {
@@ -212,51 +212,54 @@ impl Depot for Directory {
         Ok(items)
     }
 
-    fn unreadable(&self) -> io::Result<Vec<(String, io::Error)>> {
+    fn unreadable_groups(&self) -> io::Result<Vec<(String, io::Error)>> {
         Ok(self.groups()?.into_iter().filter_map(|(name, group)| Some((name, group.err()?))).collect())
     }
 
-    fn has(&self, name: &str) -> io::Result<bool> {
-        let path = self.at(name);
-        path.try_exists().map_err(named(&path))
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        let path = self.object_path(name);
+        path.try_exists().map_err(with_path(&path))
     }
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
-        let path = self.at(name);
-        fs::read(&path).map_err(named(&path))
+        let path = self.object_path(name);
+        fs::read(&path).map_err(with_path(&path))
     }
 
-    fn fetch(&self, name: &str) -> io::Result<Local> {
-        Ok(Local { path: self.at(name), is_temporary: false, _dir: None })
+    fn fetch(&self, name: &str) -> io::Result<LocalFile> {
+        Ok(LocalFile { path: self.object_path(name), is_temporary: false, _dir: None })
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.make_room(name, bytes.len() as u64)?;
-        let part = self.part(name);
-        let written = RealDisk.open(&part.path, Open::Create).and_then(|file| file.write_at(0, bytes));
-        written.map_err(named(&part.path))?;
-        if fs::read(&part.path).map_err(named(&part.path))? != bytes {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{}: {NOT_THE_SAME}", part.path.display())));
+        self.prepare_dir(name, bytes.len() as u64)?;
+        let part = self.partial_file(name);
+        let written = RealDisk.open(&part.path, OpenMode::Create).and_then(|file| file.write_at(0, bytes));
+        written.map_err(with_path(&part.path))?;
+        if fs::read(&part.path).map_err(with_path(&part.path))? != bytes {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("{}: {READ_BACK_MISMATCH}", part.path.display()),
+            ));
         }
-        self.keep(name, part)
+        self.commit(name, part)
     }
 
-    fn begin(&self, name: &str, bytes: u64) -> io::Result<Local> {
-        self.make_room(name, bytes + bytes / 4 + FILE_BYTES_MIN)?;
-        Ok(self.part(name))
+    fn stage(&self, name: &str, bytes: u64) -> io::Result<LocalFile> {
+        self.prepare_dir(name, bytes + bytes / 4 + FILE_OVERHEAD_BYTES)?;
+        Ok(self.partial_file(name))
     }
 
-    fn keep(&self, name: &str, file: Local) -> io::Result<()> {
-        let path = self.at(name);
-        File::open(&file.path).and_then(|file| file.sync_all()).map_err(named(&file.path))?;
-        fs::rename(&file.path, &path).map_err(named(&path))?;
-        RealDisk.sync_dir(parent_of(&path)).map_err(named(&path))
+    fn commit(&self, name: &str, file: LocalFile) -> io::Result<()> {
+        let path = self.object_path(name);
+        File::open(&file.path).and_then(|file| file.sync_all()).map_err(with_path(&file.path))?;
+        fs::rename(&file.path, &path).map_err(with_path(&path))?;
+        RealDisk.sync_dir(parent_of(&path)).map_err(with_path(&path))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let path = self.at(name);
+        let path = self.object_path(name);
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(named(&path)(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(with_path(&path)(error)),
             Ok(()) | Err(_) => {}
         }
         // The last object takes the group with it; else it is not empty, and stays.
@@ -266,12 +269,12 @@ impl Depot for Directory {
     }
 
     fn sweep(&self, group: &str) -> io::Result<()> {
-        let dir = self.at(group);
-        for entry in fs::read_dir(&dir).map_err(named(&dir))? {
-            let path = entry.map_err(named(&dir))?.path();
+        let dir = self.object_path(group);
+        for entry in fs::read_dir(&dir).map_err(with_path(&dir))? {
+            let path = entry.map_err(with_path(&dir))?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            if name.ends_with(PART) || name.contains(&format!("{PART}.")) {
-                remove(&path);
+            if name.ends_with(PARTIAL_SUFFIX) || name.contains(&format!("{PARTIAL_SUFFIX}.")) {
+                remove_partial(&path);
             }
         }
         Ok(())
@@ -279,7 +282,7 @@ impl Depot for Directory {
 }
 
 /// Removes what is worth nothing; if it stays, whoever leads next tries again.
-fn remove(path: &Path) {
+fn remove_partial(path: &Path) {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             tracing::warn!(path = %path.display(), %error, "an unfinished backup stays");
@@ -288,7 +291,7 @@ fn remove(path: &Path) {
     }
 }
 
-fn named(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
+fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -297,23 +300,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sweep_keeps_finished_objects_whatever_the_directory_is_called() {
+    fn sweep_ignores_partial_suffix_in_directory_name() {
         let disk = tempfile::tempdir().unwrap();
-        let depot = Directory::new(&disk.path().join("disk.part.1"), DiskReserve::Off);
-        depot.put("group/object", b"bytes").unwrap();
-        fs::write(depot.at("group/other.part"), "").unwrap();
-        depot.sweep("group").unwrap();
-        assert_eq!(depot.list().unwrap(), [Item { name: "group/object".to_owned(), bytes: 5 }]);
+        let store = DirectoryStore::new(&disk.path().join("disk.part.1"), DiskReserve::Off);
+        store.put("group/object", b"bytes").unwrap();
+        fs::write(store.object_path("group/other.part"), "").unwrap();
+        store.sweep("group").unwrap();
+        assert_eq!(store.list().unwrap(), [ObjectInfo { name: "group/object".to_owned(), bytes: 5 }]);
     }
 
     #[test]
-    fn a_disk_of_its_own_may_have_what_its_file_system_keeps_for_root() {
+    fn lost_and_found_is_not_listed() {
         let disk = tempfile::tempdir().unwrap();
         // Root could look into it, and so finds what nobody else may ask for.
         fs::create_dir(disk.path().join("lost+found")).unwrap();
         fs::write(disk.path().join("lost+found/#12"), "").unwrap();
-        let depot = Directory::new(disk.path(), DiskReserve::Off);
-        depot.put("group/object", b"bytes").unwrap();
-        assert_eq!(depot.list().unwrap(), [Item { name: "group/object".to_owned(), bytes: 5 }]);
+        let store = DirectoryStore::new(disk.path(), DiskReserve::Off);
+        store.put("group/object", b"bytes").unwrap();
+        assert_eq!(store.list().unwrap(), [ObjectInfo { name: "group/object".to_owned(), bytes: 5 }]);
     }
 }

@@ -20,7 +20,7 @@ pub fn format(unix_millis: u64) -> String {
 }
 
 /// `20261219T010733.123Z`, for names of files.
-pub fn compact(unix_millis: u64) -> String {
+pub fn format_compact(unix_millis: u64) -> String {
     format(unix_millis).replace(['-', ':'], "")
 }
 
@@ -29,14 +29,14 @@ pub fn parse_compact(text: &str) -> Option<u64> {
     let part = |from, to| text.get(from..to);
     let (date, hour, minute) = (part(0, 8)?, part(8, 11)?, part(11, 13)?);
     let date = format!("{}-{}-{}", date.get(..4)?, date.get(4..6)?, date.get(6..)?);
-    parse(&format!("{date}{hour}:{minute}:{}", text.get(13..)?)).filter(|millis| compact(*millis) == text)
+    parse(&format!("{date}{hour}:{minute}:{}", text.get(13..)?)).filter(|millis| format_compact(*millis) == text)
 }
 
 /// Reads `2026-12-19`, with `T` or a blank and `01:07`, `01:07:33` or `01:07:33.123` behind it, and behind that `Z` or an offset
 /// such as `+01:00`; milliseconds since 1970.
 pub fn parse(text: &str) -> Option<u64> {
     let (date, rest) = text.trim().split_once(['T', 't', ' ']).unwrap_or((text.trim(), "00:00"));
-    let mut parts = date.split('-').map(number);
+    let mut parts = date.split('-').map(parse_digits);
     let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
     let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
     let date = Date::from_calendar_date(i32::try_from(year).ok()?, month, u8::try_from(day).ok()?).ok()?;
@@ -45,12 +45,12 @@ pub fn parse(text: &str) -> Option<u64> {
         None => (rest, UtcOffset::UTC),
     };
     let (clock, fraction) = clock.trim().split_once('.').unwrap_or((clock.trim(), "0"));
-    let mut fields = clock.split(':').map(number);
+    let mut fields = clock.split(':').map(parse_digits);
     let (hour, minute, second) = (fields.next()??, fields.next()??, fields.next().unwrap_or(Some(0))?);
     if parts.next().is_some() || fields.next().is_some() || fraction.len() > 9 {
         return None;
     }
-    let millis = number(&format!("{fraction:0<3}")[..3])?;
+    let millis = parse_digits(&format!("{fraction:0<3}")[..3])?;
     let narrow = |field: u32| u8::try_from(field).ok();
     let time = Time::from_hms_milli(narrow(hour)?, narrow(minute)?, narrow(second)?, millis as u16).ok()?;
     let nanos = date.with_time(time).assume_offset(offset).unix_timestamp_nanos();
@@ -63,12 +63,12 @@ fn parse_offset(text: &str) -> Option<UtcOffset> {
     }
     let sign = if text.starts_with('-') { -1 } else { 1 };
     let (hours, minutes) = text[1..].split_once(':')?;
-    let field = |text| i8::try_from(number(text)?).ok();
+    let field = |text| i8::try_from(parse_digits(text)?).ok();
     UtcOffset::from_hms(sign * field(hours)?, sign * field(minutes)?, 0).ok()
 }
 
 /// Digits and nothing else.
-fn number(text: &str) -> Option<u32> {
+fn parse_digits(text: &str) -> Option<u32> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
 }
 
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_they_are_written_and_as_people_write_them() {
+    fn timestamps_round_trip_and_common_forms_parse() {
         let millis = 1_797_642_453_123;
         assert_eq!(format(millis), "2026-12-19T01:07:33.123Z");
         for text in [
@@ -88,8 +88,8 @@ mod tests {
         ] {
             assert_eq!(parse(text), Some(millis), "{text}");
         }
-        assert_eq!(compact(millis), "20261219T010733.123Z");
-        assert_eq!(parse_compact(&compact(millis)), Some(millis));
+        assert_eq!(format_compact(millis), "20261219T010733.123Z");
+        assert_eq!(parse_compact(&format_compact(millis)), Some(millis));
         assert_eq!(parse_compact("20261219T010733Z"), None);
         assert_eq!(parse("2026-12-19T01:07").map(format).as_deref(), Some("2026-12-19T01:07:00.000Z"));
         assert_eq!(parse("2026-12-19").map(format).as_deref(), Some("2026-12-19T00:00:00.000Z"));

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use super::Status;
-use super::catalog::{Base, Catalogue, Segment};
-use super::encrypted::is_locked;
+use super::BackupStatus;
+use super::catalog::{BaseBackup, Catalog, Segment};
+use super::encrypted::is_missing_key;
 use super::segment::{self, Record};
-use super::store::Depot;
-use crate::backup::source::{Instant, has_commands};
+use super::store::BackupStore;
+use crate::backup::source::{TimeMark, has_commands};
 use crate::base::blocking;
 use crate::config::Backup;
 use crate::raft::Node;
@@ -24,22 +24,22 @@ use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::wal::{self, LogEntry};
 
 /// How often the member's progress is noted, by which times are told apart later.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes of entries after which a segment ends, and of those read at a time.
 const SEGMENT_BYTES: usize = 8 << 20;
-const SLICE_BYTES: usize = 1 << 20;
+const READ_CHUNK_BYTES: usize = 1 << 20;
 /// Instants that wait to be kept. When there are more, every other one is forgotten.
-const INSTANTS_MAX: usize = 4096;
+const TIME_MARKS_MAX: usize = 4096;
 /// Pause after a failure; twice as long after each further one, up to the longest.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// Damaged segments at the end of a timeline that are kept anew.
-const DAMAGED_MAX: usize = 16;
+const CORRUPT_SEGMENTS_MAX: usize = 16;
 
 /// What is needed on other threads.
-struct Work {
+struct UploadContext {
     node: Arc<Node>,
-    depot: Arc<dyn Depot>,
+    store: Arc<dyn BackupStore>,
     options: Backup,
 }
 
@@ -48,13 +48,13 @@ struct Work {
 struct Progress {
     timeline: String,
     /// The next entry to keep.
-    next: u64,
+    next_index: u64,
     /// Behind the entries that are kept, as far as is known.
     revision: i64,
     /// From here on there is every entry, so that a base must lead here at least.
-    whole_from: u64,
+    contiguous_from: u64,
     /// The last such base.
-    base: Option<Base>,
+    base: Option<BaseBackup>,
     /// How often the next segment could not be kept.
     failures: u64,
 }
@@ -62,270 +62,277 @@ struct Progress {
 impl Progress {
     /// Keeps the next entries, from the first to the last, under a name that no attempt before had: whatever that has left is removed, and a
     /// store may be late in doing so.
-    fn keep(
+    fn upload_segment(
         &mut self,
         [first, last]: [&LogEntry; 2],
-        newest: &Instant,
+        newest: &TimeMark,
         put: impl FnOnce(&str) -> io::Result<()>,
     ) -> io::Result<()> {
         // Less than a second, as exact as times are.
         let unix_millis = newest.unix_millis + self.failures % 1000;
         let name = Segment::name(&self.timeline, unix_millis, newest.revision, first.index, last.index);
         put(&Segment::with_term(&name, last.term)).inspect_err(|_| self.failures += 1)?;
-        (self.next, self.revision, self.failures) = (last.index + 1, newest.revision, 0);
+        (self.next_index, self.revision, self.failures) = (last.index + 1, newest.revision, 0);
         Ok(())
     }
 }
 
 /// Whether something may be tried, after it has failed.
 #[derive(Default)]
-struct Attempts {
+struct Backoff {
     failures: u32,
     not_before: Duration,
 }
 
 /// Keeps backups for ever; dropping the future ends it.
-pub async fn run(node: Arc<Node>, depot: Arc<dyn Depot>, options: Backup, status: Arc<Status>) -> Infallible {
-    node.keep_log_for_backups();
-    let work = Arc::new(Work { node, depot, options });
-    let interval = work.look_interval();
-    let mut keeper = Keeper::new(work.clone(), status.clone());
+pub async fn run(
+    node: Arc<Node>,
+    store: Arc<dyn BackupStore>,
+    options: Backup,
+    status: Arc<BackupStatus>,
+) -> Infallible {
+    node.retain_wal_for_backups();
+    let context = Arc::new(UploadContext { node, store, options });
+    let interval = context.tick_interval();
+    let mut uploader = Uploader::new(context.clone(), status.clone());
     loop {
-        tokio::time::sleep(work.node.meter().clock.until_next(interval)).await;
-        if work.node.is_leader() {
-            keeper.look().await;
-        } else if keeper.progress.is_some() || keeper.segments.failures + keeper.bases.failures > 0 {
-            keeper = Keeper::new(work.clone(), status.clone());
+        tokio::time::sleep(context.node.meter().clock.until_next(interval)).await;
+        if context.node.is_leader() {
+            uploader.tick().await;
+        } else if uploader.progress.is_some() || uploader.segment_backoff.failures + uploader.base_backoff.failures > 0
+        {
+            uploader = Uploader::new(context.clone(), status.clone());
         }
     }
 }
 
-struct Keeper {
-    work: Arc<Work>,
-    status: Arc<Status>,
+struct Uploader {
+    context: Arc<UploadContext>,
+    status: Arc<BackupStatus>,
     progress: Option<Progress>,
     /// Since the last segment, oldest first.
-    instants: Vec<Instant>,
+    marks: Vec<TimeMark>,
     /// When entries are kept next.
-    due: Duration,
-    segments: Attempts,
-    bases: Attempts,
+    next_upload_at: Duration,
+    segment_backoff: Backoff,
+    base_backoff: Backoff,
     /// The base being written.
-    base: Option<JoinHandle<io::Result<Base>>>,
+    base_task: Option<JoinHandle<io::Result<BaseBackup>>>,
 }
 
-impl Keeper {
+impl Uploader {
     /// Of a member that does not lead, or does not know yet what there is.
-    fn new(work: Arc<Work>, status: Arc<Status>) -> Self {
+    fn new(context: Arc<UploadContext>, status: Arc<BackupStatus>) -> Self {
         status.reset();
-        work.node.meter().metrics.backup.reset();
+        context.node.meter().metrics.backup.reset();
         Self {
-            work,
+            context,
             status,
             progress: None,
-            instants: Vec::new(),
-            due: Duration::ZERO,
-            segments: Attempts::default(),
-            bases: Attempts::default(),
-            base: None,
+            marks: Vec::new(),
+            next_upload_at: Duration::ZERO,
+            segment_backoff: Backoff::default(),
+            base_backoff: Backoff::default(),
+            base_task: None,
         }
     }
 
     fn now(&self) -> Duration {
-        self.work.node.meter().clock.now()
+        self.context.node.meter().clock.now()
     }
 
-    async fn look(&mut self) {
+    async fn tick(&mut self) {
         let now = self.now();
-        if self.progress.is_none() && now >= self.segments.not_before {
-            let work = self.work.clone();
-            let begun =
-                blocking::spawn(move || work.begin()).await.unwrap_or_else(|error| Err(io::Error::other(error)));
-            match begun {
+        if self.progress.is_none() && now >= self.segment_backoff.not_before {
+            let context = self.context.clone();
+            let opened = blocking::spawn(move || context.open_timeline())
+                .await
+                .unwrap_or_else(|error| Err(io::Error::other(error)));
+            match opened {
                 Ok(progress) => {
                     self.progress = progress;
-                    self.succeed_segments();
+                    self.on_segment_success();
                 }
-                Err(error) => self.fail_segments(&error),
+                Err(error) => self.on_segment_failure(&error),
             }
         }
-        self.note_instant().await;
-        if now >= self.due.max(self.segments.not_before) {
-            self.keep_segments().await;
+        self.record_time_mark().await;
+        if now >= self.next_upload_at.max(self.segment_backoff.not_before) {
+            self.upload_segments().await;
         }
-        self.look_after_base().await;
-        self.tell();
+        self.drive_base_backup().await;
+        self.publish_status();
     }
 
-    async fn note_instant(&mut self) {
+    async fn record_time_mark(&mut self) {
         let Some(progress) = &self.progress else { return };
-        let noted = self.instants.last().map_or(progress.next.saturating_sub(1), |instant| instant.index);
-        if self.work.node.applied_index() <= noted {
+        let marked_index = self.marks.last().map_or(progress.next_index.saturating_sub(1), |mark| mark.index);
+        if self.context.node.applied_index() <= marked_index {
             return;
         }
-        let node = self.work.node.clone();
-        let Ok(instant) = blocking::spawn(move || node.instant()).await else { return };
-        if instant.index <= noted {
+        let node = self.context.node.clone();
+        let Ok(mark) = blocking::spawn(move || node.time_mark()).await else { return };
+        if mark.index <= marked_index {
             return;
         }
-        if self.instants.len() >= INSTANTS_MAX {
+        if self.marks.len() >= TIME_MARKS_MAX {
             let mut is_kept = true;
-            self.instants.retain(|_| {
+            self.marks.retain(|_| {
                 is_kept = !is_kept;
                 is_kept
             });
         }
-        self.instants.push(instant);
+        self.marks.push(mark);
     }
 
-    async fn keep_segments(&mut self) {
+    async fn upload_segments(&mut self) {
         let Some(mut progress) = self.progress.clone() else { return };
-        self.due = self.now() + self.work.options.log_interval;
-        if self.instants.is_empty() {
+        self.next_upload_at = self.now() + self.context.options.log_interval;
+        if self.marks.is_empty() {
             return;
         }
-        let (work, instants) = (self.work.clone(), self.instants.clone());
-        let mut keeping = blocking::spawn(move || {
-            let kept = work.keep_segments(&mut progress, &instants);
-            (progress, kept)
+        let (context, marks) = (self.context.clone(), self.marks.clone());
+        let mut upload = blocking::spawn(move || {
+            let result = context.upload_segments(&mut progress, &marks);
+            (progress, result)
         });
         // A place may take minutes, and what is written meanwhile has its times all the same.
-        let kept = loop {
-            let next = self.work.node.meter().clock.until_next(self.work.look_interval());
+        let result = loop {
+            let next = self.context.node.meter().clock.until_next(self.context.tick_interval());
             tokio::select! {
-                kept = &mut keeping => break kept,
-                () = tokio::time::sleep(next) => self.note_instant().await,
+                result = &mut upload => break result,
+                () = tokio::time::sleep(next) => self.record_time_mark().await,
             }
         };
-        let Ok((progress, kept)) = kept else { return };
-        self.instants.retain(|instant| instant.index >= progress.next);
+        let Ok((progress, result)) = result else { return };
+        self.marks.retain(|mark| mark.index >= progress.next_index);
         self.progress = Some(progress);
-        match kept {
-            Ok(()) => self.succeed_segments(),
-            Err(error) => self.fail_segments(&error),
+        match result {
+            Ok(()) => self.on_segment_success(),
+            Err(error) => self.on_segment_failure(&error),
         }
     }
 
-    fn succeed_segments(&mut self) {
-        if self.segments.succeed() {
+    fn on_segment_success(&mut self) {
+        if self.segment_backoff.record_success() {
             tracing::info!("backup: entries are kept again");
         }
     }
 
-    fn fail_segments(&mut self, error: &io::Error) {
+    fn on_segment_failure(&mut self, error: &io::Error) {
         let now = self.now();
-        if self.segments.fail(now) {
+        if self.segment_backoff.record_failure(now) {
             tracing::warn!(%error, "backup: entries cannot be kept now; it is tried again");
         }
-        self.work.node.meter().metrics.backup.failures.inc();
-        self.status.set_trouble(Some(error.to_string()));
+        self.context.node.meter().metrics.backup.failures.inc();
+        self.status.set_error(Some(error.to_string()));
     }
 
-    async fn look_after_base(&mut self) {
-        if self.base.as_ref().is_some_and(JoinHandle::is_finished)
-            && let Some(base) = self.base.take()
+    async fn drive_base_backup(&mut self) {
+        if self.base_task.as_ref().is_some_and(JoinHandle::is_finished)
+            && let Some(base) = self.base_task.take()
         {
             match base.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
                 Ok(base) => {
-                    if self.bases.succeed() {
+                    if self.base_backoff.record_success() {
                         tracing::info!("backup: the state is kept again");
                     }
                     tracing::info!(name = base.name, bytes = base.bytes, revision = base.revision, "backup written");
                     if let Some(progress) = &mut self.progress
-                        && base.index + 1 >= progress.whole_from
+                        && base.index + 1 >= progress.contiguous_from
                     {
                         progress.base = Some(base);
                     }
                 }
                 Err(error) => {
                     let now = self.now();
-                    if self.bases.fail(now) {
+                    if self.base_backoff.record_failure(now) {
                         tracing::warn!(%error, "backup: the state cannot be kept now; it is tried again");
                     }
-                    self.work.node.meter().metrics.backup.failures.inc();
-                    self.status.set_trouble(Some(error.to_string()));
+                    self.context.node.meter().metrics.backup.failures.inc();
+                    self.status.set_error(Some(error.to_string()));
                 }
             }
         }
-        let Some(progress) = self.progress.as_ref().filter(|_| self.base.is_none()) else { return };
-        let clock = &self.work.node.meter().clock;
-        let interval_millis = u64::try_from(self.work.options.interval.as_millis()).unwrap_or(u64::MAX);
+        let Some(progress) = self.progress.as_ref().filter(|_| self.base_task.is_none()) else { return };
+        let clock = &self.context.node.meter().clock;
+        let interval_millis = u64::try_from(self.context.options.interval.as_millis()).unwrap_or(u64::MAX);
         // Also when `last` lies ahead: the clock has been set back since.
-        let is_due = |last: &Base| clock.unix_millis().abs_diff(last.unix_millis) >= interval_millis;
-        if progress.base.as_ref().is_none_or(is_due) && clock.now() >= self.bases.not_before {
-            let (work, timeline) = (self.work.clone(), progress.timeline.clone());
-            self.base = Some(blocking::spawn(move || work.keep_base(&timeline)));
+        let is_due = |last: &BaseBackup| clock.unix_millis().abs_diff(last.unix_millis) >= interval_millis;
+        if progress.base.as_ref().is_none_or(is_due) && clock.now() >= self.base_backoff.not_before {
+            let (context, timeline) = (self.context.clone(), progress.timeline.clone());
+            self.base_task = Some(blocking::spawn(move || context.upload_base(&timeline)));
         }
     }
 
     /// Lets metrics and pages know.
-    fn tell(&self) {
+    fn publish_status(&self) {
         let Some(progress) = &self.progress else { return };
-        let (metrics, now) = (&self.work.node.meter().metrics.backup, self.work.node.meter().clock.unix_millis());
+        let (metrics, now) = (&self.context.node.meter().metrics.backup, self.context.node.meter().clock.unix_millis());
         let seconds = |millis: u64| i64::try_from(millis / 1000).unwrap_or(i64::MAX);
         let base_unix_millis = progress.base.as_ref().map(|base| base.unix_millis);
-        metrics.base_time.set(base_unix_millis.map_or(0, seconds));
-        metrics.kept_revision.set(progress.revision);
-        if self.instants.is_empty() {
-            metrics.kept_time.set(seconds(now));
+        metrics.snapshot_time.set(base_unix_millis.map_or(0, seconds));
+        metrics.backed_up_revision.set(progress.revision);
+        if self.marks.is_empty() {
+            metrics.backed_up_time.set(seconds(now));
         }
         self.status.set_base(base_unix_millis);
-        if self.segments.failures + self.bases.failures == 0 {
-            self.status.set_trouble(None);
+        if self.segment_backoff.failures + self.base_backoff.failures == 0 {
+            self.status.set_error(None);
         }
     }
 }
 
-impl Attempts {
+impl Backoff {
     /// Whether it was the first failure.
-    fn fail(&mut self, now: Duration) -> bool {
+    fn record_failure(&mut self, now: Duration) -> bool {
         self.not_before = now + RETRY_INTERVAL_MAX.min(RETRY_INTERVAL * 2_u32.saturating_pow(self.failures));
         self.failures = self.failures.saturating_add(1);
         self.failures == 1
     }
 
     /// Whether it had failed before.
-    fn succeed(&mut self) -> bool {
+    fn record_success(&mut self) -> bool {
         std::mem::take(self).failures > 0
     }
 }
 
-impl Work {
-    fn look_interval(&self) -> Duration {
-        LOOK_INTERVAL.min(self.options.log_interval)
+impl UploadContext {
+    fn tick_interval(&self) -> Duration {
+        TICK_INTERVAL.min(self.options.log_interval)
     }
 
     /// Finds out where to go on. `None` as long as there is nothing to keep.
-    fn begin(&self) -> io::Result<Option<Progress>> {
-        let now = self.node.instant();
+    fn open_timeline(&self) -> io::Result<Option<Progress>> {
+        let now = self.node.time_mark();
         if now.index == 0 {
             return Ok(None);
         }
-        let cluster = self.node.status().cluster_id;
-        let catalogue = Catalogue::read(&*self.depot)?;
-        if let Some(timeline) = catalogue.newest(cluster) {
-            for last in timeline.segments.iter().rev().take(DAMAGED_MAX) {
-                let found = self.depot.get(&last.name);
-                let is_locked = found.as_ref().is_err_and(is_locked);
-                let is_own = match found {
+        let cluster_id = self.node.status().cluster_id;
+        let catalog = Catalog::read(&*self.store)?;
+        if let Some(timeline) = catalog.newest(cluster_id) {
+            for last in timeline.segments.iter().rev().take(CORRUPT_SEGMENTS_MAX) {
+                let fetched = self.store.get(&last.name);
+                let lacks_key = fetched.as_ref().is_err_and(is_missing_key);
+                let matches = match fetched {
                     // The member that led before has another key.
-                    Err(_) if is_locked => Ok(self.has_last_of(last)),
+                    Err(_) if lacks_key => Ok(self.log_matches_name(last)),
                     // Encrypted, and damaged.
                     Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error.to_string()),
-                    segment => segment::decode(segment?).map(|records| self.is_own(&records)),
+                    segment => segment::decode(segment?).map(|records| self.log_matches_records(&records)),
                 };
-                match is_own {
+                match matches {
                     Ok(true) => {
-                        self.depot.sweep(&timeline.name)?;
-                        let whole_from = timeline.whole_from();
-                        let base = timeline.bases.iter().rfind(|base| base.index + 1 >= whole_from);
+                        self.store.sweep(&timeline.name)?;
+                        let contiguous_from = timeline.contiguous_from();
+                        let base = timeline.bases.iter().rfind(|base| base.index + 1 >= contiguous_from);
                         // From a state of its own on, its own key is enough.
-                        let base = base.filter(|_| !is_locked);
+                        let base = base.filter(|_| !lacks_key);
                         return Ok(Some(Progress {
                             timeline: timeline.name.clone(),
-                            next: last.last + 1,
+                            next_index: last.last + 1,
                             revision: last.revision,
-                            whole_from,
+                            contiguous_from,
                             base: base.cloned(),
                             failures: 0,
                         }));
@@ -337,51 +344,58 @@ impl Work {
                 }
             }
         }
-        let timeline = catalogue.name_next(cluster, now.unix_millis);
+        let timeline = catalog.next_timeline_name(cluster_id, now.unix_millis);
         tracing::info!(timeline, revision = now.revision, "backup: a new timeline begins");
         // With the last entry that has commands, by which the timeline is known again.
-        let next = now.index.max(self.node.log().first_index());
-        Ok(Some(Progress { timeline, next, revision: now.revision, whole_from: next, base: None, failures: 0 }))
+        let next_index = now.index.max(self.node.wal().first_index());
+        Ok(Some(Progress {
+            timeline,
+            next_index,
+            revision: now.revision,
+            contiguous_from: next_index,
+            base: None,
+            failures: 0,
+        }))
     }
 
     /// Whether this member's log has the last entry of a segment.
-    fn is_own(&self, records: &[Record]) -> bool {
+    fn log_matches_records(&self, records: &[Record]) -> bool {
         let last = records.iter().rev().find_map(|record| match record {
             Record::Entry(entry) if has_commands(entry) => Some(entry),
-            Record::Entry(_) | Record::Instant(_) => None,
+            Record::Entry(_) | Record::TimeMark(_) => None,
         });
         // What was purged, or cannot be read, is not known to be the same.
-        let own = |last: &LogEntry| self.node.applied_entries(last.index, last.index, 1).unwrap_or_default();
-        last.is_some_and(|last| own(last).first() == Some(last))
+        let read_local = |last: &LogEntry| self.node.applied_entries(last.index, last.index, 1).unwrap_or_default();
+        last.is_some_and(|last| read_local(last).first() == Some(last))
     }
 
     /// The same for a segment that cannot be read: what has one index and one term is one entry. A cluster that was restored has others.
-    fn has_last_of(&self, segment: &Segment) -> bool {
+    fn log_matches_name(&self, segment: &Segment) -> bool {
         let own = self.node.applied_entries(segment.last, segment.last, 1).unwrap_or_default();
         own.first().is_some_and(|own| Some(own.term) == segment.term())
     }
 
     /// Keeps all entries up to the last instant, for as long as this member leads.
-    fn keep_segments(&self, progress: &mut Progress, instants: &[Instant]) -> io::Result<()> {
+    fn upload_segments(&self, progress: &mut Progress, marks: &[TimeMark]) -> io::Result<()> {
         if let Some(base) = &progress.base
-            && !self.depot.has(&base.name)?
+            && !self.store.exists(&base.name)?
         {
             // Somebody has emptied the place, or it is a disk that was mounted only now.
             tracing::warn!(name = base.name, "backup: the last state is not there any more, and is kept anew");
             progress.base = None;
         }
-        let last = instants.last().map_or(0, |instant| instant.index);
-        while progress.next <= last && self.node.is_leader() {
-            let entries = match self.read(progress.next, last) {
+        let last = marks.last().map_or(0, |mark| mark.index);
+        while progress.next_index <= last && self.node.is_leader() {
+            let entries = match self.read_segment_entries(progress.next_index, last) {
                 Ok(entries) => entries,
                 Err(wal::Error::Purged { first }) => {
                     tracing::warn!(
-                        from = progress.next,
+                        from = progress.next_index,
                         to = first - 1,
                         "backup: entries are gone that were not kept; the state is kept anew"
                     );
                     self.node.meter().metrics.backup.gaps.inc();
-                    (progress.next, progress.whole_from, progress.base) = (first, first, None);
+                    (progress.next_index, progress.contiguous_from, progress.base) = (first, first, None);
                     continue;
                 }
                 Err(error) => return Err(io::Error::other(error)),
@@ -389,18 +403,19 @@ impl Work {
             let (Some(first), Some(last)) = (entries.first().cloned(), entries.last().cloned()) else {
                 return Ok(());
             };
-            let (records, newest) = with_instants(entries, instants, progress.revision);
-            progress.keep([&first, &last], &newest, |name| self.depot.put(name, &segment::encode(&records)))?;
+            let (records, newest) = interleave_marks(entries, marks, progress.revision);
+            progress
+                .upload_segment([&first, &last], &newest, |name| self.store.put(name, &segment::encode(&records)))?;
         }
         Ok(())
     }
 
     /// The entries of one segment.
-    fn read(&self, first: u64, last: u64) -> Result<Vec<LogEntry>, wal::Error> {
+    fn read_segment_entries(&self, first: u64, last: u64) -> Result<Vec<LogEntry>, wal::Error> {
         let mut entries: Vec<LogEntry> = Vec::new();
         let (mut next, mut bytes) = (first, 0);
         while next <= last && bytes < SEGMENT_BYTES {
-            let more = match self.node.applied_entries(next, last, SLICE_BYTES) {
+            let more = match self.node.applied_entries(next, last, READ_CHUNK_BYTES) {
                 // What was read before is good.
                 Err(wal::Error::Purged { .. }) if !entries.is_empty() => break,
                 more => more?,
@@ -418,59 +433,59 @@ impl Work {
     }
 
     /// Writes the state, reads it again, and removes what is not needed any more.
-    fn keep_base(&self, timeline: &str) -> io::Result<Base> {
+    fn upload_base(&self, timeline: &str) -> io::Result<BaseBackup> {
         let sizes = self.node.store().sizes();
         // One that this member began when it led before may still be on its way.
-        let begun = self.node.meter().clock.unix_millis();
-        let part = format!("{timeline}/base-{:x}-{begun}", self.node.status().member_id);
-        let file = self.depot.begin(&part, sizes.live_bytes + sizes.history_bytes)?;
-        let disk = self.depot.disk();
-        let (index, instant) = self.node.copy_to(&disk, &file.path)?;
+        let start_millis = self.node.meter().clock.unix_millis();
+        let staging_name = format!("{timeline}/base-{:x}-{start_millis}", self.node.status().member_id);
+        let file = self.store.stage(&staging_name, sizes.live_bytes + sizes.history_bytes)?;
+        let disk = self.store.disk();
+        let (index, mark) = self.node.write_base_backup(&disk, &file.path)?;
         SnapshotReader::open_on(&*disk, &file.path)?.verify_hash()?;
         let bytes = std::fs::metadata(&file.path)?.len();
-        let Instant { revision, unix_millis, .. } = instant;
-        let name = Base::name(timeline, unix_millis, revision, index);
-        self.depot.keep(&name, file)?;
-        if let Err(error) = self.remove_surplus(timeline) {
+        let TimeMark { revision, unix_millis, .. } = mark;
+        let name = BaseBackup::name(timeline, unix_millis, revision, index);
+        self.store.commit(&name, file)?;
+        if let Err(error) = self.remove_expired(timeline) {
             tracing::warn!(%error, "backup: what is not needed any more stays; it is tried again after the next one");
         }
-        Ok(Base { name, bytes, index, revision, unix_millis })
+        Ok(BaseBackup { name, bytes, index, revision, unix_millis })
     }
 
-    fn remove_surplus(&self, timeline: &str) -> io::Result<()> {
-        let cluster = self.node.status().cluster_id;
-        let catalogue = Catalogue::read(&*self.depot)?;
+    fn remove_expired(&self, timeline: &str) -> io::Result<()> {
+        let cluster_id = self.node.status().cluster_id;
+        let catalog = Catalog::read(&*self.store)?;
         let [retention, interval] = [self.options.retention, self.options.interval].map(|time| time.as_millis());
-        let usual = usize::try_from(retention / interval.max(1)).unwrap_or(usize::MAX);
-        let now = catalogue.now(timeline, self.node.meter().clock.unix_millis());
+        let min_bases = usize::try_from(retention / interval.max(1)).unwrap_or(usize::MAX);
+        let now = catalog.retention_now(timeline, self.node.meter().clock.unix_millis());
         let since = now.saturating_sub(u64::try_from(retention).unwrap_or(u64::MAX));
-        let since = since.min(catalogue.time_of_newest(cluster, usual));
-        catalogue.surplus(timeline, since).into_iter().try_for_each(|name| self.depot.remove(name))
+        let since = since.min(catalog.nth_newest_base_time(cluster_id, min_bases));
+        catalog.expired_objects(timeline, since).into_iter().try_for_each(|name| self.store.remove(name))
     }
 }
 
 /// Puts the instants between the entries, and gives what is known of the last one. Where nobody has looked just then, its time
 /// is that of the next look, and its revision that of the last.
-fn with_instants(entries: Vec<LogEntry>, instants: &[Instant], revision: i64) -> (Vec<Record>, Instant) {
-    let mut newest = Instant { revision, ..Instant::default() };
+fn interleave_marks(entries: Vec<LogEntry>, marks: &[TimeMark], revision: i64) -> (Vec<Record>, TimeMark) {
+    let mut newest = TimeMark { revision, ..TimeMark::default() };
     let mut records = Vec::with_capacity(entries.len() + 1);
-    let mut instants = instants.iter().peekable();
+    let mut marks = marks.iter().peekable();
     for entry in entries {
         let index = entry.index;
         records.push(Record::Entry(entry));
-        while instants.next_if(|instant| instant.index < index).is_some() {}
-        if let Some(instant) = instants.next_if(|instant| instant.index == index) {
-            records.push(Record::Instant(*instant));
-            newest = *instant;
+        while marks.next_if(|mark| mark.index < index).is_some() {}
+        if let Some(mark) = marks.next_if(|mark| mark.index == index) {
+            records.push(Record::TimeMark(*mark));
+            newest = *mark;
         } else {
             newest.index = index;
         }
     }
-    if !matches!(records.last(), Some(Record::Instant(_)))
-        && let Some(next) = instants.peek()
+    if !matches!(records.last(), Some(Record::TimeMark(_)))
+        && let Some(next) = marks.peek()
     {
         newest.unix_millis = next.unix_millis;
-        records.push(Record::Instant(Instant { revision: 0, ..newest }));
+        records.push(Record::TimeMark(TimeMark { revision: 0, ..newest }));
     }
     (records, newest)
 }
@@ -480,50 +495,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_that_ends_between_two_looks_has_the_time_of_the_next() {
+    fn segment_ending_between_marks_gets_time_of_next_mark() {
         let entry = |index| LogEntry { index, term: 1, kind: 1, payload: "x".into() };
-        let instant = |index, revision, unix_millis| Instant { index, revision, unix_millis };
-        let instants = [instant(2, 20, 200), instant(4, 40, 400), instant(9, 90, 900)];
-        let (records, newest) = with_instants(vec![entry(3), entry(4), entry(5)], &instants, 20);
-        assert_eq!(newest, instant(5, 40, 900));
+        let mark = |index, revision, unix_millis| TimeMark { index, revision, unix_millis };
+        let marks = [mark(2, 20, 200), mark(4, 40, 400), mark(9, 90, 900)];
+        let (records, newest) = interleave_marks(vec![entry(3), entry(4), entry(5)], &marks, 20);
+        assert_eq!(newest, mark(5, 40, 900));
         let expected = [
             Record::Entry(entry(3)),
             Record::Entry(entry(4)),
-            Record::Instant(instant(4, 40, 400)),
+            Record::TimeMark(mark(4, 40, 400)),
             Record::Entry(entry(5)),
-            Record::Instant(instant(5, 0, 900)),
+            Record::TimeMark(mark(5, 0, 900)),
         ];
         assert_eq!(records, expected);
-        let (_, newest) = with_instants(vec![entry(3)], &instants, 20);
-        assert_eq!(newest, instant(3, 20, 400), "nobody has looked since");
+        let (_, newest) = interleave_marks(vec![entry(3)], &marks, 20);
+        assert_eq!(newest, mark(3, 20, 400), "nobody has looked since");
     }
 
     /// What had failed was removed, late, after it had been written anew under the same name.
     #[test]
-    fn what_failed_is_kept_under_another_name() {
+    fn retry_uses_new_object_name() {
         let (timeline, mut names) = ("timeline".to_owned(), std::collections::BTreeSet::new());
-        let mut progress = Progress { timeline, next: 3, revision: 20, whole_from: 3, base: None, failures: 0 };
+        let mut progress =
+            Progress { timeline, next_index: 3, revision: 20, contiguous_from: 3, base: None, failures: 0 };
         let entry = |index| LogEntry { index, term: 1, kind: 1, payload: "x".into() };
-        let newest = Instant { index: 5, revision: 40, unix_millis: 400 };
+        let newest = TimeMark { index: 5, revision: 40, unix_millis: 400 };
         for is_last in [false, false, true] {
-            let kept = progress.keep([&entry(3), &entry(5)], &newest, |name| {
+            let result = progress.upload_segment([&entry(3), &entry(5)], &newest, |name| {
                 names.insert(name.to_owned());
                 if is_last { Ok(()) } else { Err(io::ErrorKind::TimedOut.into()) }
             });
-            assert_eq!(kept.is_ok(), is_last);
+            assert_eq!(result.is_ok(), is_last);
         }
-        assert_eq!((names.len(), progress.next, progress.revision), (3, 6, 40));
+        assert_eq!((names.len(), progress.next_index, progress.revision), (3, 6, 40));
     }
 
     #[test]
-    fn pauses_grow_and_only_the_first_failure_is_told() {
-        let mut attempts = Attempts::default();
-        let mut pauses = Vec::new();
+    fn backoff_doubles_and_reports_only_first_failure() {
+        let mut backoff = Backoff::default();
+        let mut delays = Vec::new();
         for number in 0..9 {
-            assert_eq!(attempts.fail(Duration::ZERO), number == 0);
-            pauses.push(attempts.not_before.as_secs());
+            assert_eq!(backoff.record_failure(Duration::ZERO), number == 0);
+            delays.push(backoff.not_before.as_secs());
         }
-        assert_eq!(pauses, [5, 10, 20, 40, 80, 160, 300, 300, 300]);
-        assert!(attempts.succeed() && !attempts.succeed());
+        assert_eq!(delays, [5, 10, 20, 40, 80, 160, 300, 300, 300]);
+        assert!(backoff.record_success() && !backoff.record_success());
     }
 }

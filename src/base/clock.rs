@@ -15,13 +15,13 @@ struct Inner {
     skew_nanos: AtomicI64,
     /// Takes the place of the machine's clocks.
     #[cfg(feature = "simulation")]
-    simulated: Option<Simulated>,
+    simulated: Option<SimulatedTime>,
 }
 
 /// What a simulated clock shows, until it is set again.
 #[cfg(feature = "simulation")]
 #[derive(Debug, Default)]
-struct Simulated {
+struct SimulatedTime {
     nanos: std::sync::atomic::AtomicU64,
     unix_millis: std::sync::atomic::AtomicU64,
 }
@@ -42,7 +42,7 @@ impl Clock {
     #[cfg(feature = "simulation")]
     pub fn simulated() -> Self {
         let started = Self::system().0.started;
-        Self(Arc::new(Inner { started, skew_nanos: AtomicI64::new(0), simulated: Some(Simulated::default()) }))
+        Self(Arc::new(Inner { started, skew_nanos: AtomicI64::new(0), simulated: Some(SimulatedTime::default()) }))
     }
 
     /// Sets a simulated clock: the monotonic reading, which must not go back, and the wall clock, which may.

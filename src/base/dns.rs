@@ -55,33 +55,33 @@ fn configure(resolv_conf: &[u8]) -> Result<(ResolverConfig, ResolverOpts)> {
 /// Queries the servers in order. hickory's own pool stops at a server that refuses the query or
 /// does not recurse, whereas Go's resolver goes on to the next one.
 async fn lookup(config: &ResolverConfig, options: &ResolverOpts, name: &str) -> Result<Vec<Srv>> {
-    let failed = |kind, reason: String| Error::new(kind, format!("lookup {name}{reason}"));
-    let query = Name::from_ascii(name).map_err(|error| failed(ErrorKind::InvalidInput, format!(": {error}")))?;
-    let mut last = failed(ErrorKind::NotFound, ": no name server".to_owned());
+    let lookup_error = |kind, reason: String| Error::new(kind, format!("lookup {name}{reason}"));
+    let query = Name::from_ascii(name).map_err(|error| lookup_error(ErrorKind::InvalidInput, format!(": {error}")))?;
+    let mut last_error = lookup_error(ErrorKind::NotFound, ": no name server".to_owned());
     for server in &config.name_servers {
         let single = ResolverConfig::from_parts(config.domain.clone(), config.search.clone(), vec![server.clone()]);
         let builder = Resolver::builder_with_config(single, TokioRuntimeProvider::default());
         let resolver = builder.with_options(options.clone()).build().map_err(Error::other)?;
-        let not_found = failed(ErrorKind::NotFound, format!(" on {}: no such host", server.ip));
-        last = match resolver.srv_lookup(query.clone()).await.map(|response| sorted(response.answers())) {
+        let not_found = lookup_error(ErrorKind::NotFound, format!(" on {}: no such host", server.ip));
+        last_error = match resolver.srv_lookup(query.clone()).await.map(|response| sorted(response.answers())) {
             Ok(records) if !records.is_empty() => return Ok(records),
             Err(error) if error.is_nx_domain() => return Err(not_found),
             Err(error) if !error.is_no_records_found() => {
-                failed(ErrorKind::Other, format!(" on {}: {error}", server.ip))
+                lookup_error(ErrorKind::Other, format!(" on {}: {error}", server.ip))
             }
             Ok(_) | Err(_) => not_found,
         };
     }
-    Err(last)
+    Err(last_error)
 }
 
-fn sorted(answers: &[Record]) -> Vec<Srv> {
+fn sorted(dns_records: &[Record]) -> Vec<Srv> {
     let convert = |record: &Record| {
         let RData::SRV(srv) = &record.data else { return None };
         let target = srv.target.to_ascii().trim_end_matches('.').to_owned();
         Some(Srv { target, port: srv.port, priority: srv.priority, weight: srv.weight })
     };
-    let mut records: Vec<Srv> = answers.iter().filter_map(convert).collect();
+    let mut records: Vec<Srv> = dns_records.iter().filter_map(convert).collect();
     records.sort_by_key(|srv| (srv.priority, Reverse(srv.weight)));
     records
 }
@@ -172,8 +172,8 @@ mod tests {
     #[tokio::test]
     async fn the_next_server_is_queried_unless_the_name_does_not_exist() {
         for code in [ResponseCode::NoError, ResponseCode::Refused, ResponseCode::ServFail, ResponseCode::NXDomain] {
-            let found = targets(&[Server::Empty(code), Server::Healthy], "", SERVICE).await;
-            assert_eq!(found.ok().as_deref(), (code != ResponseCode::NXDomain).then_some(TARGETS), "{code}");
+            let result = targets(&[Server::Empty(code), Server::Healthy], "", SERVICE).await;
+            assert_eq!(result.ok().as_deref(), (code != ResponseCode::NXDomain).then_some(TARGETS), "{code}");
         }
     }
 

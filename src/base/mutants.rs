@@ -188,7 +188,7 @@ mutants! {
 
 impl Mutant {
     /// The environment variable that plants it.
-    pub fn variable(self) -> String {
+    pub fn env_var(self) -> String {
         format!("KELSON_MUTANT_{}", self.name().to_uppercase().replace('-', "_"))
     }
 }
@@ -205,7 +205,7 @@ pub const fn planted(_: Mutant) -> bool {
 pub fn planted(mutant: Mutant) -> bool {
     use std::sync::LazyLock;
     static PLANTED: LazyLock<Vec<bool>> = LazyLock::new(|| {
-        let is_set = |mutant: &Mutant| std::env::var_os(mutant.variable()).is_some_and(|value| value == "1");
+        let is_set = |mutant: &Mutant| std::env::var_os(mutant.env_var()).is_some_and(|value| value == "1");
         Mutant::ALL.iter().map(is_set).collect()
     });
     PLANTED[mutant as usize]
@@ -214,16 +214,16 @@ pub fn planted(mutant: Mutant) -> bool {
 /// Whether this bug is planted and shows this time, which it does once in so many questions.
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]
-pub const fn shows_once_in(_: u64, _: Mutant) -> bool {
+pub const fn triggers_once_in(_: u64, _: Mutant) -> bool {
     false
 }
 
 /// Whether this bug is planted and shows this time, which it does once in so many questions.
 #[cfg(feature = "mutants")]
-pub fn shows_once_in(times: u64, mutant: Mutant) -> bool {
+pub fn triggers_once_in(period: u64, mutant: Mutant) -> bool {
     use std::sync::atomic::{AtomicU64, Ordering};
-    static ASKED: AtomicU64 = AtomicU64::new(0);
-    planted(mutant) && (ASKED.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(times)
+    static CALLS: AtomicU64 = AtomicU64::new(0);
+    planted(mutant) && (CALLS.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(period)
 }
 
 /// What a build with mutants says of itself, at its start and as a part of its version; `None` for every other one.
@@ -242,15 +242,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_mutant_has_a_name_and_a_variable_of_its_own() {
-        let variables: BTreeSet<String> = Mutant::ALL.iter().map(|mutant| mutant.variable()).collect();
+    fn names_and_env_vars_are_unique() {
+        let variables: BTreeSet<String> = Mutant::ALL.iter().map(|mutant| mutant.env_var()).collect();
         assert_eq!(variables.len(), Mutant::ALL.len());
-        assert_eq!(Mutant::NoLogSync.variable(), "KELSON_MUTANT_NO_LOG_SYNC");
+        assert_eq!(Mutant::NoLogSync.env_var(), "KELSON_MUTANT_NO_LOG_SYNC");
         assert!(Mutant::ALL.iter().enumerate().all(|(number, mutant)| *mutant as usize == number));
     }
 
     #[test]
-    fn nothing_is_planted_unasked() {
+    fn no_mutant_is_enabled_by_default() {
         assert!(Mutant::ALL.iter().all(|mutant| !planted(*mutant)));
         assert_eq!(warning().is_some(), cfg!(feature = "mutants"));
     }

@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 
-use super::recover::Opened;
+use super::recover::MemberStorage;
 use crate::embed::Error;
 use crate::raft::Identity;
 use crate::raft::guards::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
@@ -15,7 +15,7 @@ use crate::storage::fs::{Disk as _, RealDisk};
 ///
 /// # Errors
 /// [`Error::Recovery`]; the disk's.
-pub fn refuse_rolled_back(data_dir: &Path) -> Result<(), Error> {
+pub fn reject_rolled_back(data_dir: &Path) -> Result<(), Error> {
     let marker = data_dir.join(ROLLED_BACK_FILE);
     match RealDisk.exists(&marker) {
         Ok(true) => Err(Error::Recovery(format!(
@@ -34,14 +34,14 @@ pub fn refuse_rolled_back(data_dir: &Path) -> Result<(), Error> {
 ///
 /// # Errors
 /// The disk's.
-pub async fn attach(identity: Identity, opened: &Opened) -> Result<Identity, Error> {
+pub async fn attach(identity: Identity, opened: &MemberStorage) -> Result<Identity, Error> {
     let Some(data_dir) = &opened.data_dir else { return Ok(identity) };
-    let (files, state) = (MemberFiles::of(data_dir), &opened.applied_state);
+    let (files, state) = (MemberFiles::new(data_dir), &opened.applied_state);
     let stored = files.read(ORIGIN_FILE)?;
     // A restore makes the membership its last entry, and leaves no member published.
-    let is_as_restored =
+    let is_fresh_restore =
         data_dir.was_restored()? && *state.membership.log_id() == state.log_id && opened.store.members().is_empty();
-    let origin = match state.log_id.filter(|_| is_as_restored) {
+    let origin = match state.log_id.filter(|_| is_fresh_restore) {
         // A cluster of one has no other restored member to compare with.
         Some(_) if state.membership.nodes().nth(1).is_none() => {
             files.remove(ORIGIN_FILE)?;
@@ -49,7 +49,7 @@ pub async fn attach(identity: Identity, opened: &Opened) -> Result<Identity, Err
         }
         Some(first) => {
             let store = opened.store.clone();
-            let origin = tokio::task::spawn_blocking(move || Origin::of(&store, first));
+            let origin = tokio::task::spawn_blocking(move || Origin::compute(&store, first));
             let origin = origin.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
             if stored.as_deref().and_then(Origin::from_file) != Some(origin) {
                 files.write(ORIGIN_FILE, origin.to_file()).await?;

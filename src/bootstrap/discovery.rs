@@ -25,18 +25,19 @@ use pb::kv_client::KvClient;
 /// Below it each cluster has its size and its members.
 const REGISTRY: &str = "/_etcd/registry";
 /// Pause before the other cluster is asked again after a failure; twice as long after each further one, up to the longest.
-const RETRY_PAUSE: Duration = Duration::from_secs(2);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(256);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(256);
 /// How often it is asked whether all are there.
-const WAIT_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Puts the members that are found where they would stand if they had been named.
 ///
 /// # Errors
 /// [`Error::Discovery`]: there are none, or this one is not among them.
-pub async fn find(config: &mut Config) -> Result<(), Error> {
-    let found = if config.discovery.srv.is_empty() { by_service(config).await } else { by_srv(config).await };
-    let members = found.map_err(Error::Discovery)?;
+pub async fn discover_members(config: &mut Config) -> Result<(), Error> {
+    let discovered =
+        if config.discovery.srv.is_empty() { discover_by_service(config).await } else { discover_by_srv(config).await };
+    let members = discovered.map_err(Error::Discovery)?;
     if !members.contains_key(&config.name) {
         let reason = format!("cannot find local etcd member {:?} in what was found", config.name);
         return Err(Error::Discovery(reason));
@@ -50,25 +51,25 @@ pub async fn find(config: &mut Config) -> Result<(), Error> {
 type Members = BTreeMap<String, Vec<Url>>;
 
 /// As etcd's `srv.GetCluster`: whoever is at an advertised address of this member is this member; the others are numbered.
-async fn by_srv(config: &Config) -> Result<Members, String> {
-    let mut own = BTreeMap::new();
+async fn discover_by_srv(config: &Config) -> Result<Members, String> {
+    let mut local_addresses = BTreeMap::new();
     for url in &config.initial_advertise_peer_urls {
         for address in resolve(url.host(), url.port().unwrap_or(0)).await.map_err(|error| format!("{url}: {error}"))? {
-            own.insert(address, url);
+            local_addresses.insert(address, url);
         }
     }
     let Discovery { srv, srv_name, .. } = &config.discovery;
     let suffix = if srv_name.is_empty() { String::new() } else { format!("-{srv_name}") };
     let (mut members, mut errors, mut number) = (Members::new(), Vec::new(), 0);
     for (service, scheme) in [("etcd-server-ssl", "https"), ("etcd-server", "http")] {
-        let places = match dns::srv(&format!("_{service}{suffix}._tcp.{srv}")).await {
-            Ok(places) => places,
+        let records = match dns::srv(&format!("_{service}{suffix}._tcp.{srv}")).await {
+            Ok(records) => records,
             Err(error) => {
                 errors.push(format!("error querying DNS SRV records for _{service}{suffix} {error}"));
                 continue;
             }
         };
-        for dns::Srv { target, port, .. } in places {
+        for dns::Srv { target, port, .. } in records {
             let text = format!("{scheme}://{target}:{port}");
             let addresses = match resolve(&target, port).await {
                 Ok(addresses) => addresses,
@@ -77,7 +78,7 @@ async fn by_srv(config: &Config) -> Result<Members, String> {
                     continue;
                 }
             };
-            let name = match addresses.iter().find_map(|address| own.get(address)) {
+            let name = match addresses.iter().find_map(|address| local_addresses.get(address)) {
                 Some(url) if url.scheme().name() != scheme => {
                     errors.push(format!(
                         "bootstrap at {text} from DNS for {service} has scheme mismatch with expected peer {url}"
@@ -101,38 +102,44 @@ async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// Writes this member down at the other cluster, and waits until all are there.
-async fn by_service(config: &mut Config) -> Result<Members, String> {
+async fn discover_by_service(config: &mut Config) -> Result<Members, String> {
     // The new cluster's ids come from its name there.
     config.initial_cluster_token = config.discovery.token.clone();
     let urls = &config.initial_advertise_peer_urls;
     let id = ids::member_id(urls, &config.discovery.token, None);
-    let own = urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
+    let registration = urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
     let registry = format!("{REGISTRY}/{}", config.discovery.token);
     let (key, prefix) = (format!("{registry}/members/{id:x}"), format!("{registry}/members/"));
-    let service = Service::new(config)?;
+    let service = DiscoveryClient::new(config)?;
     let size = service.get(&format!("{registry}/_config/size"), false).await;
     let size = size.first().ok_or("discovery: size key not found")?.1.trim().parse::<usize>().ok();
     let size = size.filter(|&size| size > 0).ok_or("discovery: size key is bad")?;
-    let is_among = |members: &[(String, String)]| members.iter().take(size).any(|(known, _)| *known == key);
+    let includes_self =
+        |members: &[(String, String)]| members.iter().take(size).any(|(member_key, _)| *member_key == key);
     let members = service.get(&prefix, true).await;
-    if members.len() >= size && !is_among(&members) {
+    if members.len() >= size && !includes_self(&members) {
         return Err("discovery: cluster is full".into());
     }
-    service.put(&key, &own).await;
-    tracing::info!(key, members = own, size, "registered at the discovery service; waiting for the other members");
+    service.put(&key, &registration).await;
+    tracing::info!(
+        key,
+        members = registration,
+        size,
+        "registered at the discovery service; waiting for the other members"
+    );
     loop {
         let members = service.get(&prefix, true).await;
         if members.len() >= size {
-            if !is_among(&members) {
+            if !includes_self(&members) {
                 return Err("discovery: cluster is full".into());
             }
-            return parse(members.iter().take(size).map(|(_, value)| value.as_str()));
+            return parse_registrations(members.iter().take(size).map(|(_, value)| value.as_str()));
         }
-        tokio::time::sleep(WAIT_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn parse<'a>(values: impl Iterator<Item = &'a str>) -> Result<Members, String> {
+fn parse_registrations<'a>(values: impl Iterator<Item = &'a str>) -> Result<Members, String> {
     let mut members = Members::new();
     for part in values.flat_map(|value| value.split(',')) {
         let (name, url) = part.trim().split_once('=').ok_or_else(|| format!("discovery: no member: {part:?}"))?;
@@ -142,13 +149,13 @@ fn parse<'a>(values: impl Iterator<Item = &'a str>) -> Result<Members, String> {
 }
 
 /// The other cluster.
-struct Service {
+struct DiscoveryClient {
     channels: Vec<Channel>,
     user: Option<(String, String)>,
     request_timeout: Duration,
 }
 
-impl Service {
+impl DiscoveryClient {
     fn new(config: &Config) -> Result<Self, String> {
         let discovery = &config.discovery;
         let targets: Result<Vec<_>, _> = discovery.endpoints.iter().map(|endpoint| Target::parse(endpoint)).collect();
@@ -195,17 +202,17 @@ impl Service {
             ..pb::RangeRequest::default()
         };
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let answer = self.until_answered(|mut client, token| {
+        let response = self.call_with_retry(|mut client, token| {
             let request = with_token(request.clone(), token);
             async move { client.range(request).await.map(tonic::Response::into_inner) }
         });
-        answer.await.kvs.iter().map(|kv| (text(kv.key()), text(kv.value()))).collect()
+        response.await.kvs.iter().map(|kv| (text(kv.key()), text(kv.value()))).collect()
     }
 
     async fn put(&self, key: &str, value: &str) {
         let request =
             pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..pb::PutRequest::default() };
-        self.until_answered(|mut client, token| {
+        self.call_with_retry(|mut client, token| {
             let request = with_token(request.clone(), token);
             async move { client.put(request).await.map(tonic::Response::into_inner) }
         })
@@ -214,33 +221,34 @@ impl Service {
 
     /// Asks one endpoint after the other, as etcd for as long as it takes: whoever waits for a cluster that is still to be
     /// made may come first.
-    async fn until_answered<T, F>(&self, call: impl Fn(KvClient<Channel>, Option<MetadataValue<Ascii>>) -> F) -> T
+    async fn call_with_retry<T, F>(&self, call: impl Fn(KvClient<Channel>, Option<MetadataValue<Ascii>>) -> F) -> T
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let mut pause = RETRY_PAUSE;
+        let mut delay = RETRY_DELAY;
         loop {
             for channel in &self.channels {
-                let asking = async {
-                    let token = self.token(channel).await?;
+                let attempt = async {
+                    let token = self.authenticate(channel).await?;
                     call(KvClient::new(channel.clone()), token).await
                 };
-                match tokio::time::timeout(self.request_timeout, asking).await {
-                    Ok(Ok(answer)) => return answer,
+                match tokio::time::timeout(self.request_timeout, attempt).await {
+                    Ok(Ok(response)) => return response,
                     Ok(Err(status)) => tracing::warn!(error = status.message(), "the discovery service refuses"),
                     Err(_) => tracing::warn!(after = ?self.request_timeout, "the discovery service does not answer"),
                 }
             }
-            tracing::warn!(backoff = ?pause, "retry connecting to discovery service");
-            tokio::time::sleep(pause).await;
-            pause = RETRY_PAUSE_MAX.min(pause * 2);
+            tracing::warn!(backoff = ?delay, "retry connecting to discovery service");
+            tokio::time::sleep(delay).await;
+            delay = RETRY_DELAY_MAX.min(delay * 2);
         }
     }
 
-    async fn token(&self, channel: &Channel) -> Result<Option<MetadataValue<Ascii>>, Status> {
+    async fn authenticate(&self, channel: &Channel) -> Result<Option<MetadataValue<Ascii>>, Status> {
         let Some((name, password)) = self.user.clone() else { return Ok(None) };
-        let answer = AuthClient::new(channel.clone()).authenticate(pb::AuthenticateRequest { name, password }).await?;
-        let token = answer.into_inner().token.parse();
+        let response =
+            AuthClient::new(channel.clone()).authenticate(pb::AuthenticateRequest { name, password }).await?;
+        let token = response.into_inner().token.parse();
         token.map(Some).map_err(|_| Status::internal("a token that is no text"))
     }
 }
@@ -266,9 +274,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_read_as_they_write_themselves_down() {
-        let members = parse(["a=http://10.0.0.1:1,a=http://10.0.0.2:1", "b=http://10.0.0.3:1"].into_iter()).unwrap();
+    fn registrations_are_parsed() {
+        let members =
+            parse_registrations(["a=http://10.0.0.1:1,a=http://10.0.0.2:1", "b=http://10.0.0.3:1"].into_iter())
+                .unwrap();
         assert_eq!((members["a"].len(), members["b"].len()), (2, 1));
-        assert!(parse(["nobody"].into_iter()).is_err());
+        assert!(parse_registrations(["nobody"].into_iter()).is_err());
     }
 }

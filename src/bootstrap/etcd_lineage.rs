@@ -24,7 +24,7 @@ const NOT_IMPORTED: &str = "kelson's data did not come from etcd's files, so a r
 /// [`Error::TwoStores`]; the disk's.
 pub fn check(dir: &DataDir) -> Result<(), Error> {
     let Some(etcd) = dir.unrecorded_etcd()? else { return Ok(()) };
-    let refuse = |reason: &str| Err(dir.two_stores(reason.to_owned()));
+    let reject = |reason: &str| Err(dir.two_stores_error(reason.to_owned()));
     let snapshot_dir = dir.snapshot_dir();
     let mut names = match dir.disk().read_dir(&snapshot_dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
@@ -34,50 +34,50 @@ pub fn check(dir: &DataDir) -> Result<(), Error> {
     let ids = dir.ids().ok().flatten();
     // Every import writes a snapshot.
     if names.is_empty() || etcd.wals.iter().any(|wal| ids.is_some_and(|ids| ids != wal.ids)) {
-        return refuse(NOT_IMPORTED);
+        return reject(NOT_IMPORTED);
     }
-    let disk = encrypted::on(dir.disk().clone(), dir.cipher());
+    let disk = encrypted::wrap(dir.disk().clone(), dir.cipher());
     let mut paths = names.iter().map(|name| snapshot_dir.join(name));
     let oldest = paths.find_map(|path| Some((read_applied_state(&*disk, &path).ok()?, path)));
     for wal in &etcd.wals {
-        judge(wal, &etcd, oldest.as_ref().map(|(state, _)| &state.membership)).or_else(|reason| refuse(&reason))?;
+        check_wal(wal, &etcd, oldest.as_ref().map(|(state, _)| &state.membership)).or_else(|reason| reject(&reason))?;
     }
     // Every restore with the same flags writes the same WAL, so only the databases differ.
     if let (Some(database), Some((state, snapshot))) = (&etcd.database, &oldest)
         && etcd
             .wals
             .iter()
-            .any(|wal| wal.is_only_restored() && state.log_id.is_some_and(|id| id.index == wal.last_index))
+            .any(|wal| wal.is_fresh_restore() && state.log_id.is_some_and(|id| id.index == wal.last_index))
     {
         let last_key = |path| SnapshotReader::open_on(&*disk, path).and_then(|file| file.last_key(Bucket::Key)).ok();
         if last_key(database) != last_key(snapshot) {
-            return refuse(NOT_IMPORTED);
+            return reject(NOT_IMPORTED);
         }
     }
     Ok(())
 }
 
 /// Decides whether a WAL is the imported one, by the membership of a snapshot if one is readable.
-fn judge(wal: &Tail, etcd: &EtcdFiles, membership: Option<&StoredMembership>) -> Result<(), String> {
+fn check_wal(wal: &Tail, etcd: &EtcdFiles, membership: Option<&StoredMembership>) -> Result<(), String> {
     if let Some(membership) = membership {
         let (term, stamp) = membership.log_id().map_or((0, 0), |id| (id.leader_id.term, id.index));
-        let is_alone = membership.membership().voter_ids().nth(1).is_none();
+        let is_sole_voter = membership.membership().voter_ids().nth(1).is_none();
         // A single voter applies its whole WAL; one of several applies what it knows to be committed.
-        let applied_min = if is_alone { wal.last_index } else { wal.state.commit };
+        let applied_min = if is_sole_voter { wal.last_index } else { wal.state.commit };
         if stamp > 0 && (applied_min..=wal.last_index).contains(&stamp) && term <= wal.state.term {
             return Ok(());
         }
-        if stamp == 0 || wal.is_only_restored() && term < RESTORED_TERM_MIN {
+        if stamp == 0 || wal.is_fresh_restore() && term < RESTORED_TERM_MIN {
             return Err(NOT_IMPORTED.to_owned());
         }
         // One of several may carry the stamp of a leader that was imported at an earlier entry.
-        if is_alone && stamp < applied_min {
+        if is_sole_voter && stamp < applied_min {
             return Err(format!(
                 "kelson imported etcd's entries up to {stamp}, and etcd has since written up to {applied_min}"
             ));
         }
     }
-    match etcd.is_guarded || wal.is_only_restored() && etcd.has_any_guard {
+    match etcd.is_guarded || wal.is_fresh_restore() && etcd.has_any_guard {
         true => Ok(()),
         false => Err("etcd's WAL has no guard file, so etcd may have run since kelson's import".to_owned()),
     }

@@ -9,67 +9,73 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 
 use super::identity;
-use super::recover::Opened;
+use super::recover::MemberStorage;
 use crate::config::Config;
 use crate::embed::Error;
 use crate::persist::raft_types::MemberInfo;
 use crate::raft::force_new_cluster;
-use crate::raft::transport::{Dial, ask_members, first_answer_deadline};
+use crate::raft::transport::{Dial, fetch_members, first_response_timeout};
 
 /// Does what the flag asks for, if it is given. `None` when everything has to be opened anew.
 ///
 /// # Errors
 /// [`Error::Recovery`] when another member runs; the disk's.
-pub async fn go_on_alone(config: &Arc<Config>, opened: Opened, dial: &Arc<dyn Dial>) -> Result<Option<Opened>, Error> {
-    let Some(data_dir) = &opened.data_dir else { return Ok(Some(opened)) };
+pub async fn apply_if_requested(
+    config: &Arc<Config>,
+    storage: MemberStorage,
+    dial: &Arc<dyn Dial>,
+) -> Result<Option<MemberStorage>, Error> {
+    let Some(data_dir) = &storage.data_dir else { return Ok(Some(storage)) };
     if !config.force_new_cluster {
-        data_dir.set_forced_alone(false)?;
-        return Ok(Some(opened));
+        data_dir.set_forced_new_cluster(false)?;
+        return Ok(Some(storage));
     }
-    let nothing = |why: &str| tracing::warn!("--force-new-cluster changes nothing: {why}");
-    if data_dir.was_forced_alone()? {
-        nothing("it has had its effect, and has none again until a start without it");
-        return Ok(Some(opened));
+    let warn_ignored = |reason: &str| tracing::warn!("--force-new-cluster changes nothing: {reason}");
+    if data_dir.was_forced_new_cluster()? {
+        warn_ignored("it has had its effect, and has none again until a start without it");
+        return Ok(Some(storage));
     }
-    if opened.applied_state.log_id.is_none() && opened.recovered.last.is_none() {
-        nothing("there is no data yet");
-        return Ok(Some(opened));
+    if storage.applied_state.log_id.is_none() && storage.recovered.last.is_none() {
+        warn_ignored("there is no data yet");
+        return Ok(Some(storage));
     }
-    let Some((me, cluster_id)) = identity::kept(data_dir)? else {
-        nothing("the member is the only one of its cluster already");
-        return Ok(Some(opened));
+    let Some((own_id, cluster_id)) = identity::load_ids(data_dir)? else {
+        warn_ignored("the member is the only one of its cluster already");
+        return Ok(Some(storage));
     };
     let replayed = crate::base::blocking::spawn(move || {
-        let mut opened = opened;
-        force_new_cluster::replay(&opened.log, &opened.store, &mut opened.applied_state).map(|()| opened)
+        let mut storage = storage;
+        force_new_cluster::replay(&storage.wal, &storage.store, &mut storage.applied_state).map(|()| storage)
     });
-    let opened = replayed.await.map_err(std::io::Error::other)??;
-    let others: BTreeMap<u64, MemberInfo> = opened
+    let storage = replayed.await.map_err(std::io::Error::other)??;
+    let others: BTreeMap<u64, MemberInfo> = storage
         .applied_state
         .membership
         .nodes()
-        .filter(|(id, _)| **id != me)
+        .filter(|(id, _)| **id != own_id)
         .map(|(&id, info)| (id, info.clone()))
         .collect();
-    refuse_if_one_runs(&others, cluster_id, dial).await?;
+    ensure_no_peer_is_running(&others, cluster_id, dial).await?;
     let config = config.clone();
-    let made = crate::base::blocking::spawn(move || make_alone(&config, me, &others, &opened));
-    made.await.map_err(std::io::Error::other)??;
+    let task = crate::base::blocking::spawn(move || remove_other_members(&config, own_id, &others, &storage));
+    task.await.map_err(std::io::Error::other)??;
     Ok(None)
 }
 
-async fn refuse_if_one_runs(
+async fn ensure_no_peer_is_running(
     others: &BTreeMap<u64, MemberInfo>,
     cluster_id: u64,
     dial: &Arc<dyn Dial>,
 ) -> Result<(), Error> {
-    let deadline = first_answer_deadline(&**dial);
-    let asked = others.iter().map(async |(&id, info)| {
-        let answer = ask_members(dial.clone(), info.peer_urls.clone(), false, deadline).await;
-        answer.is_ok_and(|answer| answer.cluster_id == cluster_id && answer.member_id == id)
+    let deadline = first_response_timeout(&**dial);
+    let probes = others.iter().map(async |(&id, info)| {
+        let response = fetch_members(dial.clone(), info.peer_urls.clone(), false, deadline).await;
+        response.is_ok_and(|response| response.cluster_id == cluster_id && response.member_id == id)
     });
-    let running = join_all(asked).await;
-    let Some((_, (id, info))) = running.into_iter().zip(others).find(|(runs, _)| *runs) else { return Ok(()) };
+    let running = join_all(probes).await;
+    let Some((_, (id, info))) = running.into_iter().zip(others).find(|(is_running, _)| *is_running) else {
+        return Ok(());
+    };
     Err(Error::Recovery(format!(
         "--force-new-cluster is for the last member, and member {id:x} runs at {}. If that one was started with the flag, it is the \
          cluster now: add this one to it anew (etcdctl member add) and start it without data. Else stop it first, and do not start \
@@ -79,17 +85,30 @@ async fn refuse_if_one_runs(
 }
 
 /// Blocks.
-fn make_alone(config: &Config, me: u64, others: &BTreeMap<u64, MemberInfo>, opened: &Opened) -> Result<(), Error> {
-    let member_id = format!("{me:x}");
+fn remove_other_members(
+    config: &Config,
+    own_id: u64,
+    others: &BTreeMap<u64, MemberInfo>,
+    storage: &MemberStorage,
+) -> Result<(), Error> {
+    let member_id = format!("{own_id:x}");
     if others.is_empty() {
         tracing::warn!(
             member_id,
             "--force-new-cluster changes nothing: the member is the only one of its cluster already"
         );
     } else {
-        let peer_urls = identity::strings(&config.initial_advertise_peer_urls);
-        let Opened { log, recovered, store, applied_state, snapshots, .. } = opened;
-        force_new_cluster::make_alone(me, peer_urls, log, recovered, store, applied_state.clone(), snapshots)?;
+        let peer_urls = identity::url_strings(&config.initial_advertise_peer_urls);
+        let MemberStorage { wal, recovered, store, applied_state, snapshots, .. } = storage;
+        force_new_cluster::make_single_member(
+            own_id,
+            peer_urls,
+            wal,
+            recovered,
+            store,
+            applied_state.clone(),
+            snapshots,
+        )?;
         let removed = others.keys().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(",");
         tracing::warn!(
             member_id,
@@ -97,8 +116,8 @@ fn make_alone(config: &Config, me: u64, others: &BTreeMap<u64, MemberInfo>, open
             "--force-new-cluster: the member is the only one of its cluster now; leave the flag out next time"
         );
     }
-    match &opened.data_dir {
-        Some(data_dir) => Ok(data_dir.set_forced_alone(true)?),
+    match &storage.data_dir {
+        Some(data_dir) => Ok(data_dir.set_forced_new_cluster(true)?),
         None => Ok(()),
     }
 }

@@ -5,23 +5,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::recover::Opened;
+use super::recover::MemberStorage;
 use crate::config::{ClusterState, Config, Url, ids};
 use crate::embed::Error;
 use crate::persist::raft_types::MemberInfo;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::peer::MembersResponse;
 use crate::raft::Identity;
-use crate::raft::transport::{Dial, ask_members, first_answer_deadline};
+use crate::raft::transport::{Dial, fetch_members, first_response_timeout};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::RealDisk;
 
 /// How often a member that joins asks around before it gives up, and the pause between.
-const ASK_ROUNDS: u32 = 15;
-const ASK_PAUSE: Duration = Duration::from_secs(1);
+const JOIN_ATTEMPTS: u32 = 15;
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Who a member is, and with whom it begins.
-pub struct Identified {
+pub struct ResolvedIdentity {
     /// Its ids.
     pub identity: Identity,
     /// The members of a cluster to be made; empty for one that is there.
@@ -32,7 +32,7 @@ pub struct Identified {
 ///
 /// # Errors
 /// The disk's.
-pub fn keep(data_dir: &DataDir, member_id: u64, cluster_id: u64) -> Result<(), Error> {
+pub fn save_ids(data_dir: &DataDir, member_id: u64, cluster_id: u64) -> Result<(), Error> {
     Ok(data_dir.set_ids(member_id, cluster_id)?)
 }
 
@@ -40,7 +40,7 @@ pub fn keep(data_dir: &DataDir, member_id: u64, cluster_id: u64) -> Result<(), E
 ///
 /// # Errors
 /// [`Error::DataDir`] when they cannot be read.
-pub fn kept(data_dir: &DataDir) -> Result<Option<(u64, u64)>, Error> {
+pub fn load_ids(data_dir: &DataDir) -> Result<Option<(u64, u64)>, Error> {
     Ok(data_dir.ids()?)
 }
 
@@ -50,10 +50,10 @@ pub fn kept(data_dir: &DataDir) -> Result<Option<(u64, u64)>, Error> {
 /// # Errors
 /// [`Error::Initial`]; the disk's.
 pub fn check_first_start(config: &Config) -> Result<bool, Error> {
-    let is_made = config.data_dir.as_ref().map_or(Ok(false), |dir| DataDir::is_made(&RealDisk, dir))?;
+    let is_initialized = config.data_dir.as_ref().map_or(Ok(false), |dir| DataDir::has_member(&RealDisk, dir))?;
     match &config.initial_refusal {
-        Some(refusal) if !is_made => Err(Error::Initial(refusal.clone())),
-        Some(_) | None => Ok(is_made),
+        Some(reason) if !is_initialized => Err(Error::Initial(reason.clone())),
+        Some(_) | None => Ok(is_initialized),
     }
 }
 
@@ -62,33 +62,33 @@ pub fn check_first_start(config: &Config) -> Result<bool, Error> {
 ///
 /// # Errors
 /// [`Error::Recovery`] when the member cannot join, was there before, or its data is another's.
-pub async fn identify(
+pub async fn resolve(
     config: &Config,
-    opened: &Opened,
-    known: Option<(u64, u64)>,
+    storage: &MemberStorage,
+    known_ids: Option<(u64, u64)>,
     first: Option<Identity>,
     dial: &Arc<dyn Dial>,
-) -> Result<Identified, Error> {
-    let fresh = |identity| {
+) -> Result<ResolvedIdentity, Error> {
+    let with_members = |identity| {
         let initial_members = match config.initial_cluster_state {
             ClusterState::New => initial_members(config),
             ClusterState::Existing => BTreeMap::new(),
         };
-        Identified { identity, initial_members }
+        ResolvedIdentity { identity, initial_members }
     };
-    if let Some(data_dir) = &opened.data_dir
-        && let Some((member_id, cluster_id)) = kept(data_dir)?
+    if let Some(data_dir) = &storage.data_dir
+        && let Some((member_id, cluster_id)) = load_ids(data_dir)?
     {
         let identity = Identity::new(member_id, cluster_id);
-        return Ok(fresh(if data_dir.was_restored()? { identity.restored() } else { identity }));
+        return Ok(with_members(if data_dir.was_restored()? { identity.restored() } else { identity }));
     }
-    if let Some((member_id, cluster_id)) = known {
-        return Ok(fresh(Identity::new(member_id, cluster_id)));
+    if let Some((member_id, cluster_id)) = known_ids {
+        return Ok(with_members(Identity::new(member_id, cluster_id)));
     }
-    let members: Vec<u64> = opened.applied_state.membership.membership().nodes().map(|(id, _)| *id).collect();
+    let members: Vec<u64> = storage.applied_state.membership.membership().nodes().map(|(id, _)| *id).collect();
     let identity = match members[..] {
         // Data of a version that kept no ids: it ran alone, and can be nobody but the one named there.
-        [alone] => Identity::new(alone, ids::cluster_id(&[alone])),
+        [only_id] => Identity::new(only_id, ids::cluster_id(&[only_id])),
         [_, _, ..] => {
             return Err(Error::Recovery(format!(
                 "the data is of a cluster of {} members and does not say which of them this is: restore this member \
@@ -99,16 +99,16 @@ pub async fn identify(
         [] if config.initial_refusal.is_some() => {
             return Err(Error::Initial(config.initial_refusal.clone().unwrap_or_default()));
         }
-        [] if opened.recovered.last.is_some() => Identity::new(config.member_id(), config.cluster_id()),
+        [] if storage.recovered.last.is_some() => Identity::new(config.member_id(), config.cluster_id()),
         [] => match first {
             Some(identity) => identity,
             None => first_identity(config, dial).await?,
         },
     };
-    if let Some(data_dir) = &opened.data_dir {
-        keep(data_dir, identity.member_id, identity.cluster_id)?;
+    if let Some(data_dir) = &storage.data_dir {
+        save_ids(data_dir, identity.member_id, identity.cluster_id)?;
     }
-    Ok(fresh(identity))
+    Ok(with_members(identity))
 }
 
 /// Decides the ids of a member without data, by asking the other members. Writes nothing.
@@ -117,8 +117,8 @@ pub async fn identify(
 /// [`Error::Recovery`] when the member cannot join, or has run before.
 pub async fn first_identity(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
     match config.initial_cluster_state {
-        ClusterState::New => found(config, dial).await,
-        ClusterState::Existing => join(config, dial).await,
+        ClusterState::New => bootstrap_new(config, dial).await,
+        ClusterState::Existing => join_existing(config, dial).await,
     }
 }
 
@@ -134,13 +134,13 @@ pub fn initial_members(config: &Config) -> BTreeMap<u64, MemberInfo> {
 
 /// A member of a new cluster; unless the cluster knows it, for then it has lost its data, and would vote again where it
 /// has voted before.
-async fn found(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
+async fn bootstrap_new(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
     let identity = Identity::new(config.member_id(), config.cluster_id());
-    let deadline = first_answer_deadline(&**dial);
-    let asked = others(config).map(|urls| ask_members(dial.clone(), strings(urls), false, deadline));
-    for answer in futures_util::future::join_all(asked).await.into_iter().flatten() {
+    let deadline = first_response_timeout(&**dial);
+    let requests = other_peer_urls(config).map(|urls| fetch_members(dial.clone(), url_strings(urls), false, deadline));
+    for response in futures_util::future::join_all(requests).await.into_iter().flatten() {
         let is_known = |member: &pb::Member| member.id == identity.member_id && !member.name.is_empty();
-        if answer.cluster_id == identity.cluster_id && answer.members.iter().any(is_known) {
+        if response.cluster_id == identity.cluster_id && response.members.iter().any(is_known) {
             return Err(Error::Recovery(format!(
                 "member {:x} has already been bootstrapped: its cluster runs, but its data is not here. Check \
                  --data-dir; if the data is lost, remove the member from the cluster (etcdctl member remove {:x}), add \
@@ -154,44 +154,44 @@ async fn found(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error>
 
 /// A member that was added to a cluster: its ids are what the cluster says, as of now. One of its members may still know
 /// the id that this one had before it was removed, and nobody would speak to it by that.
-async fn join(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
-    let mine: BTreeSet<String> = strings(&config.initial_advertise_peer_urls).into_iter().collect();
+async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
+    let own_urls: BTreeSet<String> = url_strings(&config.initial_advertise_peer_urls).into_iter().collect();
     // The cluster may have been told another name than the member advertises.
-    let named: BTreeSet<String> =
-        config.initial_cluster.get(&config.name).into_iter().flat_map(|urls| strings(urls)).collect();
-    let find = |answer: &MembersResponse| match find_itself(answer, &mine) {
-        Found::Nowhere => find_itself(answer, &named),
-        found => found,
+    let initial_urls: BTreeSet<String> =
+        config.initial_cluster.get(&config.name).into_iter().flat_map(|urls| url_strings(urls)).collect();
+    let find = |response: &MembersResponse| match join_status(response, &own_urls) {
+        JoinStatus::NotListed => join_status(response, &initial_urls),
+        status => status,
     };
     let mut reason = "--initial-cluster names no other member".to_owned();
-    let deadline = first_answer_deadline(&**dial) + Duration::from_millis(config.election_timeout_ms);
-    let rounds = if others(config).next().is_some() { ASK_ROUNDS } else { 0 };
-    for round in 0..rounds {
-        if round > 0 {
-            tokio::time::sleep(ASK_PAUSE).await;
+    let deadline = first_response_timeout(&**dial) + Duration::from_millis(config.election_timeout_ms);
+    let attempts = if other_peer_urls(config).next().is_some() { JOIN_ATTEMPTS } else { 0 };
+    for attempt in 0..attempts {
+        if attempt > 0 {
+            tokio::time::sleep(JOIN_RETRY_DELAY).await;
         }
-        for urls in others(config) {
-            match ask_members(dial.clone(), strings(urls), true, deadline).await {
-                Ok(answer) if !answer.confirmed => {
-                    reason = format!("{}: no leader confirms who the members are", strings(urls).join(","));
+        for urls in other_peer_urls(config) {
+            match fetch_members(dial.clone(), url_strings(urls), true, deadline).await {
+                Ok(response) if !response.confirmed => {
+                    reason = format!("{}: no leader confirms who the members are", url_strings(urls).join(","));
                 }
-                Ok(answer) => match find(&answer) {
-                    Found::Added(id) => return Ok(Identity::new(id, answer.cluster_id)),
-                    Found::Started(id) => {
+                Ok(response) => match find(&response) {
+                    JoinStatus::Added(id) => return Ok(Identity::new(id, response.cluster_id)),
+                    JoinStatus::Started(id) => {
                         reason = format!(
                             "member {id:x} has these peer URLs and has run before: if its data is lost, remove it from \
                              the cluster (etcdctl member remove {id:x}) and add it anew"
                         );
                     }
-                    Found::Nowhere => {
+                    JoinStatus::NotListed => {
                         reason = format!(
                             "the cluster {:x} has no member with the peer URLs {}",
-                            answer.cluster_id,
-                            mine.iter().map(String::as_str).collect::<Vec<_>>().join(",")
+                            response.cluster_id,
+                            own_urls.iter().map(String::as_str).collect::<Vec<_>>().join(",")
                         );
                     }
                 },
-                Err(failure) => reason = format!("{}: {failure}", strings(urls).join(",")),
+                Err(error) => reason = format!("{}: {error}", url_strings(urls).join(",")),
             }
         }
         tracing::info!(reason, "cannot join yet");
@@ -206,36 +206,36 @@ async fn join(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> 
 
 /// What a list of members says of one that joins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Found {
+enum JoinStatus {
     /// It was added and has never served: this is its id. It may have run, but had no vote yet (`raft::membership`).
     Added(u64),
     /// Who has its URLs ran already. Either that one lost its data, and would vote again where it has voted before; or the
     /// list is old, of a member that has not heard yet that this one was removed and somebody was added in its place.
     Started(u64),
     /// Nobody has its URLs.
-    Nowhere,
+    NotListed,
 }
 
-fn find_itself(answer: &MembersResponse, mine: &BTreeSet<String>) -> Found {
-    let is_me = |member: &&pb::Member| member.peer_ur_ls.iter().any(|url| mine.contains(url));
+fn join_status(response: &MembersResponse, own_urls: &BTreeSet<String>) -> JoinStatus {
+    let is_self = |member: &&pb::Member| member.peer_ur_ls.iter().any(|url| own_urls.contains(url));
     // A joining member that found itself in a cluster that does not run yet would make another one of it.
-    match answer.members.iter().find(is_me) {
+    match response.members.iter().find(is_self) {
         // A member tells its name when it first serves, and votes only then.
-        Some(member) if member.name.is_empty() => Found::Added(member.id),
-        Some(member) => Found::Started(member.id),
-        None => Found::Nowhere,
+        Some(member) if member.name.is_empty() => JoinStatus::Added(member.id),
+        Some(member) => JoinStatus::Started(member.id),
+        None => JoinStatus::NotListed,
     }
 }
 
 /// The peer URLs of the other members that `--initial-cluster` names. This one may stand there under an earlier name.
-pub fn others(config: &Config) -> impl Iterator<Item = &[Url]> {
+pub fn other_peer_urls(config: &Config) -> impl Iterator<Item = &[Url]> {
     let is_own = |urls: &[Url]| urls.iter().any(|url| config.initial_advertise_peer_urls.contains(url));
     let others = config.initial_cluster.iter().filter(move |(name, urls)| **name != config.name && !is_own(urls));
     others.map(|(_, urls)| urls.as_slice())
 }
 
 /// URLs as members tell them each other.
-pub fn strings(urls: &[Url]) -> Vec<String> {
+pub fn url_strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(ToString::to_string).collect()
 }
 
@@ -246,8 +246,8 @@ mod tests {
     /// A member was removed and added again in one breath; a peer that lagged still listed the removed one, whose id the
     /// new one took for ever: "member bec2ae7b8d89c70a is here, not 90d3f244d4cbf6d7".
     #[test]
-    fn a_member_that_joins_is_nobody_who_has_run_before() {
-        let mine: BTreeSet<String> = ["http://10.0.0.4:2380".to_owned()].into();
+    fn joining_member_does_not_reuse_a_started_id() {
+        let own_urls: BTreeSet<String> = ["http://10.0.0.4:2380".to_owned()].into();
         let list = |id: u64, name: &str| {
             let member = |id, name: &str, url: &str| pb::Member {
                 id,
@@ -258,8 +258,8 @@ mod tests {
             let members = vec![member(1, "m0", "http://10.0.0.1:2380"), member(id, name, "http://10.0.0.4:2380")];
             MembersResponse { members, ..MembersResponse::default() }
         };
-        assert_eq!(find_itself(&list(0xbec2, "m3"), &mine), Found::Started(0xbec2), "an old list");
-        assert_eq!(find_itself(&list(0x90d3, ""), &mine), Found::Added(0x90d3));
-        assert_eq!(find_itself(&list(0x90d3, ""), &["http://10.0.0.9:2380".to_owned()].into()), Found::Nowhere);
+        assert_eq!(join_status(&list(0xbec2, "m3"), &own_urls), JoinStatus::Started(0xbec2), "an old list");
+        assert_eq!(join_status(&list(0x90d3, ""), &own_urls), JoinStatus::Added(0x90d3));
+        assert_eq!(join_status(&list(0x90d3, ""), &["http://10.0.0.9:2380".to_owned()].into()), JoinStatus::NotListed);
     }
 }

@@ -19,10 +19,10 @@ use crate::base::clock::Clock;
 use crate::config::Config;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::{Entry, LogId, MemberInfo, Membership, StoredMembership, log_id};
-use crate::persist::snapshot::convert::{Records, Transcript};
-use crate::persist::snapshot::{Content, Snapshots};
+use crate::persist::snapshot::convert::{Conversion, RecordSource};
+use crate::persist::snapshot::{SnapshotContent, Snapshots};
 use crate::proto::Record;
-use crate::raft::guards::divergence::terms_left_out;
+use crate::raft::guards::divergence::restore_term_gap;
 use crate::raft::log_store;
 use crate::state::meta::{AuthMeta, FORMAT, LeaseMeta, Meta, REVISION_MAX, RestoreError, UserMeta};
 use crate::state::{Revision, Store};
@@ -31,7 +31,7 @@ use crate::storage::data_dir::{self, DataDir};
 use crate::storage::etcd_snapshot::{self, Bucket, SnapshotReader};
 use crate::storage::fs::encrypted;
 use crate::storage::fs::{Disk, RealDisk};
-use crate::storage::wal::{self, INDEX_MAX, Log, LogOptions};
+use crate::storage::wal::{self, INDEX_MAX, Wal, WalOptions};
 
 /// The file to restore from, and how.
 #[derive(Clone, Debug, Default)]
@@ -135,15 +135,25 @@ pub enum Error {
 /// # Errors
 /// [`Error`]; nothing was made, unless it is [`Error::Incomplete`].
 pub fn restore(config: &Config, source: &Source) -> Result<Restored, Error> {
-    restore_noting(config, source, &|_, _| ())
+    restore_with_progress(config, source, &|_, _| ())
 }
 
 /// As [`restore`], for whoever wants to know how far it is: `note` hears with each record how many bytes are done, and of how many.
 ///
 /// # Errors
 /// The same.
-pub fn restore_noting(config: &Config, source: &Source, note: &dyn Fn(u64, u64)) -> Result<Restored, Error> {
-    restore_on(Arc::new(RealDisk), config, source, note)
+pub fn restore_with_progress(
+    config: &Config,
+    source: &Source,
+    on_progress: &dyn Fn(u64, u64),
+) -> Result<Restored, Error> {
+    restore_on(Arc::new(RealDisk), config, source, on_progress)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `restore_with_progress`")]
+pub fn restore_noting(config: &Config, source: &Source, on_progress: &dyn Fn(u64, u64)) -> Result<Restored, Error> {
+    restore_with_progress(config, source, on_progress)
 }
 
 /// Says what stands in the way of a restore, whatever it is from; for those who have much to do before.
@@ -151,18 +161,18 @@ pub fn restore_noting(config: &Config, source: &Source, note: &dyn Fn(u64, u64))
 /// # Errors
 /// [`Error`]
 pub fn check(config: &Config) -> Result<(), Error> {
-    check_on(&RealDisk, config).map(drop)
+    check_target_on(&RealDisk, config).map(drop)
 }
 
 /// The directory to be made.
-fn check_on<'a>(disk: &dyn Disk, config: &'a Config) -> Result<&'a PathBuf, Error> {
+fn check_target_on<'a>(disk: &dyn Disk, config: &'a Config) -> Result<&'a PathBuf, Error> {
     let Some(data_dir) = &config.data_dir else {
         return Err(Error::Config("a member in memory has no directory to restore into".to_owned()));
     };
     data_dir::check_paths(data_dir, config.wal_dir.as_deref())?;
-    refuse_occupied(disk, "--data-dir", data_dir)?;
+    ensure_vacant(disk, "--data-dir", data_dir)?;
     if let Some(wal_dir) = &config.wal_dir {
-        refuse_occupied(disk, "--wal-dir", wal_dir)?;
+        ensure_vacant(disk, "--wal-dir", wal_dir)?;
     }
     Ok(data_dir)
 }
@@ -172,23 +182,25 @@ fn restore_on(
     disk: Arc<dyn Disk>,
     config: &Config,
     source: &Source,
-    note: &dyn Fn(u64, u64),
+    on_progress: &dyn Fn(u64, u64),
 ) -> Result<Restored, Error> {
     use crate::storage::data_dir::Error::{InUse, OrphanWal};
-    let data_dir = check_on(&*disk, config)?;
+    let data_dir = check_target_on(&*disk, config)?;
     // Before the file is read, which may take long: nobody else is to fill these directories meanwhile.
-    let is_made = data_dir::begin_restore(&*disk, data_dir)?;
-    let opened = DataDir::open_restoring(disk.clone(), data_dir, config.wal_dir.as_deref()).map_err(Error::from);
-    let made = opened.and_then(|dir| with_file(config, source, |file| make(&disk, config, dir, file, source, note)));
-    match made {
-        Ok((mut dir, restored)) => {
-            dir.end_restore().map_err(|error| incomplete(data_dir, error.to_string()))?;
-            Ok(restored)
+    let was_created = data_dir::begin_restore(&*disk, data_dir)?;
+    let opened = DataDir::open_for_restore(disk.clone(), data_dir, config.wal_dir.as_deref()).map_err(Error::from);
+    let result = opened.and_then(|dir| {
+        with_verified_file(config, source, |file| restore_into(&disk, config, dir, file, source, on_progress))
+    });
+    match result {
+        Ok((mut dir, summary)) => {
+            dir.finish_restore().map_err(|error| incomplete(data_dir, error.to_string()))?;
+            Ok(summary)
         }
         // What another process has open is not for this one to remove.
         Err(error @ (Error::Incomplete { .. } | Error::DataDir(InUse { .. } | OrphanWal { .. }))) => Err(error),
         Err(error) => {
-            data_dir::give_up_restore(&*disk, data_dir, config.wal_dir.as_deref(), is_made)?;
+            data_dir::abort_restore(&*disk, data_dir, config.wal_dir.as_deref(), was_created)?;
             Err(error)
         }
     }
@@ -199,24 +211,24 @@ fn incomplete(data_dir: &Path, reason: String) -> Error {
 }
 
 /// Fills the directory from a file; what then says that it is whole is for the caller.
-fn make(
+fn restore_into(
     disk: &Arc<dyn Disk>,
     config: &Config,
     dir: DataDir,
     file: &SnapshotReader,
     source: &Source,
-    note: &dyn Fn(u64, u64),
+    on_progress: &dyn Fn(u64, u64),
 ) -> Result<(DataDir, Restored), Error> {
     let data_dir = dir.root().to_owned();
-    let Frame { meta, applied, marked } = Frame::read(file, source)?;
+    let SnapshotHeader { meta, applied, bump_marker } = SnapshotHeader::read(file, source)?;
     // As a state has it.
-    let meta = store_of(meta, std::iter::empty(), source)?.meta();
+    let meta = build_store(meta, std::iter::empty(), source)?.meta();
     // The members of a cluster must begin at one position, whichever tool restored each. This is etcdutl's.
     let members = identity::initial_members(config).len() as u64;
     let first = if members > 1 { log_id(1, members) } else { applied };
     let applied_state =
         AppliedState { log_id: Some(first), membership: membership(config, first)?, ..AppliedState::default() };
-    let mut restored = Restored {
+    let mut summary = Restored {
         data_dir: data_dir.clone(),
         revision: meta.revision,
         compact_revision: meta.compact_revision,
@@ -226,81 +238,82 @@ fn make(
         users: meta.auth.as_ref().map_or(0, |auth| auth.users.len()),
         roles: meta.auth.as_ref().map_or(0, |auth| auth.roles.len()),
     };
-    let content = Transcript::new(applied_state, meta, Records { file, marked, note })?;
-    restored.keys = content.keys() as i64;
+    let content =
+        Conversion::new(applied_state, meta, RecordSource { file, marker_revision: bump_marker, on_progress })?;
+    summary.keys = content.keys() as i64;
     let mut dir = dir.unlock(&config.encryption)?;
-    identity::keep(&dir, config.member_id(), config.cluster_id())
+    identity::save_ids(&dir, config.member_id(), config.cluster_id())
         .map_err(|error| incomplete(&data_dir, error.to_string()))?;
     dir.set_restored(true).map_err(|error| incomplete(&data_dir, error.to_string()))?;
-    let behind = Behind::restored(applied.leader_id.term);
-    fill(&mut dir, disk.clone(), config.member_id(), &content, behind)
+    let suffix = LogSuffix::after_restore(applied.leader_id.term);
+    write_wal_and_snapshot(&mut dir, disk.clone(), config.member_id(), &content, suffix)
         .map_err(|reason| incomplete(&data_dir, reason))?;
-    Ok((dir, restored))
+    Ok((dir, summary))
 }
 
 /// Refuses the directory that `flag` names unless it is vacant; see [`data_dir::is_vacant`].
-pub(crate) fn refuse_occupied(disk: &dyn Disk, flag: &'static str, dir: &Path) -> Result<(), Error> {
+pub(crate) fn ensure_vacant(disk: &dyn Disk, flag: &'static str, dir: &Path) -> Result<(), Error> {
     let is_vacant = if flag == "--wal-dir" { data_dir::is_vacant_for_wal } else { data_dir::is_vacant };
     if is_vacant(disk, dir)? { Ok(()) } else { Err(Error::NotEmpty { flag, dir: dir.to_owned() }) }
 }
 
 /// The state in a snapshot file, which may be encrypted, and the log entry that it is said to end with.
 pub(crate) fn read_file(config: &Config, source: &Source) -> Result<(Store, LogId), Error> {
-    with_file(config, source, |file| read(file, source))
+    with_verified_file(config, source, |file| read(file, source))
 }
 
 /// Does something with a snapshot file, which may be encrypted, while that is compared with its hash. If it does not fit, nothing
 /// was done that counts.
-fn with_file<T>(
+fn with_verified_file<T>(
     config: &Config,
     source: &Source,
-    act: impl FnOnce(&SnapshotReader) -> Result<T, Error>,
+    action: impl FnOnce(&SnapshotReader) -> Result<T, Error>,
 ) -> Result<T, Error> {
     let disk = encrypted::disk_for(&config.encryption).map_err(|error| Error::Config(error.to_string()))?;
-    if let Some(note) = data_dir::frozen_database_note(&RealDisk, &source.file) {
-        return Err(Error::Config(note));
+    if let Some(reason) = data_dir::frozen_database_note(&RealDisk, &source.file) {
+        return Err(Error::Config(reason));
     }
-    let is_absent = |error: &etcd_snapshot::Error| match error {
+    let is_not_found = |error: &etcd_snapshot::Error| match error {
         etcd_snapshot::Error::Io { source, .. } => source.kind() == io::ErrorKind::NotFound,
         etcd_snapshot::Error::Corrupt { .. } => false,
     };
     let file = match SnapshotReader::open_on(&*disk, &source.file) {
-        Err(error) if is_absent(&error) => return Err(Error::NoFile(source.file.clone())),
+        Err(error) if is_not_found(&error) => return Err(Error::NoFile(source.file.clone())),
         opened => opened?,
     };
     if source.skip_hash_check {
         // Pages of one moment and of another make a tree now and then. Where a file system knows no locks, nobody can tell.
-        let lock = RealDisk.lock_to_read(&source.file);
-        return if matches!(lock, Ok(None)) { Err(Error::InUse(source.file.clone())) } else { act(&file) };
+        let lock = RealDisk.lock_shared(&source.file);
+        return if matches!(lock, Ok(None)) { Err(Error::InUse(source.file.clone())) } else { action(&file) };
     }
     if !file.has_hash() {
         return Err(Error::NoHash(source.file.clone()));
     }
-    let (whole, done) = file.while_verifying(&*disk, || act(&file))?;
-    whole?;
-    done
+    let (verified, result) = file.while_verifying(&*disk, || action(&file))?;
+    verified?;
+    result
 }
 
 /// What a file says beside its records.
-struct Frame {
+struct SnapshotHeader {
     meta: Meta,
     /// The log entry that it is said to end with.
     applied: LogId,
     /// Where etcd marks a raised revision, with a record without a key; the hash of the state covers it, so ours must have it.
-    marked: Option<i64>,
+    bump_marker: Option<i64>,
 }
 
-impl Frame {
+impl SnapshotHeader {
     fn read(file: &SnapshotReader, source: &Source) -> Result<Self, Error> {
-        let found = file.meta()?;
-        let compact_revision = [found.scheduled_compact, found.finished_compact];
+        let file_meta = file.meta()?;
+        let compact_revision = [file_meta.scheduled_compact, file_meta.finished_compact];
         let compact_revision = compact_revision.into_iter().flatten().map(|revision| revision.main).max().unwrap_or(0);
         // When everything was removed and compacted, the compacted revision alone says how far the revisions had come.
         let newest = last_revision(file, &source.file)?.max(compact_revision).max(1);
         let bump = source.bump_revision;
         let revision = i64::try_from(bump)
             .ok()
-            .and_then(|more| newest.checked_add(more))
+            .and_then(|delta| newest.checked_add(delta))
             .filter(|&revision| revision <= REVISION_MAX)
             .ok_or(Error::Bump { bump, revision: newest })?;
         let leases = file.leases()?.into_iter();
@@ -320,34 +333,35 @@ impl Frame {
             // So was whoever wanted to go back to an older release.
             downgrade: None,
         };
-        if found.term.max(found.consistent_index) > INDEX_MAX {
-            let reason = format!("entry {} of term {}, which no log comes to", found.consistent_index, found.term);
+        if file_meta.term.max(file_meta.consistent_index) > INDEX_MAX {
+            let reason =
+                format!("entry {} of term {}, which no log comes to", file_meta.consistent_index, file_meta.term);
             return Err(Error::Records { file: source.file.clone(), reason });
         }
         // Entry and term go on from those of the file: whoever watches them sees no step back.
-        let applied = log_id(found.term.max(1), found.consistent_index.max(1));
-        Ok(Self { meta, applied, marked: (bump > 0).then_some(revision) })
+        let applied = log_id(file_meta.term.max(1), file_meta.consistent_index.max(1));
+        Ok(Self { meta, applied, bump_marker: (bump > 0).then_some(revision) })
     }
 }
 
 /// The state in the file, and the log entry that it is said to end with.
 pub(crate) fn read(file: &SnapshotReader, source: &Source) -> Result<(Store, LogId), Error> {
-    let Frame { meta, applied, marked } = Frame::read(file, source)?;
-    let mark = |main| Ok((Revision { main, sub: 0 }, false, Record::default()));
+    let SnapshotHeader { meta, applied, bump_marker } = SnapshotHeader::read(file, source)?;
+    let marker_record = |main| Ok((Revision { main, sub: 0 }, false, Record::default()));
     let records = file
         .records()?
         .map(|record| record.map(|(key, record)| (Revision { main: key.main, sub: key.sub }, key.tombstone, record)));
-    Ok((store_of(meta, records.chain(marked.map(mark)), source)?, applied))
+    Ok((build_store(meta, records.chain(bump_marker.map(marker_record)), source)?, applied))
 }
 
-fn store_of(
+fn build_store(
     meta: Meta,
     records: impl Iterator<Item = Result<(Revision, bool, Record), etcd_snapshot::Error>>,
     source: &Source,
 ) -> Result<Store, Error> {
     Store::restore(meta, records).map_err(|error| match error {
         RestoreError::Source(error) => Error::File(error),
-        RestoreError::Order { .. } | RestoreError::Revision(_) | RestoreError::Keep(_) => {
+        RestoreError::Order { .. } | RestoreError::Revision(_) | RestoreError::Flush(_) => {
             Error::Records { file: source.file.clone(), reason: error.to_string() }
         }
     })
@@ -365,8 +379,8 @@ fn last_revision(file: &SnapshotReader, path: &Path) -> Result<i64, Error> {
 
 /// The members that `config` names, as if they had become so with the last entry.
 pub(crate) fn membership(config: &Config, applied: LogId) -> Result<StoredMembership, Error> {
-    if let Some(refusal) = &config.initial_refusal {
-        return Err(Error::Config(refusal.clone()));
+    if let Some(reason) = &config.initial_refusal {
+        return Err(Error::Config(reason.clone()));
     }
     let members: BTreeMap<u64, MemberInfo> = super::identity::initial_members(config);
     if !members.contains_key(&config.member_id()) {
@@ -378,45 +392,46 @@ pub(crate) fn membership(config: &Config, applied: LogId) -> Result<StoredMember
 }
 
 /// What a member's log holds behind its state.
-pub(crate) struct Behind {
+pub(crate) struct LogSuffix {
     /// The newest term that it has heard of.
     pub term: u64,
     /// Not known to be committed.
     pub entries: Vec<Entry>,
 }
 
-impl Behind {
+impl LogSuffix {
     /// Nothing, in a cluster that begins from a state of this term: what it writes has ids that the one before never gave.
-    pub fn restored(term: u64) -> Self {
-        let left_out = terms_left_out(Clock::system().unix_millis());
-        Self { term: term.saturating_add(left_out), entries: Vec::new() }
+    pub fn after_restore(term: u64) -> Self {
+        let skipped_terms = restore_term_gap(Clock::system().unix_millis());
+        Self { term: term.saturating_add(skipped_terms), entries: Vec::new() }
     }
 }
 
 /// Makes log and snapshot in an opened directory, durably; what then says that it is whole is for the caller.
-pub(crate) fn fill(
+pub(crate) fn write_wal_and_snapshot(
     dir: &mut DataDir,
     disk: Arc<dyn Disk>,
     member_id: u64,
-    content: &impl Content,
-    behind: Behind,
+    content: &impl SnapshotContent,
+    suffix: LogSuffix,
 ) -> Result<(), String> {
-    let text = |error: &dyn std::fmt::Display| error.to_string();
-    let (log, _) = open_log(dir, disk.clone()).map_err(|error| text(&error))?;
+    let to_message = |error: &dyn std::fmt::Display| error.to_string();
+    let (wal, _) = open_wal(dir, disk.clone()).map_err(|error| to_message(&error))?;
     let applied = content.applied_state().log_id.ok_or("the state ends with no entry")?;
-    log_store::begin_behind(&log, member_id, applied, behind.term).map_err(|error: io::Error| text(&error))?;
-    log_store::append(&log, behind.entries).map_err(|error: io::Error| text(&error))?;
+    log_store::start_log_after(&wal, member_id, applied, suffix.term).map_err(|error: io::Error| to_message(&error))?;
+    log_store::append(&wal, suffix.entries).map_err(|error: io::Error| to_message(&error))?;
     // The log's thread ends before the directory is said to be whole.
-    drop(log);
-    let snapshots = Snapshots::open_encrypted(disk, dir.snapshot_dir(), dir.cipher()).map_err(|error| text(&error))?;
-    snapshots.save_first(content).map_err(|error| text(&error))?;
+    drop(wal);
+    let snapshots =
+        Snapshots::open_encrypted(disk, dir.snapshot_dir(), dir.cipher()).map_err(|error| to_message(&error))?;
+    snapshots.save_initial(content).map_err(|error| to_message(&error))?;
     Ok(())
 }
 
-fn open_log(dir: &DataDir, disk: Arc<dyn Disk>) -> Result<(Log, wal::Recovered), wal::Error> {
+fn open_wal(dir: &DataDir, disk: Arc<dyn Disk>) -> Result<(Wal, wal::WalState), wal::Error> {
     let cipher = dir.cipher().cloned();
-    let options = LogOptions { prepare_ahead: false, cipher, ..LogOptions::new(Clock::system()) };
-    Log::open(disk, dir.log_dir(), options)
+    let options = WalOptions { preallocate: false, cipher, ..WalOptions::new(Clock::system()) };
+    Wal::open(disk, dir.wal_dir(), options)
 }
 
 #[cfg(test)]
@@ -427,7 +442,7 @@ mod tests {
     use crate::storage::fs::{Faults, SimDisk};
 
     /// Writes a snapshot without keys.
-    fn write(file: &Path) {
+    fn write_empty_snapshot(file: &Path) {
         let applied_state = AppliedState { log_id: Some(log_id(1, 7)), ..AppliedState::default() };
         let store = Store::new();
         let state = StateView { applied_state, meta: store.meta(), view: store.view() };
@@ -435,34 +450,34 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_of_its_own_is_empty_though_only_root_can_empty_it() {
-        let volume = tempfile::tempdir().unwrap();
-        let refuse = || refuse_occupied(&RealDisk, "--data-dir", volume.path());
-        std::fs::create_dir(volume.path().join("lost+found")).unwrap();
-        assert!(refuse().is_ok());
-        std::fs::write(volume.path().join("notes"), "").unwrap();
-        assert!(matches!(refuse(), Err(Error::NotEmpty { .. })));
+    fn directory_with_only_lost_and_found_is_vacant() {
+        let mount_point = tempfile::tempdir().unwrap();
+        let check_dir = || ensure_vacant(&RealDisk, "--data-dir", mount_point.path());
+        std::fs::create_dir(mount_point.path().join("lost+found")).unwrap();
+        assert!(check_dir().is_ok());
+        std::fs::write(mount_point.path().join("notes"), "").unwrap();
+        assert!(matches!(check_dir(), Err(Error::NotEmpty { .. })));
     }
 
     /// Without a hash nobody could tell what came of it.
     #[test]
-    fn the_database_of_an_etcd_that_runs_is_refused() {
+    fn database_of_running_etcd_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let (file, config) = (dir.path().join("db"), Config::default());
-        write(&file);
+        write_empty_snapshot(&file);
         let source = Source { file: file.clone(), skip_hash_check: true, ..Source::default() };
-        let etcds = RealDisk.lock(&file).unwrap().unwrap();
-        assert!(matches!(read_file(&config, &source), Err(Error::InUse(found)) if found == file));
-        drop(etcds);
+        let etcd_lock = RealDisk.lock(&file).unwrap().unwrap();
+        assert!(matches!(read_file(&config, &source), Err(Error::InUse(path)) if path == file));
+        drop(etcd_lock);
         assert!(read_file(&config, &source).is_ok());
     }
 
     /// One that could not read its own file removed the log that another member had there by then.
     #[test]
-    fn nobody_else_fills_a_directory_while_the_file_is_read() {
+    fn directories_are_claimed_before_the_file_is_read() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
-        write(&path("backup.db"));
+        write_empty_snapshot(&path("backup.db"));
         let (keys, mode) = (path("keys"), rustix::fs::Mode::RWXU);
         rustix::fs::mknodat(rustix::fs::CWD, &keys, rustix::fs::FileType::Fifo, mode, 0).unwrap();
         let restore_to = |name: &str, key_file: Option<PathBuf>| {
@@ -474,9 +489,9 @@ mod tests {
         std::thread::scope(|scope| {
             let first = scope.spawn(|| restore_to("a", Some(keys.clone())).is_err());
             // Opens when somebody reads there, who waits until it is closed.
-            let no_keys = std::fs::File::options().write(true).open(&keys).unwrap();
+            let fifo_writer = std::fs::File::options().write(true).open(&keys).unwrap();
             assert!(matches!(restore_to("b", None), Err(Error::NotEmpty { flag: "--wal-dir", .. })));
-            drop(no_keys);
+            drop(fifo_writer);
             assert!(first.join().unwrap());
         });
         assert!(restore_to("b", None).is_ok());
@@ -484,29 +499,32 @@ mod tests {
 
     /// Six of 24 restores that were killed left a member that started, healthy and empty.
     #[test]
-    fn a_restore_that_is_cut_off_anywhere_leaves_nothing_that_starts() {
+    fn interrupted_restore_never_starts() {
         let backup = tempfile::tempdir().unwrap();
         let file = backup.path().join("backup.db");
-        write(&file);
+        write_empty_snapshot(&file);
         let source = Source { file, ..Source::default() };
         let data_dir = PathBuf::from("/data");
         let config = Config { data_dir: Some(data_dir.clone()), ..Config::default() };
-        for keep in [0.0, 0.5, 1.0] {
+        for kept_fraction in [0.0, 0.5, 1.0] {
             for steps in 0.. {
                 let disk = SimDisk::new();
                 disk.set_faults(Faults { power_off_after: Some(steps), ..Faults::default() });
-                let restored = restore_on(Arc::new(disk.clone()), &config, &source, &|_, _| ());
-                disk.crash(keep, steps);
-                let is_there = disk.exists(&data_dir).unwrap();
+                let result = restore_on(Arc::new(disk.clone()), &config, &source, &|_, _| ());
+                disk.crash(kept_fraction, steps);
+                let exists = disk.exists(&data_dir).unwrap();
                 let opened = DataDir::open(Arc::new(disk.clone()), &data_dir, None);
-                let is_whole = opened.as_ref().is_ok_and(|dir| !dir.is_new());
-                assert!(!is_there || is_whole || opened.is_err(), "after {steps} steps, {keep} of the rest kept");
-                if let Some(dir) = opened.as_ref().ok().filter(|_| is_whole) {
+                let is_complete = opened.as_ref().is_ok_and(|dir| !dir.is_new());
+                assert!(
+                    !exists || is_complete || opened.is_err(),
+                    "after {steps} steps, {kept_fraction} of the rest kept"
+                );
+                if let Some(dir) = opened.as_ref().ok().filter(|_| is_complete) {
                     let snapshots = Snapshots::open(Arc::new(disk.clone()), dir.snapshot_dir()).unwrap();
                     assert!(snapshots.newest_applied_state().unwrap().is_some(), "it is whole, and empty");
                 }
-                if restored.is_ok() {
-                    assert!(steps > 20 && is_whole);
+                if result.is_ok() {
+                    assert!(steps > 20 && is_complete);
                     break;
                 }
             }

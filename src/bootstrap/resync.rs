@@ -13,24 +13,24 @@ use crate::embed::Error;
 use crate::persist::snapshot::Snapshots;
 use crate::raft::guards::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
 use crate::raft::log_store;
-use crate::raft::resync::Fetcher;
+use crate::raft::resync::ResyncClient;
 use crate::raft::transport::Dial;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::RealDisk;
-use crate::storage::wal::{Log, LogOptions};
+use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Transports;
 
 /// How often all members are asked, and the pause between.
-const ROUNDS: u32 = 60;
-const PAUSE: Duration = Duration::from_secs(1);
+const ATTEMPTS: u32 = 60;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Checked before the directory is opened, so that the refusal changes nothing.
-const NO_OTHERS: &str = "--initial-cluster names no other member";
+const NO_PEERS: &str = "--initial-cluster names no other member";
 
 /// Gets the state up to entry `index` from another member that `--initial-cluster` names.
 ///
 /// # Errors
 /// `reason`, why it is needed, and why it could not be had.
-pub async fn refetch(
+pub async fn resync_state(
     config: &Config,
     dir: &Path,
     index: u64,
@@ -38,21 +38,21 @@ pub async fn refetch(
     dial: &Arc<dyn Dial>,
     transports: &Transports,
 ) -> Result<(), Error> {
-    if identity::others(config).next().is_none() {
-        return Err(Error::Recovery(format!("{reason}; no other member has sent its state ({NO_OTHERS})")));
+    if identity::other_peer_urls(config).next().is_none() {
+        return Err(Error::Recovery(format!("{reason}; no other member has sent its state ({NO_PEERS})")));
     }
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
-    let Some((member_id, cluster_id)) = identity::kept(&data_dir)? else { return Err(Error::Recovery(reason)) };
-    let fetcher = Arc::new(Fetcher::new(member_id, cluster_id, dial.clone()));
+    let Some((member_id, cluster_id)) = identity::load_ids(&data_dir)? else { return Err(Error::Recovery(reason)) };
+    let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, dial.clone()));
     let snapshots = Snapshots::open_encrypted(data_dir.disk().clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
     let fetching = async {
-        let fetched = ask_around(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
-        let (from, ()) =
-            fetched.map_err(|why| Error::Recovery(format!("{reason}; no other member has sent its state ({why})")))?;
+        let fetched = try_peers(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
+        let (from, ()) = fetched
+            .map_err(|cause| Error::Recovery(format!("{reason}; no other member has sent its state ({cause})")))?;
         tracing::warn!(from, reason, "the state was damaged and is another member's now");
         Ok(())
     };
-    resync_responder::during(config, transports, &fetcher, fetching).await
+    resync_responder::serve_during(config, transports, &fetcher, fetching).await
 }
 
 /// `--resync-from-peers`: sets log and state aside, and gets everything from the other members that `--initial-cluster` names. The
@@ -60,28 +60,33 @@ pub async fn refetch(
 ///
 /// # Errors
 /// `reason`, why it is needed, and why it could not be done. Nothing was touched then, or the next start goes on with it.
-pub async fn refetch_all(
+pub async fn resync_all(
     config: &Config,
     dir: &Path,
     reason: String,
     dial: &Arc<dyn Dial>,
     transports: &Transports,
 ) -> Result<(), Error> {
-    if identity::others(config).next().is_none() {
-        return Err(without_quorum(&reason, NO_OTHERS));
+    if identity::other_peer_urls(config).next().is_none() {
+        return Err(no_quorum_error(&reason, NO_PEERS));
     }
-    let data_dir = DataDir::open_damaged(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
-    data_dir.set_damaged_keys_aside()?;
+    let data_dir = DataDir::open_for_resync(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
+    data_dir.quarantine_corrupt_keys()?;
     let data_dir = data_dir.unlock(&config.encryption)?;
-    let Some((member_id, cluster_id)) = identity::kept(&data_dir)? else { return Err(Error::Recovery(reason)) };
-    let fetcher = Arc::new(Fetcher::new(member_id, cluster_id, dial.clone()));
-    resync_responder::during(config, transports, &fetcher, replace_all(config, &data_dir, member_id, reason, &fetcher))
-        .await
+    let Some((member_id, cluster_id)) = identity::load_ids(&data_dir)? else { return Err(Error::Recovery(reason)) };
+    let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, dial.clone()));
+    resync_responder::serve_during(
+        config,
+        transports,
+        &fetcher,
+        replace_all(config, &data_dir, member_id, reason, &fetcher),
+    )
+    .await
 }
 
-fn without_quorum(reason: &str, why: &str) -> Error {
+fn no_quorum_error(reason: &str, cause: &str) -> Error {
     Error::Recovery(format!(
-        "{reason}. --resync-from-peers needs more than half of the members of the cluster without this one: {why}"
+        "{reason}. --resync-from-peers needs more than half of the members of the cluster without this one: {cause}"
     ))
 }
 
@@ -91,32 +96,32 @@ async fn replace_all(
     data_dir: &DataDir,
     member_id: u64,
     reason: String,
-    fetcher: &Fetcher,
+    fetcher: &ResyncClient,
 ) -> Result<(), Error> {
-    let failed = |why: String| without_quorum(&reason, &why);
+    let to_error = |cause: String| no_quorum_error(&reason, &cause);
     // The others go first: without them what is here is all there is.
-    let (_, index) = ask_around(config, &reason, |urls| fetcher.barrier(urls)).await.map_err(failed)?;
-    let aside = data_dir.begin_refetch()?;
+    let (_, index) = try_peers(config, &reason, |urls| fetcher.barrier(urls)).await.map_err(to_error)?;
+    let quarantine_name = data_dir.begin_resync()?;
     let snapshots = Snapshots::open_encrypted(data_dir.disk().clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
-    let fetched = ask_around(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
-    let (from, ()) = fetched.map_err(failed)?;
+    let fetched = try_peers(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
+    let (from, ()) = fetched.map_err(to_error)?;
     let fetched = snapshots.finished().and_then(|snapshot| snapshot.meta.last_log_id);
     let last = fetched.ok_or_else(|| Error::Recovery("a snapshot has come that ends with no entry".to_owned()))?;
     let cipher = data_dir.cipher().cloned();
-    let options = LogOptions { prepare_ahead: false, cipher, ..LogOptions::new(Clock::system()) };
-    let (log, _) = Log::open(data_dir.disk().clone(), data_dir.log_dir(), options)?;
-    log_store::begin_behind(&log, member_id, last, last.leader_id.term)?;
-    drop(log);
+    let options = WalOptions { preallocate: false, cipher, ..WalOptions::new(Clock::system()) };
+    let (wal, _) = Wal::open(data_dir.disk().clone(), data_dir.wal_dir(), options)?;
+    log_store::start_log_after(&wal, member_id, last, last.leader_id.term)?;
+    drop(wal);
     // Both describe the data that was set aside.
-    let files = MemberFiles::of(data_dir);
+    let files = MemberFiles::new(data_dir);
     files.remove(ORIGIN_FILE)?;
     files.remove(ROLLED_BACK_FILE)?;
-    data_dir.end_refetch()?;
+    data_dir.finish_resync()?;
     tracing::warn!(
         from,
         reason,
-        set_aside = %data_dir.log_dir().join(&aside).display(),
-        and = %data_dir.state_dir().join(&aside).display(),
+        set_aside = %data_dir.wal_dir().join(&quarantine_name).display(),
+        and = %data_dir.state_dir().join(&quarantine_name).display(),
         "the data was damaged and is the other members' now; what was set aside may be removed"
     );
     Ok(())
@@ -124,24 +129,28 @@ async fn replace_all(
 
 /// Asks the other members one after the other, again and again, until one can help; which one that was, or why the last one
 /// could not.
-async fn ask_around<T, F>(config: &Config, reason: &str, ask: impl Fn(Vec<String>) -> F) -> Result<(String, T), String>
+async fn try_peers<T, F>(
+    config: &Config,
+    reason: &str,
+    request: impl Fn(Vec<String>) -> F,
+) -> Result<(String, T), String>
 where
     F: Future<Output = io::Result<T>>,
 {
-    let mut why = NO_OTHERS.to_owned();
-    for round in 0..ROUNDS {
-        for urls in identity::others(config) {
-            let urls = identity::strings(urls);
+    let mut why = NO_PEERS.to_owned();
+    for attempt in 0..ATTEMPTS {
+        for urls in identity::other_peer_urls(config) {
+            let urls = identity::url_strings(urls);
             let from = urls.join(",");
-            match ask(urls).await {
-                Ok(answer) => return Ok((from, answer)),
+            match request(urls).await {
+                Ok(response) => return Ok((from, response)),
                 Err(error) => why = format!("{from}: {error}"),
             }
         }
-        if round == 0 {
+        if attempt == 0 {
             tracing::error!(reason, why, "the data is damaged; the other members are asked for theirs");
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     Err(why)
 }

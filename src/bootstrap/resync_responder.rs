@@ -15,23 +15,23 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::server::{Grpc, UnaryService};
 
-use crate::api::grpc::limits::request_budget::Intake;
-use crate::api::grpc::limits::response_budget::Untaken;
+use crate::api::grpc::limits::request_budget::RequestBudget;
+use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::base::clock::Clock;
 use crate::config::Config;
 use crate::config::tls::Side;
 use crate::embed::Error;
-use crate::net::conn_limit::Shares;
-use crate::net::io_threads::Workers;
+use crate::net::conn_limit::ConnLimits;
+use crate::net::io_threads::IoThreads;
 use crate::net::{listener, socket};
 use crate::proto::{Codec, peer};
-use crate::raft::resync::Fetcher;
+use crate::raft::resync::ResyncClient;
 use crate::tls::Transports;
 
 /// Calls of one connection; each is answered at once.
 const STREAMS_MAX: u32 = 64;
 /// Of a question, which holds the secrets that were shown in this member's name.
-const QUESTION_BYTES_MAX: usize = 256 << 10;
+const REQUEST_BYTES_MAX: usize = 256 << 10;
 /// Of all answers that nobody reads.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 
@@ -39,83 +39,83 @@ const UNREAD_BYTES_MAX: usize = 1 << 20;
 ///
 /// # Errors
 /// A port cannot be had; those of `fetching`.
-pub async fn during(
+pub async fn serve_during(
     config: &Config,
     transports: &Transports,
-    fetcher: &Arc<Fetcher>,
-    fetching: impl Future<Output = Result<(), Error>>,
+    fetcher: &Arc<ResyncClient>,
+    fetch: impl Future<Output = Result<(), Error>>,
 ) -> Result<(), Error> {
     let clock = Clock::system();
-    let workers = Arc::new(Workers::for_members(&Handle::current(), &clock));
+    let io_threads = Arc::new(IoThreads::for_peers(&Handle::current(), &clock));
     let options = listener::Options {
         max_concurrent_streams: STREAMS_MAX,
         keepalive_interval: Duration::ZERO,
         keepalive_timeout: Duration::ZERO,
-        pings_least: None,
-        greeting_timeout: listener::GREETING_TIMEOUT,
-        head_timeout: listener::HEAD_TIMEOUT,
+        ping_min_interval: None,
+        preface_timeout: listener::PREFACE_TIMEOUT,
+        header_timeout: listener::HEADER_TIMEOUT,
         traffic: None,
-        load: None,
+        conn_stats: None,
         tls: None,
-        is_plain_too: false,
+        allows_plaintext: false,
         side: Side::Peer,
-        places: Shares::new(config.max_connections).peers,
+        conn_limit: ConnLimits::new(config.max_connections).peers,
         clock,
-        intake: Intake::new(QUESTION_BYTES_MAX, Untaken::new(UNREAD_BYTES_MAX)),
+        request_budget: RequestBudget::new(REQUEST_BYTES_MAX, ResponseBudget::new(UNREAD_BYTES_MAX)),
     };
-    let (closed, mut accepting) = (channel::Sender::new(false), JoinSet::new());
+    let (closed, mut accept_tasks) = (channel::Sender::new(false), JoinSet::new());
     for url in &config.listen_peer_urls {
         let address = url.peer_address().map_err(|reason| Error::Listen { url: url.to_string(), reason })?;
-        let bound = socket::bind(&address, config.socket_reuse_port)?;
+        let listener = socket::bind(&address, config.socket_reuse_port)?;
         let options = listener::Options { tls: transports.peer.clone().filter(|_| url.is_tls()), ..options.clone() };
-        accepting.spawn(listener::accept(
-            bound,
-            workers.clone(),
-            Voucher(fetcher.clone()),
+        accept_tasks.spawn(listener::accept(
+            listener,
+            io_threads.clone(),
+            ConfirmService(fetcher.clone()),
             options,
             closed.subscribe(),
         ));
     }
-    let fetched = fetching.await;
+    let fetch_result = fetch.await;
     closed.send_replace(true);
-    let listened: Result<(), _> = accepting.join_all().await.into_iter().collect();
-    fetched.and(listened.map_err(Error::from))
+    let accept_result: Result<(), _> = accept_tasks.join_all().await.into_iter().collect();
+    fetch_result.and(accept_result.map_err(Error::from))
 }
 
 /// Answers whether a secret is this member's.
 #[derive(Clone)]
-struct Voucher(Arc<Fetcher>);
+struct ConfirmService(Arc<ResyncClient>);
 
-impl listener::Handler for Voucher {
+impl listener::Handler for ConfirmService {
     fn call(
         &self,
         request: Request<Incoming>,
         _: Option<SocketAddr>,
     ) -> impl Future<Output = Response<Body>> + Send + use<> {
-        let voucher = self.clone();
+        let service = self.clone();
         async move {
             match request.uri().path() {
                 "/kelson_peer.Peer/Confirm" => {
-                    let mut grpc = Grpc::new(Codec::default()).max_decoding_message_size(QUESTION_BYTES_MAX);
-                    grpc.unary(voucher, request).await
+                    let mut grpc = Grpc::new(Codec::default()).max_decoding_message_size(REQUEST_BYTES_MAX);
+                    grpc.unary(service, request).await
                 }
                 // Then each question is a call of its own.
                 "/kelson_peer.Peer/Talk" => Status::unimplemented("Talk").into_http(),
-                _ => silent().into_http(),
+                _ => resyncing_status().into_http(),
             }
         }
     }
 }
 
-impl UnaryService<peer::ConfirmRequest> for Voucher {
+impl UnaryService<peer::ConfirmRequest> for ConfirmService {
     type Response = peer::ConfirmResponse;
     type Future = std::future::Ready<Result<tonic::Response<Self::Response>, Status>>;
 
     fn call(&mut self, request: tonic::Request<peer::ConfirmRequest>) -> Self::Future {
-        std::future::ready(self.0.confirm(request.get_ref()).map(tonic::Response::new).ok_or_else(silent))
+        std::future::ready(self.0.confirm(request.get_ref()).map(tonic::Response::new).ok_or_else(resyncing_status))
     }
 }
 
-fn silent() -> Status {
+fn resyncing_status() -> Status {
     Status::unavailable("this member's data is damaged, and it is getting another one's")
 }

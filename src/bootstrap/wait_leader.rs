@@ -12,7 +12,7 @@ use crate::raft::transport::Peer;
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Tells until it is dropped.
-pub async fn tell(node: &Node, config: &Config) -> Infallible {
+pub async fn log_missing_peers(node: &Node, config: &Config) -> Infallible {
     let mut waited = Duration::ZERO;
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -21,15 +21,15 @@ pub async fn tell(node: &Node, config: &Config) -> Infallible {
             continue;
         }
         let peers = node.peers().all();
-        let missing = peers.iter().filter(|peer| peer.silence().is_none_or(|silence| silence > INTERVAL));
-        let missing: Vec<_> = missing.map(|peer| name(peer, node, config)).collect();
+        let missing = peers.iter().filter(|peer| peer.time_since_response().is_none_or(|silence| silence > INTERVAL));
+        let missing: Vec<_> = missing.map(|peer| describe_peer(peer, node, config)).collect();
         let (missing, waited) = (missing.join(", "), format!("{waited:?}"));
         tracing::warn!(missing, waited, "no leader yet; the members that are missing do not answer");
     }
 }
 
 /// As the cluster knows it, else as `--initial-cluster` does; and where it was looked for.
-fn name(peer: &Peer, node: &Node, config: &Config) -> String {
+fn describe_peer(peer: &Peer, node: &Node, config: &Config) -> String {
     let members = node.store().members();
     let known = members.iter().find(|member| member.id == peer.id && !member.name.is_empty());
     let id = |urls: &[_]| ids::member_id(urls, &config.initial_cluster_token, None);

@@ -35,12 +35,16 @@ use tonic::{Response, Status};
 
 use crate::proto::Record;
 use crate::proto::etcdserverpb::{self as pb, kv_client::KvClient, lease_client::LeaseClient};
-pub(crate) use route::{Route, Way};
-pub use txn::{Compare, Op, Txn, TxnAnswer};
+pub(crate) use route::{ChannelPool, Route};
+pub use txn::{Compare, Op, Txn, TxnResponse};
 pub use watch::{Event, Watch};
 
+/// The result of a transaction.
+#[deprecated(note = "renamed to `TxnResponse`")]
+pub type TxnAnswer = TxnResponse;
+
 /// A call waits no longer, unless told otherwise: a test is to fail, not to hang.
-const PATIENCE: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a call has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -97,7 +101,7 @@ impl From<&Record> for KeyValue {
 #[derive(Clone)]
 pub struct Client {
     route: Route,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Client {
@@ -111,17 +115,17 @@ impl Client {
         if parsed.uri().scheme().is_none() {
             return Err(Status::invalid_argument(format!("{endpoint}: an endpoint begins with http://")).into());
         }
-        Ok(Self::on(Route::along(Way::to(parsed))))
+        Ok(Self::with_route(Route::fixed(ChannelPool::new(parsed))))
     }
 
-    pub(crate) fn on(route: Route) -> Self {
-        Self { route, patience: PATIENCE }
+    pub(crate) fn with_route(route: Route) -> Self {
+        Self { route, timeout: DEFAULT_TIMEOUT }
     }
 
     /// The same client, which waits so long for each answer and each event; 30 seconds unless told otherwise.
     #[must_use]
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
@@ -139,8 +143,8 @@ impl Client {
     /// [`Error`]
     pub async fn put_leased(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> Result<i64, Error> {
         let request = pb::PutRequest { key: key.into(), value: value.into(), lease, ..pb::PutRequest::default() };
-        let answer = self.answer(self.kv()?.put(request)).await?;
-        Ok(revision(answer.header))
+        let response = self.await_response(self.kv()?.put(request)).await?;
+        Ok(revision(response.header))
     }
 
     /// What a key has, if it is there. Every write that was answered before is seen, whoever made it.
@@ -148,8 +152,8 @@ impl Client {
     /// # Errors
     /// [`Error`]
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
-        let found = self.range(key.into(), Bytes::new()).await?;
-        Ok(found.into_iter().next())
+        let kvs = self.range(key.into(), Bytes::new()).await?;
+        Ok(kvs.into_iter().next())
     }
 
     /// All keys that begin so, in order; `""` is every key.
@@ -157,14 +161,14 @@ impl Client {
     /// # Errors
     /// [`Error`]
     pub async fn get_prefix(&self, prefix: impl Into<Bytes>) -> Result<Vec<KeyValue>, Error> {
-        let (key, range_end) = range_of(prefix.into());
+        let (key, range_end) = prefix_range(prefix.into());
         self.range(key, range_end).await
     }
 
     async fn range(&self, key: Bytes, range_end: Bytes) -> Result<Vec<KeyValue>, Error> {
         let request = pb::RangeRequest { key, range_end, ..pb::RangeRequest::default() };
-        let answer = self.answer(self.kv()?.range(request)).await?;
-        Ok(answer.kvs.iter().map(KeyValue::from).collect())
+        let response = self.await_response(self.kv()?.range(request)).await?;
+        Ok(response.kvs.iter().map(KeyValue::from).collect())
     }
 
     /// Deletes a key, and says whether it was there.
@@ -180,21 +184,21 @@ impl Client {
     /// # Errors
     /// [`Error`]
     pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<i64, Error> {
-        let (key, range_end) = range_of(prefix.into());
+        let (key, range_end) = prefix_range(prefix.into());
         self.delete_range(key, range_end).await
     }
 
     async fn delete_range(&self, key: Bytes, range_end: Bytes) -> Result<i64, Error> {
         let request = pb::DeleteRangeRequest { key, range_end, ..pb::DeleteRangeRequest::default() };
-        Ok(self.answer(self.kv()?.delete_range(request)).await?.deleted)
+        Ok(self.await_response(self.kv()?.delete_range(request)).await?.deleted)
     }
 
     /// Does one list of operations or another, by what the store holds, and all of it at once.
     ///
     /// # Errors
     /// [`Error`]
-    pub async fn txn(&self, txn: Txn) -> Result<TxnAnswer, Error> {
-        Ok(self.answer(self.kv()?.txn(txn.into_request())).await?.into())
+    pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, Error> {
+        Ok(self.await_response(self.kv()?.txn(txn.into_request())).await?.into())
     }
 
     /// Forgets what was replaced or deleted up to a revision. A watch that is to begin before that ends at once, as for a program that was
@@ -203,7 +207,7 @@ impl Client {
     /// # Errors
     /// [`Error`]
     pub async fn compact(&self, revision: i64) -> Result<(), Error> {
-        self.answer(self.kv()?.compact(pb::CompactionRequest { revision, physical: false })).await.map(drop)
+        self.await_response(self.kv()?.compact(pb::CompactionRequest { revision, physical: false })).await.map(drop)
     }
 
     /// Watches a key from its next change on.
@@ -228,13 +232,13 @@ impl Client {
     /// # Errors
     /// [`Error`]
     pub async fn watch_prefix_from(&self, prefix: impl Into<Bytes>, revision: i64) -> Result<Watch, Error> {
-        let (key, range_end) = range_of(prefix.into());
+        let (key, range_end) = prefix_range(prefix.into());
         self.watch_range(key, range_end, revision).await
     }
 
     async fn watch_range(&self, key: Bytes, range_end: Bytes, start_revision: i64) -> Result<Watch, Error> {
         let request = pb::WatchCreateRequest { key, range_end, start_revision, ..pb::WatchCreateRequest::default() };
-        Watch::start(self.route.clone(), request, self.patience).await
+        Watch::start(self.route.clone(), request, self.timeout).await
     }
 
     /// Makes a lease, and returns its id: what is put with it goes when it ends. It ends so long after it was made or last
@@ -246,7 +250,7 @@ impl Client {
     pub async fn grant(&self, ttl: Duration) -> Result<i64, Error> {
         let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
         let request = pb::LeaseGrantRequest { ttl: i64::try_from(seconds).unwrap_or(i64::MAX), id: 0 };
-        Ok(self.answer(self.lease()?.lease_grant(request)).await?.id)
+        Ok(self.await_response(self.lease()?.lease_grant(request)).await?.id)
     }
 
     /// Lets a lease begin anew, and says whether it was still there.
@@ -256,12 +260,12 @@ impl Client {
     pub async fn keep_alive(&self, lease: i64) -> Result<bool, Error> {
         let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id: lease });
         let mut client = self.lease()?;
-        let asked = async {
-            let mut answers = client.lease_keep_alive(requests).await?.into_inner();
-            let answer = answers.message().await?;
-            answer.map(Response::new).ok_or_else(|| Status::unavailable("the member has ended the stream"))
+        let call = async {
+            let mut responses = client.lease_keep_alive(requests).await?.into_inner();
+            let response = responses.message().await?;
+            response.map(Response::new).ok_or_else(|| Status::unavailable("the member has ended the stream"))
         };
-        Ok(self.answer(asked).await?.ttl > 0)
+        Ok(self.await_response(call).await?.ttl > 0)
     }
 
     /// Ends a lease, and deletes what was put with it.
@@ -269,11 +273,11 @@ impl Client {
     /// # Errors
     /// [`Error`]
     pub async fn revoke(&self, lease: i64) -> Result<(), Error> {
-        self.answer(self.lease()?.lease_revoke(pb::LeaseRevokeRequest { id: lease })).await.map(drop)
+        self.await_response(self.lease()?.lease_revoke(pb::LeaseRevokeRequest { id: lease })).await.map(drop)
     }
 
     fn channel(&self) -> Result<Channel, Error> {
-        self.route.way().map(|way| way.channel()).ok_or(Error::NobodyRuns)
+        self.route.current().map(|pool| pool.channel()).ok_or(Error::NobodyRuns)
     }
 
     fn kv(&self) -> Result<KvClient<Channel>, Error> {
@@ -284,14 +288,14 @@ impl Client {
         Ok(LeaseClient::new(self.channel()?))
     }
 
-    async fn answer<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
-        in_time(self.patience, call).await.map(Response::into_inner)
+    async fn await_response<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
+        call_with_timeout(self.timeout, call).await.map(Response::into_inner)
     }
 }
 
-async fn in_time<T>(patience: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Error> {
-    let answered = tokio::time::timeout(patience, call).await;
-    Ok(answered.map_err(|_| Error::Late(patience))??)
+async fn call_with_timeout<T>(timeout: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Error> {
+    let result = tokio::time::timeout(timeout, call).await;
+    Ok(result.map_err(|_| Error::Late(timeout))??)
 }
 
 fn revision(header: Option<pb::ResponseHeader>) -> i64 {
@@ -299,20 +303,20 @@ fn revision(header: Option<pb::ResponseHeader>) -> i64 {
 }
 
 /// As a range's end it is the end of all keys; as the first key, the smallest there is.
-const ZERO: Bytes = Bytes::from_static(b"\0");
+const NUL_KEY: Bytes = Bytes::from_static(b"\0");
 
 /// The first key behind all that begin with `prefix`, as a range of etcd's API ends.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     match prefix.iter().rposition(|byte| *byte < u8::MAX) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
-        None => ZERO,
+        None => NUL_KEY,
     }
 }
 
 /// The first key of a prefix, and the one behind its last.
-fn range_of(prefix: Bytes) -> (Bytes, Bytes) {
+fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     let end = prefix_end(&prefix);
-    (if prefix.is_empty() { ZERO } else { prefix }, end)
+    (if prefix.is_empty() { NUL_KEY } else { prefix }, end)
 }
 
 #[cfg(test)]
@@ -320,8 +324,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_before_the_first_key_that_does_not_begin_so() {
-        let range = |prefix: &'static [u8]| range_of(Bytes::from_static(prefix));
+    fn prefix_range_handles_overflow_and_empty_prefix() {
+        let range = |prefix: &'static [u8]| prefix_range(Bytes::from_static(prefix));
         assert_eq!(range(b"a/"), ("a/".into(), "a0".into()));
         assert_eq!(range(b"a\xff"), (Bytes::from_static(b"a\xff"), "b".into()));
         assert_eq!(range(b"\xff"), (Bytes::from_static(b"\xff"), "\0".into()));
@@ -329,9 +333,9 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_without_its_scheme_is_refused_with_what_is_missing() {
+    fn endpoint_without_scheme_is_rejected() {
         assert!(Client::connect("http://127.0.0.1:2379").is_ok());
-        let refused = Client::connect("127.0.0.1:2379").err().unwrap().to_string();
-        assert!(refused.contains("http://"), "{refused}");
+        let error = Client::connect("127.0.0.1:2379").err().unwrap().to_string();
+        assert!(error.contains("http://"), "{error}");
     }
 }

@@ -12,15 +12,15 @@ const CONNECTIONS_MAX: usize = 64;
 
 /// The way to one member. A connection stands still when the runtime does in which it was made, and ends with it, so that each runtime
 /// has its own.
-pub struct Way {
+pub struct ChannelPool {
     endpoint: Endpoint,
     // Guards the list; held for a moment.
     connections: Mutex<Vec<(Id, Channel)>>,
 }
 
-impl Way {
+impl ChannelPool {
     /// Nothing is connected yet.
-    pub fn to(endpoint: Endpoint) -> Arc<Self> {
+    pub fn new(endpoint: Endpoint) -> Arc<Self> {
         Arc::new(Self { endpoint, connections: Mutex::default() })
     }
 
@@ -42,30 +42,30 @@ impl Way {
 
 /// Where calls go. Whoever knows which members run points it to one that does, under clients that go on.
 #[derive(Clone, Default)]
-pub struct Route(Arc<Sender<Option<Arc<Way>>>>);
+pub struct Route(Arc<Sender<Option<Arc<ChannelPool>>>>);
 
 impl Route {
     /// Always to the same member.
-    pub fn along(way: Arc<Way>) -> Self {
+    pub fn fixed(pool: Arc<ChannelPool>) -> Self {
         let route = Self::default();
-        route.point(Some(way));
+        route.set(Some(pool));
         route
     }
 
     /// Leads calls there from now on; `None` is to nobody.
-    pub fn point(&self, way: Option<Arc<Way>>) {
-        self.0.send_replace(way);
+    pub fn set(&self, pool: Option<Arc<ChannelPool>>) {
+        self.0.send_replace(pool);
     }
 
     /// Where calls go now.
-    pub fn way(&self) -> Option<Arc<Way>> {
+    pub fn current(&self) -> Option<Arc<ChannelPool>> {
         self.0.borrow().clone()
     }
 
     /// Returns when calls go to another member than this way leads to.
-    pub async fn leaves(&self, way: &Arc<Way>) {
-        let mut pointed = self.0.subscribe();
-        let is_another = |to: &Option<Arc<Way>>| to.as_ref().is_some_and(|to| !Arc::ptr_eq(to, way));
-        drop(pointed.wait_for(is_another).await.expect("whoever points is held here"));
+    pub async fn changed_from(&self, pool: &Arc<ChannelPool>) {
+        let mut receiver = self.0.subscribe();
+        let is_different = |to: &Option<Arc<ChannelPool>>| to.as_ref().is_some_and(|to| !Arc::ptr_eq(to, pool));
+        drop(receiver.wait_for(is_different).await.expect("whoever points is held here"));
     }
 }

@@ -109,7 +109,7 @@ impl Op {
 
 /// What a transaction has done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TxnAnswer {
+pub struct TxnResponse {
     /// Whether all comparisons held.
     pub succeeded: bool,
     /// The store's newest revision: the transaction's own, if it changed anything.
@@ -118,12 +118,12 @@ pub struct TxnAnswer {
     pub found: Vec<Option<KeyValue>>,
 }
 
-impl From<pb::TxnResponse> for TxnAnswer {
-    fn from(answer: pb::TxnResponse) -> Self {
-        let found = answer.responses.iter().filter_map(|operation| match &operation.response {
+impl From<pb::TxnResponse> for TxnResponse {
+    fn from(response: pb::TxnResponse) -> Self {
+        let found = response.responses.iter().filter_map(|operation| match &operation.response {
             Some(Response::ResponseRange(range)) => Some(range.kvs.first().map(KeyValue::from)),
             _ => None,
         });
-        Self { succeeded: answer.succeeded, revision: revision(answer.header), found: found.collect() }
+        Self { succeeded: response.succeeded, revision: revision(response.header), found: found.collect() }
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use tonic::{Status, Streaming};
 
-use super::{Error, Route, Way, revision};
+use super::{ChannelPool, Error, Route, revision};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
@@ -50,20 +50,16 @@ pub struct Watch {
     /// What is watched, from the first revision on that has not come yet; 0 until a member has said which that is.
     request: pb::WatchCreateRequest,
     /// Where it watches now.
-    stream: Option<(Arc<Way>, Streaming<pb::WatchResponse>)>,
+    stream: Option<(Arc<ChannelPool>, Streaming<pb::WatchResponse>)>,
     events: VecDeque<Event>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Watch {
     /// Returns when a member watches: nothing that is written from then on is missed.
-    pub(super) async fn start(
-        route: Route,
-        request: pb::WatchCreateRequest,
-        patience: Duration,
-    ) -> Result<Self, Error> {
-        let mut watch = Self { route, request, stream: None, events: VecDeque::new(), patience };
-        tokio::time::timeout(patience, watch.begin()).await.unwrap_or(Err(Error::Late(patience)))?;
+    pub(super) async fn start(route: Route, request: pb::WatchCreateRequest, timeout: Duration) -> Result<Self, Error> {
+        let mut watch = Self { route, request, stream: None, events: VecDeque::new(), timeout };
+        tokio::time::timeout(timeout, watch.connect()).await.unwrap_or(Err(Error::Late(timeout)))?;
         Ok(watch)
     }
 
@@ -73,13 +69,13 @@ impl Watch {
     /// [`Error::Late`] when there is none for as long as the client [is patient](super::Client::patience), after which it can
     /// be asked for again; [`Error::WatchEnded`] when there will be none.
     pub async fn next(&mut self) -> Result<Event, Error> {
-        let patience = self.patience;
-        let coming = async {
+        let timeout = self.timeout;
+        let next_event = async {
             loop {
                 if let Some(event) = self.events.pop_front() {
                     return Ok(event);
                 }
-                match self.read().await {
+                match self.receive().await {
                     Ok(()) => {}
                     Err(Error::NobodyRuns | Error::Status(_)) => {
                         self.stream = None;
@@ -89,48 +85,48 @@ impl Watch {
                 }
             }
         };
-        tokio::time::timeout(patience, coming).await.unwrap_or(Err(Error::Late(patience)))
+        tokio::time::timeout(timeout, next_event).await.unwrap_or(Err(Error::Late(timeout)))
     }
 
     /// Takes one message from where it watches, or begins to watch where the client's calls go now.
-    async fn read(&mut self) -> Result<(), Error> {
-        let Some((way, answers)) = &mut self.stream else { return self.begin().await };
-        let answer = tokio::select! {
-            answer = answers.message() => answer?,
-            () = self.route.leaves(way) => {
+    async fn receive(&mut self) -> Result<(), Error> {
+        let Some((pool, responses)) = &mut self.stream else { return self.connect().await };
+        let response = tokio::select! {
+            response = responses.message() => response?,
+            () = self.route.changed_from(pool) => {
                 self.stream = None;
                 return Ok(());
             }
         };
-        self.take(answer)
+        self.handle_response(response)
     }
 
-    async fn begin(&mut self) -> Result<(), Error> {
-        let way = self.route.way().ok_or(Error::NobodyRuns)?;
+    async fn connect(&mut self) -> Result<(), Error> {
+        let pool = self.route.current().ok_or(Error::NobodyRuns)?;
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(self.request.clone())) };
         // The member ends the watch when this stream does.
         let requests = stream::once(async { request }).chain(stream::pending());
-        let mut client = WatchClient::new(way.channel()).max_decoding_message_size(usize::MAX);
-        let mut answers = client.watch(requests).await?.into_inner();
-        let begun = answers.message().await?;
-        self.take(begun)?;
-        self.stream = Some((way, answers));
+        let mut client = WatchClient::new(pool.channel()).max_decoding_message_size(usize::MAX);
+        let mut responses = client.watch(requests).await?.into_inner();
+        let created = responses.message().await?;
+        self.handle_response(created)?;
+        self.stream = Some((pool, responses));
         Ok(())
     }
 
-    fn take(&mut self, answer: Option<pb::WatchResponse>) -> Result<(), Error> {
-        let answer = answer.ok_or_else(|| Status::unavailable("the member has ended the stream"))?;
-        if answer.canceled {
-            let reason = match answer.compact_revision {
-                0 => answer.cancel_reason,
+    fn handle_response(&mut self, response: Option<pb::WatchResponse>) -> Result<(), Error> {
+        let response = response.ok_or_else(|| Status::unavailable("the member has ended the stream"))?;
+        if response.canceled {
+            let reason = match response.compact_revision {
+                0 => response.cancel_reason,
                 compacted => format!("it began before revision {compacted}, to which the history was compacted"),
             };
             return Err(Error::WatchEnded(reason));
         }
         if self.request.start_revision == 0 {
-            self.request.start_revision = revision(answer.header) + 1;
+            self.request.start_revision = revision(response.header) + 1;
         }
-        self.events.extend(answer.events.into_iter().map(Event::from));
+        self.events.extend(response.events.into_iter().map(Event::from));
         // What one revision has changed comes in one message.
         if let Some(last) = self.events.back() {
             self.request.start_revision = last.revision + 1;

@@ -39,7 +39,7 @@ pub struct AuditFilter {
 }
 
 /// Calls that change nothing, by the end of their path.
-const READS: [&str; 21] = [
+const READ_ONLY_METHODS: [&str; 21] = [
     "KV/Range",
     "KV/RangeStream",
     "Watch/Watch",
@@ -70,16 +70,16 @@ impl AuditFilter {
     /// What is wrong with one of them.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut filter = Self::default();
-        for word in text.split(',').map(str::trim).filter(|word| !word.is_empty()) {
-            match word.split_once('=') {
-                None if word == "writes" => filter.is_for_writes = true,
-                None if word == "failures" => filter.is_for_failures = true,
+        for term in text.split(',').map(str::trim).filter(|term| !term.is_empty()) {
+            match term.split_once('=') {
+                None if term == "writes" => filter.is_for_writes = true,
+                None if term == "failures" => filter.is_for_failures = true,
                 Some(("method", method)) => filter.methods.push(method.to_owned()),
                 Some(("prefix", prefix)) => filter.prefixes.push(prefix.to_owned()),
                 Some(("user", user)) => filter.users.push(user.to_owned()),
                 Some(_) | None => {
                     return Err(format!(
-                        "\"{word}\" is none of writes, failures, method=NAME, prefix=KEY and user=NAME"
+                        "\"{term}\" is none of writes, failures, method=NAME, prefix=KEY and user=NAME"
                     ));
                 }
             }
@@ -91,25 +91,25 @@ impl AuditFilter {
     pub fn admits_method(&self, path: &str) -> bool {
         let (service, method) = path.rsplit_once('/').unwrap_or((path, ""));
         let service = service.rsplit('.').next().unwrap_or(service);
-        let full = format!("{service}/{method}");
-        let is_named = |name: &String| [full.as_str(), service, method].contains(&name.as_str());
-        (!self.is_for_writes || !READS.contains(&full.as_str()))
+        let qualified = format!("{service}/{method}");
+        let is_named = |name: &String| [qualified.as_str(), service, method].contains(&name.as_str());
+        (!self.is_for_writes || !READ_ONLY_METHODS.contains(&qualified.as_str()))
             && (self.methods.is_empty() || self.methods.iter().any(is_named))
     }
 
     /// Whether calls of this user may be.
     pub fn admits_user(&self, user: Option<&str>) -> bool {
-        self.users.is_empty() || user.is_some_and(|user| self.users.iter().any(|known| known == user))
+        self.users.is_empty() || user.is_some_and(|user| self.users.iter().any(|listed| listed == user))
     }
 
     /// Whether calls about a range of keys may be; an end that is empty stands for one key, and `\0` for none.
     pub fn admits_keys(&self, key: &[u8], range_end: &[u8]) -> bool {
-        let touches = |prefix: &String| {
+        let overlaps = |prefix: &String| {
             let prefix = prefix.as_bytes();
-            let reaches = range_end == b"\0" || range_end > prefix;
-            key.starts_with(prefix) || (!range_end.is_empty() && key <= prefix && reaches)
+            let ends_after_prefix = range_end == b"\0" || range_end > prefix;
+            key.starts_with(prefix) || (!range_end.is_empty() && key <= prefix && ends_after_prefix)
         };
-        self.prefixes.is_empty() || self.prefixes.iter().any(touches)
+        self.prefixes.is_empty() || self.prefixes.iter().any(overlaps)
     }
 }
 
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn methods_are_named_alone_with_their_service_or_by_it() {
+    fn method_filter_matches_method_service_or_both() {
         for (text, is_admitted) in [
             ("", true),
             ("method=Put", true),
@@ -140,9 +140,9 @@ mod tests {
     }
 
     #[test]
-    fn a_range_counts_when_it_touches_a_prefix() {
+    fn prefix_filter_matches_overlapping_ranges() {
         let filter = filter("prefix=/b/,user=alice");
-        for (key, range_end, touches) in [
+        for (key, range_end, overlaps) in [
             ("/b/1", "", true),
             ("/b", "", false),
             ("/a", "/b/", false),
@@ -152,13 +152,13 @@ mod tests {
             ("/c", "\0", false),
             ("", "", false),
         ] {
-            assert_eq!(filter.admits_keys(key.as_bytes(), range_end.as_bytes()), touches, "{key} {range_end}");
+            assert_eq!(filter.admits_keys(key.as_bytes(), range_end.as_bytes()), overlaps, "{key} {range_end}");
         }
         assert!(filter.admits_user(Some("alice")) && !filter.admits_user(Some("bob")) && !filter.admits_user(None));
     }
 
     #[test]
-    fn a_word_that_is_none_is_named() {
+    fn error_quotes_unknown_term() {
         assert!(AuditFilter::parse("writes,path=/a").unwrap_err().contains("\"path=/a\""));
     }
 }

@@ -19,17 +19,18 @@ use super::{
 /// A message between members has 64 MiB, and more than a request in it.
 const REQUEST_BYTES_LIMIT: usize = 48 << 20;
 /// How long a signed token counts, unless it is said.
-const JWT_TTL: Duration = Duration::from_secs(5 * 60);
+const JWT_TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);
 /// Longest election timeout, in milliseconds, as etcd.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
 /// Least number of heartbeats in an election timeout, as etcd.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
 
 /// A sampling rate by which every call is traced.
-const SAMPLES_ALL: u32 = 1_000_000;
+const SAMPLING_RATE_MAX: u32 = 1_000_000;
 
 /// etcd's pauses in a compaction, which are there because one without them is felt.
-const COMPACTION_PAUSES: CompactionPauses = CompactionPauses { revisions: 1000, time: Duration::from_millis(10) };
+const COMPACTION_PAUSES_DEFAULT: CompactionPauses =
+    CompactionPauses { revisions: 1000, time: Duration::from_millis(10) };
 
 /// etcd's lower bound for `--watch-progress-notify-interval`.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -40,7 +41,7 @@ const WARNINGS_MAX: usize = 1000;
 const V2_DEPRECATIONS: [&str; 4] = ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
 
 /// A configuration in the making.
-pub struct Draft {
+pub struct ConfigBuilder {
     /// What is known so far; the defaults at first.
     pub config: Config,
     /// `--auto-compaction-mode`, which gives the retention its meaning.
@@ -50,13 +51,13 @@ pub struct Draft {
     /// `--cipher-suites`.
     pub cipher_suites: Vec<String>,
     /// Whether it comes from a configuration file.
-    is_of_file: bool,
+    is_from_file: bool,
     /// `--tls-min-version`; empty is the default.
     pub tls_min_version: String,
     /// `--tls-max-version`; empty is no limit.
     pub tls_max_version: String,
     /// `--enable-log-rotation`.
-    pub rotates_log: bool,
+    pub enable_log_rotation: bool,
     /// `--log-rotation-config-json`.
     pub log_rotation: String,
     /// `--distributed-tracing-sampling-rate`.
@@ -72,53 +73,53 @@ pub struct Draft {
     /// All values of `--feature-gates` so far, joined.
     gates: String,
     warnings: Vec<String>,
-    refusals: Vec<String>,
+    errors: Vec<String>,
 }
 
-impl Default for Draft {
+impl Default for ConfigBuilder {
     fn default() -> Self {
         Self {
             config: Config::default(),
             compaction_mode: "periodic".into(),
             compaction_retention: "0".into(),
             cipher_suites: Vec::new(),
-            is_of_file: false,
+            is_from_file: false,
             tls_min_version: String::new(),
             tls_max_version: String::new(),
-            rotates_log: false,
+            enable_log_rotation: false,
             log_rotation: "{}".into(),
             sampling_rate: 0,
-            compaction_pauses: COMPACTION_PAUSES,
+            compaction_pauses: COMPACTION_PAUSES_DEFAULT,
             given: BTreeSet::new(),
             settings: BTreeMap::new(),
             origins: BTreeMap::new(),
             gates: String::new(),
             warnings: Vec::new(),
-            refusals: Vec::new(),
+            errors: Vec::new(),
         }
     }
 }
 
-impl Draft {
+impl ConfigBuilder {
     /// Nothing yet, of a configuration file.
-    pub fn of_file() -> Self {
-        Self { is_of_file: true, ..Self::default() }
+    pub fn for_file() -> Self {
+        Self { is_from_file: true, ..Self::default() }
     }
 
     /// Notes that a flag was given; `false` if it was already.
-    pub fn note_given(&mut self, name: &'static str) -> bool {
+    pub fn mark_given(&mut self, name: &'static str) -> bool {
         self.given.insert(name)
     }
 
     /// Keeps what a flag was set to, unless nobody may see it.
-    pub fn note_setting(&mut self, name: &'static str, text: &str) {
+    pub fn record_setting(&mut self, name: &'static str, text: &str) {
         if !is_secret(name) {
             self.settings.insert(name, text.to_owned());
         }
     }
 
     /// Records the line or variable that set a flag.
-    pub fn note_origin(&mut self, name: &'static str, origin: String) {
+    pub fn record_origin(&mut self, name: &'static str, origin: String) {
         self.origins.insert(name, origin);
     }
 
@@ -145,8 +146,8 @@ impl Draft {
     }
 
     /// Notes something that must stop the start.
-    pub fn refuse(&mut self, refusal: String) {
-        self.refusals.push(refusal);
+    pub fn reject(&mut self, error: String) {
+        self.errors.push(error);
     }
 
     /// `--data-dir`; empty is the default, which follows the name.
@@ -192,7 +193,7 @@ impl Draft {
     /// `--v2-deprecation`: one of etcd's stages, of no use but to be warned of.
     pub fn set_v2_deprecation(&mut self, text: &str) -> Result<(), String> {
         // etcd does not validate the value in a file.
-        if !self.is_of_file && !text.split(',').all(|stage| V2_DEPRECATIONS.contains(&stage)) {
+        if !self.is_from_file && !text.split(',').all(|stage| V2_DEPRECATIONS.contains(&stage)) {
             return Err(format!("expected one of {}", V2_DEPRECATIONS.join(", ")));
         }
         self.warn(
@@ -208,7 +209,7 @@ impl Draft {
         match text {
             "exit" => Ok(()),
             "proxy" => {
-                self.refuse("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"".into());
+                self.reject("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"".into());
                 Ok(())
             }
             _ => Err("expected exit".into()),
@@ -235,14 +236,14 @@ impl Draft {
 
     /// `--auth-token`. As with etcd, one that means nothing can be read, and may not be.
     pub fn set_auth_token(&mut self, text: &str) -> Result<(), String> {
-        match self.read_auth_token(text) {
+        match self.parse_auth_token(text) {
             Ok(token) => self.config.auth_token = token,
-            Err(error) => self.refuse(error),
+            Err(error) => self.reject(error),
         }
         Ok(())
     }
 
-    fn read_auth_token(&mut self, text: &str) -> Result<AuthToken, String> {
+    fn parse_auth_token(&mut self, text: &str) -> Result<AuthToken, String> {
         let invalid = |reason: String| format!("--auth-token: auth: invalid auth options: {reason}");
         let (kind, rest) = text.split_once(',').map_or((text, None), |(kind, rest)| (kind, Some(rest)));
         let mut options = BTreeMap::new();
@@ -262,7 +263,7 @@ impl Draft {
                 sign_method: take("sign-method").unwrap_or_default().to_owned(),
                 public_key: take("pub-key").map(PathBuf::from),
                 private_key: take("priv-key").map(PathBuf::from),
-                ttl: take("ttl").map_or(Ok(JWT_TTL), |ttl| self.read_jwt_ttl(ttl)).map_err(invalid)?,
+                ttl: take("ttl").map_or(Ok(JWT_TTL_DEFAULT), |ttl| self.parse_jwt_ttl(ttl)).map_err(invalid)?,
             }),
             _ => return Err(invalid(format!("token type {kind:?}: expected simple or jwt"))),
         };
@@ -273,7 +274,7 @@ impl Draft {
     }
 
     /// The `ttl` option of `--auth-token`. etcd accepts a negative one, and issues expired tokens.
-    fn read_jwt_ttl(&mut self, text: &str) -> Result<Duration, String> {
+    fn parse_jwt_ttl(&mut self, text: &str) -> Result<Duration, String> {
         let ttl = match text.strip_prefix('-').filter(|rest| !rest.starts_with(['+', '-'])) {
             Some(magnitude) => parse_duration(magnitude).map(|_| Duration::ZERO),
             None => parse_duration(text),
@@ -335,8 +336,8 @@ impl Draft {
         // A gate that an earlier flag named takes precedence over a later AllAlpha or AllBeta.
         self.gates = format!("{},{text}", self.gates);
         self.config.feature_gates.set(&self.gates)?;
-        let is_vain = |gate: &Gate, on: bool| on != gate.default && !gate.is_honoured;
-        let changed: Vec<_> = self.config.feature_gates.iter().filter(|(gate, on)| is_vain(gate, *on)).collect();
+        let has_no_effect = |gate: &Gate, on: bool| on != gate.default && !gate.is_honoured;
+        let changed: Vec<_> = self.config.feature_gates.iter().filter(|(gate, on)| has_no_effect(gate, *on)).collect();
         for (gate, on) in changed {
             self.warn(format!("the feature gate {}={on} has no effect: {}", gate.name, gate.here));
         }
@@ -380,8 +381,8 @@ impl Draft {
     pub fn set_logger(&mut self, text: &str) -> Result<(), String> {
         match text {
             "zap" => {}
-            "capnslog" => self.refuse("--logger=capnslog is removed in v3.5; expected zap".into()),
-            _ => self.refuse(format!("unknown logger option \"{text}\"; expected zap for --logger")),
+            "capnslog" => self.reject("--logger=capnslog is removed in v3.5; expected zap".into()),
+            _ => self.reject(format!("unknown logger option \"{text}\"; expected zap for --logger")),
         }
         Ok(())
     }
@@ -394,7 +395,7 @@ impl Draft {
             return Err("expected at least one output".into());
         }
         if names.len() > 1 && names.iter().any(|name| name == "default") {
-            self.refuse("multi logoutput for \"default\" is not supported yet; use stderr in --log-outputs".into());
+            self.reject("multi logoutput for \"default\" is not supported yet; use stderr in --log-outputs".into());
         }
         self.config.log.outputs = names
             .into_iter()
@@ -428,7 +429,7 @@ impl Draft {
             "json" | "" => LogFormat::Json,
             "console" => LogFormat::Console,
             _ => {
-                self.refuse(format!("unknown log format: {text}, supported values json, console for --log-format"));
+                self.reject(format!("unknown log format: {text}, supported values json, console for --log-format"));
                 return Ok(());
             }
         });
@@ -450,12 +451,12 @@ impl Draft {
 
     /// Fills what follows from other fields and checks the rules between fields. Gives the configuration and what to
     /// warn of.
-    pub fn finish(mut self) -> Result<(Config, Vec<String>), String> {
-        self.follow_up();
+    pub fn build(mut self) -> Result<(Config, Vec<String>), String> {
+        self.derive_defaults();
         self.check_urls()?;
         self.check_tls()?;
         self.check_discovery()?;
-        if self.config.initial_refusal.is_none() && !self.config.discovery.is_asked_for() {
+        if self.config.initial_refusal.is_none() && !self.config.discovery.is_enabled() {
             self.config.initial_refusal = cluster::check(&self.config).err();
         }
         self.check_timing()?;
@@ -496,10 +497,10 @@ impl Draft {
         }
         let CompactionPauses { revisions, time } = self.compaction_pauses;
         let pauses = CompactionPauses {
-            revisions: if revisions == 0 { COMPACTION_PAUSES.revisions } else { revisions },
-            time: if time.is_zero() { COMPACTION_PAUSES.time } else { time },
+            revisions: if revisions == 0 { COMPACTION_PAUSES_DEFAULT.revisions } else { revisions },
+            time: if time.is_zero() { COMPACTION_PAUSES_DEFAULT.time } else { time },
         };
-        self.config.compaction_pauses = Some(pauses).filter(|pauses| *pauses != COMPACTION_PAUSES);
+        self.config.compaction_pauses = Some(pauses).filter(|pauses| *pauses != COMPACTION_PAUSES_DEFAULT);
         self.config.auto_compaction = parse_retention(&self.compaction_mode, &self.compaction_retention)?;
         if let AutoCompaction::Revision(revisions) = self.config.auto_compaction
             && parse_int(&self.compaction_retention).is_err()
@@ -510,15 +511,15 @@ impl Draft {
                 self.compaction_retention
             ));
         }
-        if !self.refusals.is_empty() {
-            return Err(self.refusals.join("\n"));
+        if !self.errors.is_empty() {
+            return Err(self.errors.join("\n"));
         }
         self.config.settings = self.settings;
         Ok((self.config, self.warnings))
     }
 
     /// What was not given follows the name.
-    fn follow_up(&mut self) {
+    fn derive_defaults(&mut self) {
         let config = &mut self.config;
         if config.name.is_empty() {
             config.name = Config::default().name;
@@ -527,14 +528,14 @@ impl Draft {
             config.data_dir = Some(format!("{}.etcd", config.name).into());
         }
         // As etcd: who listens everywhere is to be found at the machine's own address, unless he says where.
-        for (flag, listens, advertised) in [
+        for (flag, listen_urls, advertised) in [
             ("initial-advertise-peer-urls", &config.listen_peer_urls, &mut config.initial_advertise_peer_urls),
             // Only a file may leave it out.
             ("advertise-client-urls", &config.listen_client_urls, &mut config.advertise_client_urls),
         ] {
-            let port = listens.first().filter(|url| url.host() == "0.0.0.0").and_then(Url::port);
+            let port = listen_urls.first().filter(|url| url.host() == "0.0.0.0").and_then(Url::port);
             if !self.given.contains(flag)
-                && let (Some(port), Some(ip)) = (port, own_address())
+                && let (Some(port), Some(ip)) = (port, default_route_ip())
                 && let Ok(urls) = parse_urls(&format!("http://{ip}:{port}"))
             {
                 *advertised = urls;
@@ -542,8 +543,8 @@ impl Draft {
         }
         // etcd cannot tell the default cluster from the same text given explicitly.
         let defaults = Config::default();
-        let is_discovered = config.discovery.is_asked_for();
-        let is_replaced = if is_discovered { self.is_of_file } else { config.name != defaults.name };
+        let is_discovered = config.discovery.is_enabled();
+        let is_replaced = if is_discovered { self.is_from_file } else { config.name != defaults.name };
         if is_replaced && config.initial_cluster == defaults.initial_cluster {
             self.given.remove("initial-cluster");
         }
@@ -570,7 +571,7 @@ impl Draft {
 
     fn check_urls(&self) -> Result<(), String> {
         // A file keeps the default, as with etcd.
-        if !self.is_of_file && self.is_given("listen-client-urls") && !self.is_given("advertise-client-urls") {
+        if !self.is_from_file && self.is_given("listen-client-urls") && !self.is_given("advertise-client-urls") {
             return Err("--advertise-client-urls is required when --listen-client-urls is set explicitly".into());
         }
         let config = &self.config;
@@ -617,9 +618,9 @@ impl Draft {
     /// By etcd's rules members are named, or found in one way.
     fn check_discovery(&self) -> Result<(), String> {
         let Config { discovery, initial_cluster, initial_refusal, .. } = &self.config;
-        let are_named = self.is_given("initial-cluster") && (!initial_cluster.is_empty() || initial_refusal.is_some());
-        let ways = [are_named, !discovery.srv.is_empty(), !discovery.endpoints.is_empty()];
-        if ways.into_iter().filter(|&is_given| is_given).count() > 1 {
+        let is_static = self.is_given("initial-cluster") && (!initial_cluster.is_empty() || initial_refusal.is_some());
+        let methods = [is_static, !discovery.srv.is_empty(), !discovery.endpoints.is_empty()];
+        if methods.into_iter().filter(|&is_given| is_given).count() > 1 {
             return Err("multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
                         \"discovery-endpoints\" or \"discovery-srv\""
                 .into());
@@ -627,14 +628,14 @@ impl Draft {
         if discovery.token.is_empty() != discovery.endpoints.is_empty() {
             return Err("both --discovery-token and --discovery-endpoints must be set".into());
         }
-        if discovery.is_asked_for() && discovery.cert_file.is_some() != discovery.key_file.is_some() {
+        if discovery.is_enabled() && discovery.cert_file.is_some() != discovery.key_file.is_some() {
             return Err("--discovery-cert and --discovery-key go together".into());
         }
         Ok(())
     }
 
     fn check_log_rotation(&mut self) -> Result<(), String> {
-        if !self.rotates_log {
+        if !self.enable_log_rotation {
             return Ok(());
         }
         let log = &mut self.config.log;
@@ -658,11 +659,12 @@ impl Draft {
         if !tracing.is_on {
             return Ok(());
         }
-        let samples = u32::try_from(self.sampling_rate).ok().filter(|&samples| samples <= SAMPLES_ALL);
+        let samples = u32::try_from(self.sampling_rate).ok().filter(|&samples| samples <= SAMPLING_RATE_MAX);
         tracing.samples_per_million = samples.ok_or_else(|| {
-            let side = if self.sampling_rate < 0 { "positive".into() } else { format!("less than {SAMPLES_ALL}") };
+            let requirement =
+                if self.sampling_rate < 0 { "positive".into() } else { format!("less than {SAMPLING_RATE_MAX}") };
             format!(
-                "distributed tracing configurition is not valid: (tracing sampling rate must be {side}): \
+                "distributed tracing configurition is not valid: (tracing sampling rate must be {requirement}): \
                  --distributed-tracing-sampling-rate={}",
                 self.sampling_rate
             )
@@ -711,7 +713,7 @@ fn log_path(output: &str) -> &str {
 }
 
 /// From where this machine reaches others. Nothing is sent.
-fn own_address() -> Option<IpAddr> {
+fn default_route_ip() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
     socket.local_addr().ok().map(|address| address.ip())
@@ -723,7 +725,7 @@ fn parse_retention(mode: &str, retention: &str) -> Result<AutoCompaction, String
     const EXPECTED_MODE: &str = "expected periodic or revision for --auto-compaction-mode";
     const SECONDS_PER_HOUR: u64 = 3600;
     let retention = if retention.is_empty() { "0" } else { retention };
-    let wrong = |error: String| {
+    let invalid = |error: String| {
         format!(
             "error parsing CompactionRetention: --auto-compaction-retention=\"{retention}\": {error}, or a whole number \
              of hours or revisions"
@@ -734,16 +736,16 @@ fn parse_retention(mode: &str, retention: &str) -> Result<AutoCompaction, String
             let nanoseconds =
                 |_| parse_duration(retention).map(|time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
             // A leading zero does not mean octal here.
-            match retention.parse().or_else(|_| parse_int(retention)).or_else(nanoseconds).map_err(wrong)? {
+            match retention.parse().or_else(|_| parse_int(retention)).or_else(nanoseconds).map_err(invalid)? {
                 0 => Ok(AutoCompaction::Off),
                 revisions if revisions > 0 => Ok(AutoCompaction::Revision(revisions)),
-                _ => Err(wrong("expected a value that is not negative".into())),
+                _ => Err(invalid("expected a value that is not negative".into())),
             }
         }
         "periodic" => {
             let period = match retention.parse::<u64>() {
                 Ok(hours) => Duration::from_secs(hours.saturating_mul(SECONDS_PER_HOUR)),
-                Err(_) => parse_duration(retention).map_err(wrong)?,
+                Err(_) => parse_duration(retention).map_err(invalid)?,
             };
             Ok(if period.is_zero() { AutoCompaction::Off } else { AutoCompaction::Periodic(period) })
         }
@@ -757,7 +759,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retention_counts_hours_time_or_revisions() {
+    fn retention_accepts_hours_durations_and_revisions() {
         let hours = |hours: u64| AutoCompaction::Periodic(Duration::from_secs(hours * 3600));
         for (mode, retention, expected) in [
             ("periodic", "0", AutoCompaction::Off),
@@ -777,21 +779,21 @@ mod tests {
 
     /// Clients were told to look for it on their own machine.
     #[test]
-    fn who_listens_everywhere_is_advertised_by_the_machines_address() {
-        let mut draft = Draft::of_file();
-        draft.config.listen_client_urls = parse_urls("http://0.0.0.0:4379").unwrap();
-        draft.note_given("listen-client-urls");
-        let (config, _) = draft.finish().unwrap();
-        let found = own_address().map_or("localhost:2379".to_owned(), |ip| format!("{ip}:4379"));
-        assert_eq!(config.advertise_client_urls, parse_urls(&format!("http://{found}")).unwrap());
+    fn wildcard_listener_advertises_host_address() {
+        let mut builder = ConfigBuilder::for_file();
+        builder.config.listen_client_urls = parse_urls("http://0.0.0.0:4379").unwrap();
+        builder.mark_given("listen-client-urls");
+        let (config, _) = builder.build().unwrap();
+        let expected = default_route_ip().map_or("localhost:2379".to_owned(), |ip| format!("{ip}:4379"));
+        assert_eq!(config.advertise_client_urls, parse_urls(&format!("http://{expected}")).unwrap());
     }
 
     #[test]
-    fn a_negative_quota_is_none_and_zero_is_two_gibibytes() {
-        let mut draft = Draft::default();
-        draft.set_quota("-1").unwrap();
-        assert_eq!(draft.config.quota_backend_bytes, None);
-        draft.set_quota("0").unwrap();
-        assert_eq!(draft.config.quota_backend_bytes, Some(2 << 30));
+    fn negative_quota_is_unlimited_and_zero_is_2_gib() {
+        let mut builder = ConfigBuilder::default();
+        builder.set_quota("-1").unwrap();
+        assert_eq!(builder.config.quota_backend_bytes, None);
+        builder.set_quota("0").unwrap();
+        assert_eq!(builder.config.quota_backend_bytes, Some(2 << 30));
     }
 }

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use super::builder::Draft;
+use super::builder::ConfigBuilder;
 use super::flag::{Flag, Kind};
 use super::go_parse::parse_duration;
 use super::text::{excerpt, fold_case};
@@ -74,7 +74,7 @@ struct Entries<'a> {
 }
 
 /// Reads a file. The error names the file and what is wrong with it.
-pub fn read(path: &Path) -> Result<Draft, String> {
+pub fn read(path: &Path) -> Result<ConfigBuilder, String> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
@@ -85,30 +85,30 @@ pub fn read(path: &Path) -> Result<Draft, String> {
     yaml::decode(&bytes).and_then(|text| parse(&text)).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-fn parse(text: &str) -> Result<Draft, String> {
-    let mut draft = Draft::of_file();
-    let Some(root) = yaml::parse(text)? else { return Ok(draft) };
+fn parse(text: &str) -> Result<ConfigBuilder, String> {
+    let mut builder = ConfigBuilder::for_file();
+    let Some(root) = yaml::parse(text)? else { return Ok(builder) };
     let mut entries = Entries::default();
-    entries.collect(&mut draft, "", &root)?;
+    entries.collect(&mut builder, "", &root)?;
     for entry in entries.standard.values() {
-        entry.apply(&mut draft)?;
+        entry.apply(&mut builder)?;
     }
     for entry in entries.legacy.values() {
         let (path, name) = (&entry.path, entry.flag.name);
-        if draft.is_given(name) {
-            draft.warn(format!("ignoring {path} in the configuration file, because another key sets --{name}"));
-        } else if let Err(error) = entry.apply(&mut draft) {
-            draft.warn(format!("ignoring a key of the configuration file, as etcd does: {error}"));
-        } else if path != name && draft.is_given(name) {
-            draft.warn(format!("{path} in the configuration file sets --{name}; etcd ignores this key"));
+        if builder.is_given(name) {
+            builder.warn(format!("ignoring {path} in the configuration file, because another key sets --{name}"));
+        } else if let Err(error) = entry.apply(&mut builder) {
+            builder.warn(format!("ignoring a key of the configuration file, as etcd does: {error}"));
+        } else if path != name && builder.is_given(name) {
+            builder.warn(format!("{path} in the configuration file sets --{name}; etcd ignores this key"));
         }
     }
-    Ok(draft)
+    Ok(builder)
 }
 
 impl<'a> Entries<'a> {
     /// Adds the entries of a block. `block_path` is empty at the top level.
-    fn collect(&mut self, draft: &mut Draft, block_path: &str, node: &'a Node<'a>) -> Result<(), String> {
+    fn collect(&mut self, builder: &mut ConfigBuilder, block_path: &str, node: &'a Node<'a>) -> Result<(), String> {
         let mapping = match &node.value {
             Value::Scalar(_, Scalar::Null) => return Ok(()),
             Value::Mapping(mapping) => mapping,
@@ -130,11 +130,11 @@ impl<'a> Entries<'a> {
             } else if !key.contains('.') && is_block(&fold_case(&path))
                 || block == DISCOVERY && matches!(node.value, Value::Mapping(_))
             {
-                self.collect(draft, &path, node)?;
+                self.collect(builder, &path, node)?;
             } else if let Some(flag) = legacy_flag(&block, &key) {
                 self.legacy.insert(flag.name, Entry { flag, path, node });
             } else {
-                draft.warn(format!("unrecognized key {path} in the configuration file"));
+                builder.warn(format!("unrecognized key {path} in the configuration file"));
             }
         }
         Ok(())
@@ -147,8 +147,8 @@ fn is_block(path: &str) -> bool {
 
 /// True for a flag whose name is not a top-level key in etcd's file.
 fn is_in_block(flag: &Flag) -> bool {
-    let is_of_discovery = flag.name.starts_with("discovery-") && !flag.name.starts_with("discovery-srv");
-    is_of_discovery
+    let is_discovery_flag = flag.name.starts_with("discovery-") && !flag.name.starts_with("discovery-srv");
+    is_discovery_flag
         || ["peer-", "client-", "socket-", "raft-"].iter().any(|prefix| flag.name.starts_with(prefix))
         || ["cert-file", "key-file", "trusted-ca-file", "auto-tls"].contains(&flag.name)
 }
@@ -164,7 +164,7 @@ fn standard_flag(block: &str, key: &str) -> Option<&'static Flag> {
         "" => flags::find(key).filter(|flag| flag.name == key && !is_in_block(flag) && !flags::is_old(flag)),
         CLIENT_TLS => find(tls?.1),
         PEER_TLS => find(tls?.2),
-        _ => find(BLOCK_KEYS.iter().find(|(of, name, _)| *of == block && *name == key)?.2),
+        _ => find(BLOCK_KEYS.iter().find(|(parent, name, _)| *parent == block && *name == key)?.2),
     }
 }
 
@@ -185,7 +185,7 @@ fn legacy_flag(block: &str, key: &str) -> Option<&'static Flag> {
 }
 
 impl Entry<'_> {
-    fn apply(&self, draft: &mut Draft) -> Result<(), String> {
+    fn apply(&self, builder: &mut ConfigBuilder) -> Result<(), String> {
         let Self { flag, path, node } = self;
         let value = yaml::quote(if is_secret(flag.name) { "***" } else { node.source });
         let invalid = |error| format!("line {}: invalid value {value} for {path}: {error}", node.line);
@@ -194,15 +194,15 @@ impl Entry<'_> {
         if text.is_empty() && flag.name != "initial-cluster-token" {
             return Ok(());
         }
-        flag.set(draft, &text).map_err(invalid)?;
+        flag.set(builder, &text).map_err(invalid)?;
         // A common name may contain a comma.
         if let (Kind::List(field), Value::Sequence(items)) = (&flag.kind, &node.value)
             && flag.name.ends_with("allowed-cn")
         {
-            *field(draft) = items.iter().filter_map(|item| item_text(item)).map(str::to_owned).collect();
+            *field(builder) = items.iter().filter_map(|item| item_text(item)).map(str::to_owned).collect();
         }
-        draft.note_given(flag.name);
-        draft.note_origin(flag.name, format!("line {} sets {path} to {value}", node.line));
+        builder.mark_given(flag.name);
+        builder.record_origin(flag.name, format!("line {} sets {path} to {value}", node.line));
         Ok(())
     }
 }
@@ -265,13 +265,13 @@ mod tests {
 
     #[test]
     fn yaml_fills_the_same_fields_as_flags() {
-        let draft = parse(
+        let builder = parse(
             "name: a\nheartbeat-interval: 500\nelection-timeout: 5000\nlog-outputs: [stderr, /var/log/k]\n\
              watch-progress-notify-interval: 5000000000\nauto-compaction-retention: 1\npre-vote: false\n\
              data-dir: /d\nclient-transport-security:\n  cert-file:\n  client-cert-auth: false\n",
         )
         .unwrap();
-        let (config, warnings) = draft.finish().unwrap();
+        let (config, warnings) = builder.build().unwrap();
         assert_eq!(warnings, Vec::<String>::new());
         assert_eq!((config.heartbeat_interval_ms, config.election_timeout_ms), (500, 5000));
         assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(5));
@@ -282,25 +282,25 @@ mod tests {
 
     #[test]
     fn keys_that_select_the_data_directory_keep_their_released_meaning() {
-        let draft = parse("name: 1.10\nclient-transport-security:\n  data-dir: /d\n").unwrap();
-        let config = draft.finish().unwrap().0;
+        let builder = parse("name: 1.10\nclient-transport-security:\n  data-dir: /d\n").unwrap();
+        let config = builder.build().unwrap().0;
         assert_eq!((config.name.as_str(), config.data_dir), ("1.1", Some("/d".into())));
     }
 
     #[test]
-    fn json_is_yaml() {
-        let draft = parse(r#"{"name": "b", "snapshot-count": 5}"#).unwrap();
-        assert_eq!((draft.config.name.as_str(), draft.config.snapshot_count), ("b", 5));
+    fn json_is_accepted() {
+        let builder = parse(r#"{"name": "b", "snapshot-count": 5}"#).unwrap();
+        assert_eq!((builder.config.name.as_str(), builder.config.snapshot_count), ("b", 5));
     }
 
     #[test]
-    fn yes_and_no_are_true_and_false() {
+    fn yaml_1_1_booleans_are_accepted() {
         let config = parse("pre-vote: no\nenable-grpc-gateway: Off\nenable-pprof: yes").unwrap().config;
         assert_eq!([config.pre_vote, config.enable_grpc_gateway, config.enable_pprof], [false, false, true]);
     }
 
     #[test]
-    fn durations_are_nanoseconds_and_types_must_fit() {
+    fn values_of_wrong_type_are_rejected() {
         for (text, part) in [
             ("watch-progress-notify-interval: 10m", "whole nanoseconds"),
             ("pre-vote: maybe", "true or false"),
@@ -315,8 +315,8 @@ mod tests {
     }
 
     #[test]
-    fn the_tls_blocks_have_keys_without_flags() {
-        let draft = parse(
+    fn tls_blocks_accept_file_only_keys() {
+        let builder = parse(
             "client-transport-security: {cert-file: /c, key-file: /k, trusted-ca-file: /ca, allowed-cn: [a, b]}\n\
              peer-transport-security: {auto-tls: true, skip-client-san-verification: true}\n\
              cipher-suites: [TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256]\ntls-max-version: TLS1.2\n\
@@ -324,7 +324,7 @@ mod tests {
              listen-peer-urls: https://127.0.0.1:2\n",
         )
         .unwrap();
-        let (config, warnings) = draft.finish().unwrap();
+        let (config, warnings) = builder.build().unwrap();
         assert_eq!(warnings, Vec::<String>::new());
         assert_eq!((config.client_tls.cert_file, config.client_tls.allowed_cns.len()), (Some("/c".into()), 2));
         assert!(config.peer_tls.auto_tls && config.peer_tls.skip_client_san_verification);
@@ -333,15 +333,15 @@ mod tests {
     }
 
     #[test]
-    fn sockets_and_discovery_have_blocks_and_other_places_do_not_count() {
-        let draft = parse(
+    fn block_keys_are_ignored_at_top_level() {
+        let builder = parse(
             "socket-options: {reuse-port: true, reuse-address: false}\nsocket-reuse-address: true\ncert-file: /c\n\
              discovery-fallback: proxy\nproxy: 'off'\n\
              discovery-config:\n  token: t\n  client:\n    endpoints: [http://a:1, http://b:1]\n    \
              dial-timeout: 3000000000\n    secure: {cacert: /ca}\n    auth: {username: u, password: p}\n",
         )
         .unwrap();
-        let (config, warnings) = draft.finish().unwrap();
+        let (config, warnings) = builder.build().unwrap();
         assert!(config.socket_reuse_port && !config.socket_reuse_address && config.client_tls.cert_file.is_none());
         assert_eq!((config.discovery.token.as_str(), config.discovery.endpoints.len()), ("t", 2));
         assert_eq!((config.discovery.dial_timeout, config.discovery.user.as_str()), (Duration::from_secs(3), "u"));
@@ -349,13 +349,13 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_warns_and_half_a_pair_is_refused() {
-        let (_, warnings) = parse("enable-v3: true").unwrap().finish().unwrap();
+    fn unknown_key_warns_and_cert_without_key_fails() {
+        let (_, warnings) = parse("enable-v3: true").unwrap().build().unwrap();
         assert_eq!(warnings, ["unrecognized key enable-v3 in the configuration file"]);
-        let refusal = parse("peer-transport-security: {cert-file: /c}\nlisten-peer-urls: https://127.0.0.1:2")
+        let error = parse("peer-transport-security: {cert-file: /c}\nlisten-peer-urls: https://127.0.0.1:2")
             .unwrap()
-            .finish()
+            .build()
             .unwrap_err();
-        assert!(refusal.starts_with("--peer-cert-file=/c needs --peer-key-file too"), "{refusal}");
+        assert!(error.starts_with("--peer-cert-file=/c needs --peer-key-file too"), "{error}");
     }
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::builder::Draft;
+use super::builder::ConfigBuilder;
 use super::go_parse::{
     parse_bool, parse_duration, parse_duration_or_zero, parse_int, parse_uint, parse_uint_up_to, without_leading_zeros,
 };
@@ -21,29 +21,29 @@ pub struct Flag {
     /// How the text is read and where the value goes.
     pub kind: Kind,
     /// How far this server honours it.
-    pub honour: Honour,
+    pub honour: Support,
     /// Kelson's own, which etcd does not have.
-    pub is_own: bool,
+    pub is_extension: bool,
 }
 
 /// How a flag's text is read, and the field that gets the value.
 pub enum Kind {
-    Bool(fn(&mut Draft) -> &mut bool),
-    U32(fn(&mut Draft) -> &mut u32),
-    U64(fn(&mut Draft) -> &mut u64),
-    Usize(fn(&mut Draft) -> &mut usize),
-    Duration(fn(&mut Draft) -> &mut Duration),
-    Text(fn(&mut Draft) -> &mut String),
+    Bool(fn(&mut ConfigBuilder) -> &mut bool),
+    U32(fn(&mut ConfigBuilder) -> &mut u32),
+    U64(fn(&mut ConfigBuilder) -> &mut u64),
+    Usize(fn(&mut ConfigBuilder) -> &mut usize),
+    Duration(fn(&mut ConfigBuilder) -> &mut Duration),
+    Text(fn(&mut ConfigBuilder) -> &mut String),
     /// A file; empty is none.
-    Path(fn(&mut Draft) -> &mut Option<PathBuf>),
+    Path(fn(&mut ConfigBuilder) -> &mut Option<PathBuf>),
     /// Comma-separated.
-    List(fn(&mut Draft) -> &mut Vec<String>),
+    List(fn(&mut ConfigBuilder) -> &mut Vec<String>),
     /// At least one URL, sorted, each once.
-    Urls(fn(&mut Draft) -> &mut Vec<Url>),
+    Urls(fn(&mut ConfigBuilder) -> &mut Vec<Url>),
     /// As `Urls`, or none.
-    UrlsOrNone(fn(&mut Draft) -> &mut Vec<Url>),
+    OptionalUrls(fn(&mut ConfigBuilder) -> &mut Vec<Url>),
     /// Read by its own function.
-    Custom(fn(&mut Draft, &str) -> Result<(), String>),
+    Custom(fn(&mut ConfigBuilder, &str) -> Result<(), String>),
     /// Checked and dropped: the flag has no field.
     Unused(Syntax),
 }
@@ -59,35 +59,35 @@ pub enum Syntax {
 }
 
 /// How far this server honours a flag.
-pub enum Honour {
+pub enum Support {
     /// It means what etcd means.
     Full,
     /// Accepted; a value other than the default is answered with a warning that gives this reason.
-    Without(&'static str),
+    Ignored(&'static str),
     /// Etcd shows it in its `--help` and takes it nowhere any more, for this reason.
-    Gone(&'static str),
+    Removed(&'static str),
 }
 
 impl Flag {
     /// A flag that means what etcd means.
     pub const fn new(name: &'static str, default: &'static str, kind: Kind, help: &'static str) -> Self {
-        Self { name, default, help, kind, honour: Honour::Full, is_own: false }
+        Self { name, default, help, kind, honour: Support::Full, is_extension: false }
     }
 
     /// A flag that etcd does not have.
-    pub const fn own(name: &'static str, default: &'static str, kind: Kind, help: &'static str) -> Self {
-        Self { is_own: true, ..Self::new(name, default, kind, help) }
+    pub const fn extension(name: &'static str, default: &'static str, kind: Kind, help: &'static str) -> Self {
+        Self { is_extension: true, ..Self::new(name, default, kind, help) }
     }
 
     /// A flag that is accepted without effect.
-    pub const fn without(mut self, reason: &'static str) -> Self {
-        self.honour = Honour::Without(reason);
+    pub const fn ignored(mut self, reason: &'static str) -> Self {
+        self.honour = Support::Ignored(reason);
         self
     }
 
     /// A flag that only `--help` still knows.
-    pub const fn gone(mut self, reason: &'static str) -> Self {
-        self.honour = Honour::Gone(reason);
+    pub const fn removed(mut self, reason: &'static str) -> Self {
+        self.honour = Support::Removed(reason);
         self
     }
 
@@ -107,25 +107,25 @@ impl Flag {
     }
 
     /// The name of the flag's environment variable.
-    pub fn variable(&self) -> String {
-        let prefix = if self.is_own { "KELSON_" } else { "ETCD_" };
+    pub fn env_var(&self) -> String {
+        let prefix = if self.is_extension { "KELSON_" } else { "ETCD_" };
         format!("{prefix}{}", self.name.to_ascii_uppercase().replace('-', "_"))
     }
 
     /// Puts `text` where it belongs. The error is what is wrong with `text`, without the flag's name.
-    pub fn set(&self, draft: &mut Draft, text: &str) -> Result<(), String> {
+    pub fn set(&self, builder: &mut ConfigBuilder, text: &str) -> Result<(), String> {
         // Only etcd's flags have octal numbers.
-        let text = if self.is_own && self.is_integer() { without_leading_zeros(text) } else { text };
+        let text = if self.is_extension && self.is_integer() { without_leading_zeros(text) } else { text };
         match &self.kind {
-            Kind::Bool(field) => *field(draft) = parse_bool(text)?,
-            Kind::U32(field) => *field(draft) = parse_uint_up_to(text, u32::MAX.into())? as u32,
-            Kind::U64(field) => *field(draft) = parse_uint(text)?,
-            Kind::Usize(field) => *field(draft) = parse_uint_up_to(text, usize::MAX as u64)? as usize,
-            Kind::Duration(field) if self.is_own => *field(draft) = parse_duration(text)?,
-            Kind::Duration(field) => *field(draft) = parse_duration_or_zero(text)?,
-            Kind::Text(field) => *field(draft) = text.to_owned(),
-            Kind::Path(field) => *field(draft) = (!text.is_empty()).then(|| text.into()),
-            Kind::List(field) => *field(draft) = split_list(text),
+            Kind::Bool(field) => *field(builder) = parse_bool(text)?,
+            Kind::U32(field) => *field(builder) = parse_uint_up_to(text, u32::MAX.into())? as u32,
+            Kind::U64(field) => *field(builder) = parse_uint(text)?,
+            Kind::Usize(field) => *field(builder) = parse_uint_up_to(text, usize::MAX as u64)? as usize,
+            Kind::Duration(field) if self.is_extension => *field(builder) = parse_duration(text)?,
+            Kind::Duration(field) => *field(builder) = parse_duration_or_zero(text)?,
+            Kind::Text(field) => *field(builder) = text.to_owned(),
+            Kind::Path(field) => *field(builder) = (!text.is_empty()).then(|| text.into()),
+            Kind::List(field) => *field(builder) = split_list(text),
             // Scripts pass variables that may be empty.
             Kind::Urls(_) if text.is_empty() => {}
             Kind::Urls(field) => {
@@ -133,24 +133,24 @@ impl Flag {
                 if urls.is_empty() {
                     return Err("no valid URLs given; expected a list such as http://127.0.0.1:2379".into());
                 }
-                *field(draft) = urls;
+                *field(builder) = urls;
             }
-            Kind::UrlsOrNone(field) => *field(draft) = parse_urls(text)?,
-            Kind::Custom(read) => read(draft, text)?,
+            Kind::OptionalUrls(field) => *field(builder) = parse_urls(text)?,
+            Kind::Custom(setter) => setter(builder, text)?,
             Kind::Unused(syntax) => syntax.check(text)?,
         }
-        self.judge(draft, text);
-        draft.note_setting(self.name, text);
+        self.warn_if_ignored(builder, text);
+        builder.record_setting(self.name, text);
         Ok(())
     }
 
     /// Notes a warning for a value that this server does not honour.
-    fn judge(&self, draft: &mut Draft, text: &str) {
+    fn warn_if_ignored(&self, builder: &mut ConfigBuilder, text: &str) {
         match self.honour {
-            Honour::Without(reason) if !self.is_default(text) => {
-                draft.warn(format!("--{} has no effect: {reason}", self.name));
+            Support::Ignored(reason) if !self.is_default(text) => {
+                builder.warn(format!("--{} has no effect: {reason}", self.name));
             }
-            Honour::Without(_) | Honour::Full | Honour::Gone(_) => {}
+            Support::Ignored(_) | Support::Full | Support::Removed(_) => {}
         }
     }
 

@@ -45,14 +45,14 @@ pub static GATES: [Gate; 13] = [
     Gate { default: false, ..beta(ALL_BETA, "", "as each gate of the stage") },
     // Of the release after 3.7, as the other one below.
     alpha("AutoPromoteLearners", "", "a learner is promoted by whoever added it"),
-    honoured(alpha("CompactHashCheck", "compact-hash-check-enabled", "the leader compares hashes at compactions")),
+    supported(alpha("CompactHashCheck", "compact-hash-check-enabled", "the leader compares hashes at compactions")),
     beta("FastLeaseKeepAlive", "", "keep-alives never wait for the log"),
-    honoured(alpha("InitialCorruptCheck", "initial-corrupt-check", "no start with data that is not the others'")),
+    supported(alpha("InitialCorruptCheck", "initial-corrupt-check", "no start with data that is not the others'")),
     alpha("LeaseCheckpoint", "enable-lease-checkpoint", "not done"),
     alpha("LeaseCheckpointPersist", "enable-lease-checkpoint-persist", "not done"),
     alpha("NonBlockingDefrag", "", "a defragmentation stops nobody here, whatever this says"),
     alpha("PriorityRequest", "", "not done"),
-    honoured(alpha(
+    supported(alpha(
         "SetMemberLocalAddr",
         "set-member-localaddr",
         "connections to peers leave from the first address that is advertised to them",
@@ -64,15 +64,15 @@ pub static GATES: [Gate; 13] = [
 const ALL_ALPHA: &str = "AllAlpha";
 const ALL_BETA: &str = "AllBeta";
 
-const fn alpha(name: &'static str, old_flag: &'static str, here: &'static str) -> Gate {
-    Gate { name, stage: Stage::Alpha, default: false, here, is_honoured: false, old_flag }
+const fn alpha(name: &'static str, old_flag: &'static str, effect: &'static str) -> Gate {
+    Gate { name, stage: Stage::Alpha, default: false, here: effect, is_honoured: false, old_flag }
 }
 
-const fn beta(name: &'static str, old_flag: &'static str, here: &'static str) -> Gate {
-    Gate { name, stage: Stage::Beta, default: true, here, is_honoured: false, old_flag }
+const fn beta(name: &'static str, old_flag: &'static str, effect: &'static str) -> Gate {
+    Gate { name, stage: Stage::Beta, default: true, here: effect, is_honoured: false, old_flag }
 }
 
-const fn honoured(gate: Gate) -> Gate {
+const fn supported(gate: Gate) -> Gate {
     Gate { is_honoured: true, ..gate }
 }
 
@@ -114,8 +114,8 @@ impl FeatureGates {
             }
         }
         for (stage, on) in stages {
-            let of_stage = GATES.iter().filter(|gate| gate.stage == stage && !is_whole_stage(gate));
-            self.0.extend(of_stage.map(|gate| (gate.name, on)));
+            let stage_gates = GATES.iter().filter(|gate| gate.stage == stage && !is_stage_wildcard(gate));
+            self.0.extend(stage_gates.map(|gate| (gate.name, on)));
         }
         self.0.extend(named);
         Ok(())
@@ -132,7 +132,7 @@ impl FeatureGates {
     }
 }
 
-fn is_whole_stage(gate: &Gate) -> bool {
+fn is_stage_wildcard(gate: &Gate) -> bool {
     [ALL_ALPHA, ALL_BETA].contains(&gate.name)
 }
 
@@ -142,7 +142,7 @@ mod tests {
     use crate::config::{Config, Url};
 
     #[test]
-    fn a_named_gate_beats_its_stage() {
+    fn named_gate_overrides_stage_wildcard() {
         let mut gates = FeatureGates::default();
         gates.set("InitialCorruptCheck=false, AllAlpha=true").unwrap();
         assert!(!gates.is_on("InitialCorruptCheck"));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn members_may_come_from_the_address_that_they_advertise() {
+    fn set_member_local_addr_selects_advertised_address() {
         let urls = "http://localhost:1,http://127.0.0.1:1,http://[::]:1,http://10.0.0.1:1,http://10.0.0.2:1";
         let urls = Url::parse_list(urls).unwrap();
         let mut config = Config { initial_advertise_peer_urls: urls, ..Config::for_test() };
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_gate_is_refused() {
+    fn invalid_gates_are_rejected() {
         let mut gates = FeatureGates::default();
         assert!(gates.set("Nope=true").unwrap_err().starts_with("unrecognized feature gate: Nope; expected"));
         assert!(gates.set("LeaseCheckpoint").unwrap_err().starts_with("missing bool value for LeaseCheckpoint"));

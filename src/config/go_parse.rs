@@ -162,27 +162,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_read_as_etcd_prints_them() {
-        let read: Vec<_> = [0, 999, 1000, 9949, 9951, 20480, 810_992, 2_100_000_000].map(byte_size).into();
-        assert_eq!(read, ["0 B", "999 B", "1.0 kB", "9.9 kB", "10 kB", "20 kB", "811 kB", "2.1 GB"]);
+    fn sizes_are_formatted_like_etcd() {
+        let formatted: Vec<_> = [0, 999, 1000, 9949, 9951, 20480, 810_992, 2_100_000_000].map(byte_size).into();
+        assert_eq!(formatted, ["0 B", "999 B", "1.0 kB", "9.9 kB", "10 kB", "20 kB", "811 kB", "2.1 GB"]);
     }
 
     #[test]
-    fn bytes_are_read_as_go_reads_its_memory_limit() {
-        let read = |text| parse_bytes(text).ok();
-        assert_eq!(["0", "7B", "2GiB", "500MiB", "1KiB"].map(read), [0, 7, 2 << 30, 500 << 20, 1 << 10].map(Some));
-        assert_eq!(["", "GiB", "1.5GiB", "2GB", "-1", "99999999TiB"].map(read), [None; 6]);
+    fn sizes_are_parsed_like_gomemlimit() {
+        let parse = |text| parse_bytes(text).ok();
+        assert_eq!(["0", "7B", "2GiB", "500MiB", "1KiB"].map(parse), [0, 7, 2 << 30, 500 << 20, 1 << 10].map(Some));
+        assert_eq!(["", "GiB", "1.5GiB", "2GB", "-1", "99999999TiB"].map(parse), [None; 6]);
     }
 
     #[test]
-    fn a_duration_prints_as_go_prints_it_and_reads_back() {
+    fn durations_round_trip_in_go_format() {
         for text in ["0s", "100ms", "2.5s", "1m0s", "1m0.5s", "1h0m0s", "26h1m10s"] {
             assert_eq!(go_duration(parse_duration(text).unwrap()), text);
         }
     }
 
     #[test]
-    fn durations_are_read_as_go_reads_them() {
+    fn durations_are_parsed_like_go() {
         for (text, nanos) in [
             ("0", 0),
             ("0s", 0),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_may_have_a_base_and_must_fit() {
+    fn integers_accept_base_prefix_and_reject_overflow() {
         assert_eq!(parse_uint("0x10"), Ok(16));
         assert_eq!(parse_int("-1"), Ok(-1));
         assert!(parse_uint("-1").unwrap_err().contains("without a sign"));

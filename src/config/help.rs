@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use super::flag::{Flag, Honour};
+use super::flag::{Flag, Support};
 use super::gates::GATES;
 use super::{ETCD_VERSION, flags};
 use crate::base::mutants;
@@ -49,7 +49,7 @@ Examples:
 ";
 
 /// What stands before the flags of one command.
-const SERVER: &str = "Runs a member: one that is alone, or one of a cluster.
+const SERVER_USAGE: &str = "Runs a member: one that is alone, or one of a cluster.
 
 Usage:
   kelson server [flags]
@@ -58,43 +58,43 @@ Usage:
 
 /// The whole help.
 pub fn text() -> String {
-    format!("{USAGE}{}", all_flags())
+    format!("{USAGE}{}", render_flags())
 }
 
 /// That of `kelson server`.
 pub fn server() -> String {
-    format!("{SERVER}{}", all_flags())
+    format!("{SERVER_USAGE}{}", render_flags())
 }
 
-fn all_flags() -> String {
+fn render_flags() -> String {
     let mut text = String::new();
     for group in flags::GROUPS {
         text += &format!("\n{}:\n", group.title);
         for flag in group.flags {
-            describe(&mut text, flag);
+            render_flag(&mut text, flag);
         }
     }
     text
 }
 
 /// The commit that a release is made of.
-const RELEASED: Option<&str> = option_env!("KELSON_COMMIT");
+const RELEASE_COMMIT: Option<&str> = option_env!("KELSON_COMMIT");
 /// The one that any other program is made of, as it says itself: were it known here, each commit would compile the library again.
-static CHECKED_OUT: OnceLock<Option<&str>> = OnceLock::new();
+static CHECKOUT_COMMIT: OnceLock<Option<&str>> = OnceLock::new();
 
 /// Lets the program say once which commit was checked out when it was compiled.
 pub fn set_commit(commit: Option<&'static str>) {
-    CHECKED_OUT.get_or_init(|| commit);
+    CHECKOUT_COMMIT.get_or_init(|| commit);
 }
 
 /// Kelson's own version, and a release's commit. It is the same in all programs that are made of one library.
-pub fn build() -> String {
-    with_commit(RELEASED)
+pub fn build_version() -> String {
+    with_commit(RELEASE_COMMIT)
 }
 
 /// As [`build`], for people: with the commit of a checkout, too.
-pub fn build_shown() -> String {
-    with_commit(RELEASED.or(CHECKED_OUT.get().copied().flatten()))
+pub fn display_version() -> String {
+    with_commit(RELEASE_COMMIT.or(CHECKOUT_COMMIT.get().copied().flatten()))
 }
 
 fn with_commit(commit: Option<&str>) -> String {
@@ -107,7 +107,7 @@ pub fn version() -> String {
     let warning = mutants::warning().map(|warning| format!("{warning}\n")).unwrap_or_default();
     format!(
         "etcd Version: {ETCD_VERSION}\nGit SHA: kelson-{}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n{warning}",
-        build_shown(),
+        display_version(),
         std::env::consts::OS,
         go_arch(std::env::consts::ARCH),
     )
@@ -123,14 +123,14 @@ fn go_arch(arch: &str) -> &str {
     }
 }
 
-fn describe(text: &mut String, flag: &Flag) {
+fn render_flag(text: &mut String, flag: &Flag) {
     let default = if flag.default.is_empty() { "''".into() } else { format!("'{}'", flag.default) };
     *text += &format!("  --{} {default}\n", flag.name);
     wrap(text, flag.help);
     match flag.honour {
-        Honour::Full => {}
-        Honour::Without(reason) => wrap(text, &format!("Accepted without effect: {reason}.")),
-        Honour::Gone(reason) => wrap(text, &format!("Not taken any more: {reason}.")),
+        Support::Full => {}
+        Support::Ignored(reason) => wrap(text, &format!("Accepted without effect: {reason}.")),
+        Support::Removed(reason) => wrap(text, &format!("Not taken any more: {reason}.")),
     }
     if flag.name == "feature-gates" {
         for gate in &GATES {
@@ -140,9 +140,9 @@ fn describe(text: &mut String, flag: &Flag) {
 }
 
 /// Breaks a sentence at blanks, four columns in.
-fn wrap(text: &mut String, sentence: &str) {
+fn wrap(text: &mut String, paragraph: &str) {
     let mut column = 0;
-    for word in sentence.split_whitespace() {
+    for word in paragraph.split_whitespace() {
         if column > 0 && column + 1 + word.len() > WIDTH {
             text.push('\n');
             column = 0;

@@ -14,7 +14,7 @@ pub fn member_id(peer_urls: &[Url], token: &str, added_unix_seconds: Option<i64>
     if let Some(seconds) = added_unix_seconds {
         text += &seconds.to_string();
     }
-    first_eight_bytes(text.as_bytes())
+    truncated_sha1(text.as_bytes())
 }
 
 /// The cluster's id: the first eight bytes of the SHA-1 over the sorted ids of its first members.
@@ -22,7 +22,7 @@ pub fn cluster_id(member_ids: &[u64]) -> u64 {
     let mut ids = member_ids.to_vec();
     ids.sort_unstable();
     let bytes: Vec<u8> = ids.iter().flat_map(|id| id.to_be_bytes()).collect();
-    first_eight_bytes(&bytes)
+    truncated_sha1(&bytes)
 }
 
 impl Config {
@@ -40,7 +40,7 @@ impl Config {
     }
 }
 
-fn first_eight_bytes(bytes: &[u8]) -> u64 {
+fn truncated_sha1(bytes: &[u8]) -> u64 {
     let digest: [u8; 20] = Sha1::digest(bytes).into();
     u64::from_be_bytes(digest[..8].try_into().expect("a digest of 20 bytes has 8"))
 }
@@ -50,14 +50,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_cluster_has_etcds_well_known_ids() {
+    fn default_ids_match_etcd() {
         let config = Config::default();
         assert_eq!(format!("{:x}", config.member_id()), "8e9e05c52164694d");
         assert_eq!(format!("{:x}", config.cluster_id()), "cdf818194e3a8c32");
     }
 
     #[test]
-    fn a_later_member_and_another_token_get_other_ids() {
+    fn member_id_depends_on_join_time_and_token() {
         let urls = [Url::parse("http://localhost:2380").unwrap()];
         let first = member_id(&urls, "etcd-cluster", None);
         assert_ne!(first, member_id(&urls, "etcd-cluster", Some(1_700_000_000)));
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_urls_and_members_does_not_matter() {
+    fn ids_are_independent_of_input_order() {
         let urls = ["http://10.0.0.1:2380", "http://10.0.0.2:2380"].map(|text| Url::parse(text).unwrap());
         let reversed = [urls[1].clone(), urls[0].clone()];
         assert_eq!(member_id(&urls, "t", None), member_id(&reversed, "t", None));

@@ -10,7 +10,7 @@ mod cluster;
 #[doc(hidden)]
 pub mod endpoint;
 mod file;
-mod flag;
+pub(crate) mod flag;
 #[doc(hidden)]
 pub mod flags;
 pub mod gates;
@@ -36,15 +36,18 @@ use std::time::Duration;
 
 pub use args::{Error, Parsed};
 pub use audit::{AuditFilter, AuditLog};
+// The former path of `logging`, for programs written against an earlier release.
+#[doc(hidden)]
+pub use crate::internal::logging;
 pub use gates::FeatureGates;
 pub use tls::{TlsConfig, TlsVersion};
 pub use url::{Address, Scheme, Url};
 
 /// Why something cannot be had in a build without the feature `full`.
 #[cfg(not(feature = "full"))]
-pub(crate) fn left_out(what: &str) -> String {
+pub(crate) fn missing_feature(feature: &str) -> String {
     format!(
-        "this program was built without {what}: build it with kelson's feature `full`, which is one of the default ones"
+        "this program was built without {feature}: build it with kelson's feature `full`, which is one of the default ones"
     )
 }
 
@@ -60,21 +63,21 @@ pub fn is_secret(name: &str) -> bool {
 
 /// The program's arguments as they may be logged and shown.
 pub fn without_passwords(args: &[OsString]) -> Vec<String> {
-    let mut follows = false;
-    let shown = args.iter().map(|arg| {
+    let mut next_is_secret = false;
+    let redacted = args.iter().map(|arg| {
         let arg = arg.to_string_lossy();
-        let is_value = std::mem::take(&mut follows);
+        let is_value = std::mem::take(&mut next_is_secret);
         match arg.split_once('=') {
             _ if is_value => "***".to_owned(),
             Some((flag, _)) if is_secret(flag.trim_start_matches('-')) => format!("{flag}=***"),
             Some(_) => arg.into_owned(),
             None => {
-                follows = arg.starts_with('-') && is_secret(arg.trim_start_matches('-'));
+                next_is_secret = arg.starts_with('-') && is_secret(arg.trim_start_matches('-'));
                 arg.into_owned()
             }
         }
     });
-    shown.collect()
+    redacted.collect()
 }
 
 /// `major.minor` of a release, as logs, metrics and answers name it.
@@ -364,7 +367,7 @@ impl Discovery {
     }
 
     /// Whether members are to be found.
-    pub fn is_asked_for(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         !self.srv.is_empty() || !self.endpoints.is_empty()
     }
 }

@@ -1,33 +1,33 @@
 //! What somebody may have meant who wrote a name that there is not.
 
 /// Names that differ by so many letters are taken for slips.
-const SLIPS_MAX: usize = 2;
+const EDIT_DISTANCE_MAX: usize = 2;
 
 /// Whether one word may be a slip for the other, or its beginning.
-pub fn is_near(word: &str, name: &str) -> bool {
-    distance(word, name) <= SLIPS_MAX || name.starts_with(word)
+pub fn is_similar(word: &str, name: &str) -> bool {
+    edit_distance(word, name) <= EDIT_DISTANCE_MAX || name.starts_with(word)
 }
 
 /// ` (did you mean NAME?)`, if one of the names is near.
-pub fn meant<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> String {
-    let nearest = names.into_iter().map(|name| (distance(word, name), name)).min();
-    let nearest = nearest.filter(|(slips, name)| *slips <= SLIPS_MAX.min(name.len() / 2));
+pub fn did_you_mean<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> String {
+    let nearest = names.into_iter().map(|name| (edit_distance(word, name), name)).min();
+    let nearest = nearest.filter(|(edits, name)| *edits <= EDIT_DISTANCE_MAX.min(name.len() / 2));
     nearest.map_or_else(String::new, |(_, name)| format!(" (did you mean {name}?)"))
 }
 
 /// How many letters to put in, take out or change to make one word of the other.
-fn distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (at, letter) in one.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], at + 1);
-        for (column, seen) in other.iter().enumerate() {
-            let change = diagonal + usize::from(letter != *seen);
+fn edit_distance(left: &str, right: &str) -> usize {
+    let right: Vec<char> = right.chars().collect();
+    let mut row: Vec<usize> = (0..=right.len()).collect();
+    for (index, left_char) in left.chars().enumerate() {
+        let mut diagonal = std::mem::replace(&mut row[0], index + 1);
+        for (column, right_char) in right.iter().enumerate() {
+            let substitution = diagonal + usize::from(left_char != *right_char);
             diagonal = row[column + 1];
-            row[column + 1] = change.min(diagonal + 1).min(row[column] + 1);
+            row[column + 1] = substitution.min(diagonal + 1).min(row[column] + 1);
         }
     }
-    row[other.len()]
+    row[right.len()]
 }
 
 #[cfg(test)]
@@ -35,11 +35,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_name_is_meant_unless_all_are_far() {
-        let meant = |word: &str| meant(word, ["top", "explain", "version", "verify"]);
-        assert_eq!(meant("verison"), " (did you mean version?)");
-        assert_eq!(meant("verfy"), " (did you mean verify?)");
-        assert_eq!((meant("xyz").as_str(), meant("").as_str()), ("", ""));
-        assert!(is_near("gte", "get") && is_near("expl", "explain") && !is_near("put", "explain"));
+    fn suggests_closest_name_within_limit() {
+        let hint = |word: &str| did_you_mean(word, ["top", "explain", "version", "verify"]);
+        assert_eq!(hint("verison"), " (did you mean version?)");
+        assert_eq!(hint("verfy"), " (did you mean verify?)");
+        assert_eq!((hint("xyz").as_str(), hint("").as_str()), ("", ""));
+        assert!(is_similar("gte", "get") && is_similar("expl", "explain") && !is_similar("put", "explain"));
     }
 }

@@ -21,7 +21,7 @@ pub const CIPHER_SUITES: [&str; 9] = [
 
 /// Suites that etcd's library has besides: without forward secrecy, or broken, or with CBC. Lists that hardening guides give for
 /// etcd name some of them.
-const MISSING_SUITES: [&str; 16] = [
+const UNSUPPORTED_SUITES: [&str; 16] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
     "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
@@ -157,11 +157,11 @@ impl TlsVersion {
 pub fn parse_suites(names: &[String]) -> Result<(Vec<&'static str>, Option<String>), String> {
     let (mut suites, mut missing) = (Vec::new(), Vec::new());
     for name in names {
-        let whole = if SHORT_NAMES.contains(&name.as_str()) { format!("{name}_SHA256") } else { name.clone() };
-        match CIPHER_SUITES.into_iter().find(|suite| *suite == whole) {
+        let full_name = if SHORT_NAMES.contains(&name.as_str()) { format!("{name}_SHA256") } else { name.clone() };
+        match CIPHER_SUITES.into_iter().find(|suite| *suite == full_name) {
             Some(suite) => suites.push(suite),
-            None if MISSING_SUITES.contains(&name.as_str()) => missing.push(name.as_str()),
-            None => return Err(refusal(&format!("unexpected TLS cipher suite \"{name}\""))),
+            None if UNSUPPORTED_SUITES.contains(&name.as_str()) => missing.push(name.as_str()),
+            None => return Err(cipher_suite_error(&format!("unexpected TLS cipher suite \"{name}\""))),
         }
     }
     let missing = missing.join(", ");
@@ -169,13 +169,13 @@ pub fn parse_suites(names: &[String]) -> Result<(Vec<&'static str>, Option<Strin
         return Ok((suites, None));
     }
     if suites.is_empty() {
-        return Err(refusal(&format!("there is no {missing} here, and nothing else is named")));
+        return Err(cipher_suite_error(&format!("there is no {missing} here, and nothing else is named")));
     }
     let warning = format!("--cipher-suites: there is no {missing} here; what else is named is used");
     Ok((suites, Some(warning)))
 }
 
-fn refusal(reason: &str) -> String {
+fn cipher_suite_error(reason: &str) -> String {
     format!("--cipher-suites: {reason}; supported are {}", CIPHER_SUITES.join(", "))
 }
 
@@ -191,18 +191,18 @@ pub fn check(config: &mut Config) -> Result<Vec<String>, String> {
     if config.tls_min_version == TlsVersion::Tls13 && !config.cipher_suites.is_empty() {
         return Err("cipher suites cannot be configured when only TLS1.3 is enabled: leave --cipher-suites out".into());
     }
-    let clients = Rules {
+    let clients = Validator {
         side: Side::Client,
-        is_asked: config.listen_metrics_urls.iter().any(Url::is_tls),
+        has_tls_metrics: config.listen_metrics_urls.iter().any(Url::is_tls),
         tls: &config.client_tls,
         urls: vec![
             ("listen-client-urls", &config.listen_client_urls),
             ("listen-client-http-urls", &config.listen_client_http_urls),
         ],
     };
-    let peers = Rules {
+    let peers = Validator {
         side: Side::Peer,
-        is_asked: false,
+        has_tls_metrics: false,
         tls: &config.peer_tls,
         urls: vec![("listen-peer-urls", &config.listen_peer_urls)],
     };
@@ -216,11 +216,11 @@ pub fn check(config: &mut Config) -> Result<Vec<String>, String> {
     }
     let mut warnings = clients.check()?;
     warnings.extend(peers.check()?);
-    let (clients_speak, peers_speak) = (clients.speaks_tls(), peers.speaks_tls());
-    if !clients_speak {
+    let (clients_use_tls, peers_use_tls) = (clients.uses_tls(), peers.uses_tls());
+    if !clients_use_tls {
         config.client_tls = TlsConfig { auto_tls: config.client_tls.auto_tls, ..TlsConfig::default() };
     }
-    if !peers_speak {
+    if !peers_use_tls {
         config.peer_tls = config.peer_tls.for_dialing();
     }
     Ok(warnings)
@@ -228,47 +228,47 @@ pub fn check(config: &mut Config) -> Result<Vec<String>, String> {
 
 /// The rules of one side. Where TLS is spoken, what looks protected and is not stops the start; what merely does nothing
 /// warns, and so does all of it where no URL is `https://`, as with etcd.
-struct Rules<'a> {
+struct Validator<'a> {
     side: Side,
     /// Whether others than `urls` want a certificate.
-    is_asked: bool,
+    has_tls_metrics: bool,
     tls: &'a TlsConfig,
     /// Where it listens, with the flags' names.
     urls: Vec<(&'static str, &'a Vec<Url>)>,
 }
 
-impl Rules<'_> {
+impl Validator<'_> {
     fn check(&self) -> Result<Vec<String>, String> {
         let (side, tls) = (self.side, self.tls);
-        if !self.speaks_tls() && side == Side::Client {
+        if !self.uses_tls() && side == Side::Client {
             return Ok(self.warnings());
         }
-        self.demand_pair("cert-file", &tls.cert_file, "key-file", &tls.key_file)?;
-        if !self.speaks_tls() {
+        self.require_key_pair("cert-file", &tls.cert_file, "key-file", &tls.key_file)?;
+        if !self.uses_tls() {
             return Ok(self.warnings());
         }
-        self.demand_pair("client-cert-file", &tls.client_cert_file, "client-key-file", &tls.client_key_file)?;
+        self.require_key_pair("client-cert-file", &tls.client_cert_file, "client-key-file", &tls.client_key_file)?;
         if !tls.allowed_cns.is_empty() && !tls.allowed_hostnames.is_empty() {
             return Err(format!(
                 "AllowedCNs and AllowedHostnames are mutually exclusive (cns={}, hostnames={}): leave out {} or {}",
-                quoted(&tls.allowed_cns),
-                quoted(&tls.allowed_hostnames),
+                quote_list(&tls.allowed_cns),
+                quote_list(&tls.allowed_hostnames),
                 side.flag("allowed-cn"),
                 side.flag("allowed-hostname"),
             ));
         }
-        self.demand_ca()?;
+        self.require_ca()?;
         for (flag, urls) in &self.urls {
-            self.demand_certificate_for(flag, urls)?;
+            self.require_certificate_for(flag, urls)?;
         }
         Ok(self.warnings())
     }
 
-    fn speaks_tls(&self) -> bool {
-        self.is_asked || self.urls.iter().flat_map(|(_, urls)| urls.iter()).any(Url::is_tls)
+    fn uses_tls(&self) -> bool {
+        self.has_tls_metrics || self.urls.iter().flat_map(|(_, urls)| urls.iter()).any(Url::is_tls)
     }
 
-    fn demand_pair(
+    fn require_key_pair(
         &self,
         cert: &str,
         cert_file: &Option<PathBuf>,
@@ -285,7 +285,7 @@ impl Rules<'_> {
     }
 
     /// Whoever is checked needs somebody to vouch for. etcd would take the system's CAs, who vouch for half the world.
-    fn demand_ca(&self) -> Result<(), String> {
+    fn require_ca(&self) -> Result<(), String> {
         let (side, tls) = (self.side, self.tls);
         let checks = [
             (tls.client_cert_auth, "client-cert-auth"),
@@ -314,7 +314,7 @@ impl Rules<'_> {
         Ok(())
     }
 
-    fn demand_certificate_for(&self, flag: &str, urls: &[Url]) -> Result<(), String> {
+    fn require_certificate_for(&self, flag: &str, urls: &[Url]) -> Result<(), String> {
         match urls.iter().find(|url| url.is_tls()) {
             Some(url) if !self.tls.has_certificate() => Err(format!(
                 "TLS key/cert ({}, {}) must be provided for {} url {url} with HTTPS scheme in --{flag}",
@@ -359,7 +359,7 @@ impl Rules<'_> {
 }
 
 /// As Go prints a list of texts.
-fn quoted(names: &[String]) -> String {
+fn quote_list(names: &[String]) -> String {
     let quoted: Vec<_> = names.iter().map(|name| format!("\"{name}\"")).collect();
     format!("[{}]", quoted.join(" "))
 }
@@ -369,7 +369,7 @@ mod tests {
     use super::*;
 
     /// A member that is well set up; each test spoils one thing.
-    fn secured() -> Config {
+    fn mtls_config() -> Config {
         let https = |port: u16| vec![Url::parse(&format!("https://127.0.0.1:{port}")).unwrap()];
         let tls = TlsConfig {
             cert_file: Some("/c".into()),
@@ -388,50 +388,50 @@ mod tests {
     }
 
     #[track_caller]
-    fn refusal(spoil: impl FnOnce(&mut Config)) -> String {
-        let mut config = secured();
-        spoil(&mut config);
+    fn check_error(change: impl FnOnce(&mut Config)) -> String {
+        let mut config = mtls_config();
+        change(&mut config);
         check(&mut config).unwrap_err()
     }
 
-    fn warnings(change: impl FnOnce(&mut Config)) -> Vec<String> {
-        let mut config = secured();
+    fn check_warnings(change: impl FnOnce(&mut Config)) -> Vec<String> {
+        let mut config = mtls_config();
         change(&mut config);
         check(&mut config).unwrap()
     }
 
     #[test]
-    fn what_fits_together_is_silent() {
-        assert_eq!(warnings(|_| {}), Vec::<String>::new());
+    fn valid_settings_produce_no_warnings() {
+        assert_eq!(check_warnings(|_| {}), Vec::<String>::new());
         assert_eq!(check(&mut Config::default()), Ok(vec![]));
     }
 
     #[test]
-    fn settings_that_contradict_stop_the_start_and_name_the_flags() {
-        let refusals = [
-            (refusal(|c| c.client_tls.key_file = None), "--cert-file=/c needs --key-file too"),
-            (refusal(|c| c.peer_tls.cert_file = None), "--peer-key-file=/k needs --peer-cert-file too"),
-            (refusal(|c| c.peer_tls.client_cert_file = Some("/cc".into())), "--peer-client-cert-file=/cc needs"),
-            (refusal(|c| c.client_tls.trusted_ca_file = None), "--client-cert-auth checks certificates and needs"),
+    fn conflicting_settings_are_rejected_with_flag_names() {
+        let cases = [
+            (check_error(|c| c.client_tls.key_file = None), "--cert-file=/c needs --key-file too"),
+            (check_error(|c| c.peer_tls.cert_file = None), "--peer-key-file=/k needs --peer-cert-file too"),
+            (check_error(|c| c.peer_tls.client_cert_file = Some("/cc".into())), "--peer-client-cert-file=/cc needs"),
+            (check_error(|c| c.client_tls.trusted_ca_file = None), "--client-cert-auth checks certificates and needs"),
             (
-                refusal(|c| c.client_tls = TlsConfig { auto_tls: true, ..with_ca() }),
+                check_error(|c| c.client_tls = TlsConfig { auto_tls: true, ..with_ca() }),
                 "--trusted-ca-file contradicts --auto-tls",
             ),
             (
-                refusal(|c| c.client_tls = TlsConfig::default()),
+                check_error(|c| c.client_tls = TlsConfig::default()),
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url https://127.0.0.1:1",
             ),
             (
-                refusal(|c| (c.tls_min_version, c.tls_max_version) = (TlsVersion::Tls13, Some(TlsVersion::Tls12))),
+                check_error(|c| (c.tls_min_version, c.tls_max_version) = (TlsVersion::Tls13, Some(TlsVersion::Tls12))),
                 "min version (TLS1.3) is greater than max version (TLS1.2)",
             ),
             (
-                refusal(|c| (c.tls_min_version, c.cipher_suites) = (TlsVersion::Tls13, vec![CIPHER_SUITES[0]])),
+                check_error(|c| (c.tls_min_version, c.cipher_suites) = (TlsVersion::Tls13, vec![CIPHER_SUITES[0]])),
                 "cipher suites cannot be configured",
             ),
         ];
-        for (refusal, start) in refusals {
-            assert!(refusal.starts_with(start), "{refusal}");
+        for (error, prefix) in cases {
+            assert!(error.starts_with(prefix), "{error}");
         }
     }
 
@@ -440,25 +440,25 @@ mod tests {
     }
 
     #[test]
-    fn names_and_host_names_exclude_each_other_in_etcds_words() {
-        let refusal = refusal(|c| {
+    fn allowed_cns_and_hostnames_are_mutually_exclusive() {
+        let error = check_error(|c| {
             c.peer_tls.allowed_cns = vec!["a".into(), "b".into()];
             c.peer_tls.allowed_hostnames = vec!["h".into()];
         });
         let text = "AllowedCNs and AllowedHostnames are mutually exclusive (cns=[\"a\" \"b\"], hostnames=[\"h\"])";
-        assert!(refusal.starts_with(text), "{refusal}");
+        assert!(error.starts_with(text), "{error}");
     }
 
     #[test]
-    fn a_plain_url_beside_an_encrypted_one_warns() {
-        let warnings = warnings(|c| c.listen_client_urls.push(Url::parse("http://127.0.0.1:3").unwrap()));
+    fn mixing_http_and_https_urls_warns() {
+        let warnings = check_warnings(|c| c.listen_client_urls.push(Url::parse("http://127.0.0.1:3").unwrap()));
         assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(warnings[1].ends_with("http://127.0.0.1:3 is not HTTPS; ignoring --client-cert-auth there"));
     }
 
     #[test]
-    fn what_no_https_url_asks_for_warns_and_counts_for_nothing() {
-        let mut config = secured();
+    fn settings_without_https_url_are_cleared_with_warning() {
+        let mut config = mtls_config();
         (config.client_tls.trusted_ca_file, config.client_tls.key_file) = (None, None);
         config.listen_client_urls = Config::default().listen_client_urls;
         config.listen_peer_urls = Config::default().listen_peer_urls;
@@ -470,14 +470,11 @@ mod tests {
     }
 
     #[test]
-    fn suites_have_iana_names_and_etcds_short_ones() {
+    fn suites_accept_short_names_and_reject_unknown_names() {
         let parse = |name: &str| parse_suites(&[name.to_owned()]);
         assert_eq!(parse("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"), Ok((vec![CIPHER_SUITES[8]], None)));
-        let refusal = parse("TLS_RSA_WITH_NULL_SHA").unwrap_err();
-        assert!(
-            refusal.starts_with("--cipher-suites: unexpected TLS cipher suite \"TLS_RSA_WITH_NULL_SHA\""),
-            "{refusal}"
-        );
-        assert!(refusal.ends_with(CIPHER_SUITES[8]), "{refusal}");
+        let error = parse("TLS_RSA_WITH_NULL_SHA").unwrap_err();
+        assert!(error.starts_with("--cipher-suites: unexpected TLS cipher suite \"TLS_RSA_WITH_NULL_SHA\""), "{error}");
+        assert!(error.ends_with(CIPHER_SUITES[8]), "{error}");
     }
 }

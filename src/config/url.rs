@@ -42,7 +42,7 @@ impl Scheme {
 pub struct Url {
     scheme: Scheme,
     /// The text after the scheme's colon. Member IDs are computed from it.
-    written: String,
+    raw: String,
     /// `host:port`, or for Unix sockets the whole path.
     address: String,
 }
@@ -60,26 +60,26 @@ impl Url {
     /// Reads one URL. The error is etcd's text.
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
-        let parts = text.split_once(':').and_then(|(name, written)| Some((Scheme::parse(name)?, written)));
-        let Some((scheme, written)) = parts else {
+        let parts = text.split_once(':').and_then(|(name, raw)| Some((Scheme::parse(name)?, raw)));
+        let Some((scheme, raw)) = parts else {
             return Err(format!("URL scheme must be http, https, unix, or unixs: {text}"));
         };
         if matches!(scheme, Scheme::Unix | Scheme::Unixs) {
-            let path = written.strip_prefix("//").unwrap_or(written);
+            let path = raw.strip_prefix("//").unwrap_or(raw);
             if path.is_empty() {
                 return Err(format!("a Unix socket's URL needs a path: {text}"));
             }
             if path.contains(|c: char| c.is_whitespace() && c != ' ') {
                 return Err(format!("a Unix socket's path must not contain tabs or line breaks: {text:?}"));
             }
-            return Ok(Self { scheme, written: written.to_owned(), address: path.to_owned() });
+            return Ok(Self { scheme, raw: raw.to_owned(), address: path.to_owned() });
         }
-        if written.contains(char::is_whitespace) {
+        if raw.contains(char::is_whitespace) {
             return Err(format!("invalid character \" \" in host name: {text}; expected commas between URLs"));
         }
         let malformed = || format!("URL address does not have the form \"host:port\": {text}");
-        let written = written.strip_suffix('/').filter(|rest| !rest.contains(['?', '#'])).unwrap_or(written);
-        let rest = written.strip_prefix("//").ok_or_else(malformed)?;
+        let raw = raw.strip_suffix('/').filter(|rest| !rest.contains(['?', '#'])).unwrap_or(raw);
+        let rest = raw.strip_prefix("//").ok_or_else(malformed)?;
         let authority = rest.split(['?', '#']).next().unwrap_or_default();
         if authority.contains('/') {
             return Err(format!("URL must not contain a path: {text}"));
@@ -87,7 +87,7 @@ impl Url {
         // %25 introduces the zone of an IPv6 address (RFC 6874).
         let address = authority.rsplit('@').next().unwrap_or_default();
         let address = if address.contains("%25]") { address.to_owned() } else { address.replacen("%25", "%", 1) };
-        let url = Self { scheme, written: written.to_owned(), address };
+        let url = Self { scheme, raw: raw.to_owned(), address };
         url.split_port().ok_or_else(malformed)?;
         Ok(url)
     }
@@ -138,8 +138,7 @@ impl Url {
     pub fn peer_address(&self) -> Result<Address, String> {
         match self.listen_address()? {
             Address::Unix(path) => {
-                let name =
-                    self.address.split('/').next().filter(|name| !name.is_empty() && self.written.starts_with("//"));
+                let name = self.address.split('/').next().filter(|name| !name.is_empty() && self.raw.starts_with("//"));
                 Ok(Address::Unix(name.map_or(path, PathBuf::from)))
             }
             address @ Address::Tcp(_) => Ok(address),
@@ -169,7 +168,7 @@ impl Url {
 
 impl fmt::Display for Url {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}:{}", self.scheme.name(), self.written)
+        write!(formatter, "{}:{}", self.scheme.name(), self.raw)
     }
 }
 
@@ -178,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_keeps_order_and_prints_as_written() {
+    fn list_preserves_order_and_spelling() {
         let urls = Url::parse_list("http://10.0.0.1:2379, https://[::1]:2380,unix:///run/k.sock").unwrap();
         let printed: Vec<_> = urls.iter().map(ToString::to_string).collect();
         assert_eq!(printed, ["http://10.0.0.1:2379", "https://[::1]:2380", "unix:///run/k.sock"]);
@@ -187,12 +186,12 @@ mod tests {
     }
 
     #[test]
-    fn a_scheme_is_the_same_in_capitals() {
+    fn scheme_is_case_insensitive() {
         assert_eq!(Url::parse("HTTP://127.0.0.1:1/").unwrap().to_string(), "http://127.0.0.1:1");
     }
 
     #[test]
-    fn peers_meet_at_the_host_of_a_unix_socket() {
+    fn unix_peer_address_uses_host_component() {
         let address = |text: &str| Url::parse(text).unwrap().peer_address();
         assert_eq!(address("unix://localhost:20011/ignored"), Ok(Address::Unix("localhost:20011".into())));
         assert_eq!(address("unixs:///run/peer.sock"), Ok(Address::Unix("/run/peer.sock".into())));
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dns_name_is_no_place_to_listen_but_localhost_is() {
+    fn listen_address_rejects_dns_names_except_localhost() {
         assert_eq!(
             Url::parse("http://localhost:1").unwrap().listen_address(),
             Ok(Address::Tcp("127.0.0.1:1".parse().unwrap()))
@@ -210,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_port_that_other_machines_reach_is_open() {
+    fn only_plaintext_non_loopback_urls_are_open() {
         let open = |text: &str| Url::parse(text).unwrap().is_open();
         assert!(open("http://10.0.0.1:2380") && open("http://0.0.0.0:2380") && open("http://[::]:2380"));
         assert!(!open("https://10.0.0.1:2380") && !open("http://localhost:2380") && !open("http://127.0.0.9:2380"));
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_url_is_refused_with_the_reason() {
+    fn invalid_urls_are_rejected_with_reason() {
         for (text, part) in [
             ("127.0.0.1:2379", "URL scheme must be"),
             ("tcp://127.0.0.1:2379", "URL scheme must be"),

@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use crate::config::go_parse::{byte_size, go_duration};
 use crate::config::{AutoCompaction, ClusterState, Config, ETCD_VERSION, Url, minor_of};
-use crate::logging::list;
+use crate::logging::field_list;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::Identity;
 use crate::raft::quota::used_bytes;
 use crate::state::Store;
 
 /// Says how a member is set up, before anything can go wrong with it.
-pub fn starting(config: &Config, is_initialized: bool) {
+pub fn log_starting(config: &Config, is_initialized: bool) {
     let path = |path: Option<&Path>| path.map(|path| path.display().to_string()).unwrap_or_default();
     let cluster = config.initial_cluster.iter().flat_map(|(name, urls)| urls.iter().map(move |url| (name, url)));
     let cluster: Vec<_> = cluster.map(|(name, url)| format!("{name}={url}")).collect();
@@ -77,11 +77,11 @@ pub fn starting(config: &Config, is_initialized: bool) {
         ("max-learners", json!(config.max_learners)),
         ("v2-deprecation", json!("write-only")),
     ];
-    tracing::info!(fields = list(&fields), "starting an etcd server");
+    tracing::info!(fields = field_list(&fields), "starting an etcd server");
 }
 
 /// Says that `--bootstrap-defrag-threshold-megabytes` has found nothing to do, as it always will: compaction gives space back.
-pub fn no_defragmentation(config: &Config, store: &Store) {
+pub fn log_defrag_skipped(config: &Config, store: &Store) {
     let threshold = config.bootstrap_defrag_threshold_megabytes << 20;
     if threshold == 0 {
         return;
@@ -95,22 +95,22 @@ pub fn no_defragmentation(config: &Config, store: &Store) {
         ("bootstrap-defrag-threshold-bytes", json!(threshold)),
         ("bootstrap-defrag-threshold", json!(byte_size(threshold))),
     ];
-    tracing::info!(fields = list(&fields), "Skipping defragmentation");
+    tracing::info!(fields = field_list(&fields), "Skipping defragmentation");
 }
 
 /// Says that the other members have heard this one's name and URLs.
-pub fn published(config: &Config, identity: &Identity) {
+pub fn log_published(config: &Config, identity: &Identity) {
     let fields = [
         ("local-member-id", hex(identity.member_id)),
         ("name", json!(config.name)),
         ("client-urls", urls(&config.advertise_client_urls)),
         ("cluster-id", hex(identity.cluster_id)),
     ];
-    tracing::info!(fields = list(&fields), "published local member to cluster through raft");
+    tracing::info!(fields = field_list(&fields), "published local member to cluster through raft");
 }
 
 /// Says what release the cluster acts as: once, by whoever makes it.
-pub fn cluster_version(identity: &Identity, is_new: bool, store: &Store) {
+pub fn log_cluster_version(identity: &Identity, is_new: bool, store: &Store) {
     let version = store.cluster_version();
     let version = minor_of(&version);
     if let Some(target) = store.downgrade() {
@@ -129,20 +129,20 @@ pub fn cluster_version(identity: &Identity, is_new: bool, store: &Store) {
         ("local-member-id", hex(identity.member_id)),
         ("cluster-version", json!(version)),
     ];
-    tracing::info!(fields = list(&fields), "set initial cluster version");
+    tracing::info!(fields = field_list(&fields), "set initial cluster version");
     // In these words older releases said it, and some tools still wait for them.
     tracing::info!("cluster-version" = version, "set the initial cluster version");
 }
 
 /// Says that a flag which only a first start reads has another address than the cluster knows.
-pub fn no_new_address(config: &Config, identity: &Identity, members: &[pb::Member]) {
+pub fn warn_if_peer_urls_ignored(config: &Config, identity: &Identity, members: &[pb::Member]) {
     let Some(member) = members.iter().find(|member| member.id == identity.member_id) else { return };
-    let known: BTreeSet<String> = member.peer_ur_ls.iter().cloned().collect();
-    let is_known = |urls: &Vec<Url>| urls.iter().map(ToString::to_string).collect::<BTreeSet<_>>() == known;
+    let stored: BTreeSet<String> = member.peer_ur_ls.iter().cloned().collect();
+    let matches_stored = |urls: &Vec<Url>| urls.iter().map(ToString::to_string).collect::<BTreeSet<_>>() == stored;
     // The cluster may have been told another name than the member advertises.
-    let is_named = config.initial_cluster.get(&config.name).is_some_and(is_known);
-    let is_given = config.settings.contains_key("initial-advertise-peer-urls");
-    if is_given && !is_named && !is_known(&config.initial_advertise_peer_urls) {
+    let matches_initial_cluster = config.initial_cluster.get(&config.name).is_some_and(matches_stored);
+    let is_flag_set = config.settings.contains_key("initial-advertise-peer-urls");
+    if is_flag_set && !matches_initial_cluster && !matches_stored(&config.initial_advertise_peer_urls) {
         tracing::warn!(
             "--initial-advertise-peer-urls has no effect: this member's data says {}; etcdctl member update changes it",
             member.peer_ur_ls.join(",")
@@ -152,7 +152,7 @@ pub fn no_new_address(config: &Config, identity: &Identity, members: &[pb::Membe
 
 /// What is served where clients may connect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Scope {
+pub struct TrafficKind {
     /// `grpc`, `http` or `grpc+http`.
     pub kind: &'static str,
     /// Over TLS.
@@ -160,10 +160,10 @@ pub struct Scope {
 }
 
 /// Says that clients are served.
-pub fn serving(listeners: &[(Scope, String)]) {
+pub fn log_serving(listeners: &[(TrafficKind, String)]) {
     tracing::info!("ready to serve client requests");
     tracing::info!(service = "", status = "SERVING", "grpc service status changed");
-    for (Scope { kind, is_secure }, address) in listeners {
+    for (TrafficKind { kind, is_secure }, address) in listeners {
         if *is_secure {
             tracing::info!(traffic = kind, address, "serving client traffic securely");
         } else {
@@ -173,14 +173,14 @@ pub fn serving(listeners: &[(Scope, String)]) {
 }
 
 /// Says that the member ends, and that it has ended.
-pub fn closing(config: &Config, is_done: bool) {
+pub fn log_closing(config: &Config, is_done: bool) {
     let fields = [
         ("name", json!(config.name)),
         ("data-dir", json!(config.data_dir.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default())),
         ("advertise-peer-urls", urls(&config.initial_advertise_peer_urls)),
         ("advertise-client-urls", urls(&config.advertise_client_urls)),
     ];
-    let fields = list(&fields);
+    let fields = field_list(&fields);
     if is_done {
         tracing::info!(fields, "closed etcd server");
     } else {

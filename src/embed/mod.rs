@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crate::api::grpc::authn::jwt;
 use crate::api::grpc::authn::token::Tokens;
-use crate::api::services::Assembly;
+use crate::api::services::Services;
 use crate::backup;
 use crate::base::clock::Clock;
 use crate::base::memory_budget;
@@ -37,8 +37,8 @@ use crate::config::{Config, Url};
 use crate::maintenance::corrupt;
 use crate::maintenance::space_alarm::memory::set_limit;
 use crate::metrics::Metrics;
-use crate::net::conn_limit::Shares;
-use crate::net::io_threads::{Worker, Workers};
+use crate::net::conn_limit::ConnLimits;
+use crate::net::io_threads::{IoThreads, RuntimeThread};
 use crate::persist::checkpoint::Checkpoint;
 use crate::persist::raft_types::MemberInfo;
 use crate::persist::snapshot::Snapshots;
@@ -49,24 +49,24 @@ use crate::state::{Command, Store};
 use crate::storage::data_dir::DataDir;
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::Disk;
-use crate::storage::wal::Log;
+use crate::storage::wal::Wal;
 use crate::tls::{self, Transports};
 use crate::watch::{self, Hub};
-use listeners::Doors;
-pub(crate) use pause::Pause;
+use listeners::Listeners;
+pub(crate) use pause::PauseGuard;
 
 /// How long a leader that stops looks for somebody to lead after it. It goes on taking part while calls are under way, and in the end the
 /// others elect somebody by themselves.
-const SUCCESSION_TIMEOUT: Duration = Duration::from_millis(700);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long calls that are under way at a shutdown may take before they are refused.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long connections may take then to end with the refusals, before they are cut.
-const REFUSAL_TIMEOUT: Duration = Duration::from_millis(500);
+const REJECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long whoever ends a member waits for those who still write its files.
 const WRITERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Parts of a member that only tests and drills change.
-pub(crate) struct Plumbing {
+pub(crate) struct Overrides {
     /// Which ways to the other members are cut.
     pub links: Option<Links>,
     /// By which the member's leases run.
@@ -79,7 +79,7 @@ pub(crate) struct Plumbing {
     pub store: Option<Store>,
 }
 
-impl Default for Plumbing {
+impl Default for Overrides {
     fn default() -> Self {
         Self { links: None, clock: Clock::system(), disk: None, ids: None, store: None }
     }
@@ -94,7 +94,7 @@ struct PeerDial {
 }
 
 impl Dial for PeerDial {
-    fn dial<'a>(&'a self, url: &'a Url) -> transport::Dialled<'a> {
+    fn dial<'a>(&'a self, url: &'a Url) -> transport::DialFuture<'a> {
         Box::pin(async move {
             let stream = transport::connect_from(self.source, url).await?;
             if !url.is_tls() {
@@ -185,7 +185,7 @@ pub enum Error {
 
 impl Error {
     /// Whether it is about data that this member had and has no more. What is only not there, or cannot be reached, may come back.
-    pub(crate) fn is_damage(&self) -> bool {
+    pub(crate) fn is_corruption(&self) -> bool {
         use crate::storage::encryption;
         use crate::storage::{data_dir, wal};
         matches!(
@@ -206,60 +206,60 @@ pub struct Server {
     config: Arc<Config>,
     endpoints: Vec<String>,
     /// Where clients are served, and what.
-    serving: Vec<(lifecycle_log::Scope, String)>,
+    serving: Vec<(lifecycle_log::TrafficKind, String)>,
     node: Arc<Node>,
     hub: Arc<Hub>,
-    client_doors: Doors,
-    peer_doors: Doors,
-    assembly: Arc<Assembly>,
+    client_listeners: Listeners,
+    peer_listeners: Listeners,
+    services: Arc<Services>,
     // Dropped in this order: first what serves, then what it serves from.
-    workers: Arc<Workers>,
-    peer_workers: Option<Arc<Workers>>,
-    pub(crate) places: Shares,
-    raft: Worker,
-    files: Files,
+    io_threads: Arc<IoThreads>,
+    peer_io_threads: Option<Arc<IoThreads>>,
+    pub(crate) conn_limits: ConnLimits,
+    raft: RuntimeThread,
+    files: StorageGuard,
 }
 
 /// The member's files, and the lock on their directory, which goes when nobody changes them any more.
-struct Files {
-    writers: Writers,
+struct StorageGuard {
+    writers: BackgroundWriters,
     data_dir: Option<DataDir>,
 }
 
 /// What works on the files apart from the member's runtimes, or on helper threads, which outlive these.
 #[derive(Clone)]
-struct Writers {
+struct BackgroundWriters {
     checkpoint: Checkpoint,
     snapshots: Snapshots,
-    log: Arc<Log>,
+    wal: Arc<Wal>,
 }
 
-impl Writers {
-    fn end(&self) {
+impl BackgroundWriters {
+    fn stop(&self) {
         self.checkpoint.abandon();
-        self.snapshots.end();
-        self.log.end();
+        self.snapshots.close();
+        self.wal.close();
     }
 }
 
-impl Drop for Files {
+impl Drop for StorageGuard {
     fn drop(&mut self) {
         self.writers.snapshots.stop();
-        let (writers, (give, taken)) = (self.writers.clone(), sync_channel::<Option<DataDir>>(1));
-        let (done, ended) = sync_channel::<()>(1);
+        let (writers, (dir_sender, dir_receiver)) = (self.writers.clone(), sync_channel::<Option<DataDir>>(1));
+        let (done, done_receiver) = sync_channel::<()>(1);
         // On a thread of its own, which keeps the lock for as long as it takes, whoever waits.
-        let end = move || {
-            let data_dir = taken.recv();
-            writers.end();
+        let stop_writers = move || {
+            let data_dir = dir_receiver.recv();
+            writers.stop();
             // In this order: whoever waits finds no file any more, also of a member in memory, and the lock let go.
             drop((writers, data_dir, done));
         };
-        if let Err(error) = std::thread::Builder::new().name("end".to_owned()).spawn(end) {
+        if let Err(error) = std::thread::Builder::new().name("end".to_owned()).spawn(stop_writers) {
             tracing::debug!(%error, "no thread for the end of a member");
-            return self.writers.end();
+            return self.writers.stop();
         }
-        give.send(self.data_dir.take()).expect("the thread waits for it");
-        if ended.recv_timeout(WRITERS_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+        dir_sender.send(self.data_dir.take()).expect("the thread waits for it");
+        if done_receiver.recv_timeout(WRITERS_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!("the member's directory stays locked until what is being written there is done");
         }
     }
@@ -271,7 +271,7 @@ impl Server {
     /// # Errors
     /// [`Error`]; nothing is left running.
     pub async fn start(config: Config) -> Result<Self, Error> {
-        Self::start_with(config, Plumbing::default()).await
+        Self::start_with(config, Overrides::default()).await
     }
 
     /// Starts a new cluster of one member in memory, which holds what a restore takes from the snapshot `file` of `disk`.
@@ -292,7 +292,7 @@ impl Server {
         };
         let read = tokio::task::spawn_blocking(read).await.map_err(io::Error::other)?;
         let (store, _) = read.map_err(|error| Error::Recovery(error.to_string()))?;
-        Self::start_with(config, Plumbing { store: Some(store), ..Plumbing::default() }).await
+        Self::start_with(config, Overrides { store: Some(store), ..Overrides::default() }).await
     }
 
     /// As [`Server::start`], with parts that only tests change.
@@ -303,45 +303,45 @@ impl Server {
     // more in each program and test.
     pub(crate) fn start_with(
         config: Config,
-        plumbing: Plumbing,
+        overrides: Overrides,
     ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
-        Self::start_repairing(config, plumbing, true)
+        Self::start_with_repair(config, overrides, true)
     }
 
     /// `may_restart`: a rollback that is detected during this start is repaired by one more start,
     /// if `--resync-from-peers` is set.
-    fn start_repairing(
+    fn start_with_repair(
         config: Config,
-        plumbing: Plumbing,
+        overrides: Overrides,
         may_restart: bool,
     ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
-        Box::pin(Self::open(config, plumbing, may_restart))
+        Box::pin(Self::open(config, overrides, may_restart))
     }
 
-    async fn open(config: Config, plumbing: Plumbing, may_restart: bool) -> Result<Self, Error> {
-        let clock = plumbing.clock.clone();
+    async fn open(config: Config, overrides: Overrides, may_restart: bool) -> Result<Self, Error> {
+        let clock = overrides.clock.clone();
         let mut config = config;
         // Before anything is made for it: a first start that cannot be leaves no directory, and no certificates in it.
-        let is_import_due = match etcd_import::is_due(&config) {
-            Err(error) if config.resync_from_peers && error.is_damage() => false,
+        let needs_import = match etcd_import::needs_import(&config) {
+            Err(error) if config.resync_from_peers && error.is_corruption() => false,
             is_due => is_due?,
         };
-        if !is_import_due && !identity::check_first_start(&config)? && config.data_dir.is_some() {
-            listeners::check(&config)?;
+        if !needs_import && !identity::check_first_start(&config)? && config.data_dir.is_some() {
+            listeners::check_available(&config)?;
         }
         // What is wrong there is wrong at once, and reading the data may take long.
         let transports = Transports::open(&config, &clock)?;
-        if is_import_due {
+        if needs_import {
             let migrated = tokio::task::spawn_blocking(move || etcd_import::migrate(&config).map(|()| config));
             config = migrated.await.map_err(io::Error::other)??;
         }
-        let backups = backup::depot_of(&config).map_err(Error::Backup)?;
+        let backups = backup::configured_store(&config).map_err(Error::Backup)?;
         let is_initialized = identity::check_first_start(&config)?;
-        if config.discovery.is_asked_for() && !is_initialized {
-            discovery::find(&mut config).await?;
+        if config.discovery.is_enabled() && !is_initialized {
+            discovery::discover_members(&mut config).await?;
         }
         let config = Arc::new(config);
-        lifecycle_log::starting(&config, is_initialized);
+        lifecycle_log::log_starting(&config, is_initialized);
         etcd_import::warn_of_unused_wal_disk(&config);
         let tokens = Tokens::open(&config, clock.clone())?;
         let metrics = Arc::new(Metrics::new(&config));
@@ -349,9 +349,9 @@ impl Server {
         mmap::set_hot_bytes_max(if config.hot_bytes == 0 { u64::MAX } else { config.hot_bytes });
         let open = || {
             let (config, metrics, clock) = (config.clone(), metrics.clone(), clock.clone());
-            let disk = plumbing.disk.clone();
+            let disk = overrides.disk.clone();
             tokio::task::spawn_blocking(move || {
-                config.data_dir.as_deref().map_or(Ok(()), cluster_guards::refuse_rolled_back)?;
+                config.data_dir.as_deref().map_or(Ok(()), cluster_guards::reject_rolled_back)?;
                 recover::open(&config, disk.as_ref(), &metrics, &clock)
             })
         };
@@ -365,31 +365,31 @@ impl Server {
             true => Some(identity::first_identity(&config, &dial).await?),
             false => None,
         };
-        let opened = match (open().await.map_err(io::Error::other)?, &config.data_dir) {
+        let storage = match (open().await.map_err(io::Error::other)?, &config.data_dir) {
             (Err(Error::StateLost { index, reason }), Some(dir)) => {
-                resync::refetch(&config, dir, index, reason, &dial, &transports).await?;
+                resync::resync_state(&config, dir, index, reason, &dial, &transports).await?;
                 open().await.map_err(io::Error::other)??
             }
-            (Err(error), Some(dir)) if config.resync_from_peers && error.is_damage() => {
-                resync::refetch_all(&config, dir, error.to_string(), &dial, &transports).await?;
+            (Err(error), Some(dir)) if config.resync_from_peers && error.is_corruption() => {
+                resync::resync_all(&config, dir, error.to_string(), &dial, &transports).await?;
                 open().await.map_err(io::Error::other)??
             }
-            (opened, _) => opened?,
+            (storage, _) => storage?,
         };
-        let opened = match force_new_cluster::go_on_alone(&config, opened, &dial).await? {
-            Some(opened) => opened,
+        let storage = match force_new_cluster::apply_if_requested(&config, storage, &dial).await? {
+            Some(storage) => storage,
             None => open().await.map_err(io::Error::other)??,
         };
-        let opened = match plumbing.store.map(Arc::new) {
+        let storage = match overrides.store.map(Arc::new) {
             Some(store) => {
-                recover::Opened { checkpoint: Checkpoint::memory_only(&store, clock.clone()), store, ..opened }
+                recover::MemberStorage { checkpoint: Checkpoint::memory_only(&store, clock.clone()), store, ..storage }
             }
-            None => opened,
+            None => storage,
         };
-        let identity::Identified { identity, initial_members } =
-            identity::identify(&config, &opened, plumbing.ids, first, &dial).await?;
-        lifecycle_log::no_defragmentation(&config, &opened.store);
-        let identity = Arc::new(cluster_guards::attach(identity, &opened).await?);
+        let identity::ResolvedIdentity { identity, initial_members } =
+            identity::resolve(&config, &storage, overrides.ids, first, &dial).await?;
+        lifecycle_log::log_defrag_skipped(&config, &storage.store);
+        let identity = Arc::new(cluster_guards::attach(identity, &storage).await?);
         metrics.set_member_id(identity.member_id);
         let hub = {
             let identity = identity.clone();
@@ -398,23 +398,23 @@ impl Server {
                 fragment_bytes: config.max_request_bytes + (512 << 10),
                 ..watch::Options::default()
             };
-            Arc::new(Hub::new(opened.store.clone(), move |revision| identity.header(revision), options))
+            Arc::new(Hub::new(storage.store.clone(), move |revision| identity.header(revision), options))
         };
         let is_new = !is_initialized && !initial_members.is_empty();
-        let itself = identity.clone();
+        let own_identity = identity.clone();
         let lessor = Arc::new(crate::lease::Lessor::new(clock.clone(), crate::lease::ttl_seconds_min(&config)));
-        let parts = raft::Parts {
+        let parts = raft::NodeParts {
             identity,
-            log: opened.log,
-            recovered: opened.recovered,
-            store: opened.store,
-            applied_state: opened.applied_state,
+            wal: storage.wal,
+            recovered: storage.recovered,
+            store: storage.store,
+            applied_state: storage.applied_state,
             hub: hub.clone(),
-            checkpoint: opened.checkpoint.with_pauses(config.compaction_pauses),
-            snapshots: opened.snapshots,
-            room: opened.room,
+            checkpoint: storage.checkpoint.with_pauses(config.compaction_pauses),
+            snapshots: storage.snapshots,
+            disk_space: storage.disk_space,
             dial,
-            links: plumbing.links.clone(),
+            links: overrides.links.clone(),
             on_lease: {
                 let lessor = lessor.clone();
                 Box::new(move |change| lessor.on_change(change))
@@ -424,54 +424,54 @@ impl Server {
             #[cfg(feature = "simulation")]
             observer: None,
         };
-        let writers = Writers {
+        let writers = BackgroundWriters {
             checkpoint: parts.checkpoint.clone(),
             snapshots: parts.snapshots.clone(),
-            log: parts.log.clone(),
+            wal: parts.wal.clone(),
         };
-        let files = Files { writers, data_dir: opened.data_dir };
-        let raft = Worker::start("raft")?;
+        let files = StorageGuard { writers, data_dir: storage.data_dir };
+        let raft = RuntimeThread::start("raft")?;
         let node = {
-            let (options, origin) =
-                (raft_options(&config, initial_members, parts.checkpoint.puts_away()), draw_origin()?);
-            raft.run(Node::start(options, origin, parts)).await??
+            let (options, session_id) =
+                (raft_options(&config, initial_members, parts.checkpoint.has_blob_store()), random_session_id()?);
+            raft.run(Node::start(options, session_id, parts)).await??
         };
-        let workers = Arc::new(Workers::start(io_threads(&config), raft.handle(), &clock)?);
-        let assembly = Arc::new(Assembly::new(&config, tokens, backups, &node, &hub, &lessor, raft.handle())?);
+        let io_threads = Arc::new(IoThreads::start(io_thread_count(&config), raft.handle(), &clock)?);
+        let services = Arc::new(Services::new(&config, tokens, backups, &node, &hub, &lessor, raft.handle())?);
         let mut server = Self {
             config: config.clone(),
             endpoints: Vec::new(),
             serving: Vec::new(),
             node,
             hub,
-            client_doors: Doors::default(),
-            peer_doors: Doors::default(),
-            assembly,
-            workers,
-            peer_workers: None,
-            places: Shares::new(config.max_connections),
+            client_listeners: Listeners::default(),
+            peer_listeners: Listeners::default(),
+            services,
+            io_threads,
+            peer_io_threads: None,
+            conn_limits: ConnLimits::new(config.max_connections),
             raft,
             files,
         };
-        memory_report::show(
+        memory_report::register(
             &metrics,
             &server.node,
             &server.hub,
-            server.assembly.intake(),
-            server.places.clients.clone(),
+            server.services.request_budget(),
+            server.conn_limits.clients.clone(),
         );
-        if let Err(error) = server.take_part(&transports, &metrics, &itself, is_new).await {
+        if let Err(error) = server.start_serving(&transports, &metrics, &own_identity, is_new).await {
             if may_restart && config.resync_from_peers && config.data_dir.is_some() && server.node.is_rolled_back() {
                 tracing::error!(%error, "repairing this member, because --resync-from-peers is set");
                 server.stop_within(Duration::ZERO).await;
-                let plumbing = Plumbing { links: plumbing.links, clock, ..Plumbing::default() };
-                return Self::start_repairing(Config::clone(&config), plumbing, false).await;
+                let overrides = Overrides { links: overrides.links, clock, ..Overrides::default() };
+                return Self::start_with_repair(Config::clone(&config), overrides, false).await;
             }
             if matches!(error, Error::Corrupt(_)) {
                 // It may lead by now, which is for others to do, and whoever starts it again finds its files closed.
                 server.shutdown().await;
             } else {
-                server.end().await;
+                server.teardown().await;
             }
             return Err(error);
         }
@@ -479,7 +479,7 @@ impl Server {
     }
 
     /// Opens the ports: first for the other members, and for clients when this one has everything.
-    async fn take_part(
+    async fn start_serving(
         &mut self,
         transports: &Transports,
         metrics: &Metrics,
@@ -488,26 +488,26 @@ impl Server {
     ) -> Result<(), Error> {
         let config = self.config.clone();
         self.listen_for_peers(&config, transports)?;
-        let is_checked_first = config.feature_gates.is_on("InitialCorruptCheck");
+        let initial_corrupt_check = config.feature_gates.is_on("InitialCorruptCheck");
         self.listen_for_metrics(&config, transports)?;
         let ready = async {
             self.node.ready().await?;
-            if !identity.amnesia.is_over() {
+            if !identity.restore_guard.is_disarmed() {
                 // Most members may have been restored without the rest: whoever can be reached has a say first.
                 let peers = self.node.peers().all();
-                let asked = peers.iter().map(|peer| peer.members(false, peer.answer_deadline * 2));
-                futures_util::future::join_all(asked).await;
+                let requests = peers.iter().map(|peer| peer.members(false, peer.response_timeout * 2));
+                futures_util::future::join_all(requests).await;
             }
             // Who is remembered by another member, and does not know it, ends below.
-            if identity.amnesia.end() { Ok::<_, raft::Error>(()) } else { std::future::pending().await }
+            if identity.restore_guard.disarm() { Ok::<_, raft::Error>(()) } else { std::future::pending().await }
         };
         tokio::select! {
             ready = ready => ready?,
-            never = wait_leader::tell(&self.node, &config) => match never {},
+            never = wait_leader::log_missing_peers(&self.node, &config) => match never {},
             reason = self.node.failed() => {
                 return Err(if self.was_removed() {
                     Error::Removed(reason)
-                } else if self.node.has_another_past() || self.node.is_rolled_back() {
+                } else if self.node.has_diverged() || self.node.is_rolled_back() {
                     Error::Recovery(reason)
                 } else {
                     raft::Error::Fatal(reason).into()
@@ -520,43 +520,43 @@ impl Server {
         if let Some(data_dir) = &self.files.data_dir {
             data_dir.set_restored(false)?;
         }
-        self.assembly.probe().note_unchecked(is_checked_first);
-        if is_checked_first {
-            corrupt::before_serving(&self.node).await?;
+        self.services.probe().set_check_pending(initial_corrupt_check);
+        if initial_corrupt_check {
+            corrupt::initial_check(&self.node).await?;
         }
-        self.assembly.probe().note_unchecked(false);
+        self.services.probe().set_check_pending(false);
         self.listen_for_clients(&config, transports, metrics)?;
         self.publish(&config).await?;
-        lifecycle_log::published(&config, identity);
+        lifecycle_log::log_published(&config, identity);
         if !is_new {
-            lifecycle_log::no_new_address(&config, identity, &self.node.members());
+            lifecycle_log::warn_if_peer_urls_ignored(&config, identity, &self.node.members());
         }
-        lifecycle_log::cluster_version(identity, is_new, self.node.store());
-        self.announce();
+        lifecycle_log::log_cluster_version(identity, is_new, self.node.store());
+        self.log_serving();
         Ok(())
     }
 
     /// Tells the cluster this member's name and client URLs, if it does not know them yet.
     async fn publish(&self, config: &Config) -> Result<(), Error> {
-        let is_chosen_here = |urls: &[Url]| urls.iter().any(|url| url.port() == Some(0));
+        let has_ephemeral_port = |urls: &[Url]| urls.iter().any(|url| url.port() == Some(0));
         // What was given is told as it is, unless it names no port either.
-        let is_given = config.advertise_client_urls != Config::default().advertise_client_urls;
-        let ports_chosen_here =
-            is_chosen_here(&config.advertise_client_urls) || !is_given && is_chosen_here(&config.listen_client_urls);
-        let client_ur_ls = if ports_chosen_here {
+        let is_configured = config.advertise_client_urls != Config::default().advertise_client_urls;
+        let uses_ephemeral_ports = has_ephemeral_port(&config.advertise_client_urls)
+            || !is_configured && has_ephemeral_port(&config.listen_client_urls);
+        let client_ur_ls = if uses_ephemeral_ports {
             self.endpoints.clone()
         } else {
             config.advertise_client_urls.iter().map(ToString::to_string).collect()
         };
         let id = self.node.status().member_id;
         let member = pb::Member { id, name: config.name.clone(), client_ur_ls, ..pb::Member::default() };
-        let known = self
+        let is_published = self
             .node
             .store()
             .members()
             .iter()
             .any(|known| known.id == id && known.name == member.name && known.client_ur_ls == member.client_ur_ls);
-        if known {
+        if is_published {
             return Ok(());
         }
         // Until it is done, as etcd: without a quorum this waits, and whoever waits for the member with it.
@@ -604,19 +604,19 @@ impl Server {
     /// Stops gracefully: hands the leadership over, refuses new connections, ends watches, lets calls finish, brings the
     /// checkpoint up to date.
     pub async fn shutdown(self) {
-        self.hand_over(SUCCESSION_TIMEOUT).await;
+        self.transfer_leadership(LEADER_TRANSFER_TIMEOUT).await;
         self.stop().await;
     }
 
     /// How much longer than usual [`Server::shutdown`] may take: nothing up to two million keys, 20 s at most.
-    pub fn more_time_to_end(&self) -> Duration {
-        crate::persist::checkpoint::more_time_to_end(self.node.store().sizes().keys)
+    pub fn extra_shutdown_time(&self) -> Duration {
+        crate::persist::checkpoint::extra_shutdown_time(self.node.store().sizes().keys)
     }
 
     /// Gives the leadership, if this member has it, to another that takes it in time.
-    pub(crate) async fn hand_over(&self, at_most: Duration) {
+    pub(crate) async fn transfer_leadership(&self, timeout: Duration) {
         let node = self.node.clone();
-        if let Err(error) = self.raft.run(async move { node.give_up_leadership(at_most).await }).await {
+        if let Err(error) = self.raft.run(async move { node.resign_leadership(timeout).await }).await {
             tracing::warn!(%error, "leadership not handed over");
         }
     }
@@ -627,49 +627,49 @@ impl Server {
     }
 
     /// As [`Server::stop`], with so much time for calls that are under way.
-    pub(crate) async fn stop_within(self, patience: Duration) {
+    pub(crate) async fn stop_within(self, drain_timeout: Duration) {
         let config = self.config.clone();
-        lifecycle_log::closing(&config, false);
-        self.client_doors.close();
-        self.assembly.stop();
+        lifecycle_log::log_closing(&config, false);
+        self.client_listeners.close();
+        self.services.stop();
         self.hub.close(tonic::Status::unavailable("etcdserver: server stopped"));
         // The other members are still let in: what clients wait for is in entries that the leader sends, by streams that it may have yet
         // to begin.
         let drained = async {
-            self.client_doors.freed().await;
-            self.workers.idle().await;
+            self.client_listeners.join().await;
+            self.io_threads.wait_idle().await;
         };
-        if tokio::time::timeout(patience, drained).await.is_err() {
+        if tokio::time::timeout(drain_timeout, drained).await.is_err() {
             tracing::info!("refusing calls that did not end by themselves");
         }
-        self.peer_doors.close();
+        self.peer_listeners.close();
         let node = self.node.clone();
-        let ended = self.raft.run(async move { node.shutdown().await });
+        let raft_stopped = self.raft.run(async move { node.shutdown().await });
         // Whoever still waits is refused at the beginning of that.
-        let refused = tokio::time::timeout(REFUSAL_TIMEOUT, self.workers.idle());
-        let (ended, refused, ()) = tokio::join!(ended, refused, self.peer_doors.freed());
-        if let Err(error) = ended {
+        let rejected = tokio::time::timeout(REJECT_TIMEOUT, self.io_threads.wait_idle());
+        let (raft_stopped, rejected, ()) = tokio::join!(raft_stopped, rejected, self.peer_listeners.join());
+        if let Err(error) = raft_stopped {
             tracing::warn!(%error, "raft did not end cleanly");
         }
-        if refused.is_err() {
+        if rejected.is_err() {
             tracing::info!("cutting connections that did not end by themselves");
         }
-        self.end().await;
-        lifecycle_log::closing(&config, true);
+        self.teardown().await;
+        lifecycle_log::log_closing(&config, true);
     }
 
     /// Lets go of everything where it holds up nobody: threads are joined, and whoever still writes the files is waited for.
-    async fn end(self) {
+    async fn teardown(self) {
         if tokio::task::spawn_blocking(move || drop(self)).await.is_err() {
             tracing::warn!("a thread panicked at the end");
         }
     }
 
     /// Lets no thread that runs tasks of this member run any, until what this gives is dropped, or for `at_most`. For tests.
-    pub(crate) async fn pause(&self, at_most: Duration) -> Pause {
-        let mut handles = self.workers.own_handles();
+    pub(crate) async fn pause(&self, timeout: Duration) -> PauseGuard {
+        let mut handles = self.io_threads.dedicated_handles();
         handles.push(self.raft.handle().clone());
-        Pause::of(&handles, at_most).await
+        PauseGuard::start(&handles, timeout).await
     }
 
     /// Ends at once, as a killed process does: nothing is flushed, drained or told. For tests.
@@ -678,10 +678,10 @@ impl Server {
     }
 }
 
-fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>, puts_away: bool) -> raft::Options {
+fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>, flushes_to_blobs: bool) -> raft::Options {
     raft::Options {
         initial_members,
-        contacts: identity::others(config).map(identity::strings).collect(),
+        contacts: identity::other_peer_urls(config).map(identity::url_strings).collect(),
         heartbeat_interval_ms: config.heartbeat_interval_ms,
         election_timeout_ms: config.election_timeout_ms,
         snapshot_count: config.snapshot_count,
@@ -693,18 +693,18 @@ fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>, put
         cluster_token: config.initial_cluster_token.clone(),
         warning_apply_duration: config.warning_apply_duration,
         quota_bytes: config.quota_backend_bytes,
-        history_bytes: puts_away.then(|| memory_budget::HISTORY.bytes()),
+        history_bytes: flushes_to_blobs.then(|| memory_budget::HISTORY.bytes()),
     }
 }
 
-fn draw_origin() -> Result<u64, Error> {
+fn random_session_id() -> Result<u64, Error> {
     getrandom::u64().map_err(|error| Error::Io(io::Error::other(error.to_string())))
 }
 
 /// Threads that serve connections. On two cores one thread for connections, Raft and apply costs a third less CPU per
 /// put than a thread for each, for no command changes threads before the log's (figures in benches/HISTORY.md); where
 /// there are cores to spare, half of them serve.
-fn io_threads(config: &Config) -> usize {
+fn io_thread_count(config: &Config) -> usize {
     match config.io_threads {
         0 => std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1)),
         threads => threads,

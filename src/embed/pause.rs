@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 /// While this lives, the threads stand still.
-pub struct Pause(Arc<Gate>);
+pub struct PauseGuard(Arc<Gate>);
 
 #[derive(Default)]
 struct Gate {
@@ -19,10 +19,10 @@ struct Gate {
 }
 
 impl Gate {
-    fn pass(&self, at_most: Duration) {
+    fn wait(&self, timeout: Duration) {
         let mut open = self.open.lock();
         while !*open {
-            if self.opened.wait_for(&mut open, at_most).timed_out() && !*open {
+            if self.opened.wait_for(&mut open, timeout).timed_out() && !*open {
                 tracing::error!("a pause has lasted too long and ends by itself");
                 // For all threads, and for whoever asks.
                 *open = true;
@@ -32,21 +32,21 @@ impl Gate {
     }
 }
 
-impl Pause {
+impl PauseGuard {
     /// Stops the threads of these single-threaded runtimes; returns when each stands still. They go on after `at_most`, so that
     /// a test that forgets them does not hold them for ever.
-    pub async fn of(handles: &[Handle], at_most: Duration) -> Self {
+    pub async fn start(handles: &[Handle], timeout: Duration) -> Self {
         let gate = Arc::new(Gate::default());
         let pause = Self(gate.clone());
         for handle in handles {
-            let (stands, standing) = oneshot::channel();
+            let (blocked_sender, blocked) = oneshot::channel();
             let gate = gate.clone();
             drop(handle.spawn(async move {
-                if stands.send(()).is_ok() {
-                    gate.pass(at_most);
+                if blocked_sender.send(()).is_ok() {
+                    gate.wait(timeout);
                 }
             }));
-            if standing.await.is_err() {
+            if blocked.await.is_err() {
                 tracing::debug!("a runtime to be paused has ended");
             }
         }
@@ -54,12 +54,12 @@ impl Pause {
     }
 
     /// Whether it has lasted too long, and the threads go on.
-    pub fn is_over(&self) -> bool {
+    pub fn has_expired(&self) -> bool {
         *self.0.open.lock()
     }
 }
 
-impl Drop for Pause {
+impl Drop for PauseGuard {
     fn drop(&mut self) {
         *self.0.open.lock() = true;
         self.0.opened.notify_all();
@@ -69,15 +69,15 @@ impl Drop for Pause {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::io_threads::Worker;
+    use crate::net::io_threads::RuntimeThread;
 
     #[tokio::test]
-    async fn a_paused_runtime_runs_nothing_until_the_pause_is_dropped() {
-        let worker = Worker::start("paused").unwrap();
-        let pause = Pause::of(&[worker.handle().clone()], Duration::from_secs(120)).await;
+    async fn paused_runtime_runs_nothing_until_guard_is_dropped() {
+        let worker = RuntimeThread::start("paused").unwrap();
+        let pause = PauseGuard::start(&[worker.handle().clone()], Duration::from_secs(120)).await;
         let mut task = worker.handle().spawn(async { 7 });
         assert!(tokio::time::timeout(Duration::from_millis(20), &mut task).await.is_err());
-        assert!(!pause.is_over());
+        assert!(!pause.has_expired());
         drop(pause);
         assert_eq!(task.await.unwrap(), 7);
     }

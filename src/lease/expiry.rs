@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use super::{Lessor, TICK};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::{self, Node};
-use crate::state::{self, Applied, Command};
+use crate::state::{self, ApplyResult, Command};
 
 /// Revocations proposed at the same time.
 const IN_FLIGHT_MAX: usize = 1024;
@@ -23,13 +23,13 @@ impl Lessor {
     /// knows nothing of the renewals meanwhile.
     pub async fn run(&self, node: &Node, grace: Duration) -> Infallible {
         let mut leadership = node.watch_leadership();
-        let mut leads_in = None;
+        let mut promoted_term = None;
         loop {
-            let now = *leadership.borrow_and_update();
-            let led_in = now.is_leading.then_some(now.term);
-            if led_in != leads_in {
-                leads_in = led_in;
-                match led_in {
+            let current = *leadership.borrow_and_update();
+            let leader_term = current.is_leading.then_some(current.term);
+            if leader_term != promoted_term {
+                promoted_term = leader_term;
+                match leader_term {
                     Some(_) => {
                         let store = node.store().clone();
                         self.promote(grace, store.lease_count(), Box::new(move |id, max| store.leases_from(id, max)));
@@ -37,7 +37,7 @@ impl Lessor {
                     None => self.demote(),
                 }
             }
-            if self.start_some() {
+            if self.backfill_timers() {
                 // Raft and others of this thread have their turn.
                 tokio::task::yield_now().await;
                 continue;
@@ -60,21 +60,21 @@ impl Lessor {
     pub(super) async fn revoke_expired<P, F>(&self, propose: P) -> u64
     where
         P: Fn(Command) -> F,
-        F: Future<Output = Result<Applied, raft::Error>>,
+        F: Future<Output = Result<ApplyResult, raft::Error>>,
     {
         let mut revoked = 0;
-        while let Some(expired) = self.expired() {
+        while let Some(expired) = self.poll_expired() {
             let found = expired.len();
             let proposed = futures_util::stream::iter(expired)
                 .map(|id| propose(Command::LeaseRevoke(pb::LeaseRevokeRequest { id })))
                 .buffer_unordered(IN_FLIGHT_MAX);
-            let unsettled: Vec<String> = proposed
-                .inspect(|fate| revoked += u64::from(fate.as_ref().is_ok_and(|applied| applied.response.is_ok())))
-                .filter_map(|fate| ready(unsettled(fate)))
+            let failures: Vec<String> = proposed
+                .inspect(|result| revoked += u64::from(result.as_ref().is_ok_and(|applied| applied.response.is_ok())))
+                .filter_map(|result| ready(retry_reason(result)))
                 .collect()
                 .await;
-            if let Some(error) = unsettled.first() {
-                tracing::warn!(found, unsettled = unsettled.len(), error, "expired leases not revoked, trying again");
+            if let Some(error) = failures.first() {
+                tracing::warn!(found, unsettled = failures.len(), error, "expired leases not revoked, trying again");
                 break;
             }
             // Where none had expired, nothing above waited; others of this thread must have their turn.
@@ -85,8 +85,8 @@ impl Lessor {
 }
 
 /// Why a revocation has to be proposed again; `None` when the lease is gone, whoever revoked it.
-fn unsettled(fate: Result<Applied, raft::Error>) -> Option<String> {
-    match fate.map(|applied| applied.response) {
+fn retry_reason(result: Result<ApplyResult, raft::Error>) -> Option<String> {
+    match result.map(|applied| applied.response) {
         Ok(Ok(_) | Err(state::Error::LeaseNotFound)) => None,
         Ok(Err(error)) => Some(error.to_string()),
         Err(error) => Some(error.to_string()),

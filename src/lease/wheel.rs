@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 /// Where an id is filed: the tick, and the place within its slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct Position {
     tick: u64,
     index: usize,
 }
@@ -21,19 +21,19 @@ pub(super) struct Wheel {
 
 impl Wheel {
     /// Files an id, which must not be filed already.
-    pub fn file(&mut self, id: i64, tick: u64) -> Place {
+    pub fn insert(&mut self, id: i64, tick: u64) -> Position {
         let slot = self.slots.entry(tick).or_default();
         slot.push(id);
-        Place { tick, index: slot.len() - 1 }
+        Position { tick, index: slot.len() - 1 }
     }
 
     /// Takes out the id at a place. Returns the id that stands there now, if another one was moved to fill the gap.
-    pub fn remove(&mut self, place: Place) -> Option<i64> {
-        let slot = self.slots.get_mut(&place.tick).expect("a place is in a slot that exists");
-        slot.swap_remove(place.index);
-        let moved = slot.get(place.index).copied();
+    pub fn remove(&mut self, position: Position) -> Option<i64> {
+        let slot = self.slots.get_mut(&position.tick).expect("a place is in a slot that exists");
+        slot.swap_remove(position.index);
+        let moved = slot.get(position.index).copied();
         if slot.is_empty() {
-            self.slots.remove(&place.tick);
+            self.slots.remove(&position.tick);
         }
         moved
     }

@@ -21,10 +21,10 @@ impl Journal {
     /// # Errors
     /// When there is none.
     pub fn open() -> io::Result<Self> {
-        Self::at(SOCKET)
+        Self::connect(SOCKET)
     }
 
-    fn at(path: &str) -> io::Result<Self> {
+    fn connect(path: &str) -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
         socket.connect(path)?;
         let program = std::env::args_os().next().unwrap_or_default();
@@ -78,7 +78,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("socket");
         let reader = UnixDatagram::bind(&path).unwrap();
-        let mut journal = Journal::at(path.to_str().unwrap()).unwrap();
+        let mut journal = Journal::connect(path.to_str().unwrap()).unwrap();
         let writer = std::thread::spawn(move || {
             let written = journal.write_all(text.as_bytes());
             journal.socket.send(b"").and(written)

@@ -33,19 +33,19 @@ use crate::config::{Log, LogFormat, LogLevel, LogOutput};
 use journal::Journal;
 pub use recent::Recent;
 #[cfg(test)]
-pub use recent::logged;
-use repeats::Repeats;
-pub use rotation::{Rotating, Rotation};
+pub use recent::capture_logs;
+use repeats::RepeatFilter;
+pub use rotation::{RotatingFile, Rotation};
 
 /// Libraries that tell too much at `info`: they log what happens on every request.
-const QUIET: [&str; 6] = ["sled", "h2", "hyper", "hyper_util", "tonic", "object_store"];
+const VERBOSE_TARGETS: [&str; 6] = ["sled", "h2", "hyper", "hyper_util", "tonic", "object_store"];
 /// Warns of every message that another member does not answer. Who cannot be reached is told by `raft::peers`.
-const QUIETER: &str = "openraft";
+const OPENRAFT_TARGET: &str = "openraft";
 /// Where openraft tells its callers that it has stopped: they get the same as an error, and at every orderly end as a line
 /// at level error besides.
-const QUIETEST: [&str; 2] = ["openraft::raft", "openraft::core::heartbeat"];
+const MUTED_TARGETS: [&str; 2] = ["openraft::raft", "openraft::core::heartbeat"];
 /// The field whose text is a [`list`] of fields.
-const LIST: &str = "fields";
+const LIST_FIELD: &str = "fields";
 /// A line with more fields than this would fill a terminal …
 const TERMINAL_FIELDS_MAX: usize = 16;
 /// … and has only these there. Other outputs, and whoever asks for JSON, get all.
@@ -78,8 +78,9 @@ pub enum Error {
 pub fn init(log: &Log, now: impl Fn() -> Duration + Clone + Send + Sync + 'static) -> Result<(), Error> {
     let layers = log.outputs.iter().filter_map(|output| layer(log, output, Box::new(now.clone())).transpose());
     let mut layers = layers.collect::<Result<Vec<_>, _>>()?;
-    let lines = Lines { format: LogFormat::Json, colored: false, repeats: Repeats::new(Box::new(now)) };
-    let recent = tracing_subscriber::fmt::layer().event_format(lines).with_writer(log.recent.clone());
+    let formatter =
+        LineFormatter { format: LogFormat::Json, colored: false, repeats: RepeatFilter::new(Box::new(now)) };
+    let recent = tracing_subscriber::fmt::layer().event_format(formatter).with_writer(log.recent.clone());
     layers.push(recent.with_filter(filter(LogLevel::Warn)).boxed());
     tracing_subscriber::registry().with(layers).try_init().map_err(|_| Error::Again)?;
     std::panic::set_hook(Box::new(log_panic));
@@ -88,13 +89,13 @@ pub fn init(log: &Log, now: impl Fn() -> Duration + Clone + Send + Sync + 'stati
 
 /// Many fields as the one field `fields` of an event, for `tracing` takes 32, and no lists among them:
 /// `tracing::info!(fields = list(&[("cors", json!(["*"]))]), "starting")`.
-pub fn list(fields: &[(&str, Value)]) -> String {
+pub fn field_list(fields: &[(&str, Value)]) -> String {
     serde_json::to_string(fields).expect("texts and values are JSON")
 }
 
 type BoxLayer<S> = Box<dyn Layer<S> + Send + Sync>;
 
-fn layer<S>(log: &Log, output: &LogOutput, now: repeats::Now) -> Result<Option<BoxLayer<S>>, Error>
+fn layer<S>(log: &Log, output: &LogOutput, now: repeats::NowFn) -> Result<Option<BoxLayer<S>>, Error>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
@@ -107,67 +108,69 @@ where
             (BoxMakeWriter::new(Mutex::new(journal)), false)
         }
         LogOutput::File(path) => {
-            let unopened = |source| Error::Open { path: path.display().to_string(), source };
+            let open_error = |source| Error::Open { path: path.display().to_string(), source };
             let writer = match &log.rotation {
                 None => {
-                    let file = OpenOptions::new().create(true).append(true).open(path).map_err(unopened)?;
+                    let file = OpenOptions::new().create(true).append(true).open(path).map_err(open_error)?;
                     BoxMakeWriter::new(Mutex::new(file))
                 }
                 Some(rotation) => {
                     // etcd creates the directory only for a rotated log.
-                    path.parent().map_or(Ok(()), std::fs::create_dir_all).map_err(unopened)?;
-                    BoxMakeWriter::new(Mutex::new(Rotating::open(path, rotation).map_err(unopened)?))
+                    path.parent().map_or(Ok(()), std::fs::create_dir_all).map_err(open_error)?;
+                    BoxMakeWriter::new(Mutex::new(RotatingFile::open(path, rotation).map_err(open_error)?))
                 }
             };
             (writer, false)
         }
     };
     let default = if is_terminal { LogFormat::Console } else { LogFormat::Json };
-    let lines = Lines { format: log.format.unwrap_or(default), colored: is_terminal, repeats: Repeats::new(now) };
-    let layer = tracing_subscriber::fmt::layer().event_format(lines).with_writer(writer).with_filter(filter(log.level));
+    let formatter =
+        LineFormatter { format: log.format.unwrap_or(default), colored: is_terminal, repeats: RepeatFilter::new(now) };
+    let layer =
+        tracing_subscriber::fmt::layer().event_format(formatter).with_writer(writer).with_filter(filter(log.level));
     Ok(Some(layer.boxed()))
 }
 
 fn filter(level: LogLevel) -> Targets {
-    let (level, quiet) = match level {
+    let (level, library_level) = match level {
         LogLevel::Debug => (LevelFilter::DEBUG, LevelFilter::INFO),
         LogLevel::Info => (LevelFilter::INFO, LevelFilter::WARN),
         LogLevel::Warn => (LevelFilter::WARN, LevelFilter::WARN),
         LogLevel::Error | LogLevel::Panic | LogLevel::Fatal => (LevelFilter::ERROR, LevelFilter::ERROR),
     };
-    let quieter = if quiet == LevelFilter::WARN { LevelFilter::ERROR } else { quiet };
-    let quietest = if level == LevelFilter::DEBUG { LevelFilter::DEBUG } else { LevelFilter::OFF };
+    let openraft_level = if library_level == LevelFilter::WARN { LevelFilter::ERROR } else { library_level };
+    let muted_level = if level == LevelFilter::DEBUG { LevelFilter::DEBUG } else { LevelFilter::OFF };
     Targets::new()
         .with_default(level)
-        .with_targets(QUIET.map(|target| (target, quiet)))
-        .with_target(QUIETER, quieter)
-        .with_targets(QUIETEST.map(|target| (target, quietest)))
+        .with_targets(VERBOSE_TARGETS.map(|target| (target, library_level)))
+        .with_target(OPENRAFT_TARGET, openraft_level)
+        .with_targets(MUTED_TARGETS.map(|target| (target, muted_level)))
 }
 
 fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
-    let place = panic.location().map(ToString::to_string).unwrap_or_default();
+    let location = panic.location().map(ToString::to_string).unwrap_or_default();
     let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
     let reason = panic.payload_as_str().unwrap_or("no reason given");
-    tracing::error!(place, thread, reason, "panicked");
+    tracing::error!(location, thread, reason, "panicked");
 }
 
 /// How lines look, and which are written.
-struct Lines {
+struct LineFormatter {
     format: LogFormat,
     colored: bool,
-    repeats: Repeats,
+    repeats: RepeatFilter,
 }
 
 /// What a line says.
 #[derive(Clone)]
-struct Line {
+struct LogLine {
     time: String,
     level: Level,
     caller: String,
     fields: Fields,
 }
 
-impl<S, N> FormatEvent<S, N> for Lines
+impl<S, N> FormatEvent<S, N> for LineFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -179,29 +182,31 @@ where
         event.record(&mut fields);
         let metadata = event.metadata();
         let caller = caller(metadata.file(), metadata.line(), metadata.target());
-        let line = Line { time: time.clone(), level: *metadata.level(), caller, fields };
-        for line in self.repeats.judge(metadata, line) {
-            self.write(&mut writer, &Line { time: time.clone(), ..line })?;
+        let line = LogLine { time: time.clone(), level: *metadata.level(), caller, fields };
+        for line in self.repeats.filter(metadata, line) {
+            self.write(&mut writer, &LogLine { time: time.clone(), ..line })?;
         }
         Ok(())
     }
 }
 
-impl Lines {
-    fn write(&self, writer: &mut Writer<'_>, line: &Line) -> fmt::Result {
-        let Line { time, level, caller, fields } = line;
+impl LineFormatter {
+    fn write(&self, writer: &mut Writer<'_>, line: &LogLine) -> fmt::Result {
+        let LogLine { time, level, caller, fields } = line;
         match self.format {
-            LogFormat::Json => writeln!(writer, "{}", escape::json(&json_line(name(level), time, caller, fields))),
+            LogFormat::Json => {
+                writeln!(writer, "{}", escape::json(&json_line(level_name(level), time, caller, fields)))
+            }
             LogFormat::Console => {
-                let level = if self.colored { colored_name(level) } else { name(level).into() };
+                let level = if self.colored { colored_level_name(level) } else { level_name(level).into() };
                 write!(writer, "{time} {level:<5} {}", escape::text(&fields.message))?;
-                let is_cut = self.colored && fields.others.len() > TERMINAL_FIELDS_MAX;
-                for (field, value) in &fields.others {
-                    if !is_cut || TERMINAL_FIELDS.contains(&field.as_str()) {
+                let is_abbreviated = self.colored && fields.extra.len() > TERMINAL_FIELDS_MAX;
+                for (field, value) in &fields.extra {
+                    if !is_abbreviated || TERMINAL_FIELDS.contains(&field.as_str()) {
                         write!(writer, " {field}={}", escape::json(&value.to_string()))?;
                     }
                 }
-                writeln!(writer, "{}", if is_cut { " …" } else { "" })
+                writeln!(writer, "{}", if is_abbreviated { " …" } else { "" })
             }
         }
     }
@@ -210,8 +215,8 @@ impl Lines {
 /// Ids as they are written everywhere else, in hexadecimal; libraries write them in decimal.
 fn with_hex_ids(text: &str) -> Cow<'_, str> {
     let is_id = |digits: &str| digits.len() >= ID_DIGITS_MIN && digits.bytes().all(|digit| digit.is_ascii_digit());
-    let parts = || text.split_inclusive(|letter: char| !letter.is_ascii_digit());
-    let digits = |part: &str| part.trim_end_matches(|letter: char| !letter.is_ascii_digit()).len();
+    let parts = || text.split_inclusive(|ch: char| !ch.is_ascii_digit());
+    let digits = |part: &str| part.trim_end_matches(|ch: char| !ch.is_ascii_digit()).len();
     if !parts().any(|part| is_id(&part[..digits(part)])) {
         return text.into();
     }
@@ -231,9 +236,9 @@ fn json_line(level: &str, time: &str, caller: &str, fields: &Fields) -> String {
     let mut line = String::from("{");
     let fixed = [("level", level), ("ts", time), ("caller", caller), ("msg", &fields.message)];
     let fixed = fixed.map(|(key, value)| (key.to_owned(), Value::from(value)));
-    let others = fields.others.iter().map(|(key, value)| (key.clone(), value.clone()));
-    for (at, (key, value)) in fixed.into_iter().chain(others).enumerate() {
-        if at > 0 {
+    let extra = fields.extra.iter().map(|(key, value)| (key.clone(), value.clone()));
+    for (index, (key, value)) in fixed.into_iter().chain(extra).enumerate() {
+        if index > 0 {
             line.push(',');
         }
         write!(line, "{}:{value}", Value::from(key)).expect("a string takes any text");
@@ -249,7 +254,7 @@ fn caller(file: Option<&str>, line: Option<u32>, target: &str) -> String {
     line.map_or_else(|| short.to_owned(), |line| format!("{short}:{line}"))
 }
 
-fn name(level: &Level) -> &'static str {
+fn level_name(level: &Level) -> &'static str {
     match *level {
         Level::ERROR => "error",
         Level::WARN => "warn",
@@ -258,21 +263,21 @@ fn name(level: &Level) -> &'static str {
     }
 }
 
-fn colored_name(level: &Level) -> String {
+fn colored_level_name(level: &Level) -> String {
     let color = match *level {
         Level::ERROR => 31,
         Level::WARN => 33,
         Level::INFO => 32,
         Level::DEBUG | Level::TRACE => 36,
     };
-    format!("\x1b[{color}m{:<5}\x1b[0m", name(level))
+    format!("\x1b[{color}m{:<5}\x1b[0m", level_name(level))
 }
 
 /// The fields of one event, in the order in which they were written.
 #[derive(Clone, Default)]
 struct Fields {
     message: String,
-    others: Vec<(String, Value)>,
+    extra: Vec<(String, Value)>,
 }
 
 impl Fields {
@@ -287,7 +292,7 @@ impl Fields {
         if field.name() == "message" {
             self.message = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         } else {
-            self.others.push((field.name().to_owned(), value));
+            self.extra.push((field.name().to_owned(), value));
         }
     }
 }
@@ -306,11 +311,11 @@ impl Visit for Fields {
         self.push(field, format!("{value:?}"));
     }
     fn record_str(&mut self, field: &Field, value: &str) {
-        if field.name() == LIST
+        if field.name() == LIST_FIELD
             && let Ok(mut fields) = serde_json::from_str::<Vec<(String, Value)>>(value)
         {
             fields.iter_mut().for_each(|(_, value)| truncate_strings(value));
-            return self.others.extend(fields);
+            return self.extra.extend(fields);
         }
         self.push(field, value);
     }
@@ -339,9 +344,9 @@ mod tests {
 
     /// Shares what is written.
     #[derive(Clone, Default)]
-    struct Shared(Arc<Mutex<Vec<u8>>>);
+    struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Shared {
+    impl Write for SharedBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -350,15 +355,15 @@ mod tests {
         }
     }
 
-    fn written(format: LogFormat, level: LogLevel, log: impl FnOnce()) -> String {
-        written_at(format, level, Box::new(|| Duration::ZERO), log)
+    fn capture(format: LogFormat, level: LogLevel, log: impl FnOnce()) -> String {
+        capture_with_clock(format, level, Box::new(|| Duration::ZERO), log)
     }
 
-    fn written_at(format: LogFormat, level: LogLevel, now: repeats::Now, log: impl FnOnce()) -> String {
-        let shared = Shared::default();
+    fn capture_with_clock(format: LogFormat, level: LogLevel, now: repeats::NowFn, log: impl FnOnce()) -> String {
+        let shared = SharedBuffer::default();
         let writer = shared.clone();
         let layer = tracing_subscriber::fmt::layer()
-            .event_format(Lines { format, colored: false, repeats: Repeats::new(now) })
+            .event_format(LineFormatter { format, colored: false, repeats: RepeatFilter::new(now) })
             .with_writer(move || writer.clone())
             .with_filter(filter(level));
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), log);
@@ -367,8 +372,8 @@ mod tests {
     }
 
     #[test]
-    fn a_json_line_has_zaps_keys_in_zaps_order() {
-        let line = written(LogFormat::Json, LogLevel::Info, || {
+    fn json_keys_match_zap() {
+        let line = capture(LogFormat::Json, LogLevel::Info, || {
             tracing::warn!(name = "a\"b", count = 3, on = true, error = %"broken", "it failed");
         });
         let (level, rest) = line.split_once(",\"ts\":\"").unwrap();
@@ -380,8 +385,8 @@ mod tests {
     }
 
     #[test]
-    fn a_line_for_people_is_short() {
-        let line = written(LogFormat::Console, LogLevel::Info, || tracing::info!(port = 2379, "ready"));
+    fn console_line_has_level_message_and_fields() {
+        let line = capture(LogFormat::Console, LogLevel::Info, || tracing::info!(port = 2379, "ready"));
         assert_eq!(line.split_once(' ').unwrap().1, "info  ready port=2379\n");
     }
 
@@ -389,30 +394,30 @@ mod tests {
     fn user_text_is_escaped_and_truncated_in_both_formats() {
         let name = format!("\x1b[2J\n\x7f\u{9b}{}", "é".repeat(10 * TEXT_BYTES_MAX));
         for format in [LogFormat::Json, LogFormat::Console] {
-            let fields = list(&[("roles", vec![name.clone()].into())]);
-            let line = written(format, LogLevel::Info, || tracing::info!(name, fields, "added {name}"));
+            let fields = field_list(&[("roles", vec![name.clone()].into())]);
+            let line = capture(format, LogLevel::Info, || tracing::info!(name, fields, "added {name}"));
             assert!(!line.trim_end().contains(char::is_control));
             assert!(line.len() < 4 * TEXT_BYTES_MAX && line.matches("[2J").count() == 3);
         }
     }
 
     #[test]
-    fn a_terminal_gets_few_of_many_fields() {
-        let repeats = Repeats::new(Box::new(|| Duration::ZERO));
-        let lines = Lines { format: LogFormat::Console, colored: true, repeats };
-        let mut others = vec![("name".to_owned(), Value::from("a"))];
-        others.extend((0..TERMINAL_FIELDS_MAX).map(|at| (format!("field-{at}"), Value::from(at))));
-        let fields = Fields { message: "starting".into(), others };
-        let line = Line { time: String::new(), level: Level::INFO, caller: String::new(), fields };
+    fn long_field_lists_are_abbreviated_on_a_terminal() {
+        let repeats = RepeatFilter::new(Box::new(|| Duration::ZERO));
+        let formatter = LineFormatter { format: LogFormat::Console, colored: true, repeats };
+        let mut extra = vec![("name".to_owned(), Value::from("a"))];
+        extra.extend((0..TERMINAL_FIELDS_MAX).map(|index| (format!("field-{index}"), Value::from(index))));
+        let fields = Fields { message: "starting".into(), extra };
+        let line = LogLine { time: String::new(), level: Level::INFO, caller: String::new(), fields };
         let mut text = String::new();
-        lines.write(&mut Writer::new(&mut text), &line).unwrap();
+        formatter.write(&mut Writer::new(&mut text), &line).unwrap();
         assert!(text.ends_with(" starting name=\"a\" …\n"), "{text}");
     }
 
     #[test]
-    fn a_list_of_fields_is_written_as_fields() {
-        let line = written(LogFormat::Json, LogLevel::Info, || {
-            let fields = list(&[("max-wals", 5.into()), ("cors", vec!["*"].into())]);
+    fn field_list_is_expanded() {
+        let line = capture(LogFormat::Json, LogLevel::Info, || {
+            let fields = field_list(&[("max-wals", 5.into()), ("cors", vec!["*"].into())]);
             tracing::info!(fields, "rpc-addr" = "::1", "starting");
         });
         assert!(
@@ -422,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_hold_and_chatty_libraries_are_kept_a_level_lower() {
+    fn verbose_libraries_are_filtered_more_strictly() {
         let lines = |level| {
             let log = || {
                 tracing::debug!("a");
@@ -434,7 +439,7 @@ mod tests {
                 tracing::error!(target: "openraft::core::raft_core", "g");
                 tracing::error!(target: "openraft::raft::stream_append", "h");
             };
-            let text = written(LogFormat::Console, level, log);
+            let text = capture(LogFormat::Console, level, log);
             text.lines().filter_map(|line| line.rsplit(' ').next()).collect::<String>()
         };
         assert_eq!(lines(LogLevel::Debug), "abcdefgh");
@@ -443,11 +448,11 @@ mod tests {
         assert_eq!(lines(LogLevel::Fatal), "cg");
     }
     /// What is written when somebody logs at these seconds.
-    fn written_in(seconds: &[u64], log: impl Fn(u64)) -> Vec<String> {
+    fn capture_at(seconds: &[u64], log: impl Fn(u64)) -> Vec<String> {
         let now = Arc::new(std::sync::atomic::AtomicU64::new(0));
         let clock = now.clone();
         let clock = Box::new(move || Duration::from_secs(clock.load(std::sync::atomic::Ordering::Relaxed)));
-        let text = written_at(LogFormat::Console, LogLevel::Info, clock, || {
+        let text = capture_with_clock(LogFormat::Console, LogLevel::Info, clock, || {
             for &second in seconds {
                 now.store(second, std::sync::atomic::Ordering::Relaxed);
                 log(second);
@@ -457,8 +462,8 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_repeats_is_one_line_and_then_a_count_a_minute() {
-        let lines = written_in(&[1, 2, 2, 30, 61, 62, 200, 201], |second| {
+    fn repeats_are_summarized_once_per_minute() {
+        let lines = capture_at(&[1, 2, 2, 30, 61, 62, 200, 201], |second| {
             tracing::warn!(second, member = "a", "cannot be reached");
         });
         let line = |second, repeated: &str| format!("warn  cannot be reached second={second} member=\"a\"{repeated}");
@@ -466,8 +471,8 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_has_stopped_is_counted_with_the_next_one() {
-        let lines = written_in(&[1, 2, 3, 100], |second| match second {
+    fn pending_summary_is_flushed_by_the_next_message() {
+        let lines = capture_at(&[1, 2, 3, 100], |second| match second {
             100 => tracing::info!("something else"),
             _ => tracing::warn!("gone"),
         });
@@ -475,31 +480,31 @@ mod tests {
     }
 
     #[test]
-    fn distinct_things_are_told_apart_and_a_flood_of_them_is_counted() {
-        let things: Vec<_> = (0..100).map(|_| 1).collect();
+    fn distinct_messages_are_limited_per_callsite() {
+        let seconds: Vec<_> = (0..100).map(|_| 1).collect();
         let number = std::cell::Cell::new(0);
         let next = || {
             number.set(number.get() + 1);
             format!("thing {}", number.get())
         };
-        assert_eq!(written_in(&things, |_| tracing::error!(name = next(), "is broken")).len(), 100);
-        assert_eq!(written_in(&things, |_| tracing::warn!(name = next(), "is odd")).len(), 13);
-        assert_eq!(written_in(&things, |_| tracing::warn!(target: "h2", "stream {}", next())).len(), 1);
-        let debug = written_at(LogFormat::Console, LogLevel::Debug, Box::new(|| Duration::ZERO), || {
+        assert_eq!(capture_at(&seconds, |_| tracing::error!(name = next(), "is broken")).len(), 100);
+        assert_eq!(capture_at(&seconds, |_| tracing::warn!(name = next(), "is odd")).len(), 13);
+        assert_eq!(capture_at(&seconds, |_| tracing::warn!(target: "h2", "stream {}", next())).len(), 1);
+        let debug = capture_with_clock(LogFormat::Console, LogLevel::Debug, Box::new(|| Duration::ZERO), || {
             (0..100).for_each(|_| tracing::debug!("same"));
         });
         assert_eq!(debug.lines().count(), 100);
     }
 
     #[test]
-    fn ids_are_hexadecimal_whoever_writes_them() {
-        for (text, shown) in [
+    fn decimal_ids_are_rewritten_as_hex() {
+        for (text, expected) in [
             ("target: 12685160818124928445, index: 12", "target: b00abe8e230a35bd, index: 12"),
             ("<T1-N6697204339599414908:Q>", "<T1-N5cf13fdd1207167c:Q>"),
             ("99999999999999999999", "99999999999999999999"),
             ("1700000000 bytes of \u{e9}1", "1700000000 bytes of \u{e9}1"),
         ] {
-            assert_eq!(with_hex_ids(text), shown);
+            assert_eq!(with_hex_ids(text), expected);
         }
     }
 }

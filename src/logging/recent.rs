@@ -35,12 +35,12 @@ impl Eq for Recent {}
 impl Write for Recent {
     /// Takes one whole line, as `tracing` writes them.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let kept = &line[..line.len().min(LINE_BYTES_MAX)];
+        let truncated = &line[..line.len().min(LINE_BYTES_MAX)];
         let mut lines = self.0.lock();
         if lines.len() == LINES_MAX {
             lines.pop_front();
         }
-        lines.push_back(String::from_utf8_lossy(kept).trim_end().to_owned());
+        lines.push_back(String::from_utf8_lossy(truncated).trim_end().to_owned());
         Ok(line.len())
     }
 
@@ -59,10 +59,10 @@ impl MakeWriter<'_> for Recent {
 
 /// What is logged on this thread while `act` runs.
 #[cfg(test)]
-pub fn logged(act: impl FnOnce()) -> String {
+pub fn capture_logs(action: impl FnOnce()) -> String {
     let recent = Recent::default();
     let subscriber = tracing_subscriber::fmt().with_writer(recent.clone()).finish();
-    tracing::subscriber::with_default(subscriber, act);
+    tracing::subscriber::with_default(subscriber, action);
     recent.lines().join("\n")
 }
 
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_lines_are_kept_and_none_is_long() {
+    fn buffer_keeps_the_newest_lines_and_truncates_them() {
         let mut recent = Recent::default();
         for number in 0..LINES_MAX + 3 {
             recent.write_all(format!("{number}{}\n", "x".repeat(LINE_BYTES_MAX)).as_bytes()).unwrap();

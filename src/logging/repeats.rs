@@ -12,7 +12,7 @@ use serde_json::Value;
 use tracing::callsite::Identifier;
 use tracing::{Level, Metadata};
 
-use super::{Fields, Line};
+use super::{Fields, LogLine};
 use crate::base::mutants::{Mutant, planted};
 
 /// How long a message that was written speaks for those like it.
@@ -20,88 +20,88 @@ const INTERVAL: Duration = Duration::from_secs(60);
 /// Things of which one line of the source may speak in an interval; all further ones count as one. Errors are not limited so.
 const DISTINCT_MAX: usize = 12;
 /// Messages that are remembered at once.
-const REMEMBERED_MAX: usize = 1000;
+const TRACKED_MAX: usize = 1000;
 /// The name of the field that says how often a message came again.
-const REPEATED: &str = "repeated";
+const REPEATED_FIELD: &str = "repeated";
 
 /// The time since whenever.
-pub type Now = Box<dyn Fn() -> Duration + Send + Sync>;
+pub type NowFn = Box<dyn Fn() -> Duration + Send + Sync>;
 
 /// The messages of the last minute.
-pub struct Repeats {
-    now: Now,
+pub struct RepeatFilter {
+    now: NowFn,
     // Guards what was written; loggers on all threads take it for a moment.
-    said: Mutex<Said>,
+    state: Mutex<State>,
 }
 
 #[derive(Default)]
-struct Said {
-    messages: HashMap<Subject, Message>,
+struct State {
+    messages: HashMap<MessageKey, TrackedMessage>,
     /// How many messages of each line of the source are remembered.
     distinct: HashMap<Identifier, usize>,
-    looked_through: Duration,
+    last_sweep: Duration,
 }
 
 /// A line of the source, and of what it speaks; nothing for all that is too much.
-type Subject = (Identifier, Option<String>);
+type MessageKey = (Identifier, Option<String>);
 
-struct Message {
-    line: Line,
-    written: Duration,
+struct TrackedMessage {
+    line: LogLine,
+    last_written: Duration,
     repeated: u64,
 }
 
-impl Repeats {
+impl RepeatFilter {
     /// Counts by this clock.
-    pub fn new(now: Now) -> Self {
-        Self { now, said: Mutex::default() }
+    pub fn new(now: NowFn) -> Self {
+        Self { now, state: Mutex::default() }
     }
 
     /// What is to be written when a message has come: it itself, unless it repeats, and what has repeated until a while ago.
-    pub fn judge(&self, metadata: &Metadata<'_>, line: Line) -> Vec<Line> {
+    pub fn filter(&self, metadata: &Metadata<'_>, line: LogLine) -> Vec<LogLine> {
         if *metadata.level() > Level::INFO || planted(Mutant::RepeatsWritten) {
             return vec![line];
         }
         let now = (self.now)();
-        let mut said = self.said.lock();
-        let mut lines = said.look_through(now);
+        let mut state = self.state.lock();
+        let mut lines = state.sweep(now);
         let site = metadata.callsite();
-        let about = if metadata.target().starts_with("kelson") { line.fields.texts() } else { String::new() };
-        let mut subject = (site.clone(), Some(about));
-        if !said.messages.contains_key(&subject) {
-            let distinct = said.distinct.get(&site).copied().unwrap_or(0);
+        let text = if metadata.target().starts_with("kelson") { line.fields.dedup_text() } else { String::new() };
+        let mut key = (site.clone(), Some(text));
+        if !state.messages.contains_key(&key) {
+            let distinct = state.distinct.get(&site).copied().unwrap_or(0);
             let is_error = *metadata.level() == Level::ERROR;
-            if said.messages.len() >= REMEMBERED_MAX || (distinct >= DISTINCT_MAX && !is_error) {
-                subject.1 = None;
+            if state.messages.len() >= TRACKED_MAX || (distinct >= DISTINCT_MAX && !is_error) {
+                key.1 = None;
             }
         }
-        if let Some(message) = said.messages.get_mut(&subject) {
+        if let Some(message) = state.messages.get_mut(&key) {
             message.repeated += 1;
             message.line = line;
-            if now.saturating_sub(message.written) >= INTERVAL {
-                lines.push(message.count(now));
+            if now.saturating_sub(message.last_written) >= INTERVAL {
+                lines.push(message.take_summary(now));
             }
             return lines;
         }
-        *said.distinct.entry(site).or_default() += 1;
+        *state.distinct.entry(site).or_default() += 1;
         lines.push(line.clone());
-        said.messages.insert(subject, Message { line, written: now, repeated: 0 });
+        state.messages.insert(key, TrackedMessage { line, last_written: now, repeated: 0 });
         lines
     }
 }
 
-impl Said {
+impl State {
     /// Forgets old messages; those that have repeated since they were written are written once more.
-    fn look_through(&mut self, now: Duration) -> Vec<Line> {
+    fn sweep(&mut self, now: Duration) -> Vec<LogLine> {
         let mut lines = Vec::new();
-        if now.saturating_sub(self.looked_through) < INTERVAL {
+        if now.saturating_sub(self.last_sweep) < INTERVAL {
             return lines;
         }
-        self.looked_through = now;
+        self.last_sweep = now;
         self.messages.retain(|(site, _), message| {
-            let is_old = now.saturating_sub(message.written) >= INTERVAL;
+            let is_old = now.saturating_sub(message.last_written) >= INTERVAL;
             if is_old && message.repeated > 0 {
-                lines.push(message.count(now));
+                lines.push(message.take_summary(now));
             } else if is_old {
                 let distinct = self.distinct.get_mut(site).expect("it was counted when it was written");
                 *distinct -= 1;
@@ -114,20 +114,20 @@ impl Said {
     }
 }
 
-impl Message {
+impl TrackedMessage {
     /// The message with how often it has come since it was written last.
-    fn count(&mut self, now: Duration) -> Line {
+    fn take_summary(&mut self, now: Duration) -> LogLine {
         let mut line = self.line.clone();
-        line.fields.others.push((REPEATED.to_owned(), Value::from(self.repeated)));
-        (self.written, self.repeated) = (now, 0);
+        line.fields.extra.push((REPEATED_FIELD.to_owned(), Value::from(self.repeated)));
+        (self.last_written, self.repeated) = (now, 0);
         line
     }
 }
 
 impl Fields {
     /// What a message is about: all that is no number.
-    fn texts(&self) -> String {
-        let others = self.others.iter().filter_map(|(_, value)| value.as_str());
+    fn dedup_text(&self) -> String {
+        let others = self.extra.iter().filter_map(|(_, value)| value.as_str());
         std::iter::once(&*self.message).chain(others).collect::<Vec<_>>().join("\n")
     }
 }

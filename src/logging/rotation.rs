@@ -23,8 +23,8 @@ const MEGABYTE: u64 = 1 << 20;
 const SIZE_MEGABYTES_DEFAULT: u64 = 100;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// What stands between a file's name and its extension once it is put aside; `0` is any digit.
-const STAMP: &str = "0000-00-00T00-00-00.000";
-const COMPRESSED: &str = ".gz";
+const TIMESTAMP_PATTERN: &str = "0000-00-00T00-00-00.000";
+const GZIP_SUFFIX: &str = ".gz";
 
 /// `--log-rotation-config-json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl<'de> Visitor<'de> for RotationVisitor {
 }
 
 /// A file that is put aside when it has grown.
-pub struct Rotating {
+pub struct RotatingFile {
     path: PathBuf,
     rotation: Rotation,
     bytes_max: u64,
@@ -87,10 +87,10 @@ pub struct Rotating {
     inode: u64,
     bytes: u64,
     /// Looks after the files that were put aside. One at a time; what it leaves the next one finds.
-    tidying: Option<JoinHandle<()>>,
+    cleanup: Option<JoinHandle<()>>,
 }
 
-impl Rotating {
+impl RotatingFile {
     /// Goes on with the file, or begins it.
     pub fn open(path: &Path, rotation: &Rotation) -> io::Result<Self> {
         let megabytes = if rotation.size_megabytes == 0 { SIZE_MEGABYTES_DEFAULT } else { rotation.size_megabytes };
@@ -98,49 +98,49 @@ impl Rotating {
     }
 
     fn with_limit(path: &Path, rotation: &Rotation, bytes_max: u64) -> io::Result<Self> {
-        let file = append(path)?;
-        let about = file.metadata()?;
-        let (bytes, inode) = (about.len(), about.ino());
-        Ok(Self { path: path.to_owned(), rotation: rotation.clone(), bytes_max, file, inode, bytes, tidying: None })
+        let file = open_append(path)?;
+        let metadata = file.metadata()?;
+        let (bytes, inode) = (metadata.len(), metadata.ino());
+        Ok(Self { path: path.to_owned(), rotation: rotation.clone(), bytes_max, file, inode, bytes, cleanup: None })
     }
 
     /// Whether somebody else has put the file aside, or removed it.
-    fn is_gone(&self) -> bool {
-        fs::metadata(&self.path).map_or(true, |there| there.ino() != self.inode)
+    fn was_moved(&self) -> bool {
+        fs::metadata(&self.path).map_or(true, |existing| existing.ino() != self.inode)
     }
 
     /// Begins the file anew; who may read it is the operator's choice, and stays.
-    fn begin(&mut self) -> io::Result<()> {
+    fn reopen(&mut self) -> io::Result<()> {
         let permissions = self.file.metadata()?.permissions();
-        let is_there = self.path.exists();
-        let file = append(&self.path)?;
-        if !is_there {
+        let existed = self.path.exists();
+        let file = open_append(&self.path)?;
+        if !existed {
             file.set_permissions(permissions)?;
         }
-        let about = file.metadata()?;
-        (self.file, self.inode, self.bytes) = (file, about.ino(), about.len());
+        let metadata = file.metadata()?;
+        (self.file, self.inode, self.bytes) = (file, metadata.ino(), metadata.len());
         Ok(())
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        let aside = aside(&self.path);
-        fs::rename(&self.path, &aside)?;
-        self.begin()?;
-        if self.tidying.as_ref().is_none_or(JoinHandle::is_finished) {
+        let rotated = rotated_path(&self.path);
+        fs::rename(&self.path, &rotated)?;
+        self.reopen()?;
+        if self.cleanup.as_ref().is_none_or(JoinHandle::is_finished) {
             let (path, rotation) = (self.path.clone(), self.rotation.clone());
             // Nobody could be told of what fails here but the log itself, which is being written.
-            let tidy = move || drop(tidy(&path, &rotation));
-            self.tidying = Some(std::thread::Builder::new().name("log-files".into()).spawn(tidy)?);
+            let job = move || drop(clean_up(&path, &rotation));
+            self.cleanup = Some(std::thread::Builder::new().name("log-files".into()).spawn(job)?);
         }
         Ok(())
     }
 }
 
-impl Write for Rotating {
+impl Write for RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if self.is_gone() {
+        if self.was_moved() {
             // As long as there can be no new one the old one goes on.
-            drop(self.begin());
+            drop(self.reopen());
         }
         if self.bytes > 0 && self.bytes + line.len() as u64 > self.bytes_max {
             // When the file cannot be put aside it goes on, and as much again is written before that is tried once more.
@@ -157,58 +157,58 @@ impl Write for Rotating {
     }
 }
 
-fn append(path: &Path) -> io::Result<File> {
+fn open_append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
 /// A file's name without its extension, and that with its dot.
-fn split(path: &Path) -> (String, String) {
+fn split_name(path: &Path) -> (String, String) {
     let text = |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
     let extension = path.extension().map(|extension| format!(".{}", extension.to_string_lossy()));
     (text(path.file_stem()), extension.unwrap_or_default())
 }
 
-fn aside(path: &Path) -> PathBuf {
+fn rotated_path(path: &Path) -> PathBuf {
     let mut now = String::new();
     SystemTime.format_time(&mut Writer::new(&mut now)).expect("a string takes any text");
-    let stamp: String = now.chars().take(STAMP.len()).map(|letter| if letter == ':' { '-' } else { letter }).collect();
-    let (name, extension) = split(path);
+    let stamp: String = now.chars().take(TIMESTAMP_PATTERN.len()).map(|ch| if ch == ':' { '-' } else { ch }).collect();
+    let (name, extension) = split_name(path);
     path.with_file_name(format!("{name}-{stamp}{extension}"))
 }
 
 /// Whether a text is a time as [`aside`] writes it.
-fn is_stamp(text: &str) -> bool {
-    let fits = |(letter, like): (u8, u8)| if like == b'0' { letter.is_ascii_digit() } else { letter == like };
-    text.len() == STAMP.len() && text.bytes().zip(STAMP.bytes()).all(fits)
+fn is_timestamp(text: &str) -> bool {
+    let fits = |(ch, pattern): (u8, u8)| if pattern == b'0' { ch.is_ascii_digit() } else { ch == pattern };
+    text.len() == TIMESTAMP_PATTERN.len() && text.bytes().zip(TIMESTAMP_PATTERN.bytes()).all(fits)
 }
 
 /// Removes the files that are too many or too old, and compresses the others.
-fn tidy(path: &Path, rotation: &Rotation) -> io::Result<()> {
-    let (name, extension) = split(path);
+fn clean_up(path: &Path, rotation: &Rotation) -> io::Result<()> {
+    let (name, extension) = split_name(path);
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     // By time, and whether compressed or not: both are there when compressing was cut short.
     let mut stamps = BTreeSet::new();
     for entry in fs::read_dir(directory)? {
         let file = entry?.file_name().to_string_lossy().into_owned();
-        let whole = file.strip_suffix(COMPRESSED).unwrap_or(&file);
-        let stamp = whole.strip_prefix(&format!("{name}-")).and_then(|rest| rest.strip_suffix(&extension));
-        stamps.extend(stamp.filter(|stamp| is_stamp(stamp)).map(str::to_owned));
+        let uncompressed = file.strip_suffix(GZIP_SUFFIX).unwrap_or(&file);
+        let stamp = uncompressed.strip_prefix(&format!("{name}-")).and_then(|rest| rest.strip_suffix(&extension));
+        stamps.extend(stamp.filter(|stamp| is_timestamp(stamp)).map(str::to_owned));
     }
     // The newest file has just begun: no clock is needed to tell how old the others are.
     let now = fs::metadata(path)?.modified()?;
     for (newer, stamp) in stamps.into_iter().rev().enumerate() {
         let plain = path.with_file_name(format!("{name}-{stamp}{extension}"));
-        let compressed = path.with_file_name(format!("{name}-{stamp}{extension}{COMPRESSED}"));
-        let there = [&plain, &compressed].into_iter().filter(|path| path.exists());
-        let written = fs::metadata(if plain.exists() { &plain } else { &compressed })?.modified()?;
-        let age = now.duration_since(written).unwrap_or_default();
+        let compressed = path.with_file_name(format!("{name}-{stamp}{extension}{GZIP_SUFFIX}"));
+        let existing = [&plain, &compressed].into_iter().filter(|path| path.exists());
+        let modified = fs::metadata(if plain.exists() { &plain } else { &compressed })?.modified()?;
+        let age = now.duration_since(modified).unwrap_or_default();
         let is_too_old = rotation.age_days > 0 && age > DAY * rotation.age_days;
         if is_too_old || rotation.files > 0 && newer >= rotation.files {
-            there.into_iter().try_for_each(fs::remove_file)?;
+            existing.into_iter().try_for_each(fs::remove_file)?;
         } else if rotation.compress && plain.exists() {
             let mut encoder = GzEncoder::new(File::create(&compressed)?, Compression::default());
             io::copy(&mut File::open(&plain)?, &mut encoder)?;
-            encoder.finish()?.set_modified(written)?;
+            encoder.finish()?.set_modified(modified)?;
             fs::remove_file(&plain)?;
         }
     }
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_has_grown_is_put_aside_and_the_newest_are_kept() {
+    fn full_file_is_rotated_and_old_files_are_pruned() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("kelson.log");
         let others = ["kelson-2020-01-01T00-00-00.000.log.gz", "kelson-notes.log", "etcd-2020-01-01T00-00-00.000.log"];
@@ -233,34 +233,34 @@ mod tests {
         }
         fs::write(&path, "before\n").unwrap();
         let rotation = Rotation { files: 2, compress: true, ..Rotation::default() };
-        let mut log = Rotating::with_limit(&path, &rotation, 10).unwrap();
+        let mut log = RotatingFile::with_limit(&path, &rotation, 10).unwrap();
         for line in ["one\n", "two\n", "three\n", "four\n"] {
             log.write_all(line.as_bytes()).unwrap();
-            if let Some(tidying) = log.tidying.take() {
-                tidying.join().unwrap();
+            if let Some(cleanup) = log.cleanup.take() {
+                cleanup.join().unwrap();
             }
             // Names differ by milliseconds.
             std::thread::sleep(Duration::from_millis(2));
         }
         assert_eq!(fs::read_to_string(&path).unwrap(), "four\n");
         let files = fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().path());
-        let mut aside: Vec<_> = files.filter(|file| *file != path).collect();
-        aside.sort();
+        let mut rotated: Vec<_> = files.filter(|file| *file != path).collect();
+        rotated.sort();
         let text = |path: &Path| {
             let mut text = String::new();
             GzDecoder::new(File::open(path).unwrap()).read_to_string(&mut text).unwrap();
             text
         };
-        assert_eq!(aside.len(), 4, "{aside:?}");
-        assert!(aside[0].ends_with(others[2]) && aside[3].ends_with(others[1]), "{aside:?}");
-        assert_eq!([text(&aside[1]), text(&aside[2])], ["one\ntwo\n", "three\n"]);
+        assert_eq!(rotated.len(), 4, "{rotated:?}");
+        assert!(rotated[0].ends_with(others[2]) && rotated[3].ends_with(others[1]), "{rotated:?}");
+        assert_eq!([text(&rotated[1]), text(&rotated[2])], ["one\ntwo\n", "three\n"]);
     }
 
     #[test]
-    fn a_file_that_others_put_aside_begins_anew() {
+    fn file_is_reopened_after_external_rotation() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
-        let mut log = Rotating::with_limit(&path, &Rotation::default(), 100).unwrap();
+        let mut log = RotatingFile::with_limit(&path, &Rotation::default(), 100).unwrap();
         log.write_all(b"one\n").unwrap();
         fs::rename(&path, path.with_file_name("old")).unwrap();
         log.write_all(b"two\n").unwrap();
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_it_may_be_is_removed() {
+    fn files_past_the_age_limit_are_deleted() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         fs::write(&path, "").unwrap();
@@ -281,7 +281,7 @@ mod tests {
         for (path, days) in [(&old, 3), (&new, 1)] {
             File::create(path).unwrap().set_modified(now - DAY * days).unwrap();
         }
-        tidy(&path, &Rotation { age_days: 2, ..Rotation::default() }).unwrap();
+        clean_up(&path, &Rotation { age_days: 2, ..Rotation::default() }).unwrap();
         assert!(!old.exists() && new.exists());
     }
 }

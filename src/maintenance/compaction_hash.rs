@@ -15,66 +15,66 @@ use crate::raft::Node;
 use crate::state::{HashKv, View};
 
 /// How many compactions are remembered, as etcd's `hashStorageMaxSize`.
-const REMEMBERED_MAX: usize = 10;
+const HASHES_MAX: usize = 10;
 /// Compactions whose hash is not there yet; what is beyond goes without one.
 const PENDING_MAX: usize = 4;
 /// What etcd says of a compaction that has no hash, because the one before it was not done when it came or when the member ended.
-const WITHOUT_HASH: &str = "previous compaction was interrupted, skip storing compaction hash value";
+const NO_HASH_MESSAGE: &str = "previous compaction was interrupted, skip storing compaction hash value";
 
 /// The hashes of the newest compactions.
 #[derive(Default)]
-pub struct Compactions {
+pub struct CompactionHashes {
     // Guards both lists for a moment; apply takes it once a compaction.
-    known: Mutex<Known>,
+    state: Mutex<HashState>,
     /// Woken when a compaction was applied, and when its hash is there.
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Known {
+struct HashState {
     /// By revision.
     hashes: VecDeque<HashKv>,
     /// With the revision that each goes to.
-    pending: VecDeque<(Begun, i64)>,
+    pending: VecDeque<(PendingCompaction, i64)>,
     /// Whether the state of the first of these is being read.
     is_hashing: bool,
 }
 
 /// A compaction that is not reported yet.
 #[derive(Clone)]
-pub(crate) enum Begun {
+pub(crate) enum PendingCompaction {
     /// With the state as it was before.
-    Here(View),
+    Applied(View),
     /// By an earlier process, which was cut off.
-    Before,
+    Resumed,
 }
 
-impl Compactions {
+impl CompactionHashes {
     /// Notes that a state was compacted.
-    pub(crate) fn note(&self, before: View, revision: i64) {
-        let mut known = self.known.lock();
-        if known.pending.len() < PENDING_MAX {
-            known.pending.push_back((Begun::Here(before), revision));
-            drop(known);
+    pub(crate) fn enqueue(&self, before: View, revision: i64) {
+        let mut state = self.state.lock();
+        if state.pending.len() < PENDING_MAX {
+            state.pending.push_back((PendingCompaction::Applied(before), revision));
+            drop(state);
             self.changed.notify_waiters();
         } else {
-            drop(known);
-            tracing::info!(revision, "{WITHOUT_HASH}");
+            drop(state);
+            tracing::info!(revision, "{NO_HASH_MESSAGE}");
         }
     }
 
     /// Notes that a compaction goes on which an earlier process has begun.
     pub(crate) fn resume(&self, revision: i64) {
         tracing::info!("scheduled-compact-revision" = revision, "resume scheduled compaction");
-        self.known.lock().pending.push_back((Begun::Before, revision));
+        self.state.lock().pending.push_back((PendingCompaction::Resumed, revision));
         self.changed.notify_waiters();
     }
 
     /// The next one to report.
-    async fn next(&self) -> (Begun, i64) {
+    async fn next(&self) -> (PendingCompaction, i64) {
         loop {
             let changed = self.changed.notified();
-            if let Some(next) = self.begin() {
+            if let Some(next) = self.try_next() {
                 return next;
             }
             changed.await;
@@ -82,36 +82,36 @@ impl Compactions {
     }
 
     /// The same if there is one.
-    pub(crate) fn begin(&self) -> Option<(Begun, i64)> {
-        let mut known = self.known.lock();
-        let next = known.pending.front().cloned()?;
-        known.is_hashing = matches!(next.0, Begun::Here(_));
+    pub(crate) fn try_next(&self) -> Option<(PendingCompaction, i64)> {
+        let mut state = self.state.lock();
+        let next = state.pending.front().cloned()?;
+        state.is_hashing = matches!(next.0, PendingCompaction::Applied(_));
         Some(next)
     }
 
     /// Whether a state of before a compaction is being hashed. To drop anything meanwhile would free nothing, for that state has it; and each
     /// leaf of the index would be copied first, while writers wait.
     pub(crate) fn is_hashing(&self) -> bool {
-        self.known.lock().is_hashing
+        self.state.lock().is_hashing
     }
 
     /// Ends what [`Compactions::next`] has begun.
-    pub(crate) fn settle(&self, hash: Option<HashKv>) {
-        let mut known = self.known.lock();
-        let done = known.pending.pop_front();
-        known.is_hashing = false;
-        known.hashes.extend(hash);
-        if known.hashes.len() > REMEMBERED_MAX {
-            known.hashes.pop_front();
+    pub(crate) fn finish(&self, hash: Option<HashKv>) {
+        let mut state = self.state.lock();
+        let done = state.pending.pop_front();
+        state.is_hashing = false;
+        state.hashes.extend(hash);
+        if state.hashes.len() > HASHES_MAX {
+            state.hashes.pop_front();
         }
-        drop(known);
+        drop(state);
         self.changed.notify_waiters();
         // It may hold what nobody else does any more.
         crate::base::blocking::drop_later(done);
     }
 
     /// Returns when the compaction to a revision is hashed.
-    pub(crate) async fn settled(&self, revision: i64) {
+    pub(crate) async fn wait_hashed(&self, revision: i64) {
         self.hash(revision).await;
     }
 
@@ -120,9 +120,9 @@ impl Compactions {
         loop {
             let changed = self.changed.notified();
             {
-                let known = self.known.lock();
-                if known.pending.iter().all(|(_, pending)| *pending != revision) {
-                    return known.hashes.iter().find(|hash| hash.revision == revision).copied();
+                let state = self.state.lock();
+                if state.pending.iter().all(|(_, pending)| *pending != revision) {
+                    return state.hashes.iter().find(|hash| hash.revision == revision).copied();
                 }
             }
             changed.await;
@@ -134,21 +134,21 @@ impl Node {
     /// Hashes the state before each compaction and reports what it did, for ever.
     pub(crate) async fn run_compactions(self: Arc<Self>) {
         loop {
-            let (begun, revision) = self.replica.compactions.next().await;
+            let (compaction, revision) = self.applier.compactions.next().await;
             let started = self.meter().clock.now();
-            let (hash, dropped) = match begun {
-                Begun::Here(view) => {
-                    let dropped = self.dropped_by_compactions();
+            let (hash, dropped) = match compaction {
+                PendingCompaction::Applied(view) => {
+                    let dropped = self.compacted_keys_total();
                     let hash = crate::base::blocking::spawn(move || view.hash_before_compaction(revision)).await;
                     (hash.ok().and_then(Result::ok), dropped)
                 }
                 // It is the first one of this process.
-                Begun::Before => (None, 0),
+                PendingCompaction::Resumed => (None, 0),
             };
             if let Some(HashKv { hash, compact_revision, revision }) = hash {
                 tracing::info!(hash, revision, "compact-revision" = compact_revision, "storing new hash");
             }
-            self.replica.compactions.settle(hash);
+            self.applier.compactions.finish(hash);
             if !self.checkpoint.compaction_done(revision).await {
                 return;
             }
@@ -156,7 +156,7 @@ impl Node {
             tracing::info!(
                 "compact-revision" = revision,
                 took = ?self.meter().since(started),
-                "number-of-keys-compacted" = self.dropped_by_compactions().saturating_sub(dropped),
+                "number-of-keys-compacted" = self.compacted_keys_total().saturating_sub(dropped),
                 hash = hash.map(|hash| hash.hash),
                 "current-db-size-bytes" = file_bytes,
                 "current-db-size" = byte_size(file_bytes),
@@ -165,18 +165,18 @@ impl Node {
                 "finished scheduled compaction"
             );
             if hash.is_none() {
-                tracing::info!(revision, "{WITHOUT_HASH}");
+                tracing::info!(revision, "{NO_HASH_MESSAGE}");
             }
         }
     }
 
-    fn dropped_by_compactions(&self) -> u64 {
+    fn compacted_keys_total(&self) -> u64 {
         self.meter().metrics.mvcc.db_compaction_keys.get()
     }
 
     /// The hash of everything at a revision that was compacted to, as it was before; `None` when that is not known.
     pub async fn compaction_hash(&self, revision: i64) -> Option<HashKv> {
-        self.replica.compactions.hash(revision).await
+        self.applier.compactions.hash(revision).await
     }
 }
 
@@ -186,14 +186,14 @@ mod tests {
     use crate::state::Store;
 
     #[tokio::test]
-    async fn the_newest_ten_are_remembered_and_one_under_way_is_waited_for() {
-        let compactions = Compactions::default();
+    async fn last_ten_hashes_are_kept_and_pending_ones_are_awaited() {
+        let compactions = CompactionHashes::default();
         let hash = |revision| HashKv { hash: revision as u32, compact_revision: revision - 1, revision };
         for revision in 1..=12 {
-            compactions.note(Store::new().view(), revision);
+            compactions.enqueue(Store::new().view(), revision);
             let early = futures_util::future::join(compactions.hash(revision), async {
                 let (_, next) = compactions.next().await;
-                compactions.settle(Some(hash(next)));
+                compactions.finish(Some(hash(next)));
             });
             assert_eq!(early.await.0, Some(hash(revision)));
         }

@@ -11,7 +11,7 @@ use crate::base::clock::Clock;
 use crate::config::AutoCompaction;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::{self, Node};
-use crate::state::{self, Applied, Command};
+use crate::state::{self, ApplyResult, Command};
 
 /// How often the compaction by revision looks.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -39,7 +39,7 @@ enum Mode {
         due: Duration,
     },
     /// Keeps this many revisions.
-    Revision { kept: i64 },
+    Revision { retained: i64 },
 }
 
 impl Compactor {
@@ -51,8 +51,8 @@ impl Compactor {
             AutoCompaction::Periodic(period) => {
                 Mode::Periodic { period, samples: VecDeque::new(), due: now.saturating_add(period) }
             }
-            AutoCompaction::Revision(kept) if kept <= 0 => return None,
-            AutoCompaction::Revision(kept) => Mode::Revision { kept },
+            AutoCompaction::Revision(retained) if retained <= 0 => return None,
+            AutoCompaction::Revision(retained) => Mode::Revision { retained },
         };
         Some(Self { mode, last: 0 })
     }
@@ -66,9 +66,9 @@ impl Compactor {
             if status.leader != Some(status.member_id) {
                 continue;
             }
-            let Some(revision) = self.due(clock.now(), node.store().revision()) else { continue };
+            let Some(revision) = self.due_revision(clock.now(), node.store().revision()) else { continue };
             let request = pb::CompactionRequest { revision, physical: false };
-            self.settle(clock.now(), revision, node.propose(Command::Compact(request)).await);
+            self.record_result(clock.now(), revision, node.propose(Command::Compact(request)).await);
         }
     }
 
@@ -93,17 +93,17 @@ impl Compactor {
     }
 
     /// The revision to compact to now, if it is time and there is something to compact.
-    fn due(&self, now: Duration, revision: i64) -> Option<i64> {
+    fn due_revision(&self, now: Duration, revision: i64) -> Option<i64> {
         let target = match &self.mode {
             Mode::Periodic { samples, due, .. } => samples.front().copied().filter(|_| now >= *due)?,
-            Mode::Revision { kept } => revision - kept,
+            Mode::Revision { retained } => revision - retained,
         };
         (target > 0 && target != self.last).then_some(target)
     }
 
     /// Notes a compaction's fate. One that somebody else did is as good as done.
-    fn settle(&mut self, now: Duration, revision: i64, fate: Result<Applied, raft::Error>) {
-        let refusal = match fate.map(|applied| applied.response) {
+    fn record_result(&mut self, now: Duration, revision: i64, result: Result<ApplyResult, raft::Error>) {
+        let reason = match result.map(|applied| applied.response) {
             Ok(Ok(_) | Err(state::Error::Compacted)) => {
                 tracing::info!(revision, "auto-compacted");
                 self.last = revision;
@@ -115,7 +115,7 @@ impl Compactor {
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
-        tracing::warn!(revision, error = refusal, "auto-compaction failed, trying again");
+        tracing::warn!(revision, error = reason, "auto-compaction failed, trying again");
     }
 }
 
@@ -130,34 +130,34 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    fn applied(response: Result<Response, state::Error>) -> Result<Applied, raft::Error> {
-        Ok(Applied { revision: 0, response })
+    fn applied(response: Result<Response, state::Error>) -> Result<ApplyResult, raft::Error> {
+        Ok(ApplyResult { revision: 0, response })
     }
 
     /// Looks `looks` times with one more revision at each; what was compacted, and at which minute.
-    fn minutes_and_targets(mut compactor: Compactor, looks: u32) -> Vec<(u64, i64)> {
+    fn minutes_and_targets(mut compactor: Compactor, polls: u32) -> Vec<(u64, i64)> {
         let mut now = Duration::ZERO;
         let mut compacted = Vec::new();
-        for revision in 1..=i64::from(looks) {
+        for revision in 1..=i64::from(polls) {
             compactor.sample(revision);
             now += compactor.interval();
-            if let Some(target) = compactor.due(now, revision) {
+            if let Some(target) = compactor.due_revision(now, revision) {
                 compacted.push((now.as_secs() / 60, target));
-                compactor.settle(now, target, applied(Ok(Response::Compact)));
+                compactor.record_result(now, target, applied(Ok(Response::Compact)));
             }
         }
         compacted
     }
 
     #[test]
-    fn what_is_off_makes_no_compactor() {
+    fn disabled_setting_creates_no_compactor() {
         for off in [AutoCompaction::Off, AutoCompaction::Periodic(Duration::ZERO), AutoCompaction::Revision(0)] {
             assert!(Compactor::new(off, Duration::ZERO).is_none(), "{off:?}");
         }
     }
 
     #[test]
-    fn a_short_period_is_compacted_once_a_period_to_where_it_was_a_period_ago() {
+    fn short_period_compacts_once_per_period() {
         let compactor = Compactor::new(AutoCompaction::Periodic(10 * MINUTE), Duration::ZERO).unwrap();
         assert_eq!(compactor.interval(), MINUTE);
         // Samples at minutes 0, 1, 2 … have revisions 1, 2, 3 …
@@ -172,24 +172,24 @@ mod tests {
     }
 
     #[test]
-    fn by_revision_all_but_the_kept_ones_go() {
+    fn revision_mode_retains_the_configured_count() {
         let mut compactor = Compactor::new(AutoCompaction::Revision(10), Duration::ZERO).unwrap();
         assert_eq!(compactor.interval(), 5 * MINUTE);
-        assert_eq!(compactor.due(MINUTE, 10), None);
-        assert_eq!(compactor.due(MINUTE, 25), Some(15));
-        compactor.settle(MINUTE, 15, applied(Err(state::Error::Compacted)));
-        assert_eq!(compactor.due(MINUTE, 25), None, "nothing new");
-        assert_eq!(compactor.due(MINUTE, 26), Some(16));
+        assert_eq!(compactor.due_revision(MINUTE, 10), None);
+        assert_eq!(compactor.due_revision(MINUTE, 25), Some(15));
+        compactor.record_result(MINUTE, 15, applied(Err(state::Error::Compacted)));
+        assert_eq!(compactor.due_revision(MINUTE, 25), None, "nothing new");
+        assert_eq!(compactor.due_revision(MINUTE, 26), Some(16));
     }
 
     #[test]
-    fn a_failed_compaction_is_tried_again() {
+    fn failed_compaction_is_retried() {
         let mut compactor = Compactor::new(AutoCompaction::Periodic(10 * MINUTE), Duration::ZERO).unwrap();
         compactor.sample(7);
-        assert_eq!(compactor.due(10 * MINUTE, 9), Some(7));
-        compactor.settle(10 * MINUTE, 7, Err(raft::Error::Timeout));
-        assert_eq!(compactor.due(11 * MINUTE, 9), Some(7));
-        compactor.settle(11 * MINUTE, 7, applied(Ok(Response::Compact)));
-        assert_eq!(compactor.due(30 * MINUTE, 9), None, "the same revision again");
+        assert_eq!(compactor.due_revision(10 * MINUTE, 9), Some(7));
+        compactor.record_result(10 * MINUTE, 7, Err(raft::Error::Timeout));
+        assert_eq!(compactor.due_revision(11 * MINUTE, 9), Some(7));
+        compactor.record_result(11 * MINUTE, 7, applied(Ok(Response::Compact)));
+        assert_eq!(compactor.due_revision(30 * MINUTE, 9), None, "the same revision again");
     }
 }

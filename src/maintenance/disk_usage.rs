@@ -20,7 +20,7 @@ const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Where the files are; nowhere, for a member in memory.
 // Locked while they are looked at: by one helper at a time, so that the figures are those of the last look.
-pub(crate) type Places = OnceLock<Arc<Mutex<(PathBuf, Option<PathBuf>)>>>;
+pub(crate) type MeasuredDirs = OnceLock<Arc<Mutex<(PathBuf, Option<PathBuf>)>>>;
 
 impl Node {
     /// Measures the files in these directories, for ever.
@@ -29,7 +29,7 @@ impl Node {
         data_dir: PathBuf,
         wal_dir: Option<PathBuf>,
     ) -> impl Future<Output = Infallible> {
-        self.places.get_or_init(|| Arc::new(Mutex::new((data_dir, wal_dir))));
+        self.file_usage.get_or_init(|| Arc::new(Mutex::new((data_dir, wal_dir))));
         async move {
             loop {
                 self.measure_files().await;
@@ -49,7 +49,8 @@ impl Node {
     /// on by itself. Nobody else waits for it.
     pub async fn reclaim(&self) {
         let reclaimed = async {
-            if self.places.get().is_some() && self.checkpoint.compaction_done(self.store().compact_revision()).await {
+            if self.file_usage.get().is_some() && self.checkpoint.compaction_done(self.store().compact_revision()).await
+            {
                 // Out of memory it is by now; a round ends when it is out of the engine, too.
                 self.checkpoint.flush().await;
                 self.measure_files().await;
@@ -61,19 +62,20 @@ impl Node {
     }
 
     async fn measure_files(&self) {
-        let Some(places) = self.places.get() else { return };
-        let (places, metrics) = (places.clone().lock_owned().await, self.meter().metrics.clone());
+        let Some(dirs) = self.file_usage.get() else { return };
+        let (dirs, metrics) = (dirs.clone().lock_owned().await, self.meter().metrics.clone());
         let measure = move || {
-            let (data_dir, wal_dir) = &*places;
-            let Usage { state_bytes, checkpoint_bytes, snapshot_bytes, log_bytes } =
-                Usage::of(data_dir, wal_dir.as_deref())?;
+            let (data_dir, wal_dir) = &*dirs;
+            let Usage { state_bytes, checkpoint_bytes, snapshot_bytes, wal_bytes: log_bytes } =
+                Usage::measure(data_dir, wal_dir.as_deref())?;
             metrics.disk.state_bytes.set(state_bytes.cast_signed());
             metrics.disk.checkpoint_bytes.set(checkpoint_bytes.cast_signed());
             metrics.disk.snapshot_bytes.set(snapshot_bytes.cast_signed());
-            metrics.disk.log_bytes.set(log_bytes.cast_signed());
+            metrics.disk.wal_bytes.set(log_bytes.cast_signed());
             io::Result::Ok(())
         };
-        if let Err(error) = crate::base::blocking::spawn(measure).await.map_err(io::Error::other).and_then(|done| done)
+        if let Err(error) =
+            crate::base::blocking::spawn(measure).await.map_err(io::Error::other).and_then(|result| result)
         {
             // Whoever needs these files says more; the figures stay as they were.
             tracing::debug!(%error, "the member's files could not be measured");

@@ -9,36 +9,36 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::base::blocking::Later;
+use crate::base::blocking::DeferredDrop;
 use crate::base::mmap;
 use crate::raft::Node;
 use crate::storage::etcd_snapshot::{self, HashCheck};
 use crate::storage::{backend, wal};
 
 /// From a start to the first pass, and between two.
-const FIRST_AFTER: Duration = Duration::from_secs(60);
+const INITIAL_DELAY: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_secs(600);
 /// So long records that were found right are read without another comparison, while all fit into the memory.
-const AGE: Duration = Duration::from_secs(10);
+const VERIFICATION_TTL: Duration = Duration::from_secs(10);
 /// Bytes read at a time, and in a second.
 const SLICE_BYTES: usize = 1 << 20;
 const BYTES_PER_SECOND: u64 = 4 << 20;
 
 /// Reads for as long as there is a node.
 pub(crate) async fn run(node: Weak<Node>) {
-    futures_util::future::join(begin_ages(&node), read(&node)).await;
+    futures_util::future::join(expire_verifications(&node), scrub_loop(&node)).await;
 }
 
 /// Lets whoever reads a record compare it again. Not on the checkpoint's thread, which may be busy for minutes.
-async fn begin_ages(node: &Weak<Node>) {
-    while let Some(rest) = node.upgrade().map(|node| node.meter().clock.until_next(AGE)) {
-        tokio::time::sleep(rest).await;
-        mmap::begin_age();
+async fn expire_verifications(node: &Weak<Node>) {
+    while let Some(delay) = node.upgrade().map(|node| node.meter().clock.until_next(VERIFICATION_TTL)) {
+        tokio::time::sleep(delay).await;
+        mmap::advance_checksum_epoch();
     }
 }
 
-async fn read(node: &Weak<Node>) {
-    tokio::time::sleep(FIRST_AFTER).await;
+async fn scrub_loop(node: &Weak<Node>) {
+    tokio::time::sleep(INITIAL_DELAY).await;
     loop {
         match node.upgrade() {
             Some(node) => node.scrub().await,
@@ -51,35 +51,35 @@ async fn read(node: &Weak<Node>) {
 impl Node {
     /// One pass over everything.
     pub(crate) async fn scrub(&self) {
-        self.scrub_log().await;
-        self.scrub_records().await;
+        self.scrub_wal().await;
+        self.scrub_blob_files().await;
         self.scrub_checkpoint().await;
         self.scrub_snapshot().await;
     }
 
-    async fn scrub_log(&self) {
-        let found = self.log.state();
-        let (mut next, end) = (found.first_index, found.last.map_or(0, |(index, _)| index + 1));
+    async fn scrub_wal(&self) {
+        let state = self.wal.state();
+        let (mut next, end) = (state.first_index, state.last.map_or(0, |(index, _)| index + 1));
         let mut slice_bytes = SLICE_BYTES;
         while next < end {
-            let (log, from) = (self.log.clone(), next);
-            let read = crate::base::blocking::spawn(move || log.read(from, end, slice_bytes)).await;
+            let (wal, from) = (self.wal.clone(), next);
+            let read = crate::base::blocking::spawn(move || wal.read(from, end, slice_bytes)).await;
             match read {
                 Ok(Ok(entries)) => {
                     let Some(last) = entries.last() else { return };
                     next = last.index + 1;
-                    self.note_read(entries.iter().map(|entry| entry.payload.len() as u64).sum()).await;
+                    self.throttle_scrub(entries.iter().map(|entry| entry.payload.len() as u64).sum()).await;
                 }
                 Ok(Err(wal::Error::Purged { first })) => next = first,
                 // Which entry it is, is seen when they are read one by one.
                 Ok(Err(wal::Error::Damaged { .. })) if slice_bytes > 1 => slice_bytes = 1,
                 Ok(Err(error @ wal::Error::Damaged { .. })) => {
-                    self.note_damage(&format!("entry {next} of the log: {error}"));
+                    self.report_scrub_corruption(&format!("entry {next} of the log: {error}"));
                     // A start reads what is purged, too, as long as its file is there.
-                    self.damaged_index.fetch_max(self.log.last_beside(next), Ordering::AcqRel);
+                    self.corrupt_index.fetch_max(self.wal.last_index_in_same_segment(next), Ordering::AcqRel);
                     (next, slice_bytes) = (next + 1, SLICE_BYTES);
                     // A bad sector may hold many entries, and a snapshot rids the log of them meanwhile.
-                    self.note_read(SLICE_BYTES as u64).await;
+                    self.throttle_scrub(SLICE_BYTES as u64).await;
                 }
                 Ok(Err(error)) => return tracing::debug!(%error, "the log is not read through"),
                 Err(error) => return tracing::debug!(%error, "the log is not read through"),
@@ -87,14 +87,14 @@ impl Node {
         }
     }
 
-    async fn scrub_records(&self) {
-        for file in self.checkpoint.held_files() {
-            match crate::base::blocking::spawn(move || file.check()).await {
-                Ok(Ok(bytes)) => self.note_read(bytes).await,
+    async fn scrub_blob_files(&self) {
+        for file in self.checkpoint.live_blob_files() {
+            match crate::base::blocking::spawn(move || file.verify()).await {
+                Ok(Ok(bytes)) => self.throttle_scrub(bytes).await,
                 Ok(Err(error)) => {
-                    self.meter().metrics.disk.scrub_damage.inc();
+                    self.meter().metrics.disk.scrub_corruptions.inc();
                     tracing::error!(%error, "the disk has damaged records of this member's state; it ends, and starts without them");
-                    return self.checkpoint.distrust();
+                    return self.checkpoint.mark_corrupt();
                 }
                 Err(error) => return tracing::debug!(%error, "the records are not read through"),
             }
@@ -103,45 +103,47 @@ impl Node {
 
     /// At its own pace, on its own thread.
     async fn scrub_checkpoint(&self) {
-        match self.checkpoint.recount().await {
+        match self.checkpoint.verify().await {
             Ok(bytes) => self.meter().metrics.disk.scrubbed_bytes.inc_by(bytes),
             Err(error @ backend::Error::NoRoom { .. }) => tracing::debug!(%error, "the checkpoint is not read through"),
-            Err(error) => self.note_damage(&format!("the checkpoint: {error}")),
+            Err(error) => self.report_scrub_corruption(&format!("the checkpoint: {error}")),
         }
     }
 
     async fn scrub_snapshot(&self) {
-        let Some(snapshot) = self.snapshots.finished().map(Later::new) else { return };
-        let mut begun = None;
+        let Some(snapshot) = self.snapshots.finished().map(DeferredDrop::new) else { return };
+        let mut in_progress = None;
         loop {
-            let (file, check) = (snapshot.snapshot.clone(), begun.take());
+            let (file, check) = (snapshot.snapshot.clone(), in_progress.take());
             // What is damaged is set aside there, too.
             let read = crate::base::blocking::spawn(move || {
                 let step = || {
-                    let mut check: HashCheck = check.map_or_else(|| file.begin_check(), Ok)?;
+                    let mut check: HashCheck = check.map_or_else(|| file.begin_verify(), Ok)?;
                     let is_done = check.step(SLICE_BYTES)?;
                     Ok::<_, etcd_snapshot::Error>((!is_done).then_some(check))
                 };
-                step().inspect_err(|error| file.condemn(error))
+                step().inspect_err(|error| file.quarantine_if_corrupt(error))
             });
             match read.await {
-                Ok(Ok(Some(unfinished))) => begun = Some(unfinished),
+                Ok(Ok(Some(unfinished))) => in_progress = Some(unfinished),
                 Ok(Ok(None)) => return,
-                Ok(Err(error)) if error.is_damage() => return self.note_damage(&format!("the snapshot: {error}")),
+                Ok(Err(error)) if error.is_corruption() => {
+                    return self.report_scrub_corruption(&format!("the snapshot: {error}"));
+                }
                 Ok(Err(error)) => return tracing::debug!(%error, "the snapshot is not read through"),
                 Err(error) => return tracing::debug!(%error, "the snapshot is not read through"),
             }
-            self.note_read(SLICE_BYTES as u64).await;
+            self.throttle_scrub(SLICE_BYTES as u64).await;
         }
     }
 
-    async fn note_read(&self, bytes: u64) {
+    async fn throttle_scrub(&self, bytes: u64) {
         self.meter().metrics.disk.scrubbed_bytes.inc_by(bytes);
         tokio::time::sleep(Duration::from_nanos(bytes * 1_000_000_000 / BYTES_PER_SECOND)).await;
     }
 
-    fn note_damage(&self, what: &str) {
-        self.meter().metrics.disk.scrub_damage.inc();
+    fn report_scrub_corruption(&self, what: &str) {
+        self.meter().metrics.disk.scrub_corruptions.inc();
         tracing::error!(what, "the disk has damaged a file of this member, which is made anew from memory");
     }
 }

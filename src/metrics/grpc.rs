@@ -15,7 +15,7 @@ use prometheus::{Histogram, IntCounter};
 use prost::Message;
 use tonic::Code;
 
-use super::Maker;
+use super::Registrar;
 
 /// gRPC's codes by number, as Go names them.
 const CODES: [&str; 17] = [
@@ -80,19 +80,19 @@ pub struct GrpcMethod {
 impl GrpcMethod {
     /// Counts a call that ended with `code` after `duration`. Where clients send a stream, etcd waits for one more message than comes, and
     /// counts that, too.
-    pub fn handled(&self, code: Code, duration: Duration) {
+    pub fn record_handled(&self, code: Code, duration: Duration) {
         if self.client_streams {
             self.received.inc();
         }
-        self.ended(code, duration);
+        self.record_end(code, duration);
     }
 
     /// Counts a call that was refused before anybody served it.
-    pub fn refused(&self, code: Code) {
-        self.ended(code, Duration::ZERO);
+    pub fn record_rejected(&self, code: Code) {
+        self.record_end(code, Duration::ZERO);
     }
 
-    fn ended(&self, code: Code, duration: Duration) {
+    fn record_end(&self, code: Code, duration: Duration) {
         // An error is a message as well.
         if self.is_unary {
             self.received.inc();
@@ -107,13 +107,13 @@ impl GrpcMethod {
 
 impl Grpc {
     /// Makes the counters of every method; `timed` also measures how long calls take.
-    pub(super) fn new(maker: &Maker, timed: bool) -> Self {
+    pub(super) fn new(registrar: &Registrar, timed: bool) -> Self {
         const LABELS: [&str; 3] = ["grpc_method", "grpc_service", "grpc_type"];
         let seconds = timed.then(|| {
             let buckets = prometheus::DEFAULT_BUCKETS.to_vec();
             let help = "How long calls take, in seconds.";
             let options = prometheus::HistogramOpts::new("grpc_server_handling_seconds", help).buckets(buckets);
-            maker.register(prometheus::HistogramVec::new(options, &LABELS))
+            registrar.register(prometheus::HistogramVec::new(options, &LABELS))
         });
         let counter = || IntCounter::new("calls", "calls").expect("a plain name");
         let counters = |kind: &str, service: &str, method: &str| GrpcMethod {
@@ -137,23 +137,23 @@ impl Grpc {
     }
 
     /// Writes all of them in Prometheus' text format.
-    pub(super) fn write(&self, page: &mut String) -> std::fmt::Result {
-        let family = |page: &mut String, name, help| writeln!(page, "# HELP {name} {help}\n# TYPE {name} counter");
-        family(page, "grpc_server_handled_total", "Calls that ended, well or not.")?;
+    pub(super) fn write(&self, out: &mut String) -> std::fmt::Result {
+        let family = |out: &mut String, name, help| writeln!(out, "# HELP {name} {help}\n# TYPE {name} counter");
+        family(out, "grpc_server_handled_total", "Calls that ended, well or not.")?;
         for method in self.methods.values() {
             for (code, handled) in CODES.iter().zip(&method.handled) {
                 let (labels, handled) = (&method.labels, handled.get());
-                writeln!(page, "grpc_server_handled_total{{grpc_code=\"{code}\",{labels}}} {handled}")?;
+                writeln!(out, "grpc_server_handled_total{{grpc_code=\"{code}\",{labels}}} {handled}")?;
             }
         }
-        let mut plain = |name, help, counter: fn(&GrpcMethod) -> &IntCounter| {
-            family(page, name, help)?;
+        let mut write_family = |name, help, counter: fn(&GrpcMethod) -> &IntCounter| {
+            family(out, name, help)?;
             let mut methods = self.methods.values();
-            methods.try_for_each(|method| writeln!(page, "{name}{{{}}} {}", method.labels, counter(method).get()))
+            methods.try_for_each(|method| writeln!(out, "{name}{{{}}} {}", method.labels, counter(method).get()))
         };
-        plain("grpc_server_msg_received_total", "Messages received.", |method| &method.received)?;
-        plain("grpc_server_msg_sent_total", "Messages sent.", |method| &method.sent)?;
-        plain("grpc_server_started_total", "Calls that began.", |method| &method.started)
+        write_family("grpc_server_msg_received_total", "Messages received.", |method| &method.received)?;
+        write_family("grpc_server_msg_sent_total", "Messages sent.", |method| &method.sent)?;
+        write_family("grpc_server_started_total", "Calls that began.", |method| &method.started)
     }
 
     /// The counters of the method at `path`, such as `/etcdserverpb.KV/Put`; `None` for a method that is not served.
@@ -170,16 +170,21 @@ fn methods() -> Vec<(String, String, &'static str)> {
         for service in &file.service {
             let name = format!("{}.{}", file.package(), service.name());
             methods.extend(service.method.iter().map(|method| {
-                (name.clone(), method.name().to_owned(), kind(method.client_streaming(), method.server_streaming()))
+                (
+                    name.clone(),
+                    method.name().to_owned(),
+                    grpc_type(method.client_streaming(), method.server_streaming()),
+                )
             }));
         }
     }
-    let health = HEALTH.map(|(method, stream)| (HEALTH_SERVICE.to_owned(), method.to_owned(), kind(false, stream)));
+    let health =
+        HEALTH.map(|(method, stream)| (HEALTH_SERVICE.to_owned(), method.to_owned(), grpc_type(false, stream)));
     methods.extend(health);
     methods
 }
 
-fn kind(client_streams: bool, server_streams: bool) -> &'static str {
+fn grpc_type(client_streams: bool, server_streams: bool) -> &'static str {
     match (client_streams, server_streams) {
         (false, false) => UNARY,
         (true, false) => "client_stream",

@@ -17,10 +17,10 @@ pub const INTERVAL: Duration = Duration::from_secs(10);
 const SAMPLES_MAX: usize = 360;
 
 /// A figure as the metrics have it.
-type Read = fn(&Metrics) -> f64;
+type ReadFn = fn(&Metrics) -> f64;
 
 /// Counters, shown by the second.
-const RATES: [(&str, Read); 11] = [
+const RATES: [(&str, ReadFn); 11] = [
     ("puts_per_second", |metrics| metrics.mvcc.put.get() as f64),
     ("deletes_per_second", |metrics| metrics.mvcc.delete.get() as f64),
     ("txns_per_second", |metrics| metrics.mvcc.txn.get() as f64),
@@ -35,7 +35,7 @@ const RATES: [(&str, Read); 11] = [
 ];
 
 /// Gauges, shown as they are.
-const LEVELS: [(&str, Read); 7] = [
+const GAUGES: [(&str, ReadFn); 7] = [
     ("keys", |metrics| metrics.mvcc.keys.get() as f64),
     ("watchers", |metrics| metrics.mvcc.watchers.get() as f64),
     ("slow_watchers", |metrics| metrics.mvcc.slow_watchers.get() as f64),
@@ -46,123 +46,125 @@ const LEVELS: [(&str, Read); 7] = [
 ];
 
 /// Names of a median and of the 99th percentile, and what they are of.
-type Latency = ([&'static str; 2], fn(&Metrics) -> Spread);
+type Latency = ([&'static str; 2], fn(&Metrics) -> BucketCounts);
 
 /// How long something took since the sample before: half of all were as quick, and 99 of 100.
 const LATENCIES: [Latency; 3] = [
-    (["fsync_p50_seconds", "fsync_p99_seconds"], |metrics| Spread::of([&metrics.disk.wal_fsync_seconds])),
-    (["apply_p50_seconds", "apply_p99_seconds"], |metrics| Spread::of(metrics.server.apply_duration_seconds.all())),
+    (["fsync_p50_seconds", "fsync_p99_seconds"], |metrics| BucketCounts::merge([&metrics.disk.wal_fsync_seconds])),
+    (["apply_p50_seconds", "apply_p99_seconds"], |metrics| {
+        BucketCounts::merge(metrics.server.apply_duration_seconds.all())
+    }),
     (["put_p50_seconds", "put_p99_seconds"], |metrics| {
         let requests = &metrics.server.request_duration_seconds;
-        Spread::of(requests.of(Op::Put).chain(requests.of(Op::Txn)))
+        BucketCounts::merge(requests.for_op(Op::Put).chain(requests.for_op(Op::Txn)))
     }),
 ];
-const SHARES: [f64; 2] = [0.5, 0.99];
+const QUANTILES: [f64; 2] = [0.5, 0.99];
 
-const FIGURES: usize = RATES.len() + LEVELS.len() + LATENCIES.len() * SHARES.len();
+const SERIES_COUNT: usize = RATES.len() + GAUGES.len() + LATENCIES.len() * QUANTILES.len();
 
 /// The last hour.
 #[derive(Default)]
 pub struct History {
     // Guards samples against a reader; held for a copy, or for the text of an answer.
-    kept: Mutex<Kept>,
+    state: Mutex<State>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct State {
     /// What the next sample is compared with.
-    before: Option<Counts>,
+    previous: Option<Reading>,
     samples: VecDeque<Sample>,
 }
 
-struct Counts {
-    at: Duration,
+struct Reading {
+    time: Duration,
     rates: [f64; RATES.len()],
-    latencies: [Spread; LATENCIES.len()],
+    latencies: [BucketCounts; LATENCIES.len()],
 }
 
 struct Sample {
     unix_seconds: u64,
     /// In the order of [`names`]; NaN where there was nothing to time.
-    figures: [f32; FIGURES],
+    values: [f32; SERIES_COUNT],
 }
 
-fn names() -> impl Iterator<Item = &'static str> {
-    let plain = RATES.into_iter().chain(LEVELS).map(|(name, _)| name);
+fn series_names() -> impl Iterator<Item = &'static str> {
+    let plain = RATES.into_iter().chain(GAUGES).map(|(name, _)| name);
     plain.chain(LATENCIES.into_iter().flat_map(|(names, _)| names))
 }
 
 impl History {
     /// Adds a sample.
     pub(super) fn add(&self, metrics: &Metrics, clock: &Clock) {
-        let now = Counts {
-            at: clock.now(),
+        let now = Reading {
+            time: clock.now(),
             rates: RATES.map(|(_, read)| read(metrics)),
             latencies: LATENCIES.map(|(_, read)| read(metrics)),
         };
-        let mut kept = self.kept.lock();
-        let kept = &mut *kept;
-        if let Some(before) = &kept.before {
-            let seconds = now.at.saturating_sub(before.at).as_secs_f64().max(0.001);
-            let rates = now.rates.iter().zip(&before.rates).map(|(now, before)| (now - before).max(0.0) / seconds);
-            let levels = LEVELS.iter().map(|(_, read)| read(metrics));
-            let latencies = now.latencies.iter().zip(&before.latencies);
-            let quantiles = latencies
-                .flat_map(|(now, before)| SHARES.map(|share| now.quantile_since(before, share).unwrap_or(f64::NAN)));
-            let mut figures = [0.0; FIGURES];
-            for (figure, value) in figures.iter_mut().zip(rates.chain(levels).chain(quantiles)) {
-                *figure = value as f32;
+        let mut state = self.state.lock();
+        let state = &mut *state;
+        if let Some(previous) = &state.previous {
+            let seconds = now.time.saturating_sub(previous.time).as_secs_f64().max(0.001);
+            let rates =
+                now.rates.iter().zip(&previous.rates).map(|(now, previous)| (now - previous).max(0.0) / seconds);
+            let gauges = GAUGES.iter().map(|(_, read)| read(metrics));
+            let latencies = now.latencies.iter().zip(&previous.latencies);
+            let quantiles = latencies.flat_map(|(now, previous)| {
+                QUANTILES.map(|quantile| now.quantile_since(previous, quantile).unwrap_or(f64::NAN))
+            });
+            let mut values = [0.0; SERIES_COUNT];
+            for (slot, value) in values.iter_mut().zip(rates.chain(gauges).chain(quantiles)) {
+                *slot = value as f32;
             }
-            if kept.samples.len() == SAMPLES_MAX {
-                kept.samples.pop_front();
+            if state.samples.len() == SAMPLES_MAX {
+                state.samples.pop_front();
             }
-            kept.samples.push_back(Sample { unix_seconds: clock.unix_millis() / 1000, figures });
+            state.samples.push_back(Sample { unix_seconds: clock.unix_millis() / 1000, values });
         }
-        kept.before = Some(now);
+        state.previous = Some(now);
     }
 
     /// The samples after a time as JSON, a list for each figure.
-    pub fn after(&self, unix_seconds: u64) -> String {
-        let kept = self.kept.lock();
-        let samples = || kept.samples.iter().filter(move |sample| sample.unix_seconds > unix_seconds);
+    pub fn json_after(&self, unix_seconds: u64) -> String {
+        let state = self.state.lock();
+        let samples = || state.samples.iter().filter(move |sample| sample.unix_seconds > unix_seconds);
         let list = |texts: Vec<String>| texts.join(",");
         let text = |value: f32| if value.is_finite() { value.to_string() } else { "null".to_owned() };
-        let figure = |(at, name): (usize, &str)| {
-            format!("\"{name}\":[{}]", list(samples().map(|sample| text(sample.figures[at])).collect()))
+        let series = |(index, name): (usize, &str)| {
+            format!("\"{name}\":[{}]", list(samples().map(|sample| text(sample.values[index])).collect()))
         };
         let times = list(samples().map(|sample| sample.unix_seconds.to_string()).collect());
-        let figures = names().enumerate().map(figure).collect::<Vec<_>>().join(",\n");
+        let values = series_names().enumerate().map(series).collect::<Vec<_>>().join(",\n");
         let seconds = INTERVAL.as_secs();
         format!(
-            "{{\"interval_seconds\":{seconds},\"samples_max\":{SAMPLES_MAX},\n\"unix_seconds\":[{times}],\n{figures}}}\n"
+            "{{\"interval_seconds\":{seconds},\"samples_max\":{SAMPLES_MAX},\n\"unix_seconds\":[{times}],\n{values}}}\n"
         )
     }
 }
 
 /// How many took at most so many seconds, for each of a histogram's bounds; the last is infinite.
 #[derive(Clone, Debug, Default)]
-pub struct Spread(Vec<(f64, u64)>);
+pub struct BucketCounts(Vec<(f64, u64)>);
 
-impl Spread {
+impl BucketCounts {
     /// The sum of histograms with the same bounds.
-    fn of<'a>(histograms: impl IntoIterator<Item = &'a Histogram>) -> Self {
+    fn merge<'a>(histograms: impl IntoIterator<Item = &'a Histogram>) -> Self {
         let mut sum = Self::default();
         for histogram in histograms {
             let metric = histogram.metric();
-            let counted = metric.get_histogram();
-            let buckets = counted.get_bucket().iter().map(|bucket| (bucket.upper_bound(), bucket.cumulative_count()));
-            buckets
-                .chain([(f64::INFINITY, counted.get_sample_count())])
-                .for_each(|(bound, count)| sum.add(bound, count));
+            let data = metric.get_histogram();
+            let buckets = data.get_bucket().iter().map(|bucket| (bucket.upper_bound(), bucket.cumulative_count()));
+            buckets.chain([(f64::INFINITY, data.get_sample_count())]).for_each(|(bound, count)| sum.add(bound, count));
         }
         sum
     }
 
     /// Adds how many took at most `bound` seconds.
     pub fn add(&mut self, bound: f64, count: u64) {
-        match self.0.binary_search_by(|(known, _)| known.total_cmp(&bound)) {
-            Ok(at) => self.0[at].1 += count,
-            Err(at) => self.0.insert(at, (bound, count)),
+        match self.0.binary_search_by(|(existing, _)| existing.total_cmp(&bound)) {
+            Ok(index) => self.0[index].1 += count,
+            Err(index) => self.0.insert(index, (bound, count)),
         }
     }
 
@@ -173,19 +175,19 @@ impl Spread {
 
     /// What a share of those since `before` did not exceed, evenly spread within a bucket as Prometheus has it; `None` if
     /// there were none.
-    pub fn quantile_since(&self, before: &Self, share: f64) -> Option<f64> {
-        let earlier = |at: usize| before.0.get(at).map_or(0, |(_, count)| *count);
+    pub fn quantile_since(&self, previous: &Self, quantile: f64) -> Option<f64> {
+        let earlier = |index: usize| previous.0.get(index).map_or(0, |(_, count)| *count);
         let counts: Vec<(f64, f64)> = self
             .0
             .iter()
             .enumerate()
-            .map(|(at, (bound, count))| (*bound, count.saturating_sub(earlier(at)) as f64))
+            .map(|(index, (bound, count))| (*bound, count.saturating_sub(earlier(index)) as f64))
             .collect();
-        let (_, all) = counts.last().filter(|(_, all)| *all > 0.0)?;
-        let rank = share * all;
-        let at = counts.iter().position(|(_, count)| *count >= rank)?;
-        let (upper, count) = counts[at];
-        let (lower, below) = if at == 0 { (0.0, 0.0) } else { counts[at - 1] };
+        let (_, total) = counts.last().filter(|(_, total)| *total > 0.0)?;
+        let rank = quantile * total;
+        let index = counts.iter().position(|(_, count)| *count >= rank)?;
+        let (upper, count) = counts[index];
+        let (lower, below) = if index == 0 { (0.0, 0.0) } else { counts[index - 1] };
         Some(if upper.is_finite() { lower + (upper - lower) * (rank - below) / (count - below) } else { lower })
     }
 }
@@ -196,12 +198,12 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn an_hour_is_kept_as_rates_levels_and_latencies() {
+    fn history_retains_an_hour_of_rates_gauges_and_latencies() {
         let metrics = Metrics::new(&Config::for_test());
         let (history, clock) = (History::default(), Clock::system());
-        let answer = || serde_json::from_str::<serde_json::Value>(&history.after(0)).unwrap();
+        let response = || serde_json::from_str::<serde_json::Value>(&history.json_after(0)).unwrap();
         history.add(&metrics, &clock);
-        assert_eq!(answer()["unix_seconds"].as_array().unwrap().len(), 0, "there is nothing yet to compare with");
+        assert_eq!(response()["unix_seconds"].as_array().unwrap().len(), 0, "there is nothing yet to compare with");
         for round in 0..SAMPLES_MAX + 5 {
             clock.skew(10_000_000_000);
             metrics.mvcc.put.inc_by(1000);
@@ -209,16 +211,16 @@ mod tests {
             metrics.disk.wal_fsync_seconds.observe(0.003);
             history.add(&metrics, &clock);
         }
-        let answer = answer();
-        for name in names().chain(["unix_seconds"]) {
-            assert_eq!(answer[name].as_array().unwrap().len(), SAMPLES_MAX, "{name}");
+        let response = response();
+        for name in series_names().chain(["unix_seconds"]) {
+            assert_eq!(response[name].as_array().unwrap().len(), SAMPLES_MAX, "{name}");
         }
-        let newest = |name: &str| answer[name][SAMPLES_MAX - 1].as_f64();
+        let newest = |name: &str| response[name][SAMPLES_MAX - 1].as_f64();
         assert!((50.0..=100.0).contains(&newest("puts_per_second").unwrap()));
         assert_eq!(newest("keys"), Some((SAMPLES_MAX + 4) as f64));
         assert!((0.002..=0.004).contains(&newest("fsync_p99_seconds").unwrap()));
         assert_eq!(newest("apply_p99_seconds"), None, "nothing was applied");
-        assert!(history.after(u64::MAX - 1).contains("\"keys\":[]"), "only what is newer than asked for");
+        assert!(history.json_after(u64::MAX - 1).contains("\"keys\":[]"), "only what is newer than asked for");
         assert!(size_of::<Sample>() * SAMPLES_MAX < 200_000);
     }
 }

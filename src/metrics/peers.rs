@@ -5,7 +5,7 @@
 
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
-use super::{Buckets, Maker};
+use super::{Buckets, Registrar};
 
 /// All families by peer.
 pub struct Peers {
@@ -22,7 +22,7 @@ pub struct Peers {
 }
 
 /// The series of one peer.
-pub struct Peer {
+pub struct PeerMetrics {
     /// 1 while it is a member.
     pub known: IntGauge,
     /// 1 while there is a connection to it.
@@ -40,14 +40,14 @@ pub struct Peer {
     /// How long it takes to answer what needs no disk.
     pub round_trip_seconds: Histogram,
     /// Snapshots to it.
-    pub snapshots_sent: Transfers,
+    pub snapshots_sent: TransferMetrics,
     /// Snapshots from it.
-    pub snapshots_received: Transfers,
+    pub snapshots_received: TransferMetrics,
 }
 
 /// Snapshots in one direction.
 #[derive(Clone)]
-pub struct Transfers {
+pub struct TransferMetrics {
     /// Those that went well.
     pub successes: IntCounter,
     /// Those that did not.
@@ -66,42 +66,50 @@ struct TransferFamilies {
 }
 
 impl Peers {
-    pub(super) fn new(maker: &Maker) -> Self {
+    pub(super) fn new(registrar: &Registrar) -> Self {
         Self {
-            known: maker.gauges("etcd_network_known_peers", "Members that are known.", &["Local", "Remote"]),
-            active: maker.gauges("etcd_network_active_peers", "Members with a connection.", &["Local", "Remote"]),
-            disconnected: maker.counters(
+            known: registrar.gauge_vec("etcd_network_known_peers", "Members that are known.", &["Local", "Remote"]),
+            active: registrar.gauge_vec(
+                "etcd_network_active_peers",
+                "Members with a connection.",
+                &["Local", "Remote"],
+            ),
+            disconnected: registrar.counter_vec(
                 "etcd_network_disconnected_peers_total",
                 "Members whose last connection went.",
                 &["Local", "Remote"],
             ),
-            sent_bytes: maker.counters("etcd_network_peer_sent_bytes_total", "Bytes sent to members.", &["To"]),
-            received_bytes: maker.counters(
+            sent_bytes: registrar.counter_vec("etcd_network_peer_sent_bytes_total", "Bytes sent to members.", &["To"]),
+            received_bytes: registrar.counter_vec(
                 "etcd_network_peer_received_bytes_total",
                 "Bytes received from members.",
                 &["From"],
             ),
-            sent_failures: maker.counters(
+            sent_failures: registrar.counter_vec(
                 "etcd_network_peer_sent_failures_total",
                 "Messages to members that failed.",
                 &["To"],
             ),
-            received_failures: maker.counters(
+            received_failures: registrar.counter_vec(
                 "etcd_network_peer_received_failures_total",
                 "Messages from members that failed.",
                 &["From"],
             ),
-            round_trip_seconds: maker.histograms(
+            round_trip_seconds: registrar.histogram_vec(
                 "etcd_network_peer_round_trip_time_seconds",
                 "Round trips to members.",
                 &["To"],
                 Buckets(0.0001, 2.0, 16),
             ),
             snapshots_sent: TransferFamilies {
-                successes: maker.counters("etcd_network_snapshot_send_success", "Snapshots sent.", &["To"]),
-                failures: maker.counters("etcd_network_snapshot_send_failures", "Snapshots not sent.", &["To"]),
-                inflight: maker.gauges("etcd_network_snapshot_send_inflights_total", "Snapshots being sent.", &["To"]),
-                seconds: maker.histograms(
+                successes: registrar.counter_vec("etcd_network_snapshot_send_success", "Snapshots sent.", &["To"]),
+                failures: registrar.counter_vec("etcd_network_snapshot_send_failures", "Snapshots not sent.", &["To"]),
+                inflight: registrar.gauge_vec(
+                    "etcd_network_snapshot_send_inflights_total",
+                    "Snapshots being sent.",
+                    &["To"],
+                ),
+                seconds: registrar.histogram_vec(
                     "etcd_network_snapshot_send_total_duration_seconds",
                     "How long sending a snapshot takes.",
                     &["To"],
@@ -109,18 +117,22 @@ impl Peers {
                 ),
             },
             snapshots_received: TransferFamilies {
-                successes: maker.counters("etcd_network_snapshot_receive_success", "Snapshots received.", &["From"]),
-                failures: maker.counters(
+                successes: registrar.counter_vec(
+                    "etcd_network_snapshot_receive_success",
+                    "Snapshots received.",
+                    &["From"],
+                ),
+                failures: registrar.counter_vec(
                     "etcd_network_snapshot_receive_failures",
                     "Snapshots not received.",
                     &["From"],
                 ),
-                inflight: maker.gauges(
+                inflight: registrar.gauge_vec(
                     "etcd_network_snapshot_receive_inflights_total",
                     "Snapshots being received.",
                     &["From"],
                 ),
-                seconds: maker.histograms(
+                seconds: registrar.histogram_vec(
                     "etcd_network_snapshot_receive_total_duration_seconds",
                     "How long receiving a snapshot takes.",
                     &["From"],
@@ -131,62 +143,64 @@ impl Peers {
     }
 
     /// Counts the member itself among those known, as etcd does.
-    pub(super) fn itself(&self, id: u64) {
+    pub(super) fn register_local(&self, id: u64) {
         let id = format!("{id:x}");
         self.known.with_label_values(&[&*id, &*id]).set(1);
     }
 
     /// Lets go of the series of one that is no member.
-    pub fn forget(&self, local: u64, remote: u64) {
+    pub fn remove(&self, local: u64, remote: u64) {
         let (local, remote) = (format!("{local:x}"), format!("{remote:x}"));
-        let (both, one) = (&[&*local, &*remote], &[&*remote]);
+        let (pair_labels, remote_label) = (&[&*local, &*remote], &[&*remote]);
         // Another thread may have let go of them.
-        let gone = [
-            self.known.remove_label_values(both),
-            self.active.remove_label_values(both),
-            self.disconnected.remove_label_values(both),
-            self.sent_bytes.remove_label_values(one),
-            self.received_bytes.remove_label_values(one),
-            self.sent_failures.remove_label_values(one),
-            self.received_failures.remove_label_values(one),
-            self.round_trip_seconds.remove_label_values(one),
+        let removed = [
+            self.known.remove_label_values(pair_labels),
+            self.active.remove_label_values(pair_labels),
+            self.disconnected.remove_label_values(pair_labels),
+            self.sent_bytes.remove_label_values(remote_label),
+            self.received_bytes.remove_label_values(remote_label),
+            self.sent_failures.remove_label_values(remote_label),
+            self.received_failures.remove_label_values(remote_label),
+            self.round_trip_seconds.remove_label_values(remote_label),
         ];
-        tracing::trace!(remote, ?gone, "the series of one that is no member are gone");
-        [&self.snapshots_sent, &self.snapshots_received].into_iter().for_each(|transfers| transfers.forget(one));
+        tracing::trace!(remote, ?removed, "the series of one that is no member are gone");
+        [&self.snapshots_sent, &self.snapshots_received]
+            .into_iter()
+            .for_each(|transfers| transfers.remove(remote_label));
     }
 
     /// The series of `remote`, at member `local`.
-    pub fn peer(&self, local: u64, remote: u64) -> Peer {
+    pub fn peer(&self, local: u64, remote: u64) -> PeerMetrics {
         let (local, remote) = (format!("{local:x}"), format!("{remote:x}"));
-        let (both, one) = (&[&*local, &*remote], &[&*remote]);
-        Peer {
-            known: self.known.with_label_values(both),
-            active: self.active.with_label_values(both),
-            disconnected: self.disconnected.with_label_values(both),
-            sent_bytes: self.sent_bytes.with_label_values(one),
-            received_bytes: self.received_bytes.with_label_values(one),
-            sent_failures: self.sent_failures.with_label_values(one),
-            received_failures: self.received_failures.with_label_values(one),
-            round_trip_seconds: self.round_trip_seconds.with_label_values(one),
-            snapshots_sent: self.snapshots_sent.peer(one),
-            snapshots_received: self.snapshots_received.peer(one),
+        let (pair_labels, remote_label) = (&[&*local, &*remote], &[&*remote]);
+        PeerMetrics {
+            known: self.known.with_label_values(pair_labels),
+            active: self.active.with_label_values(pair_labels),
+            disconnected: self.disconnected.with_label_values(pair_labels),
+            sent_bytes: self.sent_bytes.with_label_values(remote_label),
+            received_bytes: self.received_bytes.with_label_values(remote_label),
+            sent_failures: self.sent_failures.with_label_values(remote_label),
+            received_failures: self.received_failures.with_label_values(remote_label),
+            round_trip_seconds: self.round_trip_seconds.with_label_values(remote_label),
+            snapshots_sent: self.snapshots_sent.peer(remote_label),
+            snapshots_received: self.snapshots_received.peer(remote_label),
         }
     }
 }
 
 impl TransferFamilies {
-    fn forget(&self, label: &[&str]) {
-        let gone = [
+    fn remove(&self, label: &[&str]) {
+        let removed = [
             self.successes.remove_label_values(label),
             self.failures.remove_label_values(label),
             self.inflight.remove_label_values(label),
             self.seconds.remove_label_values(label),
         ];
-        tracing::trace!(?gone, "so are those of its snapshots");
+        tracing::trace!(?removed, "so are those of its snapshots");
     }
 
-    fn peer(&self, label: &[&str]) -> Transfers {
-        Transfers {
+    fn peer(&self, label: &[&str]) -> TransferMetrics {
+        TransferMetrics {
             successes: self.successes.with_label_values(label),
             failures: self.failures.with_label_values(label),
             inflight: self.inflight.with_label_values(label),
@@ -195,36 +209,36 @@ impl TransferFamilies {
     }
 }
 
-impl Transfers {
+impl TransferMetrics {
     /// Counts one that begins; it has failed unless [`Transfer::succeeded`] is called.
-    pub fn begin(&self) -> Transfer {
+    pub fn begin(&self) -> TransferGuard {
         self.inflight.inc();
-        Transfer { counts: self.clone(), took_seconds: None }
+        TransferGuard { metrics: self.clone(), elapsed_seconds: None }
     }
 }
 
 /// A snapshot under way.
-pub struct Transfer {
-    counts: Transfers,
-    took_seconds: Option<f64>,
+pub struct TransferGuard {
+    metrics: TransferMetrics,
+    elapsed_seconds: Option<f64>,
 }
 
-impl Transfer {
+impl TransferGuard {
     /// It went well, in so many seconds.
     pub fn succeeded(mut self, seconds: f64) {
-        self.took_seconds = Some(seconds);
+        self.elapsed_seconds = Some(seconds);
     }
 }
 
-impl Drop for Transfer {
+impl Drop for TransferGuard {
     fn drop(&mut self) {
-        self.counts.inflight.dec();
-        match self.took_seconds {
+        self.metrics.inflight.dec();
+        match self.elapsed_seconds {
             Some(seconds) => {
-                self.counts.successes.inc();
-                self.counts.seconds.observe(seconds);
+                self.metrics.successes.inc();
+                self.metrics.seconds.observe(seconds);
             }
-            None => self.counts.failures.inc(),
+            None => self.metrics.failures.inc(),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Metrics that etcd has and nothing moves here. They are shown all the same, at zero, for those who read all of etcd's
 //! names; their help says why they stand still. Those of Go's runtime are left out: whoever reads them wants to know of Go.
 
-use super::{Buckets, Maker};
+use super::{Buckets, Registrar};
 
 const NO_BBOLT: &str = "Always 0: the store is not bbolt, and commits in no such step.";
 const UNTIMED: &str = "Always 0: timing each answer of a watch would cost more than it tells.";
@@ -33,17 +33,20 @@ const GAUGES: [(&str, &str); 5] = [
 ];
 
 /// Registers all of them.
-pub(super) fn register(maker: &Maker) {
+pub(super) fn register(registrar: &Registrar) {
     for (name, help) in HISTOGRAMS {
-        maker.histogram(name, help, Buckets::LATENCY);
+        registrar.histogram(name, help, Buckets::LATENCY);
     }
     for (name, help) in COUNTERS {
-        maker.counter(name, help);
+        registrar.counter(name, help);
     }
     for (name, help) in GAUGES {
-        maker.gauge(name, help);
+        registrar.gauge(name, help);
     }
-    let go =
-        maker.gauges("etcd_server_go_version", "Of Go, which this server is not written in.", &["server_go_version"]);
+    let go = registrar.gauge_vec(
+        "etcd_server_go_version",
+        "Of Go, which this server is not written in.",
+        &["server_go_version"],
+    );
     go.with_label_values(&["none"]).set(1);
 }

@@ -3,7 +3,7 @@
 
 use prometheus::{IntCounterVec, IntGaugeVec};
 
-use super::Maker;
+use super::Registrar;
 use crate::base::escape;
 
 const LABEL: &[&str] = &["prefix"];
@@ -20,12 +20,16 @@ impl Prefixes {
     /// The common beginning of the metric names. No other metric has key names in its labels.
     pub const FAMILY: &str = "kelson_prefix_";
 
-    pub(super) fn new(maker: &Maker) -> Self {
+    pub(super) fn new(registrar: &Registrar) -> Self {
         Self {
-            keys: maker.gauges("kelson_prefix_keys", "Keys by prefix, of the prefixes with the most bytes.", LABEL),
-            bytes: maker.gauges("kelson_prefix_bytes", "Bytes of these keys, without their history.", LABEL),
-            writes: maker.counters("kelson_prefix_writes_total", "Keys written or removed, by prefix.", LABEL),
-            watchers: maker.gauges("kelson_prefix_watchers", "Watched ranges that begin there.", LABEL),
+            keys: registrar.gauge_vec(
+                "kelson_prefix_keys",
+                "Keys by prefix, of the prefixes with the most bytes.",
+                LABEL,
+            ),
+            bytes: registrar.gauge_vec("kelson_prefix_bytes", "Bytes of these keys, without their history.", LABEL),
+            writes: registrar.counter_vec("kelson_prefix_writes_total", "Keys written or removed, by prefix.", LABEL),
+            watchers: registrar.gauge_vec("kelson_prefix_watchers", "Watched ranges that begin there.", LABEL),
         }
     }
 
@@ -50,7 +54,7 @@ mod tests {
     use crate::metrics::Metrics;
 
     #[test]
-    fn a_prefix_that_is_gone_has_no_series() {
+    fn removed_prefix_has_no_series() {
         let metrics = Metrics::new(&Config::for_test());
         metrics.prefixes.set([("/a", [1, 2, 3, 4]), ("/b", [0; 4])]);
         metrics.prefixes.set([("/a", [1, 2, 3, 4])]);

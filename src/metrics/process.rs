@@ -5,7 +5,7 @@ use std::fs;
 
 use prometheus::{Counter, Gauge, IntCounter, IntGauge};
 
-use super::Maker;
+use super::Registrar;
 
 /// Figures of the process.
 pub(super) struct Process {
@@ -25,27 +25,27 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn new(maker: &Maker) -> Self {
-        let float = |name, help| maker.register(Gauge::new(name, help));
+    pub(super) fn new(registrar: &Registrar) -> Self {
+        let float = |name, help| registrar.register(Gauge::new(name, help));
         Self {
-            cpu_seconds: maker.register(Counter::new("process_cpu_seconds_total", "CPU time spent, in seconds.")),
-            resident_bytes: maker.gauge("process_resident_memory_bytes", "Resident memory."),
-            virtual_bytes: maker.gauge("process_virtual_memory_bytes", "Virtual memory."),
+            cpu_seconds: registrar.register(Counter::new("process_cpu_seconds_total", "CPU time spent, in seconds.")),
+            resident_bytes: registrar.gauge("process_resident_memory_bytes", "Resident memory."),
+            virtual_bytes: registrar.gauge("process_virtual_memory_bytes", "Virtual memory."),
             virtual_max_bytes: float("process_virtual_memory_max_bytes", "Most virtual memory allowed."),
-            open_fds: maker.gauge("process_open_fds", "Open file descriptors."),
-            max_fds: maker.gauge("process_max_fds", "Most open file descriptors allowed."),
-            threads: maker.gauge("process_threads", "Threads."),
+            open_fds: registrar.gauge("process_open_fds", "Open file descriptors."),
+            max_fds: registrar.gauge("process_max_fds", "Most open file descriptors allowed."),
+            threads: registrar.gauge("process_threads", "Threads."),
             start_time_seconds: float("process_start_time_seconds", "Unix time of the start."),
-            network_received_bytes: maker.counter(
+            network_received_bytes: registrar.counter(
                 "process_network_receive_bytes_total",
                 "Bytes that came by IP, to whomever in this network namespace.",
             ),
-            network_sent_bytes: maker.counter(
+            network_sent_bytes: registrar.counter(
                 "process_network_transmit_bytes_total",
                 "Bytes that went by IP, from whomever in this network namespace.",
             ),
-            os_fd_used: maker.gauge("os_fd_used", "Open file descriptors."),
-            os_fd_limit: maker.gauge("os_fd_limit", "Most open file descriptors allowed."),
+            os_fd_used: registrar.gauge("os_fd_used", "Open file descriptors."),
+            os_fd_limit: registrar.gauge("os_fd_limit", "Most open file descriptors allowed."),
         }
     }
 
@@ -123,8 +123,8 @@ fn parse_netstat(text: &str) -> Option<(u64, u64)> {
     let mut parts = text.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let (names, values) = (parts.next()?, parts.next()?);
     let value = |wanted: &str| {
-        let place = names.split_whitespace().position(|name| name == wanted)?;
-        values.split_whitespace().nth(place)?.parse().ok()
+        let column = names.split_whitespace().position(|name| name == wanted)?;
+        values.split_whitespace().nth(column)?.parse().ok()
     };
     Some((value("InOctets")?, value("OutOctets")?))
 }
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_name_with_brackets_does_not_shift_the_fields() {
+    fn parentheses_in_the_command_name_do_not_shift_fields() {
         let text =
             "7 (a) b (c)) S 1 7 7 0 -1 4194560 100 0 0 0 30 12 0 0 20 0 5 0 900 1000000 250 18446744073709551615";
         let expected =
@@ -148,14 +148,14 @@ mod tests {
     }
 
     #[test]
-    fn octets_stand_where_their_names_do() {
+    fn netstat_columns_are_found_by_name() {
         let text = "TcpExt: SyncookiesSent\nTcpExt: 1\nIpExt: InNoRoutes InOctets OutOctets\nIpExt: 0 52 7\n";
         assert_eq!(parse_netstat(text), Some((52, 7)));
         assert_eq!(parse_netstat("IpExt: InOctets\n"), None);
     }
 
     #[test]
-    fn a_cut_line_is_no_stat() {
+    fn truncated_stat_is_rejected() {
         assert_eq!(parse_stat("7 (a) S 1 7"), None);
     }
 }

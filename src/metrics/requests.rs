@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
 
-use super::{Buckets, Maker};
+use super::{Buckets, Registrar};
 
 /// Versions that get series of their own; more are counted as [`OTHER`], for clients choose the text.
 const VERSIONS_MAX: usize = 16;
@@ -81,7 +81,7 @@ impl Op {
 }
 
 /// How long something takes, by operation and whether it went well.
-pub struct Timings {
+pub struct OpLatencies {
     family: HistogramVec,
     /// The values of the family's labels.
     labels: fn(Op, &'static str) -> Vec<&'static str>,
@@ -89,14 +89,14 @@ pub struct Timings {
     series: [[OnceLock<Histogram>; 2]; Op::COUNT],
 }
 
-impl Timings {
+impl OpLatencies {
     fn new(family: HistogramVec, labels: fn(Op, &'static str) -> Vec<&'static str>) -> Self {
         Self { family, labels, series: Default::default() }
     }
 
     /// Of applying commands.
-    pub(super) fn applies(maker: &Maker) -> Self {
-        let family = maker.histograms(
+    pub(super) fn applies(registrar: &Registrar) -> Self {
+        let family = registrar.histogram_vec(
             "etcd_server_apply_duration_seconds",
             "How long a command takes to apply.",
             &["version", "op", "success"],
@@ -106,8 +106,8 @@ impl Timings {
     }
 
     /// Of requests: from the proposal to its result, and of a range as a whole.
-    pub(super) fn requests(maker: &Maker) -> Self {
-        let family = maker.histograms(
+    pub(super) fn requests(registrar: &Registrar) -> Self {
+        let family = registrar.histogram_vec(
             "etcd_server_request_duration_seconds",
             "How long a request takes.",
             &["type", "success"],
@@ -117,8 +117,8 @@ impl Timings {
     }
 
     /// Of reading ranges from the state, whatever the operation.
-    pub(super) fn ranges(maker: &Maker) -> Self {
-        let family = maker.histograms(
+    pub(super) fn ranges(registrar: &Registrar) -> Self {
+        let family = registrar.histogram_vec(
             "etcd_server_range_duration_seconds",
             "How long a range takes.",
             &["success"],
@@ -133,17 +133,17 @@ impl Timings {
     }
 
     /// Those of one operation.
-    pub(super) fn of(&self, op: Op) -> impl Iterator<Item = &Histogram> {
+    pub(super) fn for_op(&self, op: Op) -> impl Iterator<Item = &Histogram> {
         self.series[op as usize].iter().filter_map(OnceLock::get)
     }
 
     /// Counts one that took so long.
-    pub fn observe(&self, op: Op, well: bool, took: Duration) {
-        let make = || {
-            let success = if well { "true" } else { "false" };
+    pub fn observe(&self, op: Op, is_success: bool, elapsed: Duration) {
+        let create = || {
+            let success = if is_success { "true" } else { "false" };
             self.family.with_label_values(&(self.labels)(op, success))
         };
-        self.series[op as usize][usize::from(well)].get_or_init(make).observe(took.as_secs_f64());
+        self.series[op as usize][usize::from(is_success)].get_or_init(create).observe(elapsed.as_secs_f64());
     }
 }
 
@@ -151,24 +151,24 @@ impl Timings {
 pub struct ClientRequests {
     family: IntCounterVec,
     // Written only when a version is met for the first time.
-    known: RwLock<Vec<Version>>,
+    known: RwLock<Vec<VersionCounters>>,
 }
 
-struct Version {
+struct VersionCounters {
     name: Box<str>,
     unary: IntCounter,
     stream: IntCounter,
 }
 
-impl Version {
-    fn count(&self, streams: bool) {
-        if streams { self.stream.inc() } else { self.unary.inc() }
+impl VersionCounters {
+    fn count(&self, is_streaming: bool) {
+        if is_streaming { self.stream.inc() } else { self.unary.inc() }
     }
 }
 
 impl ClientRequests {
-    pub(super) fn new(maker: &Maker) -> Self {
-        let family = maker.counters(
+    pub(super) fn new(registrar: &Registrar) -> Self {
+        let family = registrar.counter_vec(
             "etcd_server_client_requests_total",
             "Calls by the client's API version.",
             &["type", "client_api_version"],
@@ -177,21 +177,21 @@ impl ClientRequests {
     }
 
     /// Counts a call of a client that speaks `version`; `streams` says whether the method streams.
-    pub fn count(&self, version: &str, streams: bool) {
+    pub fn count(&self, version: &str, is_streaming: bool) {
         if let Some(known) = self.known.read().iter().find(|known| *known.name == *version) {
-            return known.count(streams);
+            return known.count(is_streaming);
         }
         let mut known = self.known.write();
         let is_full = known.len() >= VERSIONS_MAX;
         let name = if is_full || version.len() > VERSION_BYTES_MAX { OTHER } else { version };
         // Another thread may have been first.
         if let Some(known) = known.iter().find(|known| *known.name == *name) {
-            return known.count(streams);
+            return known.count(is_streaming);
         }
         let [unary, stream] =
             ["unary", "stream"].map(|kind| self.family.with_label_values(&[kind, &crate::base::escape::name(name)]));
-        let version = Version { name: name.into(), unary, stream };
-        version.count(streams);
+        let version = VersionCounters { name: name.into(), unary, stream };
+        version.count(is_streaming);
         known.push(version);
     }
 }

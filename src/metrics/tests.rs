@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// What etcd's mixin and kube-prometheus read of an only member.
-const NEEDED: [&str; 23] = [
+const REQUIRED_SERIES: [&str; 23] = [
     "etcd_server_has_leader 0",
     "etcd_server_is_leader 0",
     "etcd_server_leader_changes_seen_total 0",
@@ -33,17 +33,17 @@ const NEEDED: [&str; 23] = [
 ];
 
 #[test]
-fn a_fresh_member_shows_every_series_that_alerts_read() {
+fn new_member_exports_all_series_used_by_alerts() {
     let text = Metrics::new(&Config::for_test()).render();
     let lines: BTreeSet<_> = text.lines().collect();
-    for line in NEEDED {
+    for line in REQUIRED_SERIES {
         assert!(lines.contains(line), "missing {line}");
     }
     assert!(!text.contains("grpc_server_handling_seconds"), "timed without --metrics=extensive");
 }
 
 #[test]
-fn process_figures_are_read_from_the_kernel() {
+fn process_metrics_are_populated() {
     let metrics = Metrics::new(&Config::for_test());
     let text = metrics.render();
     for name in ["process_resident_memory_bytes", "process_open_fds", "os_fd_used", "os_fd_limit", "process_threads"] {
@@ -53,11 +53,11 @@ fn process_figures_are_read_from_the_kernel() {
 }
 
 #[test]
-fn a_call_is_counted_under_its_code_and_timed_if_asked() {
+fn calls_are_counted_by_code_and_timed() {
     let metrics = Metrics::new(&Config { metrics: MetricsLevel::Extensive, ..Config::for_test() });
     let method = metrics.grpc.method("/etcdserverpb.KV/Put").unwrap();
     method.started.inc();
-    method.handled(tonic::Code::ResourceExhausted, Duration::from_millis(20));
+    method.record_handled(tonic::Code::ResourceExhausted, Duration::from_millis(20));
     let text = metrics.render();
     let labels = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
     assert!(text.contains(&format!("grpc_server_handled_total{{grpc_code=\"ResourceExhausted\",{labels}}} 1\n")));
@@ -66,14 +66,14 @@ fn a_call_is_counted_under_its_code_and_timed_if_asked() {
     assert!(metrics.grpc.method("/etcdserverpb.KV/Nope").is_none());
     assert_eq!((method.received.get(), method.sent.get()), (1, 1), "an error is a message");
     let watch = metrics.grpc.method("/etcdserverpb.Watch/Watch").unwrap();
-    watch.refused(tonic::Code::Unavailable);
+    watch.record_rejected(tonic::Code::Unavailable);
     assert_eq!((watch.received.get(), watch.sent.get()), (0, 0));
-    watch.handled(tonic::Code::Ok, Duration::ZERO);
+    watch.record_handled(tonic::Code::Ok, Duration::ZERO);
     assert_eq!((watch.received.get(), watch.sent.get()), (1, 0), "etcd waited for one that did not come");
 }
 
 #[test]
-fn versions_that_clients_make_up_do_not_make_series_without_end() {
+fn client_version_cardinality_is_bounded() {
     let metrics = Metrics::new(&Config::for_test());
     for version in 0..1000 {
         metrics.server.client_requests.count(&version.to_string(), false);
@@ -91,7 +91,7 @@ fn versions_that_clients_make_up_do_not_make_series_without_end() {
 }
 
 #[test]
-fn refresh_fills_in_what_mirrors_other_state_and_servers_do_not_share() {
+fn refresh_callback_affects_only_its_own_server() {
     let (one, other) = (Metrics::new(&Config::for_test()), Metrics::new(&Config::for_test()));
     one.set_refresh(|metrics| metrics.mvcc.current_revision.set(42));
     one.set_member_id(0x8e9e_05c5_2164_694d);
@@ -138,7 +138,7 @@ fn to_six_digits(bound: f64) -> String {
 }
 
 #[test]
-fn types_labels_and_buckets_are_etcds() {
+fn types_labels_and_buckets_match_etcd() {
     let metrics = Metrics::new(&Config { metrics: MetricsLevel::Extensive, ..Config::for_test() });
     metrics.set_member_id(1);
     metrics.server.set_cluster_version("3.7.0");
@@ -147,23 +147,23 @@ fn types_labels_and_buckets_are_etcds() {
     metrics.peers.peer(1, 2);
     let ours = shape(&metrics.render());
     let theirs = include_str!("etcd-3.7.3.txt");
-    let missing: Vec<_> = theirs.lines().filter(|line| !ours.contains(&to_plain(line))).collect();
+    let missing: Vec<_> = theirs.lines().filter(|line| !ours.contains(&normalize_bounds(line))).collect();
     assert_eq!(missing, Vec::<&str>::new());
 }
 
 /// The recorded line with its bounds written as `shape` writes them.
-fn to_plain(line: &str) -> String {
+fn normalize_bounds(line: &str) -> String {
     let plain = |word: &str| word.parse::<f64>().ok().filter(|bound| bound.is_finite()).map(to_six_digits);
     line.split(' ').map(|word| plain(word).unwrap_or_else(|| word.to_owned())).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
-fn a_peers_series_are_there_before_anything_went_wrong_and_a_transfer_is_counted_once() {
+fn peer_series_start_at_zero_and_transfers_count_once() {
     let metrics = Metrics::new(&Config::for_test());
     let peer = metrics.peers.peer(0xa, 0xb);
     peer.snapshots_sent.begin().succeeded(0.3);
     drop(peer.snapshots_sent.begin());
-    let _under_way = peer.snapshots_received.begin();
+    let _in_flight = peer.snapshots_received.begin();
     let text = metrics.render();
     for line in [
         "etcd_network_active_peers{Local=\"a\",Remote=\"b\"} 0",
@@ -178,11 +178,11 @@ fn a_peers_series_are_there_before_anything_went_wrong_and_a_transfer_is_counted
         "etcd_network_snapshot_receive_inflights_total{From=\"b\"} 1",
         "etcd_network_snapshot_receive_failures{From=\"b\"} 0",
     ] {
-        assert!(text.lines().any(|there| there == line), "missing {line}");
+        assert!(text.lines().any(|actual| actual == line), "missing {line}");
     }
 }
 
-const REFERENCE_HEAD: &str = "# Metrics
+const REFERENCE_INTRO: &str = "# Metrics
 
 Made from what `/metrics` answers. Names, labels and buckets are etcd's; its dashboards and alerts go on working. What etcd does not have
 begins with `kelson_`. Series that begin with `kelson_prefix_` contain key names. [What to look at first](../run/monitoring.md#metrics).
@@ -205,7 +205,7 @@ const REFERENCE_GROUPS: [(&str, &[&str]); 9] = [
 ];
 
 #[test]
-fn the_reference_page_of_metrics_is_what_there_is() {
+fn metrics_reference_is_up_to_date() {
     let metrics = Metrics::new(&Config { metrics: MetricsLevel::Extensive, ..Config::for_test() });
     // Some families are shown with their first series.
     metrics.set_member_id(1);
@@ -226,7 +226,7 @@ fn the_reference_page_of_metrics_is_what_there_is() {
 
     let help: BTreeMap<&str, &str> =
         text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' ')).collect();
-    let mut pages = REFERENCE_GROUPS.map(|_| String::new());
+    let mut sections = REFERENCE_GROUPS.map(|_| String::new());
     let shape = shape(&text);
     let mut families: Vec<_> =
         shape.iter().map(|line| line.split_once('}').unwrap().0.split_once(' ').unwrap()).collect();
@@ -235,14 +235,14 @@ fn the_reference_page_of_metrics_is_what_there_is() {
         let (name, labels) = series.split_once('{').unwrap();
         let labels: Vec<_> =
             labels.split(',').filter(|label| !label.is_empty()).map(|label| format!("`{label}`")).collect();
-        let begins = |(_, begin): &(&str, &[&str])| begin.iter().any(|begin| name.starts_with(begin));
-        let group = REFERENCE_GROUPS.iter().position(begins).unwrap_or_else(|| panic!("{name} has no group"));
-        let help = crate::config::tests::cell(help[name]);
-        pages[group] += &format!("| `{name}` | {kind} | {} | {help} |\n", labels.join(", "));
+        let matches_group = |(_, begin): &(&str, &[&str])| begin.iter().any(|begin| name.starts_with(begin));
+        let group = REFERENCE_GROUPS.iter().position(matches_group).unwrap_or_else(|| panic!("{name} has no group"));
+        let help = crate::config::tests::escape_cell(help[name]);
+        sections[group] += &format!("| `{name}` | {kind} | {} | {help} |\n", labels.join(", "));
     }
-    let mut page = REFERENCE_HEAD.to_owned();
-    for ((title, _), rows) in REFERENCE_GROUPS.iter().zip(pages) {
+    let mut page = REFERENCE_INTRO.to_owned();
+    for ((title, _), rows) in REFERENCE_GROUPS.iter().zip(sections) {
         page += &format!("\n## {title}\n\n| name | type | labels | what it says |\n|---|---|---|---|\n{rows}");
     }
-    crate::config::tests::compare("metrics.md", &page);
+    crate::config::tests::assert_reference_page("metrics.md", &page);
 }

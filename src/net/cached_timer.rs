@@ -13,28 +13,28 @@ use hyper_util::rt::TokioTimer;
 
 /// The runtime's timer, for one connection. Clones are the same.
 #[derive(Clone, Debug)]
-pub struct TurnTimer {
+pub struct CachedTimer {
     timer: TokioTimer,
-    opened: Instant,
+    created_at: Instant,
     /// When the turn began, since then.
-    nanos: Arc<AtomicU64>,
+    elapsed_nanos: Arc<AtomicU64>,
 }
 
-impl TurnTimer {
+impl CachedTimer {
     /// For a connection that is open now.
     pub fn new() -> Self {
         let timer = TokioTimer::new();
-        Self { opened: timer.now(), timer, nanos: Arc::default() }
+        Self { created_at: timer.now(), timer, elapsed_nanos: Arc::default() }
     }
 
     /// Looks at the clock: a turn begins.
-    pub fn look(&self) {
-        let since = self.timer.now().saturating_duration_since(self.opened);
-        self.nanos.store(since.as_nanos() as u64, Ordering::Relaxed);
+    pub fn refresh(&self) {
+        let elapsed = self.timer.now().saturating_duration_since(self.created_at);
+        self.elapsed_nanos.store(elapsed.as_nanos() as u64, Ordering::Relaxed);
     }
 }
 
-impl Timer for TurnTimer {
+impl Timer for CachedTimer {
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
         self.timer.sleep(duration)
     }
@@ -44,7 +44,7 @@ impl Timer for TurnTimer {
     }
 
     fn now(&self) -> Instant {
-        self.opened + Duration::from_nanos(self.nanos.load(Ordering::Relaxed))
+        self.created_at + Duration::from_nanos(self.elapsed_nanos.load(Ordering::Relaxed))
     }
 
     fn reset(&self, sleep: &mut Pin<Box<dyn Sleep>>, deadline: Instant) {

@@ -12,35 +12,41 @@ use std::time::{Duration, Instant};
 
 use hyper::rt::{Sleep, Timer};
 
-use super::cached_timer::TurnTimer;
+use super::cached_timer::CachedTimer;
 
 /// The timer of one connection, for nothing but heads.
 #[derive(Debug)]
-pub struct HeadTimer {
-    timer: TurnTimer,
-    patience: Duration,
+pub struct HeaderTimer {
+    timer: CachedTimer,
+    timeout: Duration,
     /// Turns true whenever something comes.
-    heard: Arc<AtomicBool>,
+    has_input: Arc<AtomicBool>,
     /// The first request has begun when HTTP/1 is told from HTTP/2 by it.
     is_first: AtomicBool,
 }
 
-impl HeadTimer {
+impl HeaderTimer {
     /// Whoever has begun a request has so long to come to the end of its head.
-    pub fn new(timer: TurnTimer, patience: Duration, heard: Arc<AtomicBool>) -> Self {
-        Self { timer, patience, heard, is_first: AtomicBool::new(true) }
+    pub fn new(timer: CachedTimer, timeout: Duration, has_input: Arc<AtomicBool>) -> Self {
+        Self { timer, timeout, has_input, is_first: AtomicBool::new(true) }
     }
 }
 
-impl Timer for HeadTimer {
+impl Timer for HeaderTimer {
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
         self.sleep_until(self.now() + duration)
     }
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
-        self.heard.store(self.is_first.swap(false, Ordering::Relaxed), Ordering::Relaxed);
-        let (timer, limit) = (self.timer.clone(), self.timer.sleep_until(deadline));
-        Box::pin(Wait { timer, patience: self.patience, heard: self.heard.clone(), limit, has_begun: false })
+        self.has_input.store(self.is_first.swap(false, Ordering::Relaxed), Ordering::Relaxed);
+        let (timer, sleep) = (self.timer.clone(), self.timer.sleep_until(deadline));
+        Box::pin(HeaderSleep {
+            timer,
+            timeout: self.timeout,
+            has_input: self.has_input.clone(),
+            sleep,
+            request_started: false,
+        })
     }
 
     fn now(&self) -> Instant {
@@ -49,24 +55,24 @@ impl Timer for HeadTimer {
 }
 
 /// Until a head is too late.
-struct Wait {
-    timer: TurnTimer,
-    patience: Duration,
-    heard: Arc<AtomicBool>,
-    limit: Pin<Box<dyn Sleep>>,
-    has_begun: bool,
+struct HeaderSleep {
+    timer: CachedTimer,
+    timeout: Duration,
+    has_input: Arc<AtomicBool>,
+    sleep: Pin<Box<dyn Sleep>>,
+    request_started: bool,
 }
 
-impl Sleep for Wait {}
+impl Sleep for HeaderSleep {}
 
-impl Future for Wait {
+impl Future for HeaderSleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.has_begun && self.heard.load(Ordering::Relaxed) {
-            self.has_begun = true;
-            self.limit = self.timer.sleep(self.patience);
+        if !self.request_started && self.has_input.load(Ordering::Relaxed) {
+            self.request_started = true;
+            self.sleep = self.timer.sleep(self.timeout);
         }
-        self.limit.as_mut().poll(cx)
+        self.sleep.as_mut().poll(cx)
     }
 }

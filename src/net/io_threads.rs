@@ -15,102 +15,108 @@ use hyper::rt::Executor;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch as channel};
 
-use super::scheduler::{Lane, Turns};
-use crate::api::grpc::peer::Known;
-use crate::base::blocking::{SECOND_NICE, become_helper, give_way};
+use super::scheduler::{ConnQueue, Scheduler};
+use crate::api::grpc::peer::PeerAuthFlag;
+use crate::base::blocking::{BACKGROUND_NICE, init_blocking_thread, lower_priority};
 use crate::base::clock::Clock;
 
 /// The runtimes that serve connections.
-pub struct Workers {
+pub struct IoThreads {
     /// Threads of their own; none when connections are served by the thread that runs Raft.
-    own: Vec<Worker>,
+    dedicated: Vec<RuntimeThread>,
     handles: Vec<Handle>,
     /// Serves clients that are heavy.
-    aside: Option<Worker>,
+    offload: Option<RuntimeThread>,
     /// The turns on each thread, of clients or of strangers.
-    turns: Vec<Turns>,
+    schedulers: Vec<Scheduler>,
     /// They are those of strangers.
-    are_for_strangers: bool,
+    serves_peers: bool,
     next: AtomicUsize,
-    open: channel::Sender<usize>,
+    open_count: channel::Sender<usize>,
 }
 
 /// Where a connection runs, and all its streams.
 #[derive(Clone)]
-pub enum Home {
+pub enum ConnExecutor {
     /// Where connections take turns: a client's.
-    Client(Lane),
+    Client(ConnQueue),
     /// Among the tasks of the runtime that runs Raft: another member's. As long as it is not known to be one, where strangers take turns.
-    Peer { runtime: Handle, lane: Lane, known: Known },
+    Peer { runtime: Handle, queue: ConnQueue, auth: PeerAuthFlag },
 }
 
-impl Home {
+impl ConnExecutor {
     /// By which it becomes known that a member is there, while that is not known.
-    pub fn unknown(&self) -> Option<&Known> {
+    pub fn pending_auth(&self) -> Option<&PeerAuthFlag> {
         match self {
             Self::Client(_) => None,
-            Self::Peer { known, .. } => Some(known).filter(|known| !known.is_member()),
+            Self::Peer { auth, .. } => Some(auth).filter(|auth| !auth.is_member()),
         }
     }
 }
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Home {
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnExecutor {
     fn execute(&self, future: F) {
         match self {
-            Self::Client(lane) => lane.spawn(future),
-            Self::Peer { runtime, known, .. } if known.is_member() => drop(runtime.spawn(future)),
-            Self::Peer { runtime, lane, known } => lane.spawn(until_known(future, runtime.clone(), known.clone())),
+            Self::Client(queue) => queue.spawn(future),
+            Self::Peer { runtime, auth, .. } if auth.is_member() => drop(runtime.spawn(future)),
+            Self::Peer { runtime, queue, auth } => {
+                queue.spawn(run_until_authenticated(future, runtime.clone(), auth.clone()))
+            }
         }
     }
 }
 
 /// Runs a task here until a member is known to be at its connection, and from then on among the others of the runtime.
-async fn until_known(future: impl Future<Output = ()> + Send + 'static, runtime: Handle, known: Known) {
+async fn run_until_authenticated(
+    future: impl Future<Output = ()> + Send + 'static,
+    runtime: Handle,
+    auth: PeerAuthFlag,
+) {
     let mut future = Box::pin(future);
-    let has_ended = std::future::poll_fn(|cx| match future.as_mut().poll(cx) {
+    let is_finished = std::future::poll_fn(|cx| match future.as_mut().poll(cx) {
         Poll::Ready(()) => Poll::Ready(true),
-        Poll::Pending if known.is_member() => Poll::Ready(false),
+        Poll::Pending if auth.is_member() => Poll::Ready(false),
         Poll::Pending => Poll::Pending,
     });
-    if !has_ended.await {
+    if !is_finished.await {
         drop(runtime.spawn(future));
     }
 }
 
 /// A connection that is open until this is dropped.
-pub struct Open(channel::Sender<usize>);
+pub struct ConnGuard(channel::Sender<usize>);
 
-impl Drop for Open {
+impl Drop for ConnGuard {
     fn drop(&mut self) {
-        self.0.send_modify(|open| *open -= 1);
+        self.0.send_modify(|open_count| *open_count -= 1);
     }
 }
 
 /// One runtime and its thread; dropping it ends both.
-pub struct Worker {
+pub struct RuntimeThread {
     handle: Handle,
-    end: Option<oneshot::Sender<()>>,
+    stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Worker {
+impl RuntimeThread {
     /// Starts a thread named `name` that runs what is spawned on its handle.
     ///
     /// # Errors
     /// When the system gives no thread or no event queue.
     pub fn start(name: &str) -> io::Result<Self> {
-        let runtime = Builder::new_current_thread().enable_all().on_thread_start(become_helper).build()?;
+        let runtime = Builder::new_current_thread().enable_all().on_thread_start(init_blocking_thread).build()?;
         let handle = runtime.handle().clone();
-        let (end, ended) = oneshot::channel::<()>();
+        let (stop, stopped) = oneshot::channel::<()>();
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             runtime.block_on(async {
                 // Either way it is time to go: told so, or whoever could tell has gone.
-                drop(ended.await);
+                drop(stopped.await);
             });
             // Tasks that block in another thread are not waited for.
             runtime.shutdown_background();
         })?;
-        Ok(Self { handle, end: Some(end), thread: Some(thread) })
+        Ok(Self { handle, stop: Some(stop), thread: Some(thread) })
     }
 
     /// Where to spawn on this worker.
@@ -127,10 +133,10 @@ impl Worker {
     }
 }
 
-impl Drop for Worker {
+impl Drop for RuntimeThread {
     fn drop(&mut self) {
-        if let Some(end) = self.end.take()
-            && end.send(()).is_err()
+        if let Some(stop) = self.stop.take()
+            && stop.send(()).is_err()
         {
             tracing::debug!("a worker ended before it was told to");
         }
@@ -143,75 +149,76 @@ impl Drop for Worker {
     }
 }
 
-impl Drop for Workers {
+impl Drop for IoThreads {
     fn drop(&mut self) {
-        self.turns.iter().for_each(Turns::end);
+        self.schedulers.iter().for_each(Scheduler::shutdown);
     }
 }
 
-impl Workers {
+impl IoThreads {
     /// Starts `count` workers for clients; with one, they are served on `raft`, and no command changes threads before the
     /// log's.
     ///
     /// # Errors
     /// As [`Worker::start`].
     pub fn start(count: usize, raft: &Handle, clock: &Clock) -> io::Result<Self> {
-        let own = if count > 1 { count } else { 0 };
-        let own: Vec<_> = (0..own).map(|n| Worker::start(&format!("io-{n}"))).collect::<io::Result<_>>()?;
-        let mut handles: Vec<_> = own.iter().map(|worker| worker.handle().clone()).collect();
+        let dedicated = if count > 1 { count } else { 0 };
+        let dedicated: Vec<_> =
+            (0..dedicated).map(|n| RuntimeThread::start(&format!("io-{n}"))).collect::<io::Result<_>>()?;
+        let mut handles: Vec<_> = dedicated.iter().map(|thread| thread.handle().clone()).collect();
         if handles.is_empty() {
             handles.push(raft.clone());
         }
-        let aside = Worker::start("io-aside")?;
-        drop(aside.handle().spawn(async { give_way(SECOND_NICE) }));
-        let turns = handles.iter().map(|handle| Turns::start(handle, aside.handle(), clock)).collect();
-        let (next, open) = (AtomicUsize::new(0), channel::channel(0).0);
-        Ok(Self { own, handles, aside: Some(aside), turns, are_for_strangers: false, next, open })
+        let offload = RuntimeThread::start("io-aside")?;
+        drop(offload.handle().spawn(async { lower_priority(BACKGROUND_NICE) }));
+        let schedulers = handles.iter().map(|handle| Scheduler::start(handle, offload.handle(), clock)).collect();
+        let (next, open_count) = (AtomicUsize::new(0), channel::channel(0).0);
+        Ok(Self { dedicated, handles, offload: Some(offload), schedulers, serves_peers: false, next, open_count })
     }
 
     /// Serves other members on `raft`, and strangers who speak at their port.
-    pub fn for_members(raft: &Handle, clock: &Clock) -> Self {
-        let (handles, turns) = (vec![raft.clone()], vec![Turns::for_strangers(raft, clock)]);
-        let (next, open) = (AtomicUsize::new(0), channel::channel(0).0);
-        Self { own: Vec::new(), handles, aside: None, turns, are_for_strangers: true, next, open }
+    pub fn for_peers(raft: &Handle, clock: &Clock) -> Self {
+        let (handles, schedulers) = (vec![raft.clone()], vec![Scheduler::start_throttled(raft, clock)]);
+        let (next, open_count) = (AtomicUsize::new(0), channel::channel(0).0);
+        Self { dedicated: Vec::new(), handles, offload: None, schedulers, serves_peers: true, next, open_count }
     }
 
     /// Where to spawn on each thread that these have for themselves.
-    pub fn own_handles(&self) -> Vec<Handle> {
-        self.own.iter().chain(&self.aside).map(|worker| worker.handle().clone()).collect()
+    pub fn dedicated_handles(&self) -> Vec<Handle> {
+        self.dedicated.iter().chain(&self.offload).map(|thread| thread.handle().clone()).collect()
     }
 
     /// Counts a connection.
-    pub fn opened(&self) -> Open {
-        self.open.send_modify(|open| *open += 1);
-        Open(self.open.clone())
+    pub fn track_connection(&self) -> ConnGuard {
+        self.open_count.send_modify(|open_count| *open_count += 1);
+        ConnGuard(self.open_count.clone())
     }
 
     /// Returns when no connection is open.
-    pub async fn idle(&self) {
-        let mut open = self.open.subscribe();
-        if open.wait_for(|&open| open == 0).await.is_err() {
+    pub async fn wait_idle(&self) {
+        let mut open_count = self.open_count.subscribe();
+        if open_count.wait_for(|&open_count| open_count == 0).await.is_err() {
             tracing::debug!("the counter of connections is gone");
         }
     }
 
     /// The worker whose turn it is, for what is no connection.
-    pub fn next(&self) -> &Handle {
+    pub fn next_handle(&self) -> &Handle {
         &self.handles[self.next_index()]
     }
 
     /// For what must not run on the thread that runs Raft, and is not urgent.
-    pub fn aside(&self) -> &Handle {
-        self.aside.as_ref().map_or_else(|| self.next(), Worker::handle)
+    pub fn offload_handle(&self) -> &Handle {
+        self.offload.as_ref().map_or_else(|| self.next_handle(), RuntimeThread::handle)
     }
 
     /// Where a new connection runs, on which `known` tells whether a member speaks.
-    pub fn home(&self, known: &Known) -> Home {
+    pub fn new_executor(&self, auth: &PeerAuthFlag) -> ConnExecutor {
         let index = self.next_index();
-        let lane = self.turns[index].lane();
-        match self.are_for_strangers {
-            false => Home::Client(lane),
-            true => Home::Peer { runtime: self.handles[index].clone(), lane, known: known.clone() },
+        let queue = self.schedulers[index].new_queue();
+        match self.serves_peers {
+            false => ConnExecutor::Client(queue),
+            true => ConnExecutor::Peer { runtime: self.handles[index].clone(), queue, auth: auth.clone() },
         }
     }
 
@@ -225,38 +232,38 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_leaves_the_strangers_when_a_member_speaks_there() {
-        let workers = Workers::for_members(&Handle::current(), &Clock::system());
-        let known = Known::default();
-        let home = workers.home(&known);
+    async fn authenticated_connection_leaves_the_scheduler() {
+        let io_threads = IoThreads::for_peers(&Handle::current(), &Clock::system());
+        let auth = PeerAuthFlag::default();
+        let executor = io_threads.new_executor(&auth);
         // All strangers are one task of the runtime.
-        let run = async |home: &Home, until: oneshot::Receiver<()>| {
+        let run = async |executor: &ConnExecutor, gate: oneshot::Receiver<()>| {
             let (done, tasks) = oneshot::channel();
-            home.execute(async move {
+            executor.execute(async move {
                 let before = tokio::task::id();
-                until.await.unwrap();
+                gate.await.unwrap();
                 tokio::task::yield_now().await;
                 done.send([before, tokio::task::id()]).unwrap();
             });
             tasks.await.unwrap()
         };
-        let at_once = || {
-            let (go, until) = oneshot::channel();
-            go.send(()).unwrap();
-            until
+        let released = || {
+            let (release, gate) = oneshot::channel();
+            release.send(()).unwrap();
+            gate
         };
-        let strangers = run(&home, at_once()).await;
-        assert_eq!(strangers[0], strangers[1]);
-        assert!(home.unknown().is_some());
-        let (go, until) = oneshot::channel();
-        let (moved, ()) = tokio::join!(run(&home, until), async {
+        let unauthenticated = run(&executor, released()).await;
+        assert_eq!(unauthenticated[0], unauthenticated[1]);
+        assert!(executor.pending_auth().is_some());
+        let (release, gate) = oneshot::channel();
+        let (moved, ()) = tokio::join!(run(&executor, gate), async {
             tokio::task::yield_now().await;
-            known.note();
-            go.send(()).unwrap();
+            auth.set();
+            release.send(()).unwrap();
         });
-        assert!(moved[0] == strangers[0] && moved[1] != strangers[0], "{moved:?}");
-        assert!(home.unknown().is_none());
-        let member = run(&home, at_once()).await;
-        assert!(member[0] == member[1] && member[0] != strangers[0]);
+        assert!(moved[0] == unauthenticated[0] && moved[1] != unauthenticated[0], "{moved:?}");
+        assert!(executor.pending_auth().is_none());
+        let member = run(&executor, released()).await;
+        assert!(member[0] == member[1] && member[0] != unauthenticated[0]);
     }
 }

@@ -13,56 +13,59 @@ use std::time::Duration;
 use hyper::rt::{Read, ReadBuf, Write};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::send_limit::Pace;
-use super::write_coalesce::Gathered;
+use super::send_limit::SendLimit;
+use super::write_coalesce::CoalescingSocket;
 use crate::base::clock::Clock;
 
 /// Pings that may come too early, until the client has had an answer.
-const EARLY_MAX: u32 = 2;
+const STRIKES_MAX: u32 = 2;
 /// Least time between two pings of a client who waits for nothing.
-const IDLE_LEAST: Duration = Duration::from_secs(2 * 60 * 60);
+const IDLE_MIN_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 /// How long a client has to read why he is sent away.
-const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// HTTP/2's GOAWAY: any stream may have been served, ENHANCE_YOUR_CALM, and the word for which gRPC clients look.
 const GOAWAY: &[u8] = b"\0\0\x16\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\x0btoo_many_pings";
 
 /// The pings of one connection.
-pub struct Pings {
+pub struct PingPolicy {
     /// `--grpc-keepalive-min-time`.
-    least: Duration,
+    min_interval: Duration,
     clock: Clock,
-    pace: Pace,
-    last: Option<Duration>,
-    early: u32,
-    are_too_many: Arc<AtomicBool>,
+    send_limit: SendLimit,
+    last_ping: Option<Duration>,
+    strikes: u32,
+    is_violated: Arc<AtomicBool>,
 }
 
-impl Pings {
+impl PingPolicy {
     /// Of a new connection; the flag turns true when it is to end.
-    pub fn new(least: Duration, clock: Clock, pace: Pace) -> (Self, Arc<AtomicBool>) {
-        let are_too_many = Arc::<AtomicBool>::default();
-        (Self { least, clock, pace, last: None, early: 0, are_too_many: are_too_many.clone() }, are_too_many)
+    pub fn new(min_interval: Duration, clock: Clock, send_limit: SendLimit) -> (Self, Arc<AtomicBool>) {
+        let is_violated = Arc::<AtomicBool>::default();
+        (
+            Self { min_interval, clock, send_limit, last_ping: None, strikes: 0, is_violated: is_violated.clone() },
+            is_violated,
+        )
     }
 
     /// Notes that one has come.
-    pub fn count(&mut self) {
+    pub fn on_ping(&mut self) {
         let now = self.clock.now();
-        let last = self.last.replace(now);
-        if self.pace.has_answered() {
-            self.early = 0;
+        let last_ping = self.last_ping.replace(now);
+        if self.send_limit.take_has_responded() {
+            self.strikes = 0;
             return;
         }
-        let least = if self.pace.has_calls() { self.least } else { IDLE_LEAST };
-        self.early += u32::from(last.is_some_and(|last| now.saturating_sub(last) < least));
-        if self.early > EARLY_MAX {
-            self.are_too_many.store(true, Ordering::Relaxed);
+        let min_interval = if self.send_limit.has_calls() { self.min_interval } else { IDLE_MIN_INTERVAL };
+        self.strikes += u32::from(last_ping.is_some_and(|last_ping| now.saturating_sub(last_ping) < min_interval));
+        if self.strikes > STRIKES_MAX {
+            self.is_violated.store(true, Ordering::Relaxed);
         }
     }
 }
 
 /// Ends a connection with word of why. Nothing is being written then, or the client would have had an answer.
-pub async fn send_away<S: AsyncRead + AsyncWrite + Unpin>(mut socket: Gathered<S>) {
-    let farewell = async {
+pub async fn send_goaway<S: AsyncRead + AsyncWrite + Unpin>(mut socket: CoalescingSocket<S>) {
+    let close = async {
         let mut rest = GOAWAY;
         while !rest.is_empty() {
             let written = poll_fn(|cx| {
@@ -87,28 +90,28 @@ pub async fn send_away<S: AsyncRead + AsyncWrite + Unpin>(mut socket: Gathered<S
         }
     };
     // Whether he has read it or not, he is gone.
-    drop(tokio::time::timeout(FAREWELL_TIMEOUT, farewell).await);
+    drop(tokio::time::timeout(GOAWAY_TIMEOUT, close).await);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::grpc::limits::response_budget::Untaken;
+    use crate::api::grpc::limits::response_budget::ResponseBudget;
     use tonic::body::Body;
 
     #[test]
-    fn early_pings_count_until_the_client_has_an_answer() {
-        let (clock, pace) = (Clock::system(), Pace::new(Untaken::new(usize::MAX)));
-        let (mut pings, are_too_many) = Pings::new(Duration::from_secs(5), clock.clone(), pace.clone());
+    fn strikes_accumulate_until_a_response() {
+        let (clock, send_limit) = (Clock::system(), SendLimit::new(ResponseBudget::new(usize::MAX)));
+        let (mut policy, is_violated) = PingPolicy::new(Duration::from_secs(5), clock.clone(), send_limit.clone());
         let mut ping_after = |seconds: i64| {
             clock.skew(seconds * 1_000_000_000);
-            pings.count();
-            are_too_many.load(Ordering::Relaxed)
+            policy.on_ping();
+            is_violated.load(Ordering::Relaxed)
         };
-        let call = pace.body(Body::empty());
+        let call = send_limit.wrap(Body::empty());
         assert!(!ping_after(0) && !ping_after(6) && !ping_after(6) && !ping_after(6), "often enough is well");
         assert!(!ping_after(1) && !ping_after(1));
-        let next = pace.body(Body::empty());
+        let next = send_limit.wrap(Body::empty());
         assert!(!ping_after(1), "he had an answer");
         drop((call, next));
         assert!(!ping_after(3600) && !ping_after(3600), "who waits for nothing has no reason to ping");

@@ -20,153 +20,153 @@ use slab::Slab;
 use tonic::body::Body;
 use tonic::codegen::StdError;
 
-use crate::api::grpc::limits::request_budget::{Intake, Place};
-use crate::api::middleware::message_count::Tally;
+use crate::api::grpc::limits::request_budget::{RequestBudget, Reservation};
+use crate::api::middleware::message_count::MessageCounter;
 
 /// The calls on which a client may say something again and again.
-pub const TWO_WAY: [&str; 3] = [
+pub const BIDI_METHODS: [&str; 3] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
 ];
 
 /// Bytes that come from one look at the streams to the next. Less than this of a connection is not counted, either.
-const LOOK_BYTES: usize = 64 << 10;
+const SCAN_BYTES: usize = 64 << 10;
 /// So many for each stream, where that is more: a look goes through all of them, and a connection may have ten thousand watches. Each
 /// takes more by itself.
-const STREAM_BYTES: usize = 1 << 10;
+const SCAN_BYTES_PER_STREAM: usize = 1 << 10;
 /// More is not taken over of a stream before some of it is asked for. HTTP/2 may hold as much behind it, and takes no more.
-const TAKEN_BYTES_MAX: usize = 1 << 20;
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
 /// Short frames are put together up to so much, for each takes some room of its own.
-const PIECE_BYTES: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 
 /// What a connection's client has said on all of its streams.
-pub struct Backlog {
-    streams: Streams,
-    intake: Intake,
+pub struct RecvBacklog {
+    streams: StreamSet,
+    budget: RequestBudget,
     /// There while it is much.
-    place: Option<Place>,
+    reservation: Option<Reservation>,
 }
 
 /// The streams of one connection, which are added as they begin. Clones are the same connection's.
 #[derive(Clone, Default)]
-pub struct Streams(Arc<Open>);
+pub struct StreamSet(Arc<Shared>);
 
 #[derive(Default)]
-struct Open {
+struct Shared {
     /// Came since the last look. Only the connection's task writes to it.
-    came_bytes: AtomicUsize,
+    received_bytes: AtomicUsize,
     /// Taken over, or part of a message that is not whole.
     held_bytes: AtomicUsize,
     // Guards the requests of the streams that are open. Locked when one begins or ends, and for a look at all.
-    requests: Mutex<Slab<Arc<dyn Unread>>>,
+    buffers: Mutex<Slab<Arc<dyn BufferUnread>>>,
 }
 
 /// Requests that may not be asked for, whatever bodies they come in.
-trait Unread: Send + Sync {
+trait BufferUnread: Send + Sync {
     /// Takes over what has come.
-    fn take_over(&self, held_bytes: &AtomicUsize);
+    fn buffer_unread(&self, held_bytes: &AtomicUsize);
 }
 
-type Next = Option<Result<Frame<Bytes>, StdError>>;
+type NextFrame = Option<Result<Frame<Bytes>, StdError>>;
 
 /// The requests on a stream, until they are asked for.
-struct Requests<B> {
+struct StreamBuffer<B> {
     body: B,
     /// What was taken over, in pieces that are given away one by one, and its length.
-    taken: VecDeque<BytesMut>,
-    taken_bytes: usize,
+    chunks: VecDeque<BytesMut>,
+    buffered_bytes: usize,
     /// What came behind that, and is no data.
-    end: Option<Next>,
+    end: Option<NextFrame>,
     /// Of whoever asked last, and waits.
     waker: Waker,
     /// Of what was given away.
-    messages: Tally,
+    messages: MessageCounter,
     /// Of these here, all that is in [`Open::held_bytes`].
     held_bytes: usize,
 }
 
 /// A request's body, as its service reads it.
-struct Said<B> {
+struct TrackedBody<B> {
     // Guards the requests between the service and the connection, which are on one thread.
-    requests: Arc<Mutex<Requests<B>>>,
-    number: usize,
-    streams: Streams,
+    buffer: Arc<Mutex<StreamBuffer<B>>>,
+    key: usize,
+    streams: StreamSet,
 }
 
-impl Backlog {
+impl RecvBacklog {
     /// Of a new connection.
-    pub fn new(intake: Intake) -> Self {
-        Self { streams: Streams::default(), intake, place: None }
+    pub fn new(budget: RequestBudget) -> Self {
+        Self { streams: StreamSet::default(), budget, reservation: None }
     }
 
     /// Where its streams are added.
-    pub fn streams(&self) -> Streams {
+    pub fn streams(&self) -> StreamSet {
         self.streams.clone()
     }
 
     /// Looks at what there is; ready when the connection is to end for it.
-    pub fn poll_too_much(&mut self, cx: &Context<'_>) -> Poll<()> {
-        let open = &*self.streams.0;
-        if open.came_bytes.load(Relaxed) >= LOOK_BYTES {
-            open.look();
+    pub fn poll_over_budget(&mut self, cx: &Context<'_>) -> Poll<()> {
+        let shared = &*self.streams.0;
+        if shared.received_bytes.load(Relaxed) >= SCAN_BYTES {
+            shared.scan();
         }
-        let held_bytes = open.held_bytes.load(Relaxed);
-        if held_bytes < LOOK_BYTES {
-            self.place = None;
+        let held_bytes = shared.held_bytes.load(Relaxed);
+        if held_bytes < SCAN_BYTES {
+            self.reservation = None;
             return Poll::Pending;
         }
-        let place = self.place.get_or_insert_with(|| self.intake.place());
-        place.hold(held_bytes);
-        place.poll_refused(cx)
+        let reservation = self.reservation.get_or_insert_with(|| self.budget.reserve());
+        reservation.resize(held_bytes);
+        reservation.poll_rejected(cx)
     }
 }
 
-impl Open {
+impl Shared {
     /// Takes over what lies on the streams, if enough has come for a look at so many.
-    fn look(&self) {
-        let streams = self.requests.lock();
-        if self.came_bytes.load(Relaxed) >= streams.len() * STREAM_BYTES {
-            self.came_bytes.store(0, Relaxed);
-            streams.iter().for_each(|(_, requests)| requests.take_over(&self.held_bytes));
+    fn scan(&self) {
+        let streams = self.buffers.lock();
+        if self.received_bytes.load(Relaxed) >= streams.len() * SCAN_BYTES_PER_STREAM {
+            self.received_bytes.store(0, Relaxed);
+            streams.iter().for_each(|(_, buffer)| buffer.buffer_unread(&self.held_bytes));
         }
     }
 }
 
-impl Streams {
+impl StreamSet {
     /// Notes that so many bytes have come which do not end a request.
-    pub fn came(&self, bytes: usize) {
-        let came_bytes = &self.0.came_bytes;
-        came_bytes.store(came_bytes.load(Relaxed) + bytes, Relaxed);
+    pub fn record_received(&self, bytes: usize) {
+        let received_bytes = &self.0.received_bytes;
+        received_bytes.store(received_bytes.load(Relaxed) + bytes, Relaxed);
     }
 
     /// Adds a stream: the same body, of which nothing is left with HTTP/2.
-    pub fn body<B>(self, body: B) -> Body
+    pub fn track<B>(self, body: B) -> Body
     where
         B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
-        let requests = Arc::new(Mutex::new(Requests {
+        let buffer = Arc::new(Mutex::new(StreamBuffer {
             body,
-            taken: VecDeque::new(),
-            taken_bytes: 0,
+            chunks: VecDeque::new(),
+            buffered_bytes: 0,
             end: None,
             waker: Waker::noop().clone(),
-            messages: Tally::default(),
+            messages: MessageCounter::default(),
             held_bytes: 0,
         }));
-        let number = self.0.requests.lock().insert(requests.clone());
-        Body::new(Said { requests, number, streams: self })
+        let key = self.0.buffers.lock().insert(buffer.clone());
+        Body::new(TrackedBody { buffer, key, streams: self })
     }
 }
 
-impl<B> Requests<B>
+impl<B> StreamBuffer<B>
 where
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Unpin,
 {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Next> {
-        let next = if let Some(piece) = self.taken.pop_front() {
-            self.taken_bytes -= piece.len();
-            Some(Ok(Frame::data(piece.freeze())))
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<NextFrame> {
+        let next = if let Some(chunk) = self.chunks.pop_front() {
+            self.buffered_bytes -= chunk.len();
+            Some(Ok(Frame::data(chunk.freeze())))
         } else if let Some(end) = self.end.take() {
             end
         } else if let Poll::Ready(next) = Pin::new(&mut self.body).poll_frame(cx) {
@@ -184,15 +184,15 @@ where
     }
 
     /// Takes what there is, and has whoever waits woken for what comes next, as if he had asked himself.
-    fn take(&mut self) {
+    fn fill(&mut self) {
         let waker = self.waker.clone();
         let mut cx = Context::from_waker(&waker);
         while self.end.is_none()
-            && self.taken_bytes < TAKEN_BYTES_MAX
+            && self.buffered_bytes < BUFFERED_BYTES_MAX
             && let Poll::Ready(next) = Pin::new(&mut self.body).poll_frame(&mut cx)
         {
             match next.map(|frame| frame.map(Frame::into_data)) {
-                Some(Ok(Ok(data))) => self.keep(&data),
+                Some(Ok(Ok(data))) => self.push(&data),
                 Some(Ok(Err(trailers))) => self.end = Some(Some(Ok(trailers))),
                 Some(Err(error)) => self.end = Some(Some(Err(error.into()))),
                 None => self.end = Some(None),
@@ -201,63 +201,63 @@ where
     }
 }
 
-impl<B> Requests<B> {
-    fn keep(&mut self, data: &[u8]) {
-        self.taken_bytes += data.len();
-        match self.taken.back_mut() {
-            Some(last) if last.len() + data.len() <= PIECE_BYTES => last.extend_from_slice(data),
-            _ => self.taken.push_back(BytesMut::from(data)),
+impl<B> StreamBuffer<B> {
+    fn push(&mut self, data: &[u8]) {
+        self.buffered_bytes += data.len();
+        match self.chunks.back_mut() {
+            Some(last) if last.len() + data.len() <= CHUNK_BYTES => last.extend_from_slice(data),
+            _ => self.chunks.push_back(BytesMut::from(data)),
         }
     }
 
     /// Says what is held by now.
-    fn note(&mut self, sum: &AtomicUsize) {
-        let behind_bytes = if self.taken_bytes < TAKEN_BYTES_MAX { 0 } else { TAKEN_BYTES_MAX };
-        let held_bytes = self.taken_bytes + behind_bytes + self.messages.unfinished_bytes();
+    fn update_total(&mut self, total: &AtomicUsize) {
+        let h2_bytes = if self.buffered_bytes < BUFFERED_BYTES_MAX { 0 } else { BUFFERED_BYTES_MAX };
+        let held_bytes = self.buffered_bytes + h2_bytes + self.messages.partial_bytes();
         if held_bytes != self.held_bytes {
             // Where it is less than before, the sum goes around to that.
-            sum.fetch_add(held_bytes.wrapping_sub(self.held_bytes), Relaxed);
+            total.fetch_add(held_bytes.wrapping_sub(self.held_bytes), Relaxed);
             self.held_bytes = held_bytes;
         }
     }
 }
 
-impl<B> Unread for Mutex<Requests<B>>
+impl<B> BufferUnread for Mutex<StreamBuffer<B>>
 where
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + Unpin,
 {
-    fn take_over(&self, held_bytes: &AtomicUsize) {
-        let mut requests = self.lock();
-        requests.take();
-        requests.note(held_bytes);
+    fn buffer_unread(&self, held_bytes: &AtomicUsize) {
+        let mut buffer = self.lock();
+        buffer.fill();
+        buffer.update_total(held_bytes);
     }
 }
 
-impl<B> Drop for Said<B> {
+impl<B> Drop for TrackedBody<B> {
     fn drop(&mut self) {
-        let requests = self.streams.0.requests.lock().remove(self.number);
-        drop(requests);
-        self.streams.0.held_bytes.fetch_sub(self.requests.lock().held_bytes, Relaxed);
+        let buffer = self.streams.0.buffers.lock().remove(self.key);
+        drop(buffer);
+        self.streams.0.held_bytes.fetch_sub(self.buffer.lock().held_bytes, Relaxed);
     }
 }
 
-impl<B> http_body::Body for Said<B>
+impl<B> http_body::Body for TrackedBody<B>
 where
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Unpin,
 {
     type Data = Bytes;
     type Error = StdError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Next> {
-        let mut requests = self.requests.lock();
-        let polled = requests.poll_next(cx);
-        requests.note(&self.streams.0.held_bytes);
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<NextFrame> {
+        let mut buffer = self.buffer.lock();
+        let polled = buffer.poll_next(cx);
+        buffer.update_total(&self.streams.0.held_bytes);
         polled
     }
 
     fn is_end_stream(&self) -> bool {
-        let requests = self.requests.lock();
-        requests.taken.is_empty() && requests.end.is_none() && requests.body.is_end_stream()
+        let buffer = self.buffer.lock();
+        buffer.chunks.is_empty() && buffer.end.is_none() && buffer.body.is_end_stream()
     }
 }
 
@@ -271,74 +271,74 @@ mod tests {
     use tokio_stream::wrappers::ReceiverStream;
 
     use super::*;
-    use crate::api::grpc::limits::response_budget::Untaken;
+    use crate::api::grpc::limits::response_budget::ResponseBudget;
 
-    fn backlog(bytes_max: usize) -> Backlog {
-        Backlog::new(Intake::new(bytes_max, Untaken::new(0)))
+    fn backlog(bytes_max: usize) -> RecvBacklog {
+        RecvBacklog::new(RequestBudget::new(bytes_max, ResponseBudget::new(0)))
     }
 
     /// A stream, and where its client speaks.
-    fn stream(backlog: &Backlog) -> (mpsc::Sender<Bytes>, Body) {
-        let (say, said) = mpsc::channel(8);
-        let frames = ReceiverStream::new(said).map(|data| Ok::<_, StdError>(Frame::data(data)));
-        (say, backlog.streams().body(StreamBody::new(frames)))
+    fn stream(backlog: &RecvBacklog) -> (mpsc::Sender<Bytes>, Body) {
+        let (sender, receiver) = mpsc::channel(8);
+        let frames = ReceiverStream::new(receiver).map(|data| Ok::<_, StdError>(Frame::data(data)));
+        (sender, backlog.streams().track(StreamBody::new(frames)))
     }
 
     /// Looks as it does when much has come.
-    fn look(backlog: &mut Backlog) -> Poll<()> {
-        backlog.streams.came(LOOK_BYTES);
-        backlog.poll_too_much(&Context::from_waker(Waker::noop()))
+    fn scan(backlog: &mut RecvBacklog) -> Poll<()> {
+        backlog.streams.record_received(SCAN_BYTES);
+        backlog.poll_over_budget(&Context::from_waker(Waker::noop()))
     }
 
     #[tokio::test]
-    async fn what_nobody_asks_for_counts_until_somebody_does() {
+    async fn unread_data_is_charged_until_read() {
         let mut backlog = backlog(usize::MAX);
-        let (say, body) = stream(&backlog);
-        let parts = [vec![1; LOOK_BYTES], vec![2; 10], vec![3; 10], vec![4; PIECE_BYTES]];
+        let (sender, body) = stream(&backlog);
+        let parts = [vec![1; SCAN_BYTES], vec![2; 10], vec![3; 10], vec![4; CHUNK_BYTES]];
         for part in &parts[..3] {
-            say.send(part.clone().into()).await.unwrap();
+            sender.send(part.clone().into()).await.unwrap();
         }
-        assert!(look(&mut backlog).is_pending());
-        assert!(backlog.intake.bytes() >= LOOK_BYTES + 20);
-        say.send(parts[3].clone().into()).await.unwrap();
-        drop(say);
+        assert!(scan(&mut backlog).is_pending());
+        assert!(backlog.budget.bytes() >= SCAN_BYTES + 20);
+        sender.send(parts[3].clone().into()).await.unwrap();
+        drop(sender);
         assert!(body.collect().await.unwrap().to_bytes() == parts.concat());
-        assert!(look(&mut backlog).is_pending());
-        assert_eq!((backlog.intake.bytes(), backlog.streams.0.requests.lock().len()), (0, 0));
+        assert!(scan(&mut backlog).is_pending());
+        assert_eq!((backlog.budget.bytes(), backlog.streams.0.buffers.lock().len()), (0, 0));
     }
 
     /// Each large value that was written over a connection with many watches cost a look at all of them.
     #[tokio::test]
-    async fn where_there_are_many_streams_more_comes_from_one_look_to_the_next() {
+    async fn scan_interval_grows_with_stream_count() {
         let mut backlog = backlog(usize::MAX);
-        let _others: Vec<_> = (0..=LOOK_BYTES / STREAM_BYTES).map(|_| stream(&backlog)).collect();
-        let (say, _body) = stream(&backlog);
-        say.send(vec![1; LOOK_BYTES].into()).await.unwrap();
-        assert!(look(&mut backlog).is_pending());
-        assert_eq!(backlog.intake.bytes(), 0);
-        assert!(look(&mut backlog).is_pending());
-        assert!(backlog.intake.bytes() >= LOOK_BYTES);
+        let _others: Vec<_> = (0..=SCAN_BYTES / SCAN_BYTES_PER_STREAM).map(|_| stream(&backlog)).collect();
+        let (sender, _body) = stream(&backlog);
+        sender.send(vec![1; SCAN_BYTES].into()).await.unwrap();
+        assert!(scan(&mut backlog).is_pending());
+        assert_eq!(backlog.budget.bytes(), 0);
+        assert!(scan(&mut backlog).is_pending());
+        assert!(backlog.budget.bytes() >= SCAN_BYTES);
     }
 
     #[tokio::test]
-    async fn who_waits_for_a_request_is_woken_though_somebody_has_looked_meanwhile() {
+    async fn scan_preserves_the_readers_waker() {
         let mut backlog = backlog(usize::MAX);
-        let (say, mut body) = stream(&backlog);
+        let (sender, mut body) = stream(&backlog);
         let waiting = tokio::spawn(async move { body.frame().await.unwrap().unwrap().into_data().unwrap() });
         tokio::task::yield_now().await;
-        assert!(look(&mut backlog).is_pending());
-        say.send(Bytes::from_static(b"request")).await.unwrap();
-        let said = tokio::time::timeout(Duration::from_secs(60), waiting).await.expect("it is woken");
-        assert_eq!(said.unwrap(), "request");
+        assert!(scan(&mut backlog).is_pending());
+        sender.send(Bytes::from_static(b"request")).await.unwrap();
+        let received = tokio::time::timeout(Duration::from_secs(60), waiting).await.expect("it is woken");
+        assert_eq!(received.unwrap(), "request");
     }
 
     #[tokio::test]
-    async fn a_connection_ends_for_what_nobody_asks_for_when_others_need_the_room() {
-        let mut backlog = backlog(LOOK_BYTES);
-        let (say, _body) = stream(&backlog);
-        say.send(vec![1; LOOK_BYTES].into()).await.unwrap();
-        assert!(look(&mut backlog).is_pending());
-        say.send(vec![1; LOOK_BYTES].into()).await.unwrap();
-        assert!(look(&mut backlog).is_ready());
+    async fn connection_is_closed_when_over_budget() {
+        let mut backlog = backlog(SCAN_BYTES);
+        let (sender, _body) = stream(&backlog);
+        sender.send(vec![1; SCAN_BYTES].into()).await.unwrap();
+        assert!(scan(&mut backlog).is_pending());
+        sender.send(vec![1; SCAN_BYTES].into()).await.unwrap();
+        assert!(scan(&mut backlog).is_ready());
     }
 }

@@ -50,86 +50,86 @@ const BUSY_TIME_MIN: Duration = Duration::from_millis(100);
 /// An overrun counts no more than this for how busy the thread is, which may have had to wait for the processor meanwhile.
 const OVERRUN_MAX: Duration = Duration::from_millis(20);
 /// What an overrun adds to a connection's debt, of which every other turn takes one away; with the most it goes aside.
-const OVERRUN_DEBT: u32 = 2;
-const DEBT_MAX: u32 = 8;
+const OVERRUN_PENALTY: u32 = 2;
+const PENALTY_MAX: u32 = 8;
 /// Tasks that run between two looks at the clock: a turn may last so many polls longer than [`TURN_MAX`].
-const TASKS_PER_LOOK: u32 = 4;
+const POLLS_PER_CLOCK_READ: u32 = 4;
 
 /// Of the time of Raft's thread strangers have this part …
-const STRANGERS_ONE_IN: u32 = 10;
+const THROTTLE_FACTOR: u32 = 10;
 /// … and the one that is theirs in so long at once, when there were none before: members that start are strangers for a moment.
-const STRANGERS_ADVANCE: Duration = Duration::from_secs(1);
+const THROTTLE_BURST: Duration = Duration::from_secs(1);
 /// A round of theirs counts no more than this, for the thread may have had to wait for the processor meanwhile.
-const STRANGERS_ROUND_MAX: Duration = Duration::from_millis(20);
+const THROTTLED_ROUND_MAX: Duration = Duration::from_millis(20);
 
 /// The clients of one thread, or the strangers there.
 #[derive(Clone)]
-pub struct Turns {
-    usual: Arc<Thread>,
+pub struct Scheduler {
+    primary: Arc<ThreadState>,
     /// Of the thread that serves those of them that are heavy.
-    aside: Arc<Thread>,
+    offload: Arc<ThreadState>,
 }
 
-struct Thread {
+struct ThreadState {
     clock: Clock,
-    share: Share,
+    busy_time: BusyTime,
     // Guards who waits for a turn. Locked by whoever wakes a task, from any thread, for a push or a pop.
-    waiting: Mutex<Waiting>,
+    run_queue: Mutex<RunQueue>,
     // Guards the tasks there are, so that they can be dropped with the runtime. Never locked while one is polled.
-    tasks: Mutex<Tasks>,
+    tasks: Mutex<TaskSet>,
 }
 
 /// How long clients have had a thread of late, in microseconds. Only that thread writes it.
 #[derive(Default)]
-struct Share {
-    since: AtomicU64,
-    had: AtomicU64,
+struct BusyTime {
+    window_start: AtomicU64,
+    used: AtomicU64,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct RunQueue {
     /// Connections with something to do, each once.
     connections: VecDeque<Arc<Connection>>,
     /// The same for those that are in debt.
-    debtors: VecDeque<Arc<Connection>>,
+    penalized: VecDeque<Arc<Connection>>,
     /// Wakes the thread's task; there while that has nothing to do.
-    idle: Option<Waker>,
+    idle_waker: Option<Waker>,
 }
 
 #[derive(Default)]
-struct Tasks {
+struct TaskSet {
     all: Slab<Arc<Task>>,
-    ended: bool,
+    is_shut_down: bool,
 }
 
 /// Where the tasks of a connection are spawned. Clones are the same connection.
 #[derive(Clone)]
-pub struct Lane(Arc<Connection>);
+pub struct ConnQueue(Arc<Connection>);
 
 struct Connection {
-    turns: Turns,
+    scheduler: Scheduler,
     /// Changes only while the connection has its turn.
-    is_aside: AtomicBool,
+    is_offloaded: AtomicBool,
     /// For turns that it has overrun of late, up to [`DEBT_MAX`]; changes as seldom.
-    debt: AtomicU32,
+    penalty: AtomicU32,
     // Guards what of the connection can run. Locked alone, or before `Thread::waiting`.
-    ready: Mutex<Ready>,
+    ready: Mutex<ReadyTasks>,
 }
 
 #[derive(Default)]
-struct Ready {
+struct ReadyTasks {
     /// In the order in which they woke.
     tasks: VecDeque<Arc<Task>>,
     /// The connection is among those that wait for a turn, or has one.
-    has_place: bool,
-    load: Load,
+    is_scheduled: bool,
+    stats: TurnStats,
 }
 
 /// What a connection's turns were like since a while ago. One counts no more than [`TURN_MAX`], for the thread may have
 /// had to wait for the processor meanwhile.
 #[derive(Default)]
-struct Load {
-    since: Duration,
+struct TurnStats {
+    window_start: Duration,
     long: Duration,
     /// Only counted aside.
     short: Duration,
@@ -145,46 +145,46 @@ struct Task {
     future: Mutex<Option<Pin<Box<dyn Future<Output = ()> + Send>>>>,
 }
 
-impl Turns {
+impl Scheduler {
     /// Gives turns on a single-threaded runtime until that ends, and to heavy connections on another one.
-    pub fn start(runtime: &Handle, aside: &Handle, clock: &Clock) -> Self {
-        let [usual, aside] = [runtime, aside].map(|runtime| Thread::start(runtime, clock.clone()));
-        Self { usual, aside }
+    pub fn start(runtime: &Handle, offload: &Handle, clock: &Clock) -> Self {
+        let [primary, offload] = [runtime, offload].map(|runtime| ThreadState::start(runtime, clock.clone()));
+        Self { primary, offload }
     }
 
     /// Gives turns on the runtime that runs Raft to those who may be strangers, and a small part of its time.
-    pub fn for_strangers(runtime: &Handle, clock: &Clock) -> Self {
-        let thread = Arc::new(Thread::new(clock.clone()));
-        drop(runtime.spawn(tokio::task::coop::unconstrained(serve_strangers(Runs(thread.clone())))));
-        Self { usual: thread.clone(), aside: thread }
+    pub fn start_throttled(runtime: &Handle, clock: &Clock) -> Self {
+        let thread = Arc::new(ThreadState::new(clock.clone()));
+        drop(runtime.spawn(tokio::task::coop::unconstrained(run_throttled(ShutdownGuard(thread.clone())))));
+        Self { primary: thread.clone(), offload: thread }
     }
 
     /// Drops all tasks. What was aside has timers of that thread's runtime, which must not end before them.
-    pub fn end(&self) {
-        self.usual.end();
+    pub fn shutdown(&self) {
+        self.primary.shutdown();
     }
 
     /// For a new connection.
-    pub fn lane(&self) -> Lane {
-        let (is_aside, debt, ready) = Default::default();
-        Lane(Arc::new(Connection { turns: self.clone(), is_aside, debt, ready }))
+    pub fn new_queue(&self) -> ConnQueue {
+        let (is_offloaded, penalty, ready) = Default::default();
+        ConnQueue(Arc::new(Connection { scheduler: self.clone(), is_offloaded, penalty, ready }))
     }
 }
 
 /// Drops the tasks of a thread when its runtime ends.
-struct Runs(Arc<Thread>);
+struct ShutdownGuard(Arc<ThreadState>);
 
-impl Drop for Runs {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
-        self.0.end();
+        self.0.shutdown();
     }
 }
 
-impl Thread {
-    fn end(&self) {
+impl ThreadState {
+    fn shutdown(&self) {
         let tasks = {
             let mut tasks = self.tasks.lock();
-            tasks.ended = true;
+            tasks.is_shut_down = true;
             std::mem::take(&mut tasks.all)
         };
         for (_, task) in tasks {
@@ -195,21 +195,21 @@ impl Thread {
             drop(ready);
         }
         // As does who waits.
-        let waiting = std::mem::take(&mut *self.waiting.lock());
-        drop(waiting);
+        let run_queue = std::mem::take(&mut *self.run_queue.lock());
+        drop(run_queue);
     }
 
     fn new(clock: Clock) -> Self {
-        Self { clock, share: Share::default(), waiting: Mutex::default(), tasks: Mutex::default() }
+        Self { clock, busy_time: BusyTime::default(), run_queue: Mutex::default(), tasks: Mutex::default() }
     }
 
     fn start(runtime: &Handle, clock: Clock) -> Arc<Self> {
         let thread = Arc::new(Self::new(clock));
-        let runs = Runs(thread.clone());
+        let guard = ShutdownGuard(thread.clone());
         // The runtime's own budget for a task would be one for all clients together.
         drop(runtime.spawn(tokio::task::coop::unconstrained(async move {
             loop {
-                std::future::poll_fn(|cx| runs.0.poll_round(cx)).await;
+                std::future::poll_fn(|cx| guard.0.poll_round(cx)).await;
                 // The runtime comes back only when it has nothing else to do and has looked at sockets and timers.
                 tokio::task::yield_now().await;
             }
@@ -222,181 +222,181 @@ impl Thread {
         let started = self.clock.now();
         let mut now = started;
         loop {
-            let is_over = now.saturating_sub(started) >= ROUND_MAX;
-            let mut waiting = self.waiting.lock();
-            if !is_over && let Some(connection) = waiting.connections.pop_front() {
-                drop(waiting);
-                now = connection.take_turn(now);
-            } else if let Some(debtor) = waiting.debtors.pop_front() {
-                drop(waiting);
-                debtor.take_turn(now);
+            let is_round_over = now.saturating_sub(started) >= ROUND_MAX;
+            let mut run_queue = self.run_queue.lock();
+            if !is_round_over && let Some(connection) = run_queue.connections.pop_front() {
+                drop(run_queue);
+                now = connection.run_turn(now);
+            } else if let Some(penalized) = run_queue.penalized.pop_front() {
+                drop(run_queue);
+                penalized.run_turn(now);
                 return Poll::Ready(());
-            } else if is_over {
+            } else if is_round_over {
                 return Poll::Ready(());
             } else {
-                waiting.idle = Some(cx.waker().clone());
+                run_queue.idle_waker = Some(cx.waker().clone());
                 return Poll::Pending;
             }
         }
     }
 
-    fn wait_for_turn(&self, connection: Arc<Connection>) {
-        let idle = {
-            let mut waiting = self.waiting.lock();
-            let line = if connection.is_in_debt() { &mut waiting.debtors } else { &mut waiting.connections };
-            line.push_back(connection);
-            waiting.idle.take()
+    fn enqueue(&self, connection: Arc<Connection>) {
+        let idle_waker = {
+            let mut run_queue = self.run_queue.lock();
+            let queue = if connection.is_penalized() { &mut run_queue.penalized } else { &mut run_queue.connections };
+            queue.push_back(connection);
+            run_queue.idle_waker.take()
         };
-        if let Some(waker) = idle {
+        if let Some(waker) = idle_waker {
             waker.wake();
         }
     }
 }
 
 /// Gives strangers their turns until the runtime ends.
-async fn serve_strangers(runs: Runs) {
-    let (thread, mut allowance) = (&runs.0, Allowance::default());
+async fn run_throttled(guard: ShutdownGuard) {
+    let (thread, mut throttle) = (&guard.0, Throttle::default());
     loop {
-        let rest = std::future::poll_fn(|cx| {
+        let delay = std::future::poll_fn(|cx| {
             let started = thread.clock.now();
             let round = thread.poll_round(cx);
-            let rest = allowance.spend(started, thread.clock.now());
-            if rest.is_zero() { round.map(|()| rest) } else { Poll::Ready(rest) }
+            let delay = throttle.charge(started, thread.clock.now());
+            if delay.is_zero() { round.map(|()| delay) } else { Poll::Ready(delay) }
         })
         .await;
-        if rest.is_zero() {
+        if delay.is_zero() {
             tokio::task::yield_now().await;
         } else {
-            tokio::time::sleep(rest).await;
+            tokio::time::sleep(delay).await;
         }
     }
 }
 
 /// What strangers may have of a thread's time.
 #[derive(Default)]
-struct Allowance {
+struct Throttle {
     /// When all that they had will be theirs by right.
-    earned_at: Duration,
+    paid_off_at: Duration,
 }
 
-impl Allowance {
+impl Throttle {
     /// Notes a round, and says for how long they are to rest.
-    fn spend(&mut self, started: Duration, now: Duration) -> Duration {
-        let took = now.saturating_sub(started).min(STRANGERS_ROUND_MAX);
-        self.earned_at = self.earned_at.max(started) + took * STRANGERS_ONE_IN;
+    fn charge(&mut self, started: Duration, now: Duration) -> Duration {
+        let elapsed = now.saturating_sub(started).min(THROTTLED_ROUND_MAX);
+        self.paid_off_at = self.paid_off_at.max(started) + elapsed * THROTTLE_FACTOR;
         // No longer than that round was worth, should the clock have gone back.
-        self.earned_at.saturating_sub(now + STRANGERS_ADVANCE).min(STRANGERS_ROUND_MAX * STRANGERS_ONE_IN)
+        self.paid_off_at.saturating_sub(now + THROTTLE_BURST).min(THROTTLED_ROUND_MAX * THROTTLE_FACTOR)
     }
 }
 
-impl Share {
+impl BusyTime {
     /// Notes a turn that has ended, and says whether clients keep the thread busy.
-    fn note(&self, took: Duration, now: Duration) -> bool {
+    fn record(&self, elapsed: Duration, now: Duration) -> bool {
         let (now, window) = (now.as_micros() as u64, WINDOW.as_micros() as u64);
-        let mut had = self.had.load(Ordering::Relaxed);
-        let windows = now.saturating_sub(self.since.load(Ordering::Relaxed)) / window;
+        let mut used = self.used.load(Ordering::Relaxed);
+        let windows = now.saturating_sub(self.window_start.load(Ordering::Relaxed)) / window;
         if windows > 0 {
-            had = had.checked_shr(u32::try_from(windows).unwrap_or(u32::MAX)).unwrap_or(0);
-            self.since.store(now, Ordering::Relaxed);
+            used = used.checked_shr(u32::try_from(windows).unwrap_or(u32::MAX)).unwrap_or(0);
+            self.window_start.store(now, Ordering::Relaxed);
         }
-        had += took.as_micros() as u64;
-        self.had.store(had, Ordering::Relaxed);
-        had >= BUSY_TIME_MIN.as_micros() as u64
+        used += elapsed.as_micros() as u64;
+        self.used.store(used, Ordering::Relaxed);
+        used >= BUSY_TIME_MIN.as_micros() as u64
     }
 }
 
 impl Connection {
     /// Polls tasks until none can run or the turn is over; returns the time.
-    fn take_turn(self: Arc<Self>, started: Duration) -> Duration {
-        let clock = &self.turns.usual.clock;
-        let (mut ran, is_in_debt) = (0, self.is_in_debt());
+    fn run_turn(self: Arc<Self>, started: Duration) -> Duration {
+        let clock = &self.scheduler.primary.clock;
+        let (mut polls, is_penalized) = (0, self.is_penalized());
         loop {
             let task = {
                 let mut ready = self.ready.lock();
                 let Some(task) = ready.tasks.pop_front() else {
                     let now = clock.now();
-                    self.note_turn(&mut ready.load, started, now, ran);
-                    ready.has_place = false;
+                    self.record_turn(&mut ready.stats, started, now, polls);
+                    ready.is_scheduled = false;
                     return now;
                 };
                 task
             };
             task.run();
-            ran += 1;
-            if ran % TASKS_PER_LOOK != 0 && !is_in_debt {
+            polls += 1;
+            if polls % POLLS_PER_CLOCK_READ != 0 && !is_penalized {
                 continue;
             }
             let now = clock.now();
             if now.saturating_sub(started) >= TURN_MAX {
-                self.note_turn(&mut self.ready.lock().load, started, now, ran);
-                self.wait_for_turn();
+                self.record_turn(&mut self.ready.lock().stats, started, now, polls);
+                self.enqueue();
                 return now;
             }
         }
     }
 
-    fn is_in_debt(&self) -> bool {
-        self.debt.load(Ordering::Relaxed) > 0
+    fn is_penalized(&self) -> bool {
+        self.penalty.load(Ordering::Relaxed) > 0
     }
 
-    fn wait_for_turn(self: Arc<Self>) {
-        let turns = self.turns.clone();
-        let thread = if self.is_aside.load(Ordering::Relaxed) { turns.aside } else { turns.usual };
-        thread.wait_for_turn(self);
+    fn enqueue(self: Arc<Self>) {
+        let scheduler = self.scheduler.clone();
+        let thread = if self.is_offloaded.load(Ordering::Relaxed) { scheduler.offload } else { scheduler.primary };
+        thread.enqueue(self);
     }
 
     /// At the end of a turn with so many polls: decides where the next one is.
-    fn note_turn(&self, load: &mut Load, started: Duration, now: Duration, polls: u32) {
-        let took = now.saturating_sub(started);
-        let is_long = took > SHORT_POLL_MAX * polls;
-        let is_aside = self.is_aside.load(Ordering::Relaxed);
-        let thread = if is_aside { &self.turns.aside } else { &self.turns.usual };
-        let is_overrun = took > TURN_MAX * polls.max(2);
-        let before = self.debt.load(Ordering::Relaxed);
-        let debt = if is_overrun { DEBT_MAX.min(before + OVERRUN_DEBT) } else { before.saturating_sub(1) };
-        self.debt.store(debt, Ordering::Relaxed);
+    fn record_turn(&self, stats: &mut TurnStats, started: Duration, now: Duration, polls: u32) {
+        let elapsed = now.saturating_sub(started);
+        let is_long = elapsed > SHORT_POLL_MAX * polls;
+        let is_offloaded = self.is_offloaded.load(Ordering::Relaxed);
+        let thread = if is_offloaded { &self.scheduler.offload } else { &self.scheduler.primary };
+        let is_overrun = elapsed > TURN_MAX * polls.max(2);
+        let before = self.penalty.load(Ordering::Relaxed);
+        let penalty = if is_overrun { PENALTY_MAX.min(before + OVERRUN_PENALTY) } else { before.saturating_sub(1) };
+        self.penalty.store(penalty, Ordering::Relaxed);
         // A single one may have been a wait for the processor.
-        let counted_max = if is_overrun && before > 0 { OVERRUN_MAX } else { TURN_MAX * 10 };
-        let is_busy = thread.share.note(took.min(counted_max), now);
-        if !is_long && !is_aside {
+        let charge_max = if is_overrun && before > 0 { OVERRUN_MAX } else { TURN_MAX * 10 };
+        let is_busy = thread.busy_time.record(elapsed.min(charge_max), now);
+        if !is_long && !is_offloaded {
             return;
         }
-        *(if is_long { &mut load.long } else { &mut load.short }) += took.min(TURN_MAX);
-        let is_over = now.saturating_sub(load.since) >= WINDOW;
-        let goes_aside = match is_aside {
-            true => !is_over || (is_busy && load.long > load.short),
-            false => is_busy && (debt == DEBT_MAX || (!is_over && load.long > LONG_TIME_MAX)),
+        *(if is_long { &mut stats.long } else { &mut stats.short }) += elapsed.min(TURN_MAX);
+        let is_window_over = now.saturating_sub(stats.window_start) >= WINDOW;
+        let should_offload = match is_offloaded {
+            true => !is_window_over || (is_busy && stats.long > stats.short),
+            false => is_busy && (penalty == PENALTY_MAX || (!is_window_over && stats.long > LONG_TIME_MAX)),
         };
-        if is_over || goes_aside != is_aside {
-            *load = Load { since: now, ..Load::default() };
+        if is_window_over || should_offload != is_offloaded {
+            *stats = TurnStats { window_start: now, ..TurnStats::default() };
         }
-        self.is_aside.store(goes_aside, Ordering::Relaxed);
+        self.is_offloaded.store(should_offload, Ordering::Relaxed);
     }
 }
 
-impl Lane {
+impl ConnQueue {
     /// Starts a task, which is dropped when the thread's runtime ends.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         let task = {
-            let mut tasks = self.0.turns.usual.tasks.lock();
-            if tasks.ended {
+            let mut tasks = self.0.scheduler.primary.tasks.lock();
+            if tasks.is_shut_down {
                 return;
             }
-            let place = tasks.all.vacant_entry();
+            let entry = tasks.all.vacant_entry();
             let task = Arc::new(Task {
                 connection: self.0.clone(),
-                key: place.key(),
+                key: entry.key(),
                 is_ready: AtomicBool::new(false),
                 future: Mutex::new(Some(Box::pin(future))),
             });
-            place.insert(task.clone());
+            entry.insert(task.clone());
             task
         };
         task.wake();
     }
 }
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Lane {
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnQueue {
     fn execute(&self, future: F) {
         self.spawn(future);
     }
@@ -412,13 +412,13 @@ impl Task {
         // A task that panics ends alone, as the runtime's do; the panic hook has said why.
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker))));
         if !matches!(polled, Ok(Poll::Pending)) {
-            let ended = slot.take();
+            let finished = slot.take();
             drop(slot);
             // What it held may panic, too.
-            if catch_unwind(AssertUnwindSafe(|| drop(ended))).is_err() {
+            if catch_unwind(AssertUnwindSafe(|| drop(finished))).is_err() {
                 tracing::debug!("a task has panicked at its end");
             }
-            let removed = self.connection.turns.usual.tasks.lock().all.try_remove(self.key);
+            let removed = self.connection.scheduler.primary.tasks.lock().all.try_remove(self.key);
             drop(removed);
         }
     }
@@ -430,13 +430,13 @@ impl Wake for Task {
             return;
         }
         let connection = self.connection.clone();
-        let had_place = {
+        let was_scheduled = {
             let mut ready = connection.ready.lock();
             ready.tasks.push_back(self);
-            std::mem::replace(&mut ready.has_place, true)
+            std::mem::replace(&mut ready.is_scheduled, true)
         };
-        if !had_place {
-            connection.wait_for_turn();
+        if !was_scheduled {
+            connection.enqueue();
         }
     }
 
@@ -455,10 +455,10 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::net::io_threads::Worker;
+    use crate::net::io_threads::RuntimeThread;
 
-    fn on_this_thread(clock: &Clock) -> Turns {
-        Turns::start(&Handle::current(), &Handle::current(), clock)
+    fn on_this_thread(clock: &Clock) -> Scheduler {
+        Scheduler::start(&Handle::current(), &Handle::current(), clock)
     }
 
     /// Busy for ever, a little at a time.
@@ -474,31 +474,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn others_on_the_thread_run_between_the_rounds_of_a_thousand_busy_tasks() {
+    async fn busy_tasks_do_not_starve_the_runtime() {
         let clock = Clock::system();
-        let turns = on_this_thread(&clock);
+        let scheduler = on_this_thread(&clock);
         let polls = Arc::new(AtomicUsize::new(0));
-        let lane = turns.lane();
-        (0..1000).for_each(|_| lane.spawn(hog(clock.clone(), polls.clone())));
+        let queue = scheduler.new_queue();
+        (0..1000).for_each(|_| queue.spawn(hog(clock.clone(), polls.clone())));
         tokio::task::yield_now().await;
         // As many hops as a heartbeat takes from the socket and back, each behind at most one round.
         let before = polls.load(Ordering::Relaxed);
         for _ in 0..5 {
             tokio::spawn(async {}).await.unwrap();
         }
-        let meanwhile = polls.load(Ordering::Relaxed) - before;
-        assert!(meanwhile <= 1000, "{meanwhile} polls of busy tasks, while each had at least one before: {before}");
+        let busy_polls = polls.load(Ordering::Relaxed) - before;
+        assert!(busy_polls <= 1000, "{busy_polls} polls of busy tasks, while each had at least one before: {before}");
     }
 
     #[tokio::test]
-    async fn a_connection_has_its_turn_whatever_streams_another_one_opened() {
+    async fn many_streams_do_not_starve_another_connection() {
         let clock = Clock::system();
-        let turns = on_this_thread(&clock);
+        let scheduler = on_this_thread(&clock);
         let polls = Arc::new(AtomicUsize::new(0));
-        let lane = turns.lane();
-        (0..1000).for_each(|_| lane.spawn(hog(clock.clone(), polls.clone())));
+        let queue = scheduler.new_queue();
+        (0..1000).for_each(|_| queue.spawn(hog(clock.clone(), polls.clone())));
         let (done, served) = oneshot::channel();
-        turns.lane().spawn(async move { done.send(()).unwrap() });
+        scheduler.new_queue().spawn(async move { done.send(()).unwrap() });
         served.await.unwrap();
         let polls = polls.load(Ordering::Relaxed);
         assert!(polls < 1000, "it waited for {polls} polls of the other's tasks");
@@ -506,13 +506,13 @@ mod tests {
 
     /// Whoever else asked waited for four polls of each such connection, at every step of his call.
     #[tokio::test]
-    async fn a_connection_waits_for_one_long_poll_however_many_others_overrun_their_turns() {
+    async fn connection_waits_for_at_most_one_overrun() {
         const OVERRUNNING: usize = 10;
         let clock = Clock::system();
-        let (turns, polls) = (on_this_thread(&clock), Arc::new(AtomicUsize::new(0)));
-        for lane in std::iter::repeat_with(|| turns.lane()).take(OVERRUNNING) {
+        let (scheduler, polls) = (on_this_thread(&clock), Arc::new(AtomicUsize::new(0)));
+        for queue in std::iter::repeat_with(|| scheduler.new_queue()).take(OVERRUNNING) {
             let (clock, polls) = (clock.clone(), polls.clone());
-            lane.spawn(std::future::poll_fn(move |cx| {
+            queue.spawn(std::future::poll_fn(move |cx| {
                 clock.skew((ROUND_MAX * 4).as_nanos() as i64);
                 polls.fetch_add(1, Ordering::Relaxed);
                 cx.waker().wake_by_ref();
@@ -520,41 +520,41 @@ mod tests {
             }));
         }
         // Nobody knows them before their first turn.
-        while polls.load(Ordering::Relaxed) < 2 * OVERRUNNING * TASKS_PER_LOOK as usize {
+        while polls.load(Ordering::Relaxed) < 2 * OVERRUNNING * POLLS_PER_CLOCK_READ as usize {
             tokio::task::yield_now().await;
         }
         let (before, (done, served)) = (polls.load(Ordering::Relaxed), oneshot::channel());
-        turns.lane().spawn(async move { done.send(polls.load(Ordering::Relaxed)).unwrap() });
+        scheduler.new_queue().spawn(async move { done.send(polls.load(Ordering::Relaxed)).unwrap() });
         let waited = served.await.unwrap() - before;
         assert!(waited <= 1, "it waited for {waited} polls");
     }
 
     /// Each counted as half a millisecond, so that the longer they were, the less busy the thread seemed to be.
     #[test]
-    fn a_connection_goes_aside_whose_turns_are_few_and_very_long() {
+    fn connection_with_few_very_long_turns_is_offloaded() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let lane = Turns::start(runtime.handle(), runtime.handle(), &Clock::system()).lane();
-        let (mut load, took) = (Load::default(), WINDOW / 8);
-        let goes_aside = (1..20).any(|turn| {
-            lane.0.note_turn(&mut load, took * turn, took * (turn + 1), 1);
-            lane.0.is_aside.load(Ordering::Relaxed)
+        let queue = Scheduler::start(runtime.handle(), runtime.handle(), &Clock::system()).new_queue();
+        let (mut stats, elapsed) = (TurnStats::default(), WINDOW / 8);
+        let should_offload = (1..20).any(|turn| {
+            queue.0.record_turn(&mut stats, elapsed * turn, elapsed * (turn + 1), 1);
+            queue.0.is_offloaded.load(Ordering::Relaxed)
         });
-        assert!(goes_aside);
+        assert!(should_offload);
     }
 
     #[tokio::test]
-    async fn a_task_is_polled_again_when_it_woke_itself_and_a_panic_ends_one_task() {
-        let turns = on_this_thread(&Clock::system());
-        let lane = turns.lane();
-        lane.spawn(async { panic!("expected in this test") });
+    async fn self_wake_is_honoured_and_panic_is_isolated() {
+        let scheduler = on_this_thread(&Clock::system());
+        let queue = scheduler.new_queue();
+        queue.spawn(async { panic!("expected in this test") });
         let (done, served) = oneshot::channel();
-        lane.spawn(async move {
+        queue.spawn(async move {
             tokio::task::yield_now().await;
             tokio::time::sleep(Duration::from_millis(1)).await;
             done.send(()).unwrap();
         });
         served.await.unwrap();
-        assert!(turns.usual.tasks.lock().all.is_empty(), "nothing is kept of what ended");
+        assert!(scheduler.primary.tasks.lock().all.is_empty(), "nothing is kept of what ended");
     }
 
     /// Polls that take this long, until this one finds itself on that thread.
@@ -572,73 +572,73 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_with_long_polls_goes_aside_and_comes_back() {
+    async fn heavy_connection_is_offloaded_and_moves_back() {
         let clock = Clock::system();
-        let aside = Worker::start("aside").unwrap();
-        let [here, there] =
-            [std::thread::current().id(), aside.run(async { std::thread::current().id() }).await.unwrap()];
-        let turns = Turns::start(&Handle::current(), aside.handle(), &clock);
+        let offload = RuntimeThread::start("aside").unwrap();
+        let [primary_id, offload_id] =
+            [std::thread::current().id(), offload.run(async { std::thread::current().id() }).await.unwrap()];
+        let scheduler = Scheduler::start(&Handle::current(), offload.handle(), &clock);
         let (done, served) = oneshot::channel();
-        turns.lane().spawn(async move {
-            busy_until_on(there, SHORT_POLL_MAX * 4, clock.clone()).await;
-            busy_until_on(here, Duration::ZERO, clock).await;
+        scheduler.new_queue().spawn(async move {
+            busy_until_on(offload_id, SHORT_POLL_MAX * 4, clock.clone()).await;
+            busy_until_on(primary_id, Duration::ZERO, clock).await;
             done.send(()).unwrap();
         });
         served.await.unwrap();
     }
 
     #[test]
-    fn only_long_polls_for_some_time_are_heavy() {
-        let (started, took) = (Duration::from_secs(1), TURN_MAX);
+    fn only_sustained_long_polls_cause_offloading() {
+        let (started, elapsed) = (Duration::from_secs(1), TURN_MAX);
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let turns = Turns::start(runtime.handle(), runtime.handle(), &Clock::system());
-        let goes_aside = |count: u32, gap: Duration, polls: u32| {
-            let (lane, mut load, mut now) = (turns.lane(), Load::default(), started);
-            turns.usual.share.had.store(0, Ordering::Relaxed);
+        let scheduler = Scheduler::start(runtime.handle(), runtime.handle(), &Clock::system());
+        let should_offload = |count: u32, gap: Duration, polls: u32| {
+            let (queue, mut stats, mut now) = (scheduler.new_queue(), TurnStats::default(), started);
+            scheduler.primary.busy_time.used.store(0, Ordering::Relaxed);
             (0..count).any(|_| {
-                now += gap + took;
-                lane.0.note_turn(&mut load, now - took, now, polls);
-                lane.0.is_aside.load(Ordering::Relaxed)
+                now += gap + elapsed;
+                queue.0.record_turn(&mut stats, now - elapsed, now, polls);
+                queue.0.is_offloaded.load(Ordering::Relaxed)
             })
         };
-        assert!(goes_aside(1000, Duration::ZERO, 1));
-        assert!(!goes_aside(5, Duration::ZERO, 1), "not for long");
-        assert!(!goes_aside(1000, TURN_MAX * 4, 1), "the thread has time");
-        assert!(!goes_aside(1000, WINDOW / 5, 1), "not much of the thread");
-        assert!(!goes_aside(1000, Duration::ZERO, 100), "many small calls");
+        assert!(should_offload(1000, Duration::ZERO, 1));
+        assert!(!should_offload(5, Duration::ZERO, 1), "not for long");
+        assert!(!should_offload(1000, TURN_MAX * 4, 1), "the thread has time");
+        assert!(!should_offload(1000, WINDOW / 5, 1), "not much of the thread");
+        assert!(!should_offload(1000, Duration::ZERO, 100), "many small calls");
     }
 
     /// A flood of calls at the peers' port had all of the thread that answers heartbeats.
     #[test]
-    fn strangers_have_a_small_part_of_the_thread_and_little_in_advance() {
-        let (mut allowance, began) = (Allowance::default(), Duration::from_secs(100));
-        let (mut now, mut had) = (began, Duration::ZERO);
-        while now < began + 10 * STRANGERS_ADVANCE {
-            let rest = allowance.spend(now, now + ROUND_MAX);
-            had += ROUND_MAX;
-            now += ROUND_MAX + rest;
+    fn throttle_bounds_share_and_burst() {
+        let (mut throttle, start) = (Throttle::default(), Duration::from_secs(100));
+        let (mut now, mut used) = (start, Duration::ZERO);
+        while now < start + 10 * THROTTLE_BURST {
+            let delay = throttle.charge(now, now + ROUND_MAX);
+            used += ROUND_MAX;
+            now += ROUND_MAX + delay;
         }
-        let part = (now - began) / STRANGERS_ONE_IN;
-        assert!(had >= part && had <= part + STRANGERS_ADVANCE / STRANGERS_ONE_IN + ROUND_MAX, "{had:?}");
+        let fair_share = (now - start) / THROTTLE_FACTOR;
+        assert!(used >= fair_share && used <= fair_share + THROTTLE_BURST / THROTTLE_FACTOR + ROUND_MAX, "{used:?}");
         let later = now + Duration::from_secs(3600);
-        allowance.spend(now, later);
-        assert!(allowance.spend(later, later + ROUND_MAX).is_zero(), "the machine slept, and they did not work");
+        throttle.charge(now, later);
+        assert!(throttle.charge(later, later + ROUND_MAX).is_zero(), "the machine slept, and they did not work");
     }
 
     #[tokio::test]
-    async fn strangers_are_served() {
-        let turns = Turns::for_strangers(&Handle::current(), &Clock::system());
-        let (lane, (done, served)) = (turns.lane(), oneshot::channel());
-        lane.spawn(async move {
+    async fn throttled_scheduler_runs_tasks() {
+        let scheduler = Scheduler::start_throttled(&Handle::current(), &Clock::system());
+        let (queue, (done, served)) = (scheduler.new_queue(), oneshot::channel());
+        queue.spawn(async move {
             tokio::task::yield_now().await;
             done.send(()).unwrap();
         });
         served.await.unwrap();
     }
 
-    struct Told(Arc<AtomicBool>);
+    struct DropFlag(Arc<AtomicBool>);
 
-    impl Drop for Told {
+    impl Drop for DropFlag {
         fn drop(&mut self) {
             self.0.store(true, Ordering::SeqCst);
         }
@@ -646,42 +646,42 @@ mod tests {
 
     /// One that came back from aside, and waited for a timer of that thread, panicked when it had ended.
     #[tokio::test]
-    async fn tasks_end_before_the_thread_aside_does() {
-        let (clock, aside) = (Clock::system(), Worker::start("aside").unwrap());
-        let there = aside.run(async { std::thread::current().id() }).await.unwrap();
-        let here = std::thread::current().id();
-        let turns = Turns::start(&Handle::current(), aside.handle(), &clock);
+    async fn tasks_are_dropped_before_offload_thread_stops() {
+        let (clock, offload) = (Clock::system(), RuntimeThread::start("aside").unwrap());
+        let offload_id = offload.run(async { std::thread::current().id() }).await.unwrap();
+        let primary_id = std::thread::current().id();
+        let scheduler = Scheduler::start(&Handle::current(), offload.handle(), &clock);
         let is_dropped = Arc::new(AtomicBool::new(false));
-        let (told, (done, waits)) = (Told(is_dropped.clone()), oneshot::channel());
-        turns.lane().spawn(async move {
-            let _told = told;
-            busy_until_on(there, SHORT_POLL_MAX * 4, clock.clone()).await;
+        let (flag, (done, parked)) = (DropFlag(is_dropped.clone()), oneshot::channel());
+        scheduler.new_queue().spawn(async move {
+            let _flag = flag;
+            busy_until_on(offload_id, SHORT_POLL_MAX * 4, clock.clone()).await;
             let mut timer = Box::pin(tokio::time::sleep(Duration::from_secs(3600)));
             std::future::poll_fn(|cx| Poll::Ready(timer.as_mut().poll(cx).is_pending())).await;
-            busy_until_on(here, Duration::ZERO, clock).await;
+            busy_until_on(primary_id, Duration::ZERO, clock).await;
             done.send(()).unwrap();
             timer.await;
         });
-        waits.await.unwrap();
-        turns.end();
+        parked.await.unwrap();
+        scheduler.shutdown();
         assert!(is_dropped.load(Ordering::SeqCst));
-        tokio::task::spawn_blocking(move || drop(aside)).await.unwrap();
+        tokio::task::spawn_blocking(move || drop(offload)).await.unwrap();
     }
 
     #[test]
-    fn tasks_end_with_their_runtime() {
+    fn tasks_are_dropped_with_their_runtime() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let turns = Turns::start(runtime.handle(), runtime.handle(), &Clock::system());
+        let scheduler = Scheduler::start(runtime.handle(), runtime.handle(), &Clock::system());
         let dropped = [Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false))];
-        let told = Told(dropped[0].clone());
-        turns.lane().spawn(async move {
-            let _told = told;
+        let flag = DropFlag(dropped[0].clone());
+        scheduler.new_queue().spawn(async move {
+            let _flag = flag;
             std::future::pending().await
         });
         runtime.block_on(tokio::task::yield_now());
         drop(runtime);
-        let late = Told(dropped[1].clone());
-        turns.lane().spawn(async move { drop(late) });
+        let late = DropFlag(dropped[1].clone());
+        scheduler.new_queue().spawn(async move { drop(late) });
         assert!(dropped.iter().all(|dropped| dropped.load(Ordering::SeqCst)));
     }
 }

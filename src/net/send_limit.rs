@@ -23,45 +23,45 @@ use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::api::grpc::limits::response_budget::{Charge, Untaken};
+use crate::api::grpc::limits::response_budget::{Charge, ResponseBudget};
 
 /// A stream that holds so much makes no more until all of it is gone. That is two frames of a long answer: they are in the processor's
 /// cache still when they are written, and the next two take their memory before the allocator has given it back to the system.
 const STREAM_BYTES_MAX: usize = 96 << 10;
 /// Bytes that a connection may hold before its streams have one frame each.
-const CONNECTION_BYTES_MAX: usize = 1 << 20;
+const SOFT_LIMIT_BYTES: usize = 1 << 20;
 /// … and before they have none while all connections hold too much.
-const CONNECTION_BYTES_END: usize = 4 * CONNECTION_BYTES_MAX;
+const HARD_LIMIT_BYTES: usize = 4 * SOFT_LIMIT_BYTES;
 /// A smaller frame costs less than counting it. So it counts with the next of its stream, which leaves behind it, when they are so
 /// much together: a watch may have thousands of small ones.
-const COUNTED_BYTES_MIN: usize = 4 << 10;
+const TRACKED_BYTES_MIN: usize = 4 << 10;
 /// What HTTP/2 keeps of a frame besides its bytes, about.
-const FRAME_BYTES: usize = 256;
+const FRAME_OVERHEAD_BYTES: usize = 256;
 /// Frames that a stream makes before others have their turn.
-const FRAMES_MAX: u32 = 8;
+const YIELD_AFTER_FRAMES: u32 = 8;
 /// So they have behind a single one of this length: the events of a watch take milliseconds to be made.
-const LONG_FRAME_BYTES: usize = 128 << 10;
+const YIELD_FRAME_BYTES: usize = 128 << 10;
 
 /// A frame of this length can be found by its bytes, and so be written without a copy …
-const FOUND_BYTES_MIN: usize = 16 << 10;
+const INDEXED_BYTES_MIN: usize = 16 << 10;
 /// … in parts of this length: shorter ones are copied sooner than found.
-const PART_BYTES_MIN: usize = 4 << 10;
+const SLICE_BYTES_MIN: usize = 4 << 10;
 
 /// What a connection holds. Clones are the same connection.
 #[derive(Clone)]
-pub struct Pace(Arc<Connection>);
+pub struct SendLimit(Arc<Connection>);
 
 struct Connection {
-    untaken: Untaken,
+    budget: ResponseBudget,
     bytes: AtomicUsize,
     /// Of what it held, all that is gone.
-    gone_bytes: AtomicUsize,
+    released_bytes: AtomicUsize,
     /// Something of an answer was made since somebody asked.
-    has_answered: AtomicBool,
+    has_responded: AtomicBool,
     /// Told when it holds less than at its end.
-    left_end: Notify,
+    below_hard_limit: Notify,
     // Guards the long frames that it holds, by the address of their first byte. Locked for one look, by the connection's tasks.
-    long_frames: Mutex<BTreeMap<usize, Weak<Counted>>>,
+    large_frames: Mutex<BTreeMap<usize, Weak<TrackedFrame>>>,
 }
 
 /// What a stream holds of it.
@@ -69,24 +69,24 @@ struct Connection {
 struct Stream {
     bytes: AtomicUsize,
     // Guards who waits until that is nothing.
-    waiting: Mutex<Option<Waker>>,
+    waker: Mutex<Option<Waker>>,
 }
 
-impl Pace {
+impl SendLimit {
     /// Of a new connection.
-    pub fn new(untaken: Untaken) -> Self {
-        let (bytes, gone_bytes, has_answered, left_end, long_frames) = Default::default();
-        Self(Arc::new(Connection { untaken, bytes, gone_bytes, has_answered, left_end, long_frames }))
+    pub fn new(budget: ResponseBudget) -> Self {
+        let (bytes, released_bytes, has_responded, below_hard_limit, large_frames) = Default::default();
+        Self(Arc::new(Connection { budget, bytes, released_bytes, has_responded, below_hard_limit, large_frames }))
     }
 
     /// For whoever writes to the connection, or ends it.
-    pub fn lookout(&self) -> Lookout {
-        Lookout(Arc::downgrade(&self.0))
+    pub fn monitor(&self) -> SendMonitor {
+        SendMonitor(Arc::downgrade(&self.0))
     }
 
     /// Whether something of an answer was made since the last time that this was asked, or is on its way.
-    pub fn has_answered(&self) -> bool {
-        self.0.has_answered.swap(false, Ordering::Relaxed) || self.0.bytes.load(Ordering::Relaxed) > 0
+    pub fn take_has_responded(&self) -> bool {
+        self.0.has_responded.swap(false, Ordering::Relaxed) || self.0.bytes.load(Ordering::Relaxed) > 0
     }
 
     /// Whether a call is being served: each holds the connection, as do the two who serve it and count its pings.
@@ -95,30 +95,30 @@ impl Pace {
     }
 
     /// The same body, at the pace of the connection.
-    pub fn body(&self, body: Body) -> Paced {
-        self.0.has_answered.store(true, Ordering::Relaxed);
-        Paced { body, connection: self.0.clone(), stream: None, frames: 0, small_bytes: 0, waiting: None }
+    pub fn wrap(&self, body: Body) -> LimitedBody {
+        self.0.has_responded.store(true, Ordering::Relaxed);
+        LimitedBody { body, connection: self.0.clone(), stream: None, frames: 0, untracked_bytes: 0, unblocked: None }
     }
 }
 
 impl Connection {
     /// Whether none of its streams gets a frame, though it had none before.
-    fn is_at_end(&self) -> bool {
-        self.bytes.load(Ordering::Acquire) >= CONNECTION_BYTES_END && self.untaken.is_full()
+    fn is_blocked(&self) -> bool {
+        self.bytes.load(Ordering::Acquire) >= HARD_LIMIT_BYTES && self.budget.is_full()
     }
 
     /// Returns when that is over: its client has read, or others have left room.
-    async fn leaves_end(self: Arc<Self>) {
+    async fn wait_unblocked(self: Arc<Self>) {
         loop {
-            let left = self.left_end.notified();
-            tokio::pin!(left);
-            left.as_mut().enable();
-            if !self.is_at_end() {
+            let notified = self.below_hard_limit.notified();
+            tokio::pin!(notified);
+            notified.as_mut().enable();
+            if !self.is_blocked() {
                 return;
             }
             tokio::select! {
-                () = left => {}
-                () = self.untaken.room() => {}
+                () = notified => {}
+                () = self.budget.wait_for_capacity() => {}
             }
         }
     }
@@ -126,34 +126,37 @@ impl Connection {
 
 /// Looks after what a connection holds. Weak, for references to that count its calls.
 #[derive(Clone, Default)]
-pub struct Lookout(Weak<Connection>);
+pub struct SendMonitor(Weak<Connection>);
 
-impl Lookout {
-    fn look(&self) -> Option<(usize, usize, bool)> {
+impl SendMonitor {
+    fn sample(&self) -> Option<(usize, usize, bool)> {
         let connection = self.0.upgrade()?;
-        let [held, gone] = [&connection.bytes, &connection.gone_bytes].map(|bytes| bytes.load(Ordering::Relaxed));
-        Some((held, gone, connection.untaken.is_full()))
+        let [held, released] =
+            [&connection.bytes, &connection.released_bytes].map(|bytes| bytes.load(Ordering::Relaxed));
+        Some((held, released, connection.budget.is_full()))
     }
 
     /// The same bytes, to keep, if they are many and lie in a frame that the connection holds.
-    pub fn part(&self, bytes: &[u8]) -> Option<Part> {
-        if bytes.len() < PART_BYTES_MIN {
+    pub fn find_slice(&self, bytes: &[u8]) -> Option<FrameSlice> {
+        if bytes.len() < SLICE_BYTES_MIN {
             return None;
         }
         let (connection, address) = (self.0.upgrade()?, bytes.as_ptr().addr());
-        let frame = connection.long_frames.lock().range(..=address).next_back()?.1.upgrade()?;
+        let frame = connection.large_frames.lock().range(..=address).next_back()?.1.upgrade()?;
         // Both are alive and neither changes: what lies within the frame is the frame's.
         let start = address - frame.bytes.as_ptr().addr();
         let range = start..start + bytes.len();
-        (range.end <= frame.bytes.len()).then_some(Part { frame, range })
+        (range.end <= frame.bytes.len()).then_some(FrameSlice { frame, range })
     }
 
     /// Returns when the client has not taken in `patience` what it held, though others wait for the room. A frame that HTTP/2
     /// has is nobody's to take back.
-    pub async fn gets_in_the_way(self, patience: Duration) {
-        while let Some((held, gone, was_full)) = self.look() {
-            tokio::time::sleep(patience).await;
-            if self.look().is_some_and(|(_, now, is_full)| was_full && is_full && now.wrapping_sub(gone) < held) {
+    pub async fn wait_stalled(self, timeout: Duration) {
+        while let Some((held, released, was_full)) = self.sample() {
+            tokio::time::sleep(timeout).await;
+            if self.sample().is_some_and(|(_, released_now, is_full)| {
+                was_full && is_full && released_now.wrapping_sub(released) < held
+            }) {
                 return;
             }
         }
@@ -162,7 +165,7 @@ impl Lookout {
 }
 
 /// Bytes on their way to the network.
-struct Counted {
+struct TrackedFrame {
     bytes: Bytes,
     /// With those of the small frames before it.
     held_bytes: usize,
@@ -172,12 +175,12 @@ struct Counted {
 }
 
 /// Some bytes of a frame, all of which counts as held until the last such is dropped.
-pub struct Part {
-    frame: Arc<Counted>,
+pub struct FrameSlice {
+    frame: Arc<TrackedFrame>,
     range: Range<usize>,
 }
 
-impl Part {
+impl FrameSlice {
     /// Leaves out so many of its first bytes, or all; says how many.
     pub fn advance(&mut self, count: usize) -> usize {
         let count = count.min(self.range.len());
@@ -186,16 +189,16 @@ impl Part {
     }
 }
 
-impl AsRef<[u8]> for Part {
+impl AsRef<[u8]> for FrameSlice {
     fn as_ref(&self) -> &[u8] {
         &self.frame.bytes[self.range.clone()]
     }
 }
 
-impl Drop for Counted {
+impl Drop for TrackedFrame {
     fn drop(&mut self) {
-        if self.bytes.len() >= FOUND_BYTES_MIN {
-            let (mut frames, address) = (self.connection.long_frames.lock(), self.bytes.as_ptr().addr());
+        if self.bytes.len() >= INDEXED_BYTES_MIN {
+            let (mut frames, address) = (self.connection.large_frames.lock(), self.bytes.as_ptr().addr());
             // Several streams may send one record, or one event.
             if frames.get(&address).is_some_and(|frame| frame.strong_count() == 0) {
                 frames.remove(&address);
@@ -203,12 +206,12 @@ impl Drop for Counted {
         }
         let held_bytes = self.held_bytes;
         let before = self.connection.bytes.fetch_sub(held_bytes, Ordering::AcqRel);
-        if before >= CONNECTION_BYTES_END && before - held_bytes < CONNECTION_BYTES_END {
-            self.connection.left_end.notify_waiters();
+        if before >= HARD_LIMIT_BYTES && before - held_bytes < HARD_LIMIT_BYTES {
+            self.connection.below_hard_limit.notify_waiters();
         }
-        self.connection.gone_bytes.fetch_add(held_bytes, Ordering::Relaxed);
+        self.connection.released_bytes.fetch_add(held_bytes, Ordering::Relaxed);
         if self.stream.bytes.fetch_sub(held_bytes, Ordering::AcqRel) == held_bytes {
-            let waiting = self.stream.waiting.lock().take();
+            let waiting = self.stream.waker.lock().take();
             if let Some(waker) = waiting {
                 waker.wake();
             }
@@ -217,7 +220,7 @@ impl Drop for Counted {
 }
 
 /// The body of an answer on a connection.
-pub struct Paced {
+pub struct LimitedBody {
     body: Body,
     connection: Arc<Connection>,
     /// There from the first frame that is counted.
@@ -225,32 +228,32 @@ pub struct Paced {
     /// Made since it last had nothing to say.
     frames: u32,
     /// Of frames that are not counted yet.
-    small_bytes: usize,
+    untracked_bytes: usize,
     /// There while the connection is at its end.
-    waiting: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    unblocked: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
-impl http_body::Body for Paced {
+impl http_body::Body for LimitedBody {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.frames == FRAMES_MAX {
+        if self.frames == YIELD_AFTER_FRAMES {
             self.frames = 0;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        ready!(self.poll_end(cx));
-        ready!(self.poll_room(cx));
+        ready!(self.poll_hard_limit(cx));
+        ready!(self.poll_soft_limit(cx));
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         self.frames = if polled.is_pending() { 0 } else { self.frames + 1 };
         let frame = ready!(polled);
-        self.connection.has_answered.store(true, Ordering::Relaxed);
+        self.connection.has_responded.store(true, Ordering::Relaxed);
         let Some(Ok(frame)) = frame else { return Poll::Ready(frame) };
-        if frame.data_ref().is_some_and(|bytes| bytes.len() >= LONG_FRAME_BYTES) {
-            self.frames = FRAMES_MAX;
+        if frame.data_ref().is_some_and(|bytes| bytes.len() >= YIELD_FRAME_BYTES) {
+            self.frames = YIELD_AFTER_FRAMES;
         }
-        Poll::Ready(Some(Ok(frame.map_data(|bytes| self.count(bytes)))))
+        Poll::Ready(Some(Ok(frame.map_data(|bytes| self.track(bytes)))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -262,45 +265,47 @@ impl http_body::Body for Paced {
     }
 }
 
-impl Paced {
+impl LimitedBody {
     /// Ready unless the connection is at its end.
-    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.waiting.is_none() && !self.connection.is_at_end() {
+    fn poll_hard_limit(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.unblocked.is_none() && !self.connection.is_blocked() {
             return Poll::Ready(());
         }
-        let waiting = self.waiting.get_or_insert_with(|| Box::pin(self.connection.clone().leaves_end()));
-        ready!(waiting.as_mut().poll(cx));
-        self.waiting = None;
+        let unblocked = self.unblocked.get_or_insert_with(|| Box::pin(self.connection.clone().wait_unblocked()));
+        ready!(unblocked.as_mut().poll(cx));
+        self.unblocked = None;
         Poll::Ready(())
     }
 
-    fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
+    fn poll_soft_limit(&self, cx: &Context<'_>) -> Poll<()> {
         let Some(stream) = &self.stream else { return Poll::Ready(()) };
-        let has_room = self.connection.bytes.load(Ordering::Acquire) < CONNECTION_BYTES_MAX;
+        let is_below_soft_limit = self.connection.bytes.load(Ordering::Acquire) < SOFT_LIMIT_BYTES;
         let held_bytes = stream.bytes.load(Ordering::Acquire);
-        if held_bytes == 0 || (held_bytes < STREAM_BYTES_MAX && has_room && !self.connection.untaken.is_full()) {
+        if held_bytes == 0
+            || (held_bytes < STREAM_BYTES_MAX && is_below_soft_limit && !self.connection.budget.is_full())
+        {
             return Poll::Ready(());
         }
-        *stream.waiting.lock() = Some(cx.waker().clone());
+        *stream.waker.lock() = Some(cx.waker().clone());
         // What it waits for may have happened just before.
         if stream.bytes.load(Ordering::Acquire) == 0 { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    fn count(&mut self, bytes: Bytes) -> Bytes {
-        self.small_bytes += bytes.len() + FRAME_BYTES;
-        if self.small_bytes < COUNTED_BYTES_MIN {
+    fn track(&mut self, bytes: Bytes) -> Bytes {
+        self.untracked_bytes += bytes.len() + FRAME_OVERHEAD_BYTES;
+        if self.untracked_bytes < TRACKED_BYTES_MIN {
             return bytes;
         }
-        let held_bytes = std::mem::take(&mut self.small_bytes);
+        let held_bytes = std::mem::take(&mut self.untracked_bytes);
         let (connection, stream) = (self.connection.clone(), self.stream.get_or_insert_default().clone());
         connection.bytes.fetch_add(held_bytes, Ordering::AcqRel);
         stream.bytes.fetch_add(held_bytes, Ordering::AcqRel);
-        let charge = connection.untaken.charge(held_bytes);
-        let frame = Arc::new(Counted { bytes, held_bytes, connection, stream, _charge: charge });
-        if frame.bytes.len() >= FOUND_BYTES_MIN {
-            self.connection.long_frames.lock().insert(frame.bytes.as_ptr().addr(), Arc::downgrade(&frame));
+        let charge = connection.budget.charge(held_bytes);
+        let frame = Arc::new(TrackedFrame { bytes, held_bytes, connection, stream, _charge: charge });
+        if frame.bytes.len() >= INDEXED_BYTES_MIN {
+            self.connection.large_frames.lock().insert(frame.bytes.as_ptr().addr(), Arc::downgrade(&frame));
         }
-        Bytes::from_owner(Part { range: 0..frame.bytes.len(), frame })
+        Bytes::from_owner(FrameSlice { range: 0..frame.bytes.len(), frame })
     }
 }
 
@@ -325,41 +330,41 @@ mod tests {
         }
     }
 
-    fn body(pace: &Pace, frame_bytes: usize) -> Paced {
-        pace.body(Body::new(Frames([vec![0; frame_bytes].into(), vec![0; frame_bytes].into()].into())))
+    fn body(limit: &SendLimit, frame_bytes: usize) -> LimitedBody {
+        limit.wrap(Body::new(Frames([vec![0; frame_bytes].into(), vec![0; frame_bytes].into()].into())))
     }
 
-    fn next(body: &mut Paced) -> Option<Bytes> {
+    fn next(body: &mut LimitedBody) -> Option<Bytes> {
         // The first time it may only let others have their turn.
         let frame = body.frame().now_or_never().or_else(|| body.frame().now_or_never())?;
         Some(frame.unwrap().unwrap().into_data().unwrap())
     }
 
     #[tokio::test]
-    async fn a_stream_waits_for_its_own_frames_only_and_only_while_the_connection_holds_much() {
-        let pace = Pace::new(Untaken::new(usize::MAX));
-        let (mut first, mut second) = (body(&pace, CONNECTION_BYTES_MAX), body(&pace, CONNECTION_BYTES_MAX));
+    async fn soft_limit_makes_stream_wait_only_for_its_own_frames() {
+        let limit = SendLimit::new(ResponseBudget::new(usize::MAX));
+        let (mut first, mut second) = (body(&limit, SOFT_LIMIT_BYTES), body(&limit, SOFT_LIMIT_BYTES));
         let frame = next(&mut first).expect("nothing is held");
         assert!(next(&mut first).is_none(), "the frame before is not taken yet");
         assert!(next(&mut second).is_some(), "what another stream holds is not its business");
         let waiting = tokio::spawn(async move { first.frame().await.is_some() });
         tokio::task::yield_now().await;
         // A part of it keeps all of it alive.
-        let part = frame.slice(..1);
+        let slice = frame.slice(..1);
         drop(frame);
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
-        drop(part);
+        drop(slice);
         assert!(waiting.await.unwrap());
 
-        let mut small = body(&Pace::new(Untaken::new(usize::MAX)), COUNTED_BYTES_MIN);
+        let mut small = body(&SendLimit::new(ResponseBudget::new(usize::MAX)), TRACKED_BYTES_MIN);
         let _frames = [next(&mut small).unwrap(), next(&mut small).unwrap()];
     }
 
     #[tokio::test]
-    async fn a_stream_is_only_a_little_ahead_of_the_network() {
+    async fn unsent_bytes_per_stream_are_bounded() {
         let frames = (0..3).map(|_| vec![0; STREAM_BYTES_MAX / 2].into()).collect();
-        let mut body = Pace::new(Untaken::new(usize::MAX)).body(Body::new(Frames(frames)));
+        let mut body = SendLimit::new(ResponseBudget::new(usize::MAX)).wrap(Body::new(Frames(frames)));
         let held = [next(&mut body).unwrap(), next(&mut body).unwrap()];
         assert!(next(&mut body).is_none());
         drop(held);
@@ -367,74 +372,74 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_are_found_within_a_long_frame_and_while_it_is_held() {
-        let all: Bytes = (0..3 * FOUND_BYTES_MIN).map(|n| (n % 251) as u8).collect();
-        let (start, end) = (FOUND_BYTES_MIN, 2 * FOUND_BYTES_MIN);
-        let pace = Pace::new(Untaken::new(usize::MAX));
-        let send = || next(&mut pace.body(Body::new(Frames([all.slice(start..end)].into())))).unwrap();
-        let find = |range: Range<usize>| pace.lookout().part(&all[range]);
+    async fn slices_are_found_only_within_a_live_large_frame() {
+        let all: Bytes = (0..3 * INDEXED_BYTES_MIN).map(|n| (n % 251) as u8).collect();
+        let (start, end) = (INDEXED_BYTES_MIN, 2 * INDEXED_BYTES_MIN);
+        let limit = SendLimit::new(ResponseBudget::new(usize::MAX));
+        let send = || next(&mut limit.wrap(Body::new(Frames([all.slice(start..end)].into())))).unwrap();
+        let find = |range: Range<usize>| limit.monitor().find_slice(&all[range]);
         let (earlier, frame) = (send(), send());
         drop(earlier);
         assert!(find(start - 1..end).is_none() && find(start..end + 1).is_none() && find(end..all.len()).is_none());
-        let part = find(start + 7..end).expect("another stream has sent the same, and this one has not");
-        assert!(part.as_ref() == &all[start + 7..end]);
+        let slice = find(start + 7..end).expect("another stream has sent the same, and this one has not");
+        assert!(slice.as_ref() == &all[start + 7..end]);
         drop(frame);
-        assert!(pace.0.bytes.load(Ordering::Relaxed) > 0, "a part counts");
-        drop(part);
-        assert_eq!((pace.0.bytes.load(Ordering::Relaxed), pace.0.long_frames.lock().len()), (0, 0));
+        assert!(limit.0.bytes.load(Ordering::Relaxed) > 0, "a part counts");
+        drop(slice);
+        assert_eq!((limit.0.bytes.load(Ordering::Relaxed), limit.0.large_frames.lock().len()), (0, 0));
     }
 
     #[tokio::test]
-    async fn small_frames_that_nobody_takes_count_together() {
+    async fn small_frames_are_charged_together() {
         let frames = (0..1000).map(|_| vec![0; 100].into()).collect();
-        let mut body = Pace::new(Untaken::new(1)).body(Body::new(Frames(frames)));
+        let mut body = SendLimit::new(ResponseBudget::new(1)).wrap(Body::new(Frames(frames)));
         let mut held = Vec::new();
         (0..1000).for_each(|_| held.extend(next(&mut body)));
-        assert!(held.len() <= COUNTED_BYTES_MIN / FRAME_BYTES, "{} frames", held.len());
+        assert!(held.len() <= TRACKED_BYTES_MIN / FRAME_OVERHEAD_BYTES, "{} frames", held.len());
         held.clear();
         assert!(next(&mut body).is_some());
     }
 
     #[tokio::test]
-    async fn whoever_reads_nothing_while_others_wait_for_the_room_gets_in_the_way() {
-        let pace = Pace::new(Untaken::new(1));
-        let patience = Duration::from_millis(5);
-        let frame = next(&mut body(&pace, COUNTED_BYTES_MIN)).unwrap();
-        pace.lookout().gets_in_the_way(patience).await;
+    async fn stalled_client_is_detected_when_budget_is_exhausted() {
+        let limit = SendLimit::new(ResponseBudget::new(1));
+        let timeout = Duration::from_millis(5);
+        let frame = next(&mut body(&limit, TRACKED_BYTES_MIN)).unwrap();
+        limit.monitor().wait_stalled(timeout).await;
         drop(frame);
-        assert!(tokio::time::timeout(10 * patience, pace.lookout().gets_in_the_way(patience)).await.is_err());
+        assert!(tokio::time::timeout(10 * timeout, limit.monitor().wait_stalled(timeout)).await.is_err());
     }
 
     #[tokio::test]
-    async fn while_all_connections_hold_too_much_each_stream_still_gets_a_frame() {
-        let untaken = Untaken::new(1);
-        let _charge = untaken.charge(1);
-        let mut body = body(&Pace::new(untaken), COUNTED_BYTES_MIN);
+    async fn exhausted_budget_allows_one_frame_per_stream() {
+        let budget = ResponseBudget::new(1);
+        let _charge = budget.charge(1);
+        let mut body = body(&SendLimit::new(budget), TRACKED_BYTES_MIN);
         let _frame = next(&mut body).unwrap();
         assert!(next(&mut body).is_none());
     }
 
     /// A client had a megabyte of the past encoded for each of as many watches as he liked, and read none.
     #[tokio::test]
-    async fn while_all_connections_hold_too_much_one_comes_to_its_end() {
-        let untaken = Untaken::new(2 * CONNECTION_BYTES_END);
-        let others = untaken.charge(2 * CONNECTION_BYTES_END);
-        let pace = Pace::new(untaken);
+    async fn hard_limit_blocks_connection_when_budget_is_exhausted() {
+        let budget = ResponseBudget::new(2 * HARD_LIMIT_BYTES);
+        let others = budget.charge(2 * HARD_LIMIT_BYTES);
+        let limit = SendLimit::new(budget);
         let mut frames = Vec::new();
-        while let Some(frame) = next(&mut body(&pace, CONNECTION_BYTES_MAX)) {
+        while let Some(frame) = next(&mut body(&limit, SOFT_LIMIT_BYTES)) {
             frames.push(frame);
         }
-        assert_eq!(frames.len(), CONNECTION_BYTES_END / CONNECTION_BYTES_MAX);
-        let next_one = || {
-            let mut body = body(&pace, CONNECTION_BYTES_MAX);
+        assert_eq!(frames.len(), HARD_LIMIT_BYTES / SOFT_LIMIT_BYTES);
+        let spawn_stream = || {
+            let mut body = body(&limit, SOFT_LIMIT_BYTES);
             tokio::spawn(async move { body.frame().await.unwrap().unwrap() })
         };
-        let waiting = next_one();
+        let waiting = spawn_stream();
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
         frames.pop();
         let _frame = waiting.await.unwrap();
-        let waiting = next_one();
+        let waiting = spawn_stream();
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
         drop(others);

@@ -16,26 +16,26 @@ use crate::config::Address;
 const BACKLOG: i32 = 4096;
 /// Silence after which the system asks whether a client's machine is still there, how often, and how many times: one that is
 /// gone is noticed after a minute.
-const PROBE_AFTER: Duration = Duration::from_secs(30);
-const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-const PROBES_MAX: u32 = 3;
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_RETRIES: u32 = 3;
 
 /// A bound socket, not yet of any runtime.
 #[derive(Debug)]
-pub enum Bound {
+pub enum BoundSocket {
     /// For TCP, with the address that was asked for.
     Tcp(std::net::TcpListener, IpAddr),
     /// For Unix sockets.
-    Unix(unix::UnixListener, File),
+    Unix(unix::UnixListener, SocketFile),
 }
 
 /// The file of a Unix socket, which goes with this.
 #[derive(Debug)]
-pub struct File(PathBuf);
+pub struct SocketFile(PathBuf);
 
-impl Drop for File {
+impl Drop for SocketFile {
     fn drop(&mut self) {
-        if let Err(error) = remove(&self.0) {
+        if let Err(error) = remove_socket_file(&self.0) {
             tracing::debug!(%error, path = %self.0.display(), "the file of a socket stays");
         }
     }
@@ -45,25 +45,25 @@ impl Drop for File {
 ///
 /// # Errors
 /// The system's, with the address.
-pub fn bind(address: &Address, reuse_port: bool) -> io::Result<Bound> {
+pub fn bind(address: &Address, reuse_port: bool) -> io::Result<BoundSocket> {
     match address {
         Address::Tcp(address) => {
-            let named = |error: io::Error| {
-                let way_out = match error.kind() == io::ErrorKind::AddrInUse {
+            let with_context = |error: io::Error| {
+                let hint = match error.kind() == io::ErrorKind::AddrInUse {
                     true => ": another process has the port (ss -ltnp); stop it, or choose another",
                     false => "",
                 };
-                io::Error::new(error.kind(), format!("listen on {address}: {error}{way_out}"))
+                io::Error::new(error.kind(), format!("listen on {address}: {error}{hint}"))
             };
-            Ok(Bound::Tcp(bind_tcp(*address, reuse_port).map_err(named)?, address.ip()))
+            Ok(BoundSocket::Tcp(bind_tcp(*address, reuse_port).map_err(with_context)?, address.ip()))
         }
         Address::Unix(path) => {
-            let named =
+            let with_context =
                 |error: io::Error| io::Error::new(error.kind(), format!("listen on {}: {error}", path.display()));
-            remove(path).map_err(named)?;
-            let listener = unix::UnixListener::bind(path).map_err(named)?;
-            listener.set_nonblocking(true).map_err(named)?;
-            Ok(Bound::Unix(listener, File(path.clone())))
+            remove_socket_file(path).map_err(with_context)?;
+            let listener = unix::UnixListener::bind(path).map_err(with_context)?;
+            listener.set_nonblocking(true).map_err(with_context)?;
+            Ok(BoundSocket::Unix(listener, SocketFile(path.clone())))
         }
     }
 }
@@ -71,17 +71,17 @@ pub fn bind(address: &Address, reuse_port: bool) -> io::Result<Bound> {
 /// 0.0.0.0 is every address, those of IPv6 too where the machine has them, as in Go.
 fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
-        match bind_one(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), address.port()), reuse_port) {
+        match bind_exact(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), address.port()), reuse_port) {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
                 tracing::debug!(%error, "no IPv6 here");
             }
             bound => return bound,
         }
     }
-    bind_one(address, reuse_port)
+    bind_exact(address, reuse_port)
 }
 
-fn bind_one(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpListener> {
+fn bind_exact(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     // As Go does for every listener, whatever --socket-reuse-address says: a restart need not wait for the old
     // connections to time out.
@@ -93,7 +93,8 @@ fn bind_one(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpLi
         socket.set_only_v6(false)?;
     }
     // Every accepted connection takes this over.
-    let keepalive = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_INTERVAL).with_retries(PROBES_MAX);
+    let keepalive =
+        TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL).with_retries(KEEPALIVE_RETRIES);
     socket.set_tcp_keepalive(&keepalive)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
@@ -102,7 +103,7 @@ fn bind_one(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpLi
 }
 
 /// Removes a socket's file, if there is one; any other file is left alone, and in the way.
-fn remove(path: &Path) -> io::Result<()> {
+fn remove_socket_file(path: &Path) -> io::Result<()> {
     match std::fs::symlink_metadata(path) {
         Ok(file) if file.file_type().is_socket() => std::fs::remove_file(path),
         Ok(_) => Ok(()),
@@ -111,7 +112,7 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-impl Bound {
+impl BoundSocket {
     /// The address, with the port that the system chose for port 0; a Unix socket's path.
     ///
     /// # Errors
@@ -119,7 +120,7 @@ impl Bound {
     pub fn address(&self) -> io::Result<String> {
         match self {
             Self::Tcp(listener, ip) => Ok(SocketAddr::new(*ip, listener.local_addr()?.port()).to_string()),
-            Self::Unix(_, File(path)) => Ok(path.display().to_string()),
+            Self::Unix(_, SocketFile(path)) => Ok(path.display().to_string()),
         }
     }
 
@@ -140,18 +141,18 @@ pub enum Listener {
     /// For TCP.
     Tcp(TcpListener),
     /// For Unix sockets, and what goes with it.
-    Unix(UnixListener, File),
+    Unix(UnixListener, SocketFile),
 }
 
 /// A connection, not yet of any runtime.
-pub enum Accepted {
+pub enum AcceptedSocket {
     /// By TCP, and from where.
     Tcp(std::net::TcpStream, SocketAddr),
     /// By a Unix socket.
     Unix(unix::UnixStream),
 }
 
-impl Accepted {
+impl AcceptedSocket {
     /// The other end's address, if it has one.
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
@@ -166,15 +167,15 @@ impl Listener {
     ///
     /// # Errors
     /// The system's.
-    pub async fn accept(&self) -> io::Result<Accepted> {
+    pub async fn accept(&self) -> io::Result<AcceptedSocket> {
         match self {
             Self::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
                 // One of IPv4 that came to a socket of IPv6 is called as everybody knows it.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-                Ok(Accepted::Tcp(stream.into_std()?, address))
+                Ok(AcceptedSocket::Tcp(stream.into_std()?, address))
             }
-            Self::Unix(listener, _) => Ok(Accepted::Unix(listener.accept().await?.0.into_std()?)),
+            Self::Unix(listener, _) => Ok(AcceptedSocket::Unix(listener.accept().await?.0.into_std()?)),
         }
     }
 }
@@ -184,24 +185,24 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn every_address_is_one_of_ipv6_too_and_clients_are_called_by_their_own() {
+    async fn wildcard_is_dual_stack_and_reports_canonical_addresses() {
         let bound = bind(&Address::Tcp("0.0.0.0:0".parse().unwrap()), false).unwrap();
         let port = bound.address().unwrap().parse::<SocketAddr>().unwrap().port();
         let listener = bound.listen().unwrap();
         let has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
-        for (address, is_there) in [("127.0.0.1", true), ("::1", has_ipv6)] {
+        for (address, is_available) in [("127.0.0.1", true), ("::1", has_ipv6)] {
             let address: IpAddr = address.parse().unwrap();
             let connected = std::net::TcpStream::connect((address, port));
-            assert!(connected.is_ok() || !is_there, "{address}: {connected:?}");
+            assert!(connected.is_ok() || !is_available, "{address}: {connected:?}");
             if connected.is_ok() {
-                let Accepted::Tcp(_, from) = listener.accept().await.unwrap() else { panic!("by TCP") };
+                let AcceptedSocket::Tcp(_, from) = listener.accept().await.unwrap() else { panic!("by TCP") };
                 assert_eq!(from.ip(), address);
             }
         }
     }
 
     #[test]
-    fn a_socket_left_behind_makes_room_and_another_file_does_not() {
+    fn bind_replaces_stale_socket_but_not_regular_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("k.sock");
         let address = Address::Unix(path.clone());
@@ -210,8 +211,8 @@ mod tests {
         drop(bind(&address, false).unwrap());
         assert!(!path.exists(), "it goes with its listener");
         std::fs::write(&path, "somebody's data").unwrap();
-        let refusal = bind(&address, false).unwrap_err().to_string();
-        assert!(refusal.starts_with(&format!("listen on {}", path.display())), "{refusal}");
+        let error = bind(&address, false).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("listen on {}", path.display())), "{error}");
         assert_eq!(std::fs::read(&path).unwrap(), b"somebody's data");
     }
 }

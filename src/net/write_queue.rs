@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
-use super::send_limit::Part;
+use super::send_limit::FrameSlice;
 
 /// Bytes that may be copied.
 pub const COPIED_BYTES_MAX: usize = 64 << 10;
@@ -13,20 +13,20 @@ pub const COPIED_BYTES_MAX: usize = 64 << 10;
 thread_local! {
     /// Where the connections of this thread gather, one after the other: making a buffer anew each turn costs as much as filling
     /// it, and one of its own is most of what a connection takes that once had a long answer. Only one whose socket is full keeps it.
-    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// Bytes in the order in which they were written. Has room only while something waits.
 #[derive(Default)]
-pub struct Waiting {
+pub struct WriteQueue {
     copied: Vec<u8>,
     /// Each with the place in `copied` before which it stands; these do not descend. None is empty.
-    parts: VecDeque<(usize, Part)>,
+    parts: VecDeque<(usize, FrameSlice)>,
     /// Of both together.
     bytes: usize,
 }
 
-impl Waiting {
+impl WriteQueue {
     /// How many bytes wait.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -38,9 +38,9 @@ impl Waiting {
     }
 
     /// Adds as many of these bytes as there is room for, and says how many.
-    pub fn copy(&mut self, bytes: &[u8]) -> usize {
+    pub fn push_copy(&mut self, bytes: &[u8]) -> usize {
         if self.copied.capacity() == 0 && !bytes.is_empty() {
-            self.copied = SPARE.take();
+            self.copied = SPARE_BUFFER.take();
         }
         let count = bytes.len().min(COPIED_BYTES_MAX - self.copied.len());
         self.copied.extend_from_slice(&bytes[..count]);
@@ -49,7 +49,7 @@ impl Waiting {
     }
 
     /// Adds a part that is not empty, and says how many bytes it has.
-    pub fn hold(&mut self, part: Part) -> usize {
+    pub fn push_slice(&mut self, part: FrameSlice) -> usize {
         let count = part.as_ref().len();
         self.parts.push_back((self.copied.len(), part));
         self.bytes += count;
@@ -57,18 +57,18 @@ impl Waiting {
     }
 
     /// All of it, if it lies in one place.
-    pub fn whole(&self) -> Option<&[u8]> {
+    pub fn as_contiguous(&self) -> Option<&[u8]> {
         self.parts.is_empty().then_some(&self.copied)
     }
 
     /// All of it; no slice is empty.
     pub fn slices(&self) -> Vec<IoSlice<'_>> {
-        let (mut slices, mut from) = (Vec::with_capacity(2 * self.parts.len() + 1), 0);
-        for (place, part) in &self.parts {
-            slices.extend([&self.copied[from..*place], part.as_ref()].map(IoSlice::new));
-            from = *place;
+        let (mut slices, mut start) = (Vec::with_capacity(2 * self.parts.len() + 1), 0);
+        for (offset, part) in &self.parts {
+            slices.extend([&self.copied[start..*offset], part.as_ref()].map(IoSlice::new));
+            start = *offset;
         }
-        slices.push(IoSlice::new(&self.copied[from..]));
+        slices.push(IoSlice::new(&self.copied[start..]));
         slices.retain(|slice| !slice.is_empty());
         slices
     }
@@ -77,27 +77,27 @@ impl Waiting {
     pub fn advance(&mut self, mut count: usize) {
         self.bytes -= count;
         // From here on `count` is without the bytes of the parts that are gone.
-        while let Some((place, part)) = self.parts.front_mut()
-            && count > *place
+        while let Some((offset, part)) = self.parts.front_mut()
+            && count > *offset
         {
-            count -= part.advance(count - *place);
+            count -= part.advance(count - *offset);
             if part.as_ref().is_empty() {
                 self.parts.pop_front();
             }
         }
         self.copied.drain(..count);
-        self.parts.iter_mut().for_each(|(place, _)| *place -= count);
+        self.parts.iter_mut().for_each(|(offset, _)| *offset -= count);
         if self.bytes == 0 {
             let Self { copied, .. } = std::mem::take(self);
             if copied.capacity() > 0 {
-                SPARE.set(copied);
+                SPARE_BUFFER.set(copied);
             }
         }
     }
 
     /// Bytes for which there is room.
     #[cfg(test)]
-    pub fn room(&self) -> usize {
+    pub fn capacity(&self) -> usize {
         self.copied.capacity() + self.parts.capacity()
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use super::stopped_member::Stopped;
+use super::stopped_member::StoppedMember;
 use crate::bootstrap::restore::{self, Source};
 use crate::config::{Config, Encryption};
 use crate::persist::applied_state::AppliedState;
@@ -21,8 +21,8 @@ use crate::state::Store;
 use crate::storage::data_dir::{DataDir, ETCD_DB, ETCD_WAL};
 use crate::storage::etcd_snapshot::Member;
 use crate::storage::etcd_wal::{self, ConfChange, ConfState, Entry, HardState, Snapshot};
-use crate::storage::fs::progress::{self, Note};
-use crate::storage::fs::{self, Disk, Kind, Open, RealDisk};
+use crate::storage::fs::progress::{self, ProgressCallback};
+use crate::storage::fs::{self, Disk, Kind, OpenMode, RealDisk};
 
 /// Bytes behind the image in a snapshot file; a database has none.
 const HASH_BYTES: u64 = 32;
@@ -31,7 +31,7 @@ const FIRST_TERM: u64 = 1;
 
 /// What was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exported {
+pub struct ExportSummary {
     /// The directory.
     pub data_dir: PathBuf,
     /// Newest revision.
@@ -50,21 +50,26 @@ pub struct Exported {
 ///
 /// # Errors
 /// What is wrong, and with which file. A directory that could not be finished is named.
-pub fn export(config: &Config, from: &Source, from_wal_dir: Option<&Path>, note: Note) -> Result<Exported, String> {
+pub fn export(
+    config: &Config,
+    source: &Source,
+    source_wal_dir: Option<&Path>,
+    on_progress: ProgressCallback,
+) -> Result<ExportSummary, String> {
     let Some(data_dir) = &config.data_dir else { return Err("there is no directory to export to".to_owned()) };
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    restore::refuse_occupied(&*disk, "--data-dir", data_dir).map_err(|error| error.to_string())?;
+    restore::ensure_vacant(&*disk, "--data-dir", data_dir).map_err(|error| error.to_string())?;
     if let Some(wal_dir) = &config.wal_dir {
-        restore::refuse_occupied(&*disk, "--wal-dir", wal_dir).map_err(|error| error.to_string())?;
+        restore::ensure_vacant(&*disk, "--wal-dir", wal_dir).map_err(|error| error.to_string())?;
     }
-    let is_member = disk.kind(&from.file).map_err(|error| error.to_string())? == Some(Kind::Dir);
+    let is_member = disk.kind(&source.file).map_err(|error| error.to_string())? == Some(Kind::Dir);
     // Keeps the directory locked while its blob files are read.
-    let member = is_member.then(|| open_member(&from.file, from_wal_dir, &config.encryption)).transpose()?;
+    let member = is_member.then(|| open_member(&source.file, source_wal_dir, &config.encryption)).transpose()?;
     let store = match &member {
         Some(member) => member.replay()?.state.store,
-        None => read_file(config, from)?,
+        None => read_file(config, source)?,
     };
-    let exported = Exported {
+    let summary = ExportSummary {
         data_dir: data_dir.clone(),
         revision: store.revision(),
         // From the first key that has a byte: the record that marks a raised revision is no key of anybody.
@@ -72,29 +77,29 @@ pub fn export(config: &Config, from: &Source, from_wal_dir: Option<&Path>, note:
         leases: store.leases().len(),
         users: store.auth().load().users().count(),
     };
-    let members = members(config)?;
+    let members = initial_members(config)?;
     let sizes = store.sizes();
-    let disk = progress::on(disk, sizes.live_bytes + sizes.history_bytes, note);
-    write(&disk, config, data_dir, &store, &members).map_err(|reason| {
+    let disk = progress::wrap(disk, sizes.live_bytes + sizes.history_bytes, on_progress);
+    write_data_dir(&disk, config, data_dir, &store, &members).map_err(|reason| {
         format!("{} could not be filled ({reason}): remove it before you try again", data_dir.display())
     })?;
-    Ok(exported)
+    Ok(summary)
 }
 
-fn read_file(config: &Config, from: &Source) -> Result<Store, String> {
-    restore::read_file(config, from).map(|(store, _)| store).map_err(|error| error.to_string())
+fn read_file(config: &Config, source: &Source) -> Result<Store, String> {
+    restore::read_file(config, source).map(|(store, _)| store).map_err(|error| error.to_string())
 }
 
-fn open_member(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Stopped, String> {
-    if !DataDir::is_made(&RealDisk, dir).map_err(|error| error.to_string())? {
+fn open_member(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<StoppedMember, String> {
+    if !DataDir::has_member(&RealDisk, dir).map_err(|error| error.to_string())? {
         return Err(format!("{} is no data directory of a kelson member", dir.display()));
     }
-    Stopped::open(dir, wal_dir, encryption)
+    StoppedMember::open(dir, wal_dir, encryption)
 }
 
-fn members(config: &Config) -> Result<Vec<Member>, String> {
-    if let Some(refusal) = &config.initial_refusal {
-        return Err(refusal.clone());
+fn initial_members(config: &Config) -> Result<Vec<Member>, String> {
+    if let Some(reason) = &config.initial_refusal {
+        return Err(reason.clone());
     }
     let members = config.initial_cluster.iter().map(|(name, urls)| Member {
         id: crate::config::ids::member_id(urls, &config.initial_cluster_token, None),
@@ -110,38 +115,42 @@ fn members(config: &Config) -> Result<Vec<Member>, String> {
     }
 }
 
-fn write(
+fn write_data_dir(
     disk: &Arc<dyn Disk>,
     config: &Config,
     data_dir: &Path,
     store: &Store,
     members: &[Member],
 ) -> Result<(), String> {
-    let text = |error: &dyn std::fmt::Display| error.to_string();
+    let to_message = |error: &dyn std::fmt::Display| error.to_string();
     let db = data_dir.join(ETCD_DB);
     let wal = config.wal_dir.clone().unwrap_or_else(|| data_dir.join(ETCD_WAL));
     for dir in [fs::parent_of(&db), &wal] {
-        disk.create_dir_all(dir).map_err(|error| text(&error))?;
+        disk.create_dir_all(dir).map_err(|error| to_message(&error))?;
     }
-    let last = members.len() as u64;
-    let membership = restore::membership(config, log_id(FIRST_TERM, last)).map_err(|error| text(&error))?;
+    let last_index = members.len() as u64;
+    let membership = restore::membership(config, log_id(FIRST_TERM, last_index)).map_err(|error| to_message(&error))?;
     let mut meta = store.meta();
     meta.members = members
         .iter()
         .map(|member| pb::Member { id: member.id, name: member.name.clone(), ..Default::default() })
         .collect();
-    let applied_state = AppliedState { log_id: Some(log_id(FIRST_TERM, last)), membership, ..AppliedState::default() };
+    let applied_state =
+        AppliedState { log_id: Some(log_id(FIRST_TERM, last_index)), membership, ..AppliedState::default() };
     let written =
-        StateView { applied_state, meta, view: store.view() }.write(disk, &db).map_err(|error| text(&error))?;
-    let image = disk.open(&db, Open::Write).map_err(|error| text(&error))?;
-    image.set_len(written.bytes - HASH_BYTES).and_then(|()| image.sync_all()).map_err(|error| text(&error))?;
+        StateView { applied_state, meta, view: store.view() }.write(disk, &db).map_err(|error| to_message(&error))?;
+    let db_file = disk.open(&db, OpenMode::Write).map_err(|error| to_message(&error))?;
+    db_file
+        .set_len(written.bytes - HASH_BYTES)
+        .and_then(|()| db_file.sync_all())
+        .map_err(|error| to_message(&error))?;
     // The log comes last: without one, etcd takes nothing here for a member's.
-    let log = log(config, members);
-    fs::replace(&**disk, &wal.join(etcd_wal::FIRST_FILE), &log).map_err(|error| text(&error))
+    let wal_bytes = encode_wal(config, members);
+    fs::replace(&**disk, &wal.join(etcd_wal::FIRST_FILE), &wal_bytes).map_err(|error| to_message(&error))
 }
 
 /// As if the cluster had just been made by these members.
-fn log(config: &Config, members: &[Member]) -> Vec<u8> {
+fn encode_wal(config: &Config, members: &[Member]) -> Vec<u8> {
     let entries: Vec<Entry> = (1..)
         .zip(members)
         .map(|(index, member)| {
@@ -149,7 +158,7 @@ fn log(config: &Config, members: &[Member]) -> Vec<u8> {
             let change =
                 ConfChange { kind: Some(ConfChange::ADD), member_id: Some(member.id), context: Some(context.into()) };
             Entry {
-                kind: Some(Entry::CHANGE),
+                kind: Some(Entry::CONF_CHANGE),
                 term: Some(FIRST_TERM),
                 index: Some(index),
                 data: Some(change.encode_to_vec().into()),

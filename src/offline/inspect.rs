@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::stopped_member::{Replayed, Stopped};
+use super::stopped_member::{ReplayedState, StoppedMember};
 use crate::bootstrap::{etcd_import, identity};
 use crate::config::Encryption;
 use crate::persist::applied_state::{AppliedState, LoadedState};
@@ -15,21 +15,21 @@ use crate::storage::data_dir::DataDir;
 use crate::storage::fs::RealDisk;
 
 /// Keys read at a time.
-const KEYS_AT_ONCE: usize = 10_000;
-const BYTES_AT_ONCE: usize = 8 << 20;
+const PAGE_KEYS_MAX: usize = 10_000;
+const PAGE_BYTES_MAX: usize = 8 << 20;
 
 /// What was found.
 pub struct Inspection {
     /// Whether it is an etcd member's, and none of ours.
-    pub is_etcds: bool,
+    pub is_etcd: bool,
     /// Ids of the member and its cluster, where the directory says them.
     pub ids: Option<(u64, u64)>,
     /// Places in the Raft log, by what ends there.
-    pub places: Vec<(&'static str, u64)>,
+    pub positions: Vec<(&'static str, u64)>,
     /// The term of the last entry applied.
     pub term: u64,
     /// Bytes of the entries in the log.
-    pub log_bytes: u64,
+    pub wal_bytes: u64,
     /// Who is in the cluster, and does not vote if it is a learner.
     pub members: Vec<pb::Member>,
     /// Everything else, up to the log's end.
@@ -38,7 +38,7 @@ pub struct Inspection {
 
 /// Keys that begin alike.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct PrefixUsage {
     /// With what they begin.
     pub prefix: Vec<u8>,
     /// How many there are.
@@ -52,30 +52,30 @@ pub struct Usage {
 /// # Errors
 /// What is wrong, and with which file.
 pub fn inspect(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Inspection, String> {
-    if !DataDir::is_made(&RealDisk, dir).map_err(|error| error.to_string())? {
+    if !DataDir::has_member(&RealDisk, dir).map_err(|error| error.to_string())? {
         etcd_import::expect_etcd(dir)?;
-        let found = etcd_import::look(dir, wal_dir)?;
-        let places = vec![("database", found.consistent_index), ("applied", found.applied), ("log", found.last)];
-        let members = members(&found.applied_state, &found.store);
-        let ids = Some((found.member_id, found.cluster_id));
-        let (log_bytes, store) = (found.log_bytes, Arc::new(found.store));
-        return Ok(Inspection { is_etcds: true, ids, places, term: found.term, log_bytes, members, store });
+        let etcd = etcd_import::inspect_etcd(dir, wal_dir)?;
+        let positions = vec![("database", etcd.consistent_index), ("applied", etcd.applied), ("log", etcd.last)];
+        let members = members(&etcd.applied_state, &etcd.store);
+        let ids = Some((etcd.member_id, etcd.cluster_id));
+        let (wal_bytes, store) = (etcd.log_bytes, Arc::new(etcd.store));
+        return Ok(Inspection { is_etcd: true, ids, positions, term: etcd.term, wal_bytes, members, store });
     }
-    let member = Stopped::open(dir, wal_dir, encryption)?;
-    let Replayed { state: LoadedState { store, applied_state }, log, snapshot_index, stored_index } =
+    let member = StoppedMember::open(dir, wal_dir, encryption)?;
+    let ReplayedState { state: LoadedState { store, applied_state }, wal, snapshot_index, stored_index } =
         member.replay()?;
-    let places = vec![
+    let positions = vec![
         ("snapshot", snapshot_index),
         ("state", stored_index),
-        ("log begins", log.first_index()),
+        ("log begins", wal.first_index()),
         ("log", applied_state.log_id.map_or(0, |id| id.index)),
     ];
     Ok(Inspection {
-        is_etcds: false,
-        ids: identity::kept(&member.dir).map_err(|error| error.to_string())?,
-        places,
+        is_etcd: false,
+        ids: identity::load_ids(&member.dir).map_err(|error| error.to_string())?,
+        positions,
         term: applied_state.log_id.map_or(0, |id| id.leader_id.term),
-        log_bytes: log.sizes().entry_bytes,
+        wal_bytes: wal.sizes().entry_bytes,
         members: members(&applied_state, &store),
         store: Arc::new(store),
     })
@@ -93,20 +93,20 @@ fn members(applied_state: &AppliedState, store: &Store) -> Vec<pb::Member> {
 
 /// The keys that begin with `prefix`, put together by what they have up to the `depth`-th slash behind it, or up to their last one
 /// if they have fewer; those with most bytes first.
-pub fn usage(view: &View, prefix: &[u8], depth: usize) -> Vec<Usage> {
-    let mut usages: Vec<Usage> = Vec::new();
+pub fn usage_by_prefix(view: &View, prefix: &[u8], depth: usize) -> Vec<PrefixUsage> {
+    let mut usages: Vec<PrefixUsage> = Vec::new();
     let mut range =
-        pb::RangeRequest { key: prefix.to_vec().into(), range_end: end_of(prefix).into(), ..Default::default() };
+        pb::RangeRequest { key: prefix.to_vec().into(), range_end: prefix_end(prefix).into(), ..Default::default() };
     if prefix.is_empty() {
         range.key = vec![0].into();
     }
     // Nothing is compacted in a view.
-    while let Ok(page) = view.page(&range, KEYS_AT_ONCE, BYTES_AT_ONCE, None) {
+    while let Ok(page) = view.page(&range, PAGE_KEYS_MAX, PAGE_BYTES_MAX, None) {
         for record in &page.records {
-            let common = common(record.key(), prefix.len(), depth);
+            let group = group_prefix(record.key(), prefix.len(), depth);
             // Keys come in their order, so that those that begin alike mostly follow each other.
-            if usages.last().is_none_or(|last| last.prefix != common) {
-                usages.push(Usage { prefix: common.to_vec(), ..Usage::default() });
+            if usages.last().is_none_or(|last| last.prefix != group) {
+                usages.push(PrefixUsage { prefix: group.to_vec(), ..PrefixUsage::default() });
             }
             let last = usages.last_mut().expect("one was just pushed, if there was none");
             last.keys += 1;
@@ -130,13 +130,14 @@ pub fn usage(view: &View, prefix: &[u8], depth: usize) -> Vec<Usage> {
 }
 
 /// A slash at the beginning ends nothing.
-fn common(key: &[u8], from: usize, depth: usize) -> &[u8] {
-    let slashes = key.iter().enumerate().skip(from.max(1)).filter(|(_, byte)| **byte == b'/').map(|(at, _)| at + 1);
+fn group_prefix(key: &[u8], from: usize, depth: usize) -> &[u8] {
+    let slashes =
+        key.iter().enumerate().skip(from.max(1)).filter(|(_, byte)| **byte == b'/').map(|(index, _)| index + 1);
     &key[..slashes.take(depth).last().unwrap_or(from.min(key.len()))]
 }
 
 /// The first key that does not begin so.
-fn end_of(prefix: &[u8]) -> Vec<u8> {
+fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < u8::MAX {
@@ -153,24 +154,24 @@ mod tests {
     use crate::state::Command;
 
     #[test]
-    fn keys_are_counted_by_what_they_begin_with() {
+    fn usage_groups_keys_by_prefix() {
         let store = Store::new();
         for key in ["/r/pods/a/1", "/r/pods/b/1", "/r/nodes/1", "/r/x", "greeting", "/r/pods/b/2"] {
             let put = pb::PutRequest { key: key.into(), ..Default::default() };
             store.apply(&Command::Put(put)).0.response.unwrap();
         }
-        let found = |prefix: &str, depth| -> Vec<(String, u64)> {
-            let mut found: Vec<_> = usage(&store.view(), prefix.as_bytes(), depth)
+        let count_keys = |prefix: &str, depth| -> Vec<(String, u64)> {
+            let mut counts: Vec<_> = usage_by_prefix(&store.view(), prefix.as_bytes(), depth)
                 .into_iter()
                 .map(|usage| (String::from_utf8(usage.prefix).unwrap(), usage.keys))
                 .collect();
-            found.sort();
-            found
+            counts.sort();
+            counts
         };
         let expected = |list: &[(&str, u64)]| list.iter().map(|(a, b)| (a.to_string(), *b)).collect::<Vec<_>>();
-        assert_eq!(found("", 1), expected(&[("", 1), ("/r/", 5)]));
-        assert_eq!(found("", 2), expected(&[("", 1), ("/r/", 1), ("/r/nodes/", 1), ("/r/pods/", 3)]));
-        assert_eq!(found("/r/pods/", 1), expected(&[("/r/pods/a/", 1), ("/r/pods/b/", 2)]));
-        assert_eq!(end_of(b"a\xff"), b"b");
+        assert_eq!(count_keys("", 1), expected(&[("", 1), ("/r/", 5)]));
+        assert_eq!(count_keys("", 2), expected(&[("", 1), ("/r/", 1), ("/r/nodes/", 1), ("/r/pods/", 3)]));
+        assert_eq!(count_keys("/r/pods/", 1), expected(&[("/r/pods/a/", 1), ("/r/pods/b/", 2)]));
+        assert_eq!(prefix_end(b"a\xff"), b"b");
     }
 }

@@ -15,17 +15,17 @@ use crate::bootstrap::recover::{self, Probe, Purpose, Survey};
 use crate::config::Encryption;
 use crate::embed::Error;
 use crate::persist::applied_state::LoadedState;
-use crate::persist::flush_policy::keep_on;
-use crate::persist::index_image::{self, Verify};
+use crate::persist::flush_policy::blob_sink;
+use crate::persist::index_image::{self, VerifyMode};
 use crate::persist::{checkpoint, snapshot};
 use crate::raft::force_new_cluster;
 use crate::storage::backend::open;
-use crate::storage::blob_store::Shelf;
+use crate::storage::blob_store::BlobStore;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::encrypted;
 use crate::storage::fs::{Disk, ReadOnlyDisk, RealDisk};
-use crate::storage::temp_dir::Scratch;
-use crate::storage::wal::{self, Log, LogOptions};
+use crate::storage::temp_dir::ScratchDir;
+use crate::storage::wal::{self, Wal, WalOptions};
 
 /// The machine's disk, on which every change fails.
 pub(super) fn read_only_disk() -> Arc<dyn Disk> {
@@ -33,127 +33,130 @@ pub(super) fn read_only_disk() -> Arc<dyn Disk> {
 }
 
 /// A stopped member. No member can start on its directory while this exists.
-pub(super) struct Stopped {
+pub(super) struct StoppedMember {
     pub dir: DataDir,
-    scratch: Scratch,
+    temp_dir: ScratchDir,
 }
 
 /// The state of a stopped member at the end of its WAL.
-pub(super) struct Replayed {
+pub(super) struct ReplayedState {
     pub state: LoadedState,
-    pub log: Arc<Log>,
+    pub wal: Arc<Wal>,
     /// The last entry of the newest snapshot.
     pub snapshot_index: u64,
     /// The last entry of the stored state on which the WAL was replayed.
     pub stored_index: u64,
 }
 
-impl Stopped {
+impl StoppedMember {
     /// Opens a data directory, with the scratch directory among the system's temporary files.
     pub fn open(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Self, String> {
-        let dir = DataDir::open_to_read(read_only_disk(), dir, wal_dir);
+        let dir = DataDir::open_read_only(read_only_disk(), dir, wal_dir);
         let dir = dir.and_then(|dir| dir.unlock(&encryption.for_reading())).map_err(|error| error.to_string())?;
         etcd_lineage::check(&dir).map_err(|error| error.to_string())?;
-        let scratch = Scratch::make().map_err(|error| {
+        let temp_dir = ScratchDir::create().map_err(|error| {
             format!("cannot create a directory in {}: {error}; set TMPDIR", std::env::temp_dir().display())
         })?;
-        Ok(Self::new(dir, scratch))
+        Ok(Self::new(dir, temp_dir))
     }
 
-    pub fn new(dir: DataDir, scratch: Scratch) -> Self {
-        Self { dir, scratch }
+    pub fn new(dir: DataDir, temp_dir: ScratchDir) -> Self {
+        Self { dir, temp_dir }
     }
 
     /// The options with which the WAL is scanned. With `long_bytes` it is read as a start reads it.
-    pub fn log_options(&self, long_bytes: Option<u64>) -> LogOptions {
-        LogOptions {
+    pub fn wal_options(&self, long_bytes: Option<u64>) -> WalOptions {
+        WalOptions {
             must_exist: true,
-            long_bytes,
+            indexed_scan_min_bytes: long_bytes,
             watermark: Some(recover::watermark_path(&self.dir)),
             cipher: self.dir.cipher().cloned(),
-            ..LogOptions::new(Clock::system())
+            ..WalOptions::new(Clock::system())
         }
     }
 
     /// Applies the checks of a start.
     pub fn survey(&self, purpose: Purpose) -> Result<Survey, Error> {
         let probe =
-            Probe { checkpoint: recover::engine_options(&self.dir), scratch: self.scratch.path().join("probe") };
-        recover::survey(&self.dir, self.log_options(Some(wal::LONG_BYTES)), Some(&probe), purpose)
+            Probe { checkpoint: recover::backend_options(&self.dir), temp_dir: self.temp_dir.path().join("probe") };
+        recover::survey(&self.dir, self.wal_options(Some(wal::INDEXED_SCAN_MIN_BYTES)), Some(&probe), purpose)
     }
 
     /// Loads the state and applies the whole WAL, including entries not known to be committed.
-    pub fn replay(&self) -> Result<Replayed, String> {
+    pub fn replay(&self) -> Result<ReplayedState, String> {
         let mut survey = self.survey(Purpose::LastCopy).map_err(|error| error.to_string())?;
         let mut state = match survey.image.take() {
             Some(image) => image.loaded,
             None => self.load_without_image(&survey)?,
         };
         let stored_index = state.applied_state.log_id.map_or(0, |id| id.index);
-        force_new_cluster::replay(&survey.log, &state.store, &mut state.applied_state)
+        force_new_cluster::replay(&survey.wal, &state.store, &mut state.applied_state)
             .map_err(|error| error.to_string())?;
-        Ok(Replayed { state, log: survey.log, snapshot_index: survey.snapshot_index, stored_index })
+        Ok(ReplayedState { state, wal: survey.wal, snapshot_index: survey.snapshot_index, stored_index })
     }
 
     fn load_without_image(&self, survey: &Survey) -> Result<LoadedState, String> {
-        let blobs = recover::uses_blob_files(&self.dir).then(|| self.scratch_blobs()).transpose()?;
+        let blobs = recover::uses_blob_files(&self.dir).then(|| self.temp_blob_store()).transpose()?;
         // As in a start, a corrupt checkpoint is no obstacle if a snapshot and the WAL have everything.
-        let checkpoint = self.checkpoint(blobs.clone())?.ok().flatten();
-        match checkpoint.filter(|loaded| survey.continues(&loaded.applied_state)) {
+        let checkpoint = self.load_checkpoint(blobs.clone())?.ok().flatten();
+        match checkpoint.filter(|loaded| survey.can_resume_from(&loaded.applied_state)) {
             Some(loaded) => Ok(loaded),
             None => survey.load_snapshot(&self.dir, blobs).map_err(|error| error.to_string()),
         }
     }
 
-    fn scratch_blobs(&self) -> Result<Arc<Shelf>, String> {
-        let dir = self.scratch.path().join("records");
-        let blobs = RealDisk.create_dir_all(&dir).and_then(|()| Shelf::open(Arc::new(RealDisk), dir));
-        blobs.map(Arc::new).map_err(|error| self.no_scratch(&error))
+    fn temp_blob_store(&self) -> Result<Arc<BlobStore>, String> {
+        let dir = self.temp_dir.path().join("records");
+        let blobs = RealDisk.create_dir_all(&dir).and_then(|()| BlobStore::open(Arc::new(RealDisk), dir));
+        blobs.map(Arc::new).map_err(|error| self.temp_copy_error(&error))
     }
 
-    fn no_scratch(&self, error: &dyn std::fmt::Display) -> String {
-        let place = self.scratch.path().parent().unwrap_or(self.scratch.path()).display();
-        format!("cannot read the checkpoint through a temporary copy in {place}: {error}")
+    fn temp_copy_error(&self, error: &dyn std::fmt::Display) -> String {
+        let parent = self.temp_dir.path().parent().unwrap_or(self.temp_dir.path()).display();
+        format!("cannot read the checkpoint through a temporary copy in {parent}: {error}")
     }
 
     /// Loads a copy of the checkpoint; `None` if it is missing or empty. The inner error is
     /// corruption, and the outer one a failure to make or open the copy.
-    fn checkpoint(&self, blobs: Option<Arc<Shelf>>) -> Result<Result<Option<LoadedState>, String>, String> {
-        let (original, to) = (recover::engine_options(&self.dir), self.scratch.path().join("checkpoint"));
+    fn load_checkpoint(&self, blobs: Option<Arc<BlobStore>>) -> Result<Result<Option<LoadedState>, String>, String> {
+        let (original, copy_dir) = (recover::backend_options(&self.dir), self.temp_dir.path().join("checkpoint"));
         if !original.dir.exists() {
             return Ok(Ok(None));
         }
-        let copy = open::copy(&original, &to, u64::MAX).map_err(|error| self.no_scratch(&error))?;
+        let copy = open::copy(&original, &copy_dir, u64::MAX).map_err(|error| self.temp_copy_error(&error))?;
         let (sender, loaded) = sync_channel(1);
-        let examined = open::examine(copy, move |engine| {
-            let loaded = checkpoint::load(engine, blobs.as_ref()).map_err(|error| error.to_string())?;
+        let examined = open::examine(copy, move |backend| {
+            let loaded = checkpoint::load(backend, blobs.as_ref()).map_err(|error| error.to_string())?;
             sender.send(loaded).map_err(|error| error.to_string())
         });
-        let examined = examined.map_err(|error| self.no_scratch(&error))?;
-        let [to, original] = [to, original.dir].map(|dir| dir.display().to_string());
-        Ok(examined.map(|()| loaded.recv().ok().flatten()).map_err(|reason| reason.replace(&to, &original)))
+        let examined = examined.map_err(|error| self.temp_copy_error(&error))?;
+        let [copy_dir, original] = [copy_dir, original.dir].map(|dir| dir.display().to_string());
+        Ok(examined.map(|()| loaded.recv().ok().flatten()).map_err(|reason| reason.replace(&copy_dir, &original)))
     }
 
     /// Loads and verifies every stored state in turn: the snapshots, the checkpoint and the index
     /// image. `take` gets each one's name, and the state or what is wrong with it.
-    pub fn each_state(&self, mut take: impl FnMut(String, Result<Option<LoadedState>, String>)) -> Result<(), String> {
+    pub fn for_each_state(
+        &self,
+        mut visit: impl FnMut(String, Result<Option<LoadedState>, String>),
+    ) -> Result<(), String> {
         let dir = &self.dir;
         for name in dir.disk().read_dir(&dir.snapshot_dir()).unwrap_or_default() {
             if name.ends_with(".db") {
-                let disk = encrypted::on(dir.disk().clone(), dir.cipher());
-                let loaded = snapshot::load(&*disk, &dir.snapshot_dir().join(&name), keep_on(None));
-                take(format!("snapshot {name}"), loaded.map(Some).map_err(|error| error.to_string()));
+                let disk = encrypted::wrap(dir.disk().clone(), dir.cipher());
+                let loaded = snapshot::load(&*disk, &dir.snapshot_dir().join(&name), blob_sink(None));
+                visit(format!("snapshot {name}"), loaded.map(Some).map_err(|error| error.to_string()));
             }
         }
         if dir.checkpoint_dir().exists() {
-            take("checkpoint".to_owned(), self.checkpoint(None)?);
+            visit("checkpoint".to_owned(), self.load_checkpoint(None)?);
         }
-        let image = recover::open_blobs(dir).and_then(|blobs| index_image::read(&blobs, Verify::All));
+        let image = recover::open_blobs(dir).and_then(|blobs| index_image::read(&blobs, VerifyMode::All));
         // A start ignores an image of a format that it does not know.
         let is_known =
             |image: &io::Result<_>| !image.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported);
         if let Some(image) = image.transpose().filter(is_known) {
-            take("index image".to_owned(), image.map(|image| Some(image.loaded)).map_err(|error| error.to_string()));
+            visit("index image".to_owned(), image.map(|image| Some(image.loaded)).map_err(|error| error.to_string()));
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
 use super::raft_types::{Entry, LogId, StoredMembership};
-use crate::raft::log_store::from_log;
+use crate::raft::log_store::from_wal_entry;
 use crate::state::{Command, Store};
 use crate::storage::wal::{INDEX_MAX, LogEntry};
 
@@ -27,7 +27,7 @@ pub struct AppliedState {
 
 /// How far the checkpoint holds a state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Durable {
+pub struct DurablePosition {
     /// The last entry of the log.
     pub index: u64,
     /// The last revision; 0 while it holds nothing.
@@ -49,11 +49,11 @@ pub struct LastBatch {
 
 /// Processes whose batches are remembered; those that were silent longest are forgotten first. Far more than there are
 /// members, and one that is forgotten would have to repeat a batch from before so many starts.
-const PROCESSES_MAX: usize = 256;
+const SESSIONS_MAX: usize = 256;
 
 /// As it is stored.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredAppliedState {
     log_id: Option<LogId>,
     membership: StoredMembership,
     #[serde(default)]
@@ -65,7 +65,7 @@ struct Stored {
 impl AppliedState {
     /// The bytes kept in the checkpoint and in snapshot files.
     pub fn encode(&self) -> Vec<u8> {
-        let stored = Stored {
+        let stored = StoredAppliedState {
             log_id: self.log_id,
             membership: self.membership.clone(),
             removed: self.removed.clone(),
@@ -79,7 +79,7 @@ impl AppliedState {
     /// # Errors
     /// When they are none.
     pub fn decode(bytes: &[u8]) -> io::Result<Self> {
-        let Stored { log_id, membership, removed, batches } = serde_json::from_slice(bytes)?;
+        let StoredAppliedState { log_id, membership, removed, batches } = serde_json::from_slice(bytes)?;
         if log_id.is_some_and(|id: LogId| id.index > INDEX_MAX || id.leader_id.term > INDEX_MAX) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -90,8 +90,8 @@ impl AppliedState {
     }
 
     /// Who is in the cluster.
-    pub fn roster(&self) -> Roster {
-        Roster { membership: self.membership.clone(), removed: self.removed.clone() }
+    pub fn cluster_members(&self) -> ClusterMembers {
+        ClusterMembers { membership: self.membership.clone(), removed: self.removed.clone() }
     }
 
     /// Moves on by an entry. Whether its commands are to be applied: not when it has none, nor when its batch was applied
@@ -101,11 +101,11 @@ impl AppliedState {
         match &entry.payload {
             EntryPayload::Blank => false,
             EntryPayload::Normal(proposal) => {
-                let (origin, sequence, _) = proposal.parts();
-                self.is_news(origin, sequence, entry.log_id.index)
+                let (session, sequence, _) = proposal.parts();
+                self.record_batch(session, sequence, entry.log_id.index)
             }
             EntryPayload::Membership(membership) => {
-                self.follow(StoredMembership::new(Some(entry.log_id), membership.clone()));
+                self.set_membership(StoredMembership::new(Some(entry.log_id), membership.clone()));
                 false
             }
         }
@@ -115,41 +115,41 @@ impl AppliedState {
     ///
     /// # Errors
     /// When it cannot be read.
-    pub fn take(&mut self, entry: LogEntry) -> io::Result<Vec<Command>> {
-        let entry = from_log(entry)?;
-        let is_news = self.advance(&entry);
+    pub fn advance_raw(&mut self, entry: LogEntry) -> io::Result<Vec<Command>> {
+        let entry = from_wal_entry(entry)?;
+        let is_new = self.advance(&entry);
         match &entry.payload {
-            EntryPayload::Normal(proposal) if is_news => Command::decode_batch(proposal.parts().2)
+            EntryPayload::Normal(proposal) if is_new => Command::decode_batch(proposal.parts().2)
                 .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error)),
             EntryPayload::Normal(_) | EntryPayload::Blank | EntryPayload::Membership(_) => Ok(Vec::new()),
         }
     }
 
     /// Notes a batch.
-    fn is_news(&mut self, origin: u64, sequence: u64, index: u64) -> bool {
-        let last = self.batches.get(&origin);
+    fn record_batch(&mut self, session: u64, sequence: u64, index: u64) -> bool {
+        let last = self.batches.get(&session);
         if last.is_some_and(|last| sequence <= last.sequence) {
             return false;
         }
-        if last.is_none() && self.batches.len() >= PROCESSES_MAX {
-            let oldest = self.batches.iter().min_by_key(|(_, last)| last.index).map(|(&origin, _)| origin);
+        if last.is_none() && self.batches.len() >= SESSIONS_MAX {
+            let oldest = self.batches.iter().min_by_key(|(_, last)| last.index).map(|(&session, _)| session);
             oldest.map(|oldest| self.batches.remove(&oldest));
         }
-        self.batches.insert(origin, LastBatch { sequence, index });
+        self.batches.insert(session, LastBatch { sequence, index });
         true
     }
 
     /// Takes over a newer membership; whoever is not in it any more is removed.
-    pub(crate) fn follow(&mut self, membership: StoredMembership) {
-        let gone = self.membership.nodes().map(|(&id, _)| id).filter(|id| membership.get_node(id).is_none());
-        self.removed.extend(gone.collect::<Vec<_>>());
+    pub(crate) fn set_membership(&mut self, membership: StoredMembership) {
+        let removed = self.membership.nodes().map(|(&id, _)| id).filter(|id| membership.get_node(id).is_none());
+        self.removed.extend(removed.collect::<Vec<_>>());
         self.membership = membership;
     }
 }
 
 /// Who is in the cluster, and who was.
 #[derive(Clone, Debug, Default)]
-pub struct Roster {
+pub struct ClusterMembers {
     /// The newest membership among the applied entries.
     pub membership: StoredMembership,
     /// Members that were removed.
@@ -164,7 +164,7 @@ pub struct LoadedState {
     pub applied_state: AppliedState,
 }
 
-impl Durable {
+impl DurablePosition {
     /// A checkpoint that holds all of a state.
     pub fn of(loaded: &LoadedState) -> Self {
         let index = loaded.applied_state.log_id.map_or(0, |id| id.index);
@@ -177,30 +177,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_that_was_sent_twice_is_news_once() {
+    fn resent_batch_is_applied_once() {
         let mut applied_state = AppliedState::default();
-        assert!(applied_state.is_news(1, 1, 10) && applied_state.is_news(2, 1, 11), "each process counts for itself");
-        assert!(!applied_state.is_news(1, 1, 12), "sent again");
-        assert!(applied_state.is_news(1, 3, 13), "the one between was given up");
-        assert!(!applied_state.is_news(1, 2, 14), "and came late");
+        assert!(
+            applied_state.record_batch(1, 1, 10) && applied_state.record_batch(2, 1, 11),
+            "each process counts for itself"
+        );
+        assert!(!applied_state.record_batch(1, 1, 12), "sent again");
+        assert!(applied_state.record_batch(1, 3, 13), "the one between was given up");
+        assert!(!applied_state.record_batch(1, 2, 14), "and came late");
         let mut applied_state = AppliedState::decode(&applied_state.encode()).unwrap();
-        assert!(!applied_state.is_news(1, 3, 15) && applied_state.is_news(1, 4, 15), "known over a restart");
+        assert!(!applied_state.record_batch(1, 3, 15) && applied_state.record_batch(1, 4, 15), "known over a restart");
     }
 
     #[test]
-    fn the_process_that_was_silent_longest_is_forgotten_first() {
+    fn least_recently_active_session_is_evicted_first() {
         let mut applied_state = AppliedState::default();
-        for origin in 0..PROCESSES_MAX as u64 {
-            assert!(applied_state.is_news(origin, 1, origin));
+        for session in 0..SESSIONS_MAX as u64 {
+            assert!(applied_state.record_batch(session, 1, session));
         }
-        assert!(applied_state.is_news(0, 2, 1000), "heard of again");
-        assert!(applied_state.is_news(5000, 1, 1001));
-        assert_eq!(applied_state.batches.len(), PROCESSES_MAX);
-        assert!(!applied_state.is_news(0, 2, 1002) && !applied_state.batches.contains_key(&1));
+        assert!(applied_state.record_batch(0, 2, 1000), "heard of again");
+        assert!(applied_state.record_batch(5000, 1, 1001));
+        assert_eq!(applied_state.batches.len(), SESSIONS_MAX);
+        assert!(!applied_state.record_batch(0, 2, 1002) && !applied_state.batches.contains_key(&1));
     }
 
     #[test]
-    fn an_applied_state_of_a_version_that_knew_no_batches_is_read() {
+    fn applied_state_without_sessions_decodes() {
         let old = br#"{"log_id":null,"membership":{"log_id":null,"membership":{"configs":[],"nodes":{}}}}"#;
         assert!(AppliedState::decode(old).unwrap().batches.is_empty());
     }

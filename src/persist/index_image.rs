@@ -21,12 +21,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
-use super::applied_state::{AppliedState, Durable, LoadedState};
+use super::applied_state::{AppliedState, DurablePosition, LoadedState};
 use crate::state::{Meta, Revision, Sizes, Store, StoreImage};
-use crate::storage::blob_store::{Blob, IMAGE, Shelf};
+use crate::storage::blob_store::{BlobMeta, BlobStore, IMAGE};
 use crate::storage::fs::File;
 use crate::storage::fs::compressed;
-use crate::storage::wal::Log;
+use crate::storage::wal::Wal;
 
 /// Raise it with every change of the bytes written here or by [`StoreImage::write`], and add a
 /// fixture. `tests/server/image.rs` fails otherwise.
@@ -39,7 +39,7 @@ const CRC_BYTES: usize = 4;
 /// Replaying this much WAL takes no noticeable time.
 pub(super) const REPLAY_BYTES_MIN: u64 = 4 << 20;
 /// Replaying more than this fraction of the state is no faster than reading the checkpoint.
-const REPLAY_ONE_IN: u64 = 2;
+const REPLAY_DIVISOR: u64 = 2;
 /// Every nth start in a row without a graceful stop verifies all blob files. This ends a crash loop
 /// on an unreadable page in a program that embeds a member and has no SIGBUS handler.
 const VERIFY_EVERY_STARTS: u64 = 8;
@@ -91,9 +91,9 @@ struct StoredBlob {
 
 /// The checkpoint's backend at the time of an image. It may have advanced since.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Backend {
+pub struct BackendState {
     /// The least that it held durably.
-    pub durable: Durable,
+    pub durable: DurablePosition,
     /// Versions that compaction had removed from the state but not yet from the backend, each with
     /// its tombstone flag.
     pub dropped: Vec<(Revision, bool)>,
@@ -112,32 +112,32 @@ pub struct Header {
     /// The last applied entry and the membership.
     pub applied_state: AppliedState,
     /// The backend at that time.
-    pub backend: Backend,
+    pub backend_state: BackendState,
 }
 
 /// An image that was read.
-pub struct Image {
+pub struct IndexImage {
     /// The state.
     pub loaded: LoadedState,
     /// The rest, for the checkpoint thread.
-    pub origin: Origin,
+    pub origin: ImageOrigin,
     name: &'static str,
     blobs: Vec<u64>,
 }
 
 /// The image from which a member started.
-pub struct Origin {
+pub struct ImageOrigin {
     /// The backend at the time of the image.
-    pub backend: Backend,
+    pub backend_state: BackendState,
     /// The image's position in the WAL.
-    pub position: Position,
+    pub position: ImagePosition,
     /// The image has an older format, or is from an earlier boot and so is slow to read.
     pub is_outdated: bool,
 }
 
 /// The position of an image in the WAL.
 #[derive(Clone, Copy, Debug)]
-pub struct Position {
+pub struct ImagePosition {
     /// The last applied entry.
     pub index: u64,
     state_bytes: u64,
@@ -145,14 +145,14 @@ pub struct Position {
 
 /// The blob files whose checksums [`read`] verifies. Every later read verifies the bytes it touches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verify {
+pub enum VerifyMode {
     /// All after a reboot and in a crash loop, otherwise none.
     AsNeeded,
     /// All.
     All,
 }
 
-impl Position {
+impl ImagePosition {
     /// The position of a state with these sizes.
     pub fn of(applied_state: &AppliedState, sizes: Sizes) -> Self {
         let index = applied_state.log_id.map_or(0, |id| id.index);
@@ -161,19 +161,19 @@ impl Position {
 
     /// The validity rule of both the writer and a start: the WAL has every entry after the image,
     /// and replaying them is faster than reading the checkpoint.
-    pub fn is_valid(&self, log: &Log) -> bool {
-        self.index + 1 >= log.first_index()
-            && log.bytes_behind(self.index) <= REPLAY_BYTES_MIN.max(self.state_bytes / REPLAY_ONE_IN)
+    pub fn is_valid(&self, wal: &Wal) -> bool {
+        self.index + 1 >= wal.first_index()
+            && wal.bytes_after(self.index) <= REPLAY_BYTES_MIN.max(self.state_bytes / REPLAY_DIVISOR)
     }
 }
 
-impl Image {
+impl IndexImage {
     /// Keeps this image and its blob files through [`Shelf::sweep`], until the next image is durable.
     ///
     /// # Errors
     /// The file system's.
-    pub fn adopt(&self, shelf: &Shelf) -> io::Result<()> {
-        shelf.adopt_image(self.name, &self.blobs)
+    pub fn adopt(&self, blob_store: &BlobStore) -> io::Result<()> {
+        blob_store.adopt_image(self.name, &self.blobs)
     }
 }
 
@@ -184,45 +184,45 @@ impl Image {
 /// The file system's, or [`io::ErrorKind::Interrupted`] once `proceed` returns `false`. The
 /// previous image stays valid.
 pub fn write(
-    shelf: &Shelf,
+    blob_store: &BlobStore,
     store: &StoreImage,
     applied_state: &AppliedState,
-    backend: &Backend,
+    backend_state: &BackendState,
     proceed: &dyn Fn() -> bool,
 ) -> io::Result<u64> {
     // A copy is deleted with its last reference, unless an image names it by then.
     let (mut blobs, mut copies) = (Vec::new(), Vec::new());
-    for block in store.volumes().iter().map(|volume| volume.block()) {
-        let mut blob = shelf.name_of(block.unread());
+    for block in store.blob_files().iter().map(|blob_file| blob_file.block()) {
+        let mut blob = blob_store.meta_of(block.unverified_bytes());
         if blob.is_none() && proceed() {
-            let copy = shelf.put(block.read(0..block.unread().len()))?;
-            blob = shelf.name_of(&copy);
+            let copy = blob_store.put(block.read(0..block.unverified_bytes().len()))?;
+            blob = blob_store.meta_of(&copy);
             copies.push(copy);
         }
         blobs.push(blob.ok_or(io::ErrorKind::Interrupted)?);
     }
-    let Durable { index, revision, compacted } = backend.durable;
+    let DurablePosition { index, revision, compacted } = backend_state.durable;
     let numbers =
         |&(revision, is_tombstone): &(Revision, bool)| (revision.main, 2 * revision.sub + i64::from(is_tombstone));
-    let (dropped_mains, dropped_subs) = backend.dropped.iter().map(numbers).unzip();
+    let (dropped_mains, dropped_subs) = backend_state.dropped.iter().map(numbers).unzip();
     let header = StoredHeader {
         format: FORMAT,
         applied_state: applied_state.encode(),
         meta: store.meta().encode().into(),
         blobs: blobs
             .iter()
-            .map(|&Blob { number, crc, bytes }| StoredBlob { number: Some(number), crc, bytes })
+            .map(|&BlobMeta { number, crc, bytes }| StoredBlob { number: Some(number), crc, bytes })
             .collect(),
         index,
         revision,
         compacted,
-        boot: shelf.life(),
+        boot: blob_store.boot_id(),
         dropped_mains,
         dropped_subs,
-        ahead_max: backend.ahead_max,
-        removals: Some(backend.removals),
+        ahead_max: backend_state.ahead_max,
+        removals: Some(backend_state.removals),
     };
-    shelf.replace_image(&blobs, |file| write_parts(&*compressed::write(file)?, &header, store, proceed))
+    blob_store.replace_image(&blobs, |file| write_parts(&*compressed::writer(file)?, &header, store, proceed))
 }
 
 /// Fills an empty file and syncs it. Returns the bytes written.
@@ -232,26 +232,27 @@ fn write_parts(
     store: &StoreImage,
     proceed: &dyn Fn() -> bool,
 ) -> io::Result<u64> {
-    let (mut at, mut hasher, mut failed) = (0, crc32fast::Hasher::new(), None);
+    let (mut offset, mut hasher, mut failure) = (0, crc32fast::Hasher::new(), None);
     let mut part = |bytes: &[u8]| {
         hasher.update(bytes);
-        let head = [&(bytes.len() as u64).to_le_bytes()[..], &hasher.clone().finalize().to_le_bytes()].concat();
-        failed = file.write_at(at, &head).and_then(|()| file.write_at(at + head.len() as u64, bytes)).err();
-        at += (head.len() + bytes.len()) as u64;
-        failed.is_none() && proceed()
+        let prefix = [&(bytes.len() as u64).to_le_bytes()[..], &hasher.clone().finalize().to_le_bytes()].concat();
+        failure =
+            file.write_at(offset, &prefix).and_then(|()| file.write_at(offset + prefix.len() as u64, bytes)).err();
+        offset += (prefix.len() + bytes.len()) as u64;
+        failure.is_none() && proceed()
     };
     if !(part(&header.encode_to_vec()) && store.write(header.revision, &mut part)) {
-        return Err(failed.unwrap_or_else(|| io::ErrorKind::Interrupted.into()));
+        return Err(failure.unwrap_or_else(|| io::ErrorKind::Interrupted.into()));
     }
-    file.sync_all().map(|()| at)
+    file.sync_all().map(|()| offset)
 }
 
 /// Reads only the header of the image that was there when the blob store was opened, if any.
 ///
 /// # Errors
 /// The image is unreadable, corrupt or of an unknown format.
-pub fn read_header(shelf: &Shelf) -> io::Result<Option<Header>> {
-    open(shelf)?.map(|(_, _, stored)| stored.decode_header()).transpose()
+pub fn read_header(blob_store: &BlobStore) -> io::Result<Option<Header>> {
+    open(blob_store)?.map(|(_, _, stored)| stored.decode_header()).transpose()
 }
 
 /// Reads the image that was there when the blob store was opened, if any. Neither this call nor
@@ -259,35 +260,39 @@ pub fn read_header(shelf: &Shelf) -> io::Result<Option<Header>> {
 ///
 /// # Errors
 /// The image or one of its blob files is missing, unreadable, corrupt or of an unknown format.
-pub fn read(shelf: &Shelf, verify: Verify) -> io::Result<Option<Image>> {
-    let Some((name, mut parts, stored)) = open(shelf)? else { return Ok(None) };
-    let Header { format, applied_state, backend } = stored.decode_header()?;
+pub fn read(blob_store: &BlobStore, verify: VerifyMode) -> io::Result<Option<IndexImage>> {
+    let Some((name, mut parts, stored)) = open(blob_store)? else { return Ok(None) };
+    let Header { format, applied_state, backend_state } = stored.decode_header()?;
     let meta = Meta::decode(&stored.meta).map_err(io::Error::other)?;
     // Without a reboot the page cache has every write, synced or not.
-    let is_same_boot = stored.boot.is_some() && stored.boot == shelf.life();
-    let is_looping = (shelf.starts() + 1).is_multiple_of(VERIFY_EVERY_STARTS);
-    let verifies = verify == Verify::All || !is_same_boot || is_looping;
-    let volume = |&StoredBlob { number, crc, bytes }: &StoredBlob| match number {
-        Some(number) => shelf.take(Blob { number, crc, bytes }, verifies),
+    let is_same_boot = stored.boot.is_some() && stored.boot == blob_store.boot_id();
+    let is_looping = (blob_store.start_count() + 1).is_multiple_of(VERIFY_EVERY_STARTS);
+    let verifies = verify == VerifyMode::All || !is_same_boot || is_looping;
+    let blob_file = |&StoredBlob { number, crc, bytes }: &StoredBlob| match number {
+        Some(number) => blob_store.map_inherited(BlobMeta { number, crc, bytes }, verifies),
         None => parts.next().map(Bytes::from),
     };
-    let volumes = stored.blobs.iter().map(volume).collect::<io::Result<_>>()?;
-    let mut failed = None;
-    let store = Store::from_image(meta, volumes, &mut || parts.next().map_err(|error| failed = Some(error)).ok());
-    let store = store.ok_or_else(|| failed.unwrap_or_else(|| corrupt("the index does not match the blob files")))?;
-    let position = Position::of(&applied_state, store.sizes());
-    Ok(Some(Image {
+    let blob_files = stored.blobs.iter().map(blob_file).collect::<io::Result<_>>()?;
+    let mut failure = None;
+    let store = Store::from_image(meta, blob_files, &mut || parts.next().map_err(|error| failure = Some(error)).ok());
+    let store = store.ok_or_else(|| failure.unwrap_or_else(|| corrupt("the index does not match the blob files")))?;
+    let position = ImagePosition::of(&applied_state, store.sizes());
+    Ok(Some(IndexImage {
         loaded: LoadedState { store, applied_state },
-        origin: Origin { backend, position, is_outdated: format != FORMAT || stored.boot != shelf.life() },
+        origin: ImageOrigin {
+            backend_state,
+            position,
+            is_outdated: format != FORMAT || stored.boot != blob_store.boot_id(),
+        },
         name,
         blobs: stored.blobs.iter().filter_map(|blob| blob.number).collect(),
     }))
 }
 
-fn open(shelf: &Shelf) -> io::Result<Option<(&'static str, Parts, StoredHeader)>> {
-    let Some(name) = NAMES.into_iter().find(|name| shelf.has_found(name)) else { return Ok(None) };
-    let file = compressed::read(shelf.open_found(name)?)?;
-    let mut parts = Parts { at: 0, end: file.len()?, file, hasher: crc32fast::Hasher::new() };
+fn open(blob_store: &BlobStore) -> io::Result<Option<(&'static str, PartReader, StoredHeader)>> {
+    let Some(name) = NAMES.into_iter().find(|name| blob_store.has_inherited(name)) else { return Ok(None) };
+    let file = compressed::reader(blob_store.open_inherited(name)?)?;
+    let mut parts = PartReader { offset: 0, end: file.len()?, file, hasher: crc32fast::Hasher::new() };
     let stored = StoredHeader::decode(&parts.next()?[..]).map_err(io::Error::other)?;
     if !(OLDEST_FORMAT..=FORMAT).contains(&stored.format) {
         let reason = format!("format {}; this release reads {OLDEST_FORMAT} to {FORMAT}", stored.format);
@@ -311,23 +316,24 @@ impl StoredHeader {
             // the counter 0, so it is rebuilt once if anything was ever compacted.
             None => u64::from(Meta::decode(&self.meta).map_err(io::Error::other)?.compact_revision > 0),
         };
-        let backend = Backend { durable: Durable { index, revision, compacted }, dropped, removals, ahead_max };
-        Ok(Header { format, applied_state: AppliedState::decode(&self.applied_state)?, backend })
+        let backend_state =
+            BackendState { durable: DurablePosition { index, revision, compacted }, dropped, removals, ahead_max };
+        Ok(Header { format, applied_state: AppliedState::decode(&self.applied_state)?, backend_state })
     }
 }
 
 /// The parts of a file. Each is verified before it is returned.
-struct Parts {
+struct PartReader {
     file: Arc<dyn File>,
-    at: u64,
+    offset: u64,
     end: u64,
     hasher: crc32fast::Hasher,
 }
 
-impl Parts {
+impl PartReader {
     fn next(&mut self) -> io::Result<Vec<u8>> {
-        let head = self.read((LENGTH_BYTES + CRC_BYTES) as u64)?;
-        let (bytes, crc) = head.split_first_chunk::<LENGTH_BYTES>().ok_or(io::ErrorKind::UnexpectedEof)?;
+        let prefix = self.read((LENGTH_BYTES + CRC_BYTES) as u64)?;
+        let (bytes, crc) = prefix.split_first_chunk::<LENGTH_BYTES>().ok_or(io::ErrorKind::UnexpectedEof)?;
         let part = self.read(u64::from_le_bytes(*bytes))?;
         self.hasher.update(&part);
         let is_intact = self.hasher.clone().finalize().to_le_bytes() == crc;
@@ -335,12 +341,12 @@ impl Parts {
     }
 
     fn read(&mut self, bytes: u64) -> io::Result<Vec<u8>> {
-        let is_there = bytes <= self.end - self.at;
-        let mut read = vec![0; if is_there { bytes as usize } else { 0 }];
-        if !is_there || self.file.read_at(self.at, &mut read)? < read.len() {
+        let is_in_bounds = bytes <= self.end - self.offset;
+        let mut read = vec![0; if is_in_bounds { bytes as usize } else { 0 }];
+        if !is_in_bounds || self.file.read_at(self.offset, &mut read)? < read.len() {
             return Err(corrupt("the file is truncated"));
         }
-        self.at += bytes;
+        self.offset += bytes;
         Ok(read)
     }
 }

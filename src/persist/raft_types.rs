@@ -22,8 +22,8 @@ pub const PROPOSAL_HEADER_BYTES: usize = 16;
 
 impl Proposal {
     /// Starts a payload: `origin` and room for the sequence; commands are appended behind it.
-    pub fn begin(origin: u64, out: &mut BytesMut) {
-        out.put_u64_le(origin);
+    pub fn begin(session: u64, out: &mut BytesMut) {
+        out.put_u64_le(session);
         out.put_u64_le(0);
     }
 
@@ -31,8 +31,8 @@ impl Proposal {
     /// most of what they take: it goes.
     pub fn finish(mut payload: BytesMut, sequence: u64) -> Self {
         payload[8..PROPOSAL_HEADER_BYTES].copy_from_slice(&sequence.to_le_bytes());
-        let is_mostly_room = payload.capacity() > payload.len().saturating_mul(2);
-        Self(if is_mostly_room { Bytes::copy_from_slice(&payload) } else { payload.freeze() })
+        let is_mostly_unused = payload.capacity() > payload.len().saturating_mul(2);
+        Self(if is_mostly_unused { Bytes::copy_from_slice(&payload) } else { payload.freeze() })
     }
 
     /// Takes bytes from the log or a peer; `None` when they are too short to be a proposal.
@@ -48,9 +48,9 @@ impl Proposal {
     /// Origin, sequence and the encoded commands.
     pub fn parts(&self) -> (u64, u64, Bytes) {
         let mut batch = self.0.clone();
-        let origin = batch.get_u64_le();
+        let session = batch.get_u64_le();
         let sequence = batch.get_u64_le();
-        (origin, sequence, batch)
+        (session, sequence, batch)
     }
 }
 

@@ -7,84 +7,90 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A piece is 2 to the power of so many bytes. None is longer than a page: a comparison brings nothing from the disk that the look would not.
-const PIECE_BITS: RangeInclusive<u32> = 9..=12;
+const CHUNK_BITS: RangeInclusive<u32> = 9..=12;
 /// A piece holds about so many records: their checksum costs each a byte, and a look at one compares little else.
-const RECORDS_PER_PIECE: usize = 4;
+const RECORDS_PER_CHUNK: usize = 4;
 /// Pieces that share a word of [`Sums::compared`].
-const PIECES_PER_WORD: usize = 32;
+const CHUNKS_PER_WORD: usize = 32;
 
 /// What a block's bytes must be.
 #[derive(Debug)]
-pub struct Sums {
-    piece_bits: u32,
+pub struct BlockChecksums {
+    chunk_bits: u32,
     /// The CRC-32 of each piece.
     crcs: Box<[u32]>,
     /// In the upper half of a word an age, in the lower one a bit for each piece that was found right in it.
-    compared: Box<[AtomicU64]>,
+    verified: Box<[AtomicU64]>,
 }
 
-impl Sums {
+impl BlockChecksums {
     /// Of bytes that are as they should be, and hold records of about `record_bytes`.
-    pub fn of(bytes: &[u8], record_bytes: usize) -> Self {
-        let piece_bits = (RECORDS_PER_PIECE * record_bytes).next_power_of_two().ilog2();
-        let piece_bits = piece_bits.clamp(*PIECE_BITS.start(), *PIECE_BITS.end());
-        Self::with(piece_bits, bytes.chunks(1 << piece_bits).map(crc32fast::hash).collect())
+    pub fn compute(bytes: &[u8], record_bytes: usize) -> Self {
+        let chunk_bits = (RECORDS_PER_CHUNK * record_bytes).next_power_of_two().ilog2();
+        let chunk_bits = chunk_bits.clamp(*CHUNK_BITS.start(), *CHUNK_BITS.end());
+        Self::from_crcs(chunk_bits, bytes.chunks(1 << chunk_bits).map(crc32fast::hash).collect())
     }
 
-    fn with(piece_bits: u32, crcs: Box<[u32]>) -> Self {
-        let compared = (0..crcs.len().div_ceil(PIECES_PER_WORD)).map(|_| AtomicU64::new(0)).collect();
-        Self { piece_bits, crcs, compared }
+    fn from_crcs(chunk_bits: u32, crcs: Box<[u32]>) -> Self {
+        let verified = (0..crcs.len().div_ceil(CHUNKS_PER_WORD)).map(|_| AtomicU64::new(0)).collect();
+        Self { chunk_bits, crcs, verified }
     }
 
     /// For another process: `piece_bits:u8 crc:u32le*`.
     pub fn encode(&self) -> Vec<u8> {
-        let mut encoded = vec![self.piece_bits as u8];
+        let mut encoded = vec![self.chunk_bits as u8];
         encoded.extend(self.crcs.iter().flat_map(|crc| crc.to_le_bytes()));
         encoded
     }
 
     /// `None` if these are not the sums of a block of so many bytes.
     pub fn decode(encoded: &[u8], block_bytes: usize) -> Option<Self> {
-        let (piece_bits, crcs) = encoded.split_first()?;
-        let piece_bits = Some(u32::from(*piece_bits)).filter(|bits| PIECE_BITS.contains(bits))?;
+        let (chunk_bits, crcs) = encoded.split_first()?;
+        let chunk_bits = Some(u32::from(*chunk_bits)).filter(|bits| CHUNK_BITS.contains(bits))?;
         let (crcs, []) = crcs.as_chunks() else { return None };
-        let fits = crcs.len() == block_bytes.div_ceil(1 << piece_bits);
-        fits.then(|| Self::with(piece_bits, crcs.iter().copied().map(u32::from_le_bytes).collect()))
+        let has_expected_len = crcs.len() == block_bytes.div_ceil(1 << chunk_bits);
+        has_expected_len.then(|| Self::from_crcs(chunk_bits, crcs.iter().copied().map(u32::from_le_bytes).collect()))
     }
 
     /// What they take on the heap.
     pub fn heap_bytes(&self) -> usize {
-        size_of_val(&*self.crcs) + size_of_val(&*self.compared)
+        size_of_val(&*self.crcs) + size_of_val(&*self.verified)
     }
 
     /// Whether a place was found right in this age. It looks at one word, and so says no of a place that goes beyond its pieces.
     #[inline]
-    pub(super) fn vouch_for(&self, place: &Range<usize>, age: u32) -> bool {
-        let (first, last) = (place.start >> self.piece_bits, place.end.saturating_sub(1) >> self.piece_bits);
-        let word = self.compared.get(first / PIECES_PER_WORD).map_or(0, |word| word.load(Ordering::Relaxed));
-        let right = (bits_of(word, age) >> (first % PIECES_PER_WORD)).trailing_ones();
-        first + right as usize > last
+    pub(super) fn is_verified(&self, range: &Range<usize>, epoch: u32) -> bool {
+        let (first, last) = (range.start >> self.chunk_bits, range.end.saturating_sub(1) >> self.chunk_bits);
+        let word = self.verified.get(first / CHUNKS_PER_WORD).map_or(0, |word| word.load(Ordering::Relaxed));
+        let verified_run = (verified_bits(word, epoch) >> (first % CHUNKS_PER_WORD)).trailing_ones();
+        first + verified_run as usize > last
     }
 
     /// Compares the pieces of a place that were not found right in this age, and remembers them if that `lasts`.
     ///
     /// # Errors
     /// Where the first piece begins that is not as it was written.
-    pub(super) fn compare(&self, block: &[u8], place: &Range<usize>, age: u32, lasts: bool) -> Result<(), usize> {
-        let piece_bytes = 1 << self.piece_bits;
-        for piece in place.start >> self.piece_bits..place.end.div_ceil(piece_bytes) {
-            let (word, bit) = (&self.compared[piece / PIECES_PER_WORD], 1 << (piece % PIECES_PER_WORD));
-            let bits = bits_of(word.load(Ordering::Relaxed), age);
+    pub(super) fn verify(
+        &self,
+        block: &[u8],
+        range: &Range<usize>,
+        epoch: u32,
+        cache_result: bool,
+    ) -> Result<(), usize> {
+        let chunk_bytes = 1 << self.chunk_bits;
+        for chunk in range.start >> self.chunk_bits..range.end.div_ceil(chunk_bytes) {
+            let (word, bit) = (&self.verified[chunk / CHUNKS_PER_WORD], 1 << (chunk % CHUNKS_PER_WORD));
+            let bits = verified_bits(word.load(Ordering::Relaxed), epoch);
             if bits & bit != 0 {
                 continue;
             }
-            let start = piece * piece_bytes;
-            if crc32fast::hash(&block[start..block.len().min(start + piece_bytes)]) != self.crcs[piece] {
+            let start = chunk * chunk_bytes;
+            if crc32fast::hash(&block[start..block.len().min(start + chunk_bytes)]) != self.crcs[chunk] {
                 return Err(start);
             }
-            if lasts {
+            if cache_result {
                 // What another thread has noted meanwhile is lost, and compared once more.
-                word.store(u64::from(age) << u32::BITS | u64::from(bits | bit), Ordering::Relaxed);
+                word.store(u64::from(epoch) << u32::BITS | u64::from(bits | bit), Ordering::Relaxed);
             }
         }
         Ok(())
@@ -93,8 +99,8 @@ impl Sums {
 
 /// The pieces of a word that were found right in this age.
 #[inline]
-fn bits_of(word: u64, age: u32) -> u32 {
-    if word >> u32::BITS == u64::from(age) { word as u32 } else { 0 }
+fn verified_bits(word: u64, epoch: u32) -> u32 {
+    if word >> u32::BITS == u64::from(epoch) { word as u32 } else { 0 }
 }
 
 #[cfg(test)]
@@ -106,58 +112,65 @@ mod tests {
     const BYTES: usize = 40_000;
 
     fn block() -> Vec<u8> {
-        (0..BYTES).map(|at| (at % 251) as u8).collect()
+        (0..BYTES).map(|offset| (offset % 251) as u8).collect()
     }
 
     /// As a block does it.
-    fn is_read(sums: &Sums, block: &[u8], place: Range<usize>, age: u32, lasts: bool) -> bool {
-        sums.vouch_for(&place, age) || sums.compare(block, &place, age, lasts).is_ok()
+    fn read_succeeds(
+        checksums: &BlockChecksums,
+        block: &[u8],
+        range: Range<usize>,
+        epoch: u32,
+        cache_result: bool,
+    ) -> bool {
+        checksums.is_verified(&range, epoch) || checksums.verify(block, &range, epoch, cache_result).is_ok()
     }
 
     proptest! {
         #[test]
-        fn a_flipped_bit_is_never_read_whatever_was_read_before(
+        fn bit_flip_is_detected_regardless_of_earlier_reads(
             record_bytes in 0..2000_usize,
             flipped in 0..BYTES,
-            looks in prop::collection::vec((0..BYTES, prop_oneof![1..600_usize, 1..BYTES]), 1..60),
+            reads in prop::collection::vec((0..BYTES, prop_oneof![1..600_usize, 1..BYTES]), 1..60),
         ) {
             let mut block = block();
-            let sums = Sums::decode(&Sums::of(&block, record_bytes).encode(), BYTES).unwrap();
-            prop_assert!(is_read(&sums, &block, 0..BYTES, 1, true));
+            let checksums = BlockChecksums::decode(&BlockChecksums::compute(&block, record_bytes).encode(), BYTES).unwrap();
+            prop_assert!(read_succeeds(&checksums, &block, 0..BYTES, 1, true));
             block[flipped] ^= 4;
-            let piece_of = |at: usize| at >> sums.piece_bits;
-            for (start, bytes) in looks {
+            let chunk_of = |offset: usize| offset >> checksums.chunk_bits;
+            for (start, bytes) in reads {
                 let end = BYTES.min(start + bytes);
-                let is_damaged = (piece_of(start)..=piece_of(end - 1)).contains(&piece_of(flipped));
-                prop_assert_eq!(is_read(&sums, &block, start..end, 2, true), !is_damaged);
+                let is_corrupt = (chunk_of(start)..=chunk_of(end - 1)).contains(&chunk_of(flipped));
+                prop_assert_eq!(read_succeeds(&checksums, &block, start..end, 2, true), !is_corrupt);
             }
         }
     }
 
     #[test]
-    fn a_comparison_holds_for_its_age_or_not_at_all() {
-        let (block, place) = (block(), 1000..1100);
-        let sums = Sums::of(&block, 100);
-        assert!(!sums.vouch_for(&place, 1));
-        assert!(is_read(&sums, &block, place.clone(), 1, false) && !sums.vouch_for(&place, 1));
-        assert!(is_read(&sums, &block, place.clone(), 1, true) && sums.vouch_for(&place, 1));
-        assert!(!sums.vouch_for(&(1000..1600), 1) && !sums.vouch_for(&place, 2));
+    fn verification_is_cached_for_at_most_one_epoch() {
+        let (block, range) = (block(), 1000..1100);
+        let checksums = BlockChecksums::compute(&block, 100);
+        assert!(!checksums.is_verified(&range, 1));
+        assert!(read_succeeds(&checksums, &block, range.clone(), 1, false) && !checksums.is_verified(&range, 1));
+        assert!(read_succeeds(&checksums, &block, range.clone(), 1, true) && checksums.is_verified(&range, 1));
+        assert!(!checksums.is_verified(&(1000..1600), 1) && !checksums.is_verified(&range, 2));
     }
 
     #[test]
-    fn sums_take_about_a_byte_for_each_record() {
+    fn checksums_cost_about_one_byte_per_record() {
         let block = vec![0; 1 << 20];
         for record_bytes in [100, 150, 600, 1100] {
-            let (taken, records) = (Sums::of(&block, record_bytes).heap_bytes(), block.len() / record_bytes);
-            assert!(taken * 10 <= records * 12, "{taken} bytes for {records} records");
+            let (overhead, records) =
+                (BlockChecksums::compute(&block, record_bytes).heap_bytes(), block.len() / record_bytes);
+            assert!(overhead * 10 <= records * 12, "{overhead} bytes for {records} records");
         }
     }
 
     #[test]
-    fn the_sums_of_another_block_are_refused() {
-        let encoded = Sums::of(&block(), 100).encode();
-        assert!(Sums::decode(&encoded, 2 * BYTES).is_none());
-        assert!(Sums::decode(&encoded[..encoded.len() - 1], BYTES).is_none());
-        assert!(Sums::decode(&[64, 0, 0, 0, 0], BYTES).is_none() && Sums::decode(&[], 0).is_none());
+    fn mismatched_checksums_fail_to_decode() {
+        let encoded = BlockChecksums::compute(&block(), 100).encode();
+        assert!(BlockChecksums::decode(&encoded, 2 * BYTES).is_none());
+        assert!(BlockChecksums::decode(&encoded[..encoded.len() - 1], BYTES).is_none());
+        assert!(BlockChecksums::decode(&[64, 0, 0, 0, 0], BYTES).is_none() && BlockChecksums::decode(&[], 0).is_none());
     }
 }

@@ -9,7 +9,7 @@ use tonic::codec::{BufferSettings, EncodeBuf, Encoder};
 use tonic_prost::{ProstCodec, ProstDecoder};
 
 /// A buffer begins with room for a short message, and messages that wait go out together once they are so long.
-const BUFFERS: (usize, usize) = (64, 32 * 1024);
+const BUFFER_SETTINGS: (usize, usize) = (64, 32 * 1024);
 
 /// What the generated services and clients encode and decode with.
 #[derive(Clone, Copy, Debug)]
@@ -28,23 +28,23 @@ where
 {
     type Encode = T;
     type Decode = U;
-    type Encoder = Exact<T>;
+    type Encoder = ExactSizeEncoder<T>;
     type Decoder = ProstDecoder<U>;
 
-    fn encoder(&mut self) -> Exact<T> {
-        Exact(PhantomData)
+    fn encoder(&mut self) -> ExactSizeEncoder<T> {
+        ExactSizeEncoder(PhantomData)
     }
 
     fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstCodec::<T, U>::raw_decoder(BufferSettings::new(BUFFERS.0, BUFFERS.1))
+        ProstCodec::<T, U>::raw_decoder(BufferSettings::new(BUFFER_SETTINGS.0, BUFFER_SETTINGS.1))
     }
 }
 
 /// Encodes a message into as many bytes as it has.
 #[derive(Clone, Copy, Debug)]
-pub struct Exact<T>(PhantomData<T>);
+pub struct ExactSizeEncoder<T>(PhantomData<T>);
 
-impl<T: Message> Encoder for Exact<T> {
+impl<T: Message> Encoder for ExactSizeEncoder<T> {
     type Item = T;
     type Error = Status;
 
@@ -55,6 +55,6 @@ impl<T: Message> Encoder for Exact<T> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFERS.0, BUFFERS.1)
+        BufferSettings::new(BUFFER_SETTINGS.0, BUFFER_SETTINGS.1)
     }
 }

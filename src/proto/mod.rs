@@ -21,10 +21,10 @@ use prost::encoding::{
 };
 
 use crate::base::mmap;
-pub use block_checksum::Sums;
+pub use block_checksum::BlockChecksums;
 pub use codec::Codec;
 pub use record_buf::Block;
-use record_buf::Place;
+use record_buf::RecordBuf;
 
 /// etcd's package `mvccpb`; its `KeyValue` is [`Record`].
 pub mod mvccpb {
@@ -85,7 +85,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/descriptors
 /// [`Record::put`], [`Record::tombstone`], [`Record::from_bytes`] and decoding (which re-encodes) make one, and
 /// [`Record::within`] finds one where it was put.
 #[derive(Clone)]
-pub struct Record(Place);
+pub struct Record(RecordBuf);
 
 /// A record taken apart; `value` is a range into the record's bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,9 +107,9 @@ pub struct Fields {
 }
 
 /// Records that are asked of the disk at a time.
-const BROUGHT_TOGETHER: usize = 64;
+const PAGE_IN_BATCH: usize = 64;
 /// A shorter value is compared with the fields around it: that is one look instead of two.
-const PASSED_OVER_BYTES_MIN: usize = 512;
+const SKIP_VERIFY_BYTES_MIN: usize = 512;
 
 const KEY: u32 = 1;
 const CREATE_REVISION: u32 = 2;
@@ -146,7 +146,7 @@ impl Put<'_> {
     }
 }
 
-fn put_of<'a>(bytes: &'a [u8], fields: &Fields) -> Put<'a> {
+fn put_from_fields<'a>(bytes: &'a [u8], fields: &Fields) -> Put<'a> {
     Put {
         key: &bytes[fields.key.clone()],
         value: &bytes[fields.value.clone()],
@@ -160,7 +160,7 @@ fn put_of<'a>(bytes: &'a [u8], fields: &Fields) -> Put<'a> {
 impl Record {
     /// Encodes a record.
     pub fn put(put: Put<'_>) -> Self {
-        Self(Place::heap(put.encoded_len(), |mut out| {
+        Self(RecordBuf::heap(put.encoded_len(), |mut out| {
             put_bytes(KEY, put.key, &mut out);
             put_int(CREATE_REVISION, put.create_revision, &mut out);
             put_int(MOD_REVISION, put.mod_revision, &mut out);
@@ -183,16 +183,16 @@ impl Record {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
         // What we or etcd wrote is canonical and taken as it is; canonical means that encoding it again changes nothing.
         let fields = Fields::parse(bytes)?;
-        let put = put_of(bytes, &fields);
+        let put = put_from_fields(bytes, &fields);
         if put.encoded_len() == bytes.len() && fields.ascending {
-            return Ok(Self(Place::copy_of(bytes)));
+            return Ok(Self(RecordBuf::copy_from_slice(bytes)));
         }
         Ok(Self::put(put))
     }
 
     /// The record whose bytes lie at `range` of a block. There must be one: who writes a block knows where it put them.
-    pub fn within(block: &Arc<Block>, range: Range<usize>) -> Self {
-        Place::within(block, range).map_or_else(Self::default, Self)
+    pub fn from_block(block: &Arc<Block>, range: Range<usize>) -> Self {
+        RecordBuf::from_block(block, range).map_or_else(Self::default, Self)
     }
 
     /// The block in which it lies, if it does not lie alone.
@@ -201,8 +201,8 @@ impl Record {
     }
 
     /// The block with the place there.
-    pub fn in_block(&self) -> Option<(&Arc<Block>, Range<usize>)> {
-        self.0.in_block()
+    pub fn block_range(&self) -> Option<(&Arc<Block>, Range<usize>)> {
+        self.0.block_range()
     }
 
     /// How many bytes it has, without looking at them.
@@ -219,38 +219,38 @@ impl Record {
     /// Whether there are more records than the memory holds, so that it pays to ask which are [at hand](Record::is_at_hand), and to
     /// [call for](Record::call_for) the others. It differs between members: it may decide how an answer is found, never which.
     #[inline]
-    pub fn may_be_far() -> bool {
-        mmap::is_crowded()
+    pub fn may_be_paged_out() -> bool {
+        mmap::is_oversubscribed()
     }
 
     /// Whether its bytes can be read without waiting for a disk.
-    pub fn is_at_hand(&self) -> bool {
-        self.0.is_at_hand()
+    pub fn is_resident(&self) -> bool {
+        self.0.is_resident()
     }
 
     /// Lets the system begin to read its bytes, should they be on a disk.
-    pub fn call_for(&self) {
-        if let Some((block, place)) = self.in_block() {
-            block.call_for(place);
+    pub fn prefetch(&self) {
+        if let Some((block, range)) = self.block_range() {
+            block.prefetch(range);
         }
     }
 
     /// Reads records that may have to come from a disk, many at the same time.
-    pub fn bring(records: &[Self]) {
-        for records in records.chunks(BROUGHT_TOGETHER) {
-            records.iter().for_each(Self::call_for);
-            records.iter().for_each(|record| mmap::bring(record.unread()));
+    pub fn page_in(records: &[Self]) {
+        for records in records.chunks(PAGE_IN_BATCH) {
+            records.iter().for_each(Self::prefetch);
+            records.iter().for_each(|record| mmap::page_in(record.unverified_bytes()));
         }
     }
 
     /// Counts its bytes as live in its block, if it has one; until [`Record::count_out`].
-    pub fn count_in(&self) {
-        self.0.count_in();
+    pub fn mark_live(&self) {
+        self.0.mark_live();
     }
 
     /// Counts its bytes as live no more.
-    pub fn count_out(&self) {
-        self.0.count_out();
+    pub fn mark_dead(&self) {
+        self.0.mark_dead();
     }
 
     /// The same record without its value, as `keys_only` answers it.
@@ -260,13 +260,13 @@ impl Record {
             return self.clone();
         }
         // All but the value has been compared.
-        Self::put(Put { value: &[], ..put_of(self.unread(), &fields) })
+        Self::put(Put { value: &[], ..put_from_fields(self.unverified_bytes(), &fields) })
     }
 
     /// The encoded bytes, whether they are as they were written or not: to measure them or to have them brought, never to be believed.
     #[inline]
-    pub fn unread(&self) -> &[u8] {
-        self.0.unread()
+    pub fn unverified_bytes(&self) -> &[u8] {
+        self.0.unverified_bytes()
     }
 
     /// The encoded bytes. Here as everywhere below, what comes from a file is [compared](Block::read) with its checksum.
@@ -279,7 +279,7 @@ impl Record {
     #[inline]
     pub fn key(&self) -> &[u8] {
         // The key is the first field, and keys are short: the usual case is two bytes before it.
-        match self.unread() {
+        match self.unverified_bytes() {
             // The two are compared with the key.
             bytes @ [0x0a, len @ 0..0x80, ..] => &self.0.read(0..bytes.len().min(2 + usize::from(*len)))[2..],
             bytes => &bytes[self.fields().key],
@@ -313,10 +313,10 @@ impl Record {
 
     /// The record taken apart, in one pass over its few field tags.
     pub fn fields(&self) -> Fields {
-        let fields = Fields::parse(self.unread());
+        let fields = Fields::parse(self.unverified_bytes());
         // What was looked at is compared before it is believed, and a long value, which may be on a disk, is not.
         match &fields {
-            Ok(Fields { value, .. }) if value.len() >= PASSED_OVER_BYTES_MIN => {
+            Ok(Fields { value, .. }) if value.len() >= SKIP_VERIFY_BYTES_MIN => {
                 self.0.read(0..value.start);
                 if value.end < self.size() {
                     self.0.read(value.end..self.size());
@@ -330,7 +330,7 @@ impl Record {
     }
 
     fn as_put<'a>(&'a self, fields: &Fields) -> Put<'a> {
-        put_of(self.as_bytes(), fields)
+        put_from_fields(self.as_bytes(), fields)
     }
 }
 
@@ -343,16 +343,16 @@ impl Fields {
         let mut rest = bytes;
         let mut fields =
             Self { key: 0..0, create_revision: 0, mod_revision: 0, version: 0, value: 0..0, lease: 0, ascending: true };
-        let mut before = 0;
+        let mut previous_tag = 0;
         while !rest.is_empty() {
             let (tag, wire_type) = decode_key(&mut rest)?;
-            fields.ascending &= tag > before;
-            before = tag;
+            fields.ascending &= tag > previous_tag;
+            previous_tag = tag;
             match (tag, wire_type) {
                 (KEY | VALUE, WireType::LengthDelimited) => {
-                    let len = usize::try_from(decode_varint(&mut rest)?).map_err(|_| truncated())?;
+                    let len = usize::try_from(decode_varint(&mut rest)?).map_err(|_| truncated_error())?;
                     if len > rest.len() {
-                        return Err(truncated());
+                        return Err(truncated_error());
                     }
                     let start = bytes.len() - rest.len();
                     rest.advance(len);
@@ -372,7 +372,7 @@ impl Fields {
 
 impl Default for Record {
     fn default() -> Self {
-        Self(Place::copy_of(&[]))
+        Self(RecordBuf::copy_from_slice(&[]))
     }
 }
 
@@ -443,7 +443,7 @@ impl prost::Message for Record {
     }
 }
 
-fn truncated() -> DecodeError {
+fn truncated_error() -> DecodeError {
     // prost keeps the constructor of its error to itself; decoding a truncated varint makes the same kind.
     decode_varint(&mut &[0x80u8][..]).expect_err("a lone continuation byte is no varint")
 }
@@ -479,7 +479,7 @@ mod tests {
 
     /// A KeyValue as prost itself would generate it.
     #[derive(Clone, PartialEq, prost::Message)]
-    struct Plain {
+    struct ProstKeyValue {
         #[prost(bytes = "vec", tag = "1")]
         key: Vec<u8>,
         #[prost(int64, tag = "2")]
@@ -496,13 +496,13 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_record_is_the_bytes_prost_would_write(
+        fn record_encoding_matches_prost(
             key in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..300),
             value in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..300),
             ints in proptest::array::uniform4(proptest::prelude::any::<i64>()),
         ) {
             let [create_revision, mod_revision, version, lease] = ints;
-            let plain = Plain { key: key.clone(), create_revision, mod_revision, version, value: value.clone(), lease };
+            let plain = ProstKeyValue { key: key.clone(), create_revision, mod_revision, version, value: value.clone(), lease };
             let record = Record::put(Put { key: &key, value: &value, create_revision, mod_revision, version, lease });
             proptest::prop_assert_eq!(record.as_bytes(), plain.encode_to_vec());
             proptest::prop_assert_eq!(record.key(), &key[..]);
@@ -511,17 +511,17 @@ mod tests {
             proptest::prop_assert_eq!(&Record::decode(&plain.encode_to_vec()[..]).unwrap(), &record);
             proptest::prop_assert_eq!(&Record::from_bytes(record.as_bytes()).unwrap(), &record);
             // The same fields, the value first: not canonical, and read all the same.
-            let mut turned = Vec::new();
-            put_bytes(VALUE, &value, &mut turned);
-            turned.extend(Plain { value: Vec::new(), ..plain.clone() }.encode_to_vec());
-            proptest::prop_assert_eq!(&Record::from_bytes(&turned).unwrap(), &record);
-            let bare = record.without_value();
-            proptest::prop_assert_eq!(bare.key(), &key[..]);
-            proptest::prop_assert!(bare.value().is_empty());
+            let mut reordered = Vec::new();
+            put_bytes(VALUE, &value, &mut reordered);
+            reordered.extend(ProstKeyValue { value: Vec::new(), ..plain.clone() }.encode_to_vec());
+            proptest::prop_assert_eq!(&Record::from_bytes(&reordered).unwrap(), &record);
+            let key_only = record.without_value();
+            proptest::prop_assert_eq!(key_only.key(), &key[..]);
+            proptest::prop_assert!(key_only.value().is_empty());
         }
 
         #[test]
-        fn bytes_that_are_no_record_are_refused_or_read_without_panic(
+        fn arbitrary_bytes_do_not_panic(
             bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..64),
         ) {
             if let Ok(record) = Record::from_bytes(&bytes) {

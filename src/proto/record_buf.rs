@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use triomphe::ThinArc;
 
-use super::block_checksum::Sums;
+use super::block_checksum::BlockChecksums;
 use crate::base::mmap;
 
 /// Bytes in which many records lie, in memory or in a file that is mapped there. It goes when the last of them does.
@@ -18,17 +18,17 @@ pub struct Block {
     /// Bytes of records that their owner still counts as his.
     live_bytes: AtomicU64,
     /// What the bytes must be, if they come from a disk.
-    sums: OnceLock<Sums>,
+    checksums: OnceLock<BlockChecksums>,
 }
 
 /// Two words, whichever it is: there is one for each version of each key.
 #[derive(Clone)]
-pub(super) enum Place {
+pub(super) enum RecordBuf {
     Heap(ThinArc<(), u8>),
     Block { block: Arc<Block>, start: u32, len: NonZeroU32 },
 }
 
-const _: () = assert!(size_of::<Place>() == 16, "a place is two words");
+const _: () = assert!(size_of::<RecordBuf>() == 16, "a place is two words");
 
 impl Block {
     /// A block of these bytes, none of which counts as live.
@@ -37,62 +37,62 @@ impl Block {
     /// When they are 4 GiB or more.
     pub fn new(bytes: Bytes) -> Arc<Self> {
         assert!(u32::try_from(bytes.len()).is_ok(), "a block of {} bytes", bytes.len());
-        Arc::new(Self { bytes, live_bytes: AtomicU64::new(0), sums: OnceLock::new() })
+        Arc::new(Self { bytes, live_bytes: AtomicU64::new(0), checksums: OnceLock::new() })
     }
 
     /// Has whatever is [read](Block::read) here compared with these sums from now on.
     ///
     /// # Panics
     /// When it has some already.
-    pub fn guard(&self, sums: Sums) {
-        assert!(self.sums.set(sums).is_ok(), "a block is guarded once");
+    pub fn set_checksums(&self, checksums: BlockChecksums) {
+        assert!(self.checksums.set(checksums).is_ok(), "a block is guarded once");
     }
 
     /// What it is guarded with.
-    pub fn sums(&self) -> Option<&Sums> {
-        self.sums.get()
+    pub fn checksums(&self) -> Option<&BlockChecksums> {
+        self.checksums.get()
     }
 
     /// The bytes of a place. If they are not as they were written the process ends: as with a file that cannot be read, there is nothing
     /// else to answer or to apply.
     #[inline]
-    pub fn read(&self, place: Range<usize>) -> &[u8] {
-        if let Some(sums) = self.sums.get()
-            && !sums.vouch_for(&place, mmap::age())
+    pub fn read(&self, range: Range<usize>) -> &[u8] {
+        if let Some(checksums) = self.checksums.get()
+            && !checksums.is_verified(&range, mmap::checksum_epoch())
         {
-            self.compare(sums, place.clone());
+            self.verify_or_abort(checksums, range.clone());
         }
-        &self.bytes[place]
+        &self.bytes[range]
     }
 
     /// All bytes, whether they are as they were written or not: to know where they lie, not to read them.
-    pub fn unread(&self) -> &Bytes {
+    pub fn unverified_bytes(&self) -> &Bytes {
         &self.bytes
     }
 
     /// Lets the system begin to read the bytes of a place, should they be on a disk.
-    pub fn call_for(&self, place: Range<usize>) {
-        mmap::call_for(&self.bytes[place]);
+    pub fn prefetch(&self, range: Range<usize>) {
+        mmap::prefetch(&self.bytes[range]);
     }
 
     /// Gives back the memory that looks have taken, if this is a file; the next look brings it again.
-    pub fn give_back(&self) {
-        mmap::give_back(&self.bytes);
+    pub fn evict(&self) {
+        mmap::evict(&self.bytes);
     }
 
     #[cold]
     #[inline(never)]
-    fn compare(&self, sums: &Sums, place: Range<usize>) {
-        mmap::note_look(&self.bytes[place.clone()]);
+    fn verify_or_abort(&self, checksums: &BlockChecksums, range: Range<usize>) {
+        mmap::record_access(&self.bytes[range.clone()]);
         // In this order: the age that begins with a crowd is known after the crowd.
-        let (age, lasts) = (mmap::age(), !mmap::is_crowded());
-        if let Err(at) = sums.compare(&self.bytes, &place, age, lasts) {
+        let (epoch, cache_result) = (mmap::checksum_epoch(), !mmap::is_oversubscribed());
+        if let Err(at) = checksums.verify(&self.bytes, &range, epoch, cache_result) {
             tracing::error!(
                 at,
                 file_bytes = self.bytes.len(),
                 "the disk has damaged records of this member's state; it ends, and starts without them"
             );
-            mmap::condemn(&self.bytes);
+            mmap::mark_corrupt(&self.bytes);
             std::process::abort();
         }
     }
@@ -103,7 +103,7 @@ impl Block {
     }
 }
 
-impl Place {
+impl RecordBuf {
     /// On the heap; `write` gets the bytes, all zero.
     pub(super) fn heap(len: usize, write: impl FnOnce(&mut [u8])) -> Self {
         // Written where it stays: a vector would be copied.
@@ -114,12 +114,12 @@ impl Place {
         Self::Heap(bytes)
     }
 
-    pub(super) fn copy_of(bytes: &[u8]) -> Self {
+    pub(super) fn copy_from_slice(bytes: &[u8]) -> Self {
         Self::Heap(ThinArc::from_header_and_slice((), bytes))
     }
 
     /// `None` where nothing lies.
-    pub(super) fn within(block: &Arc<Block>, range: Range<usize>) -> Option<Self> {
+    pub(super) fn from_block(block: &Arc<Block>, range: Range<usize>) -> Option<Self> {
         let len = NonZeroU32::new(block.bytes[range.clone()].len() as u32)?;
         Some(Self::Block { block: block.clone(), start: range.start as u32, len })
     }
@@ -134,16 +134,16 @@ impl Place {
 
     /// As [`Block::read`], of a part of the bytes; `part.end <= size`.
     #[inline]
-    pub(super) fn read(&self, part: Range<usize>) -> &[u8] {
+    pub(super) fn read(&self, range: Range<usize>) -> &[u8] {
         match self {
-            Self::Heap(bytes) => &bytes.slice[part],
-            Self::Block { block, start, .. } => block.read(*start as usize + part.start..*start as usize + part.end),
+            Self::Heap(bytes) => &bytes.slice[range],
+            Self::Block { block, start, .. } => block.read(*start as usize + range.start..*start as usize + range.end),
         }
     }
 
     /// As [`Block::unread`].
     #[inline]
-    pub(super) fn unread(&self) -> &[u8] {
+    pub(super) fn unverified_bytes(&self) -> &[u8] {
         match self {
             Self::Heap(bytes) => &bytes.slice,
             Self::Block { block, start, len } => &block.bytes[*start as usize..][..len.get() as usize],
@@ -158,7 +158,7 @@ impl Place {
         }
     }
 
-    pub(super) fn in_block(&self) -> Option<(&Arc<Block>, Range<usize>)> {
+    pub(super) fn block_range(&self) -> Option<(&Arc<Block>, Range<usize>)> {
         match self {
             Self::Heap(_) => None,
             Self::Block { block, start, len } => Some((block, *start as usize..*start as usize + len.get() as usize)),
@@ -166,17 +166,17 @@ impl Place {
     }
 
     /// Whether the bytes can be read without waiting for a disk.
-    pub(super) fn is_at_hand(&self) -> bool {
-        self.block().is_none() || mmap::is_here(self.unread())
+    pub(super) fn is_resident(&self) -> bool {
+        self.block().is_none() || mmap::is_resident(self.unverified_bytes())
     }
 
-    pub(super) fn count_in(&self) {
+    pub(super) fn mark_live(&self) {
         if let Self::Block { block, len, .. } = self {
             block.live_bytes.fetch_add(len.get().into(), Ordering::Relaxed);
         }
     }
 
-    pub(super) fn count_out(&self) {
+    pub(super) fn mark_dead(&self) {
         if let Self::Block { block, len, .. } = self {
             block.live_bytes.fetch_sub(len.get().into(), Ordering::Relaxed);
         }

@@ -18,9 +18,9 @@ use response_op::Response;
 
 /// Transactions that may be within one, each in the other. That is all that `--max-txn-ops` allows by default, where the innermost has
 /// nothing to do. Every thread that reads, applies or drops one has room for them on its stack.
-const LEVELS_MAX: u32 = 128;
+const DEPTH_MAX: u32 = 128;
 /// The number of the field in which an operation is a transaction.
-const TXN: u32 = 4;
+const TXN_FIELD: u32 = 4;
 
 /// One operation of a transaction.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -86,13 +86,13 @@ trait Op: Message + Default + 'static {
     type Txn: Message + Default;
 
     /// The operations of a transaction, each list with the number of its field.
-    fn lists(txn: &Self::Txn) -> [(u32, &[Self]); 2];
+    fn op_lists(txn: &Self::Txn) -> [(u32, &[Self]); 2];
 
     /// The list with this number.
-    fn list(txn: &mut Self::Txn, field: u32) -> Option<&mut Vec<Self>>;
+    fn op_list_mut(txn: &mut Self::Txn, field: u32) -> Option<&mut Vec<Self>>;
 
     /// All else that a transaction has, which stands before the lists.
-    fn rest(txn: &Self::Txn) -> Self::Txn;
+    fn without_ops(txn: &Self::Txn) -> Self::Txn;
 
     /// The transaction that it is.
     fn txn(&self) -> Option<&Self::Txn>;
@@ -113,11 +113,11 @@ trait Op: Message + Default + 'static {
 impl Op for RequestOp {
     type Txn = pb::TxnRequest;
 
-    fn lists(txn: &pb::TxnRequest) -> [(u32, &[Self]); 2] {
+    fn op_lists(txn: &pb::TxnRequest) -> [(u32, &[Self]); 2] {
         [(2, &txn.success), (3, &txn.failure)]
     }
 
-    fn list(txn: &mut pb::TxnRequest, field: u32) -> Option<&mut Vec<Self>> {
+    fn op_list_mut(txn: &mut pb::TxnRequest, field: u32) -> Option<&mut Vec<Self>> {
         match field {
             2 => Some(&mut txn.success),
             3 => Some(&mut txn.failure),
@@ -125,7 +125,7 @@ impl Op for RequestOp {
         }
     }
 
-    fn rest(txn: &pb::TxnRequest) -> pb::TxnRequest {
+    fn without_ops(txn: &pb::TxnRequest) -> pb::TxnRequest {
         pb::TxnRequest { compare: txn.compare.clone(), ..pb::TxnRequest::default() }
     }
 
@@ -151,7 +151,7 @@ impl Op for RequestOp {
         ctx: DecodeContext,
     ) -> Result<(), DecodeError> {
         match field {
-            1..=TXN => Request::merge(&mut self.request, field, wire_type, buf, ctx),
+            1..=TXN_FIELD => Request::merge(&mut self.request, field, wire_type, buf, ctx),
             _ => skip_field(wire_type, field, buf, ctx),
         }
     }
@@ -160,15 +160,15 @@ impl Op for RequestOp {
 impl Op for ResponseOp {
     type Txn = pb::TxnResponse;
 
-    fn lists(txn: &pb::TxnResponse) -> [(u32, &[Self]); 2] {
+    fn op_lists(txn: &pb::TxnResponse) -> [(u32, &[Self]); 2] {
         [(3, &txn.responses), (3, &[])]
     }
 
-    fn list(txn: &mut pb::TxnResponse, field: u32) -> Option<&mut Vec<Self>> {
+    fn op_list_mut(txn: &mut pb::TxnResponse, field: u32) -> Option<&mut Vec<Self>> {
         if field == 3 { Some(&mut txn.responses) } else { None }
     }
 
-    fn rest(txn: &pb::TxnResponse) -> pb::TxnResponse {
+    fn without_ops(txn: &pb::TxnResponse) -> pb::TxnResponse {
         pb::TxnResponse { header: txn.header, succeeded: txn.succeeded, responses: Vec::new() }
     }
 
@@ -194,7 +194,7 @@ impl Op for ResponseOp {
         ctx: DecodeContext,
     ) -> Result<(), DecodeError> {
         match field {
-            1..=TXN => Response::merge(&mut self.response, field, wire_type, buf, ctx),
+            1..=TXN_FIELD => Response::merge(&mut self.response, field, wire_type, buf, ctx),
             _ => skip_field(wire_type, field, buf, ctx),
         }
     }
@@ -220,7 +220,7 @@ impl Message for RequestOp {
         buf: &mut impl Buf,
         ctx: DecodeContext,
     ) -> Result<(), DecodeError> {
-        merge(self, LEVELS_MAX, field, wire_type, buf, ctx)
+        merge(self, DEPTH_MAX, field, wire_type, buf, ctx)
     }
 
     fn clear(&mut self) {
@@ -248,7 +248,7 @@ impl Message for ResponseOp {
         buf: &mut impl Buf,
         ctx: DecodeContext,
     ) -> Result<(), DecodeError> {
-        merge(self, LEVELS_MAX, field, wire_type, buf, ctx)
+        merge(self, DEPTH_MAX, field, wire_type, buf, ctx)
     }
 
     fn clear(&mut self) {
@@ -257,20 +257,20 @@ impl Message for ResponseOp {
 }
 
 /// The lengths of the transactions within an answer, in the order in which they are written.
-pub fn lengths(answer: &pb::TxnResponse) -> vec::IntoIter<usize> {
+pub fn nested_lengths(response: &pb::TxnResponse) -> vec::IntoIter<usize> {
     let mut lengths = Vec::new();
-    measure::<ResponseOp>(answer, &mut lengths);
+    measure::<ResponseOp>(response, &mut lengths);
     lengths.into_iter()
 }
 
 /// The length of a message together with its own head.
-pub fn with_head(len: usize) -> usize {
+pub fn len_with_header(len: usize) -> usize {
     // The numbers of all fields here fit the first byte.
     1 + encoded_len_varint(len as u64) + len
 }
 
 /// Writes which field a message is, and its length.
-pub fn put_head(field: u32, len: usize, buf: &mut impl BufMut) {
+pub fn put_field_header(field: u32, len: usize, buf: &mut impl BufMut) {
     encode_key(field, WireType::LengthDelimited, buf);
     encode_varint(len as u64, buf);
 }
@@ -278,40 +278,40 @@ pub fn put_head(field: u32, len: usize, buf: &mut impl BufMut) {
 /// Encodes an operation that is a transaction.
 fn encode<O: Op>(txn: &O::Txn, buf: &mut impl BufMut) {
     let mut lengths = Vec::new();
-    put_head(TXN, measure::<O>(txn, &mut lengths), buf);
+    put_field_header(TXN_FIELD, measure::<O>(txn, &mut lengths), buf);
     write::<O>(txn, &mut lengths.into_iter(), buf);
 }
 
 /// The length of a transaction; adds those of the ones within it.
 fn measure<O: Op>(txn: &O::Txn, lengths: &mut Vec<usize>) -> usize {
-    let mut all = O::rest(txn).encoded_len();
-    for op in O::lists(txn).into_iter().flat_map(|(_, ops)| ops) {
+    let mut total = O::without_ops(txn).encoded_len();
+    for op in O::op_lists(txn).into_iter().flat_map(|(_, ops)| ops) {
         let len = match op.txn() {
             None => op.encoded_len(),
-            Some(within) => {
-                let place = lengths.len();
+            Some(inner) => {
+                let slot = lengths.len();
                 lengths.push(0);
-                let len = measure::<O>(within, lengths);
-                lengths[place] = len;
-                with_head(len)
+                let len = measure::<O>(inner, lengths);
+                lengths[slot] = len;
+                len_with_header(len)
             }
         };
-        all += with_head(len);
+        total += len_with_header(len);
     }
-    all
+    total
 }
 
 fn write<O: Op>(txn: &O::Txn, lengths: &mut vec::IntoIter<usize>, buf: &mut impl BufMut) {
-    O::rest(txn).encode_raw(buf);
-    for (field, ops) in O::lists(txn) {
+    O::without_ops(txn).encode_raw(buf);
+    for (field, ops) in O::op_lists(txn) {
         for op in ops {
             match op.txn() {
                 None => message::encode(field, op, buf),
-                Some(within) => {
+                Some(inner) => {
                     let len = lengths.next().expect("each of them was measured");
-                    put_head(field, with_head(len), buf);
-                    put_head(TXN, len, buf);
-                    write::<O>(within, lengths, buf);
+                    put_field_header(field, len_with_header(len), buf);
+                    put_field_header(TXN_FIELD, len, buf);
+                    write::<O>(inner, lengths, buf);
                 }
             }
         }
@@ -321,25 +321,25 @@ fn write<O: Op>(txn: &O::Txn, lengths: &mut vec::IntoIter<usize>, buf: &mut impl
 /// Decodes a field of an operation, which may have so many levels of transactions.
 fn merge<O: Op>(
     op: &mut O,
-    levels: u32,
+    depth: u32,
     field: u32,
     wire_type: WireType,
     buf: &mut impl Buf,
     ctx: DecodeContext,
 ) -> Result<(), DecodeError> {
-    if (field, wire_type) != (TXN, WireType::LengthDelimited) {
+    if (field, wire_type) != (TXN_FIELD, WireType::LengthDelimited) {
         return op.merge_other(field, wire_type, buf, ctx);
     }
-    let levels = levels.checked_sub(1).ok_or_else(too_deep)?;
+    let depth = depth.checked_sub(1).ok_or_else(recursion_limit_error)?;
     merge_loop(op.txn_mut(), buf, ctx, |txn, buf, ctx| {
         let (field, wire_type) = decode_key(buf)?;
         if wire_type == WireType::LengthDelimited
-            && let Some(ops) = O::list(txn, field)
+            && let Some(ops) = O::op_list_mut(txn, field)
         {
             let mut op = O::default();
             merge_loop(&mut op, buf, ctx, |op, buf, ctx| {
                 let (field, wire_type) = decode_key(buf)?;
-                merge(op, levels, field, wire_type, buf, ctx)
+                merge(op, depth, field, wire_type, buf, ctx)
             })?;
             ops.push(op);
             return Ok(());
@@ -349,7 +349,7 @@ fn merge<O: Op>(
 }
 
 /// prost keeps the constructor of its error to itself; groups within groups make the same one.
-fn too_deep() -> DecodeError {
+fn recursion_limit_error() -> DecodeError {
     let groups = [0x0b_u8; 128];
     skip_field(WireType::StartGroup, 1, &mut &groups[..], DecodeContext::default()).expect_err("prost reads a hundred")
 }
@@ -360,21 +360,21 @@ mod tests {
 
     /// A transaction and its operations as prost itself would generate them.
     #[derive(Clone, PartialEq, Message)]
-    struct PlainTxn {
+    struct ProstTxn {
         #[prost(message, repeated, tag = "1")]
         compare: Vec<pb::Compare>,
         #[prost(message, repeated, tag = "2")]
-        success: Vec<PlainOp>,
+        success: Vec<ProstOp>,
         #[prost(message, repeated, tag = "3")]
-        failure: Vec<PlainOp>,
+        failure: Vec<ProstOp>,
     }
 
     #[derive(Clone, PartialEq, Message)]
-    struct PlainOp {
+    struct ProstOp {
         #[prost(message, optional, tag = "2")]
         put: Option<pb::PutRequest>,
         #[prost(message, optional, tag = "4")]
-        txn: Option<PlainTxn>,
+        txn: Option<ProstTxn>,
     }
 
     fn put(key: &str) -> RequestOp {
@@ -383,20 +383,20 @@ mod tests {
     }
 
     /// So many transactions, each in the other, and a put in the last one.
-    fn nested(levels: usize) -> pb::TxnRequest {
+    fn nested(depth: usize) -> pb::TxnRequest {
         let innermost = pb::TxnRequest { success: vec![put("k")], ..Default::default() };
-        (1..levels).fold(innermost, |within, level| {
-            let within = RequestOp { request: Some(Request::RequestTxn(within)) };
+        (1..depth).fold(innermost, |inner, level| {
+            let inner = RequestOp { request: Some(Request::RequestTxn(inner)) };
             let compare = vec![pb::Compare { key: "c".into(), ..Default::default() }; level % 2];
-            pb::TxnRequest { compare, success: vec![put("a"), within], failure: vec![put("b")] }
+            pb::TxnRequest { compare, success: vec![put("a"), inner], failure: vec![put("b")] }
         })
     }
 
     #[test]
-    fn operations_are_encoded_as_prost_does_it() {
+    fn encoding_matches_prost() {
         let txn = nested(20);
         let bytes = txn.encode_to_vec();
-        let plain = PlainTxn::decode(&*bytes).unwrap();
+        let plain = ProstTxn::decode(&*bytes).unwrap();
         assert_eq!((plain.encode_to_vec(), txn.encoded_len()), (bytes.clone(), bytes.len()));
         assert_eq!(pb::TxnRequest::decode(&*bytes), Ok(txn));
         // A field that nobody knows is passed over.
@@ -407,43 +407,43 @@ mod tests {
     }
 
     #[test]
-    fn as_many_transactions_are_read_as_etcd_takes_and_no_more() {
-        let deepest = 1 + LEVELS_MAX as usize;
+    fn nesting_limit_matches_etcd() {
+        let deepest = 1 + DEPTH_MAX as usize;
         let txn = nested(deepest);
         assert_eq!(pb::TxnRequest::decode(&*txn.encode_to_vec()), Ok(txn));
         // So many fit into a request, and no stack has room for them.
-        for levels in [deepest + 1, 150_000] {
-            let error = pb::TxnRequest::decode(&*heads(levels)).unwrap_err().to_string();
-            assert!(error.ends_with("recursion limit reached"), "{levels}: {error}");
+        for depth in [deepest + 1, 150_000] {
+            let error = pb::TxnRequest::decode(&*encode_nested_empty(depth)).unwrap_err().to_string();
+            assert!(error.ends_with("recursion limit reached"), "{depth}: {error}");
         }
-        assert!(pb::TxnRequest::decode(&*heads(deepest)).is_ok());
+        assert!(pb::TxnRequest::decode(&*encode_nested_empty(deepest)).is_ok());
     }
 
     /// The bytes of so many transactions within each other, the last one empty.
-    fn heads(levels: usize) -> Vec<u8> {
+    fn encode_nested_empty(depth: usize) -> Vec<u8> {
         let mut len = 0;
-        let heads = (1..levels).map(|_| {
-            let mut head = Vec::new();
-            put_head(2, with_head(len), &mut head);
-            put_head(TXN, len, &mut head);
-            len += head.len();
-            head
+        let headers = (1..depth).map(|_| {
+            let mut header = Vec::new();
+            put_field_header(2, len_with_header(len), &mut header);
+            put_field_header(TXN_FIELD, len, &mut header);
+            len += header.len();
+            header
         });
-        let mut heads: Vec<_> = heads.collect();
-        heads.reverse();
-        heads.concat()
+        let mut headers: Vec<_> = headers.collect();
+        headers.reverse();
+        headers.concat()
     }
 
     #[test]
-    fn answers_are_as_deep() {
+    fn responses_round_trip_at_maximum_depth() {
         let innermost = pb::TxnResponse { succeeded: true, ..Default::default() };
-        let answer = (0..LEVELS_MAX).fold(innermost, |within, _| {
+        let response = (0..DEPTH_MAX).fold(innermost, |inner, _| {
             let header = Some(pb::ResponseHeader { revision: 300, ..Default::default() });
-            let responses = vec![ResponseOp { response: Some(Response::ResponseTxn(within)) }, ResponseOp::default()];
+            let responses = vec![ResponseOp { response: Some(Response::ResponseTxn(inner)) }, ResponseOp::default()];
             pb::TxnResponse { header, succeeded: false, responses }
         });
-        let bytes = answer.encode_to_vec();
-        assert_eq!((bytes.len(), lengths(&answer).len()), (answer.encoded_len(), LEVELS_MAX as usize));
-        assert_eq!(pb::TxnResponse::decode(&*bytes), Ok(answer));
+        let bytes = response.encode_to_vec();
+        assert_eq!((bytes.len(), nested_lengths(&response).len()), (response.encoded_len(), DEPTH_MAX as usize));
+        assert_eq!(pb::TxnResponse::decode(&*bytes), Ok(response));
     }
 }

@@ -19,22 +19,22 @@ use super::change_logging::{self, Members};
 use super::metrics::Meter;
 use super::quota::Quota;
 use crate::base::mutants::{Mutant, planted};
-use crate::maintenance::compaction_hash::Compactions;
-use crate::maintenance::prefix_stats::Writes;
-use crate::persist::applied_state::{AppliedState, LoadedState, Roster};
+use crate::maintenance::compaction_hash::CompactionHashes;
+use crate::maintenance::prefix_stats::PrefixWrites;
+use crate::persist::applied_state::{AppliedState, ClusterMembers, LoadedState};
 use crate::persist::raft_types::{Entry, LogId, MemberInfo, Proposal, StoredMembership};
 use crate::proto::etcdserverpb as pb;
-use crate::state::{self, Answers, Applied, Command, LeaseChange, Store};
+use crate::state::{self, ApplyResult, Command, LeaseChange, ResponseMode, Store};
 use crate::watch::Hub;
 
 /// Puts of an entry that are told to more watched ranges than this do not run beside heartbeats: some milliseconds.
-const RANGES_IN_PLACE_MAX: usize = 20_000;
+const INLINE_WATCH_RANGES_MAX: usize = 20_000;
 
 /// Told of every lease granted or ended, in log order, and of all of them when the state is replaced; must not block.
 pub type LeaseObserver = Box<dyn Fn(LeaseChange) + Send + Sync>;
 
 /// The replicated state with everything that follows it; shared by apply, the checkpoint, snapshots and the member itself.
-pub struct Replica {
+pub struct Applier {
     /// The replicated state; apply is its only writer.
     pub store: Arc<Store>,
     /// Where events go.
@@ -43,7 +43,7 @@ pub struct Replica {
     /// be long: not to be taken on a thread that serves others.
     pub applied_state: Mutex<AppliedState>,
     /// The applied membership, for those who only look.
-    roster: ArcSwap<Roster>,
+    cluster_members: ArcSwap<ClusterMembers>,
     /// Index of the last applied entry, for those who only look.
     pub applied_index: AtomicU64,
     /// And its term; 0 before the first.
@@ -53,7 +53,7 @@ pub struct Replica {
     /// Whether this member is the only voter, so that its own log is the quorum.
     pub sole_voter: AtomicBool,
     /// Whether there is no other member at all.
-    pub is_alone: AtomicBool,
+    pub is_only_member: AtomicBool,
     /// Whether this member has no vote, nor is to get one by itself.
     pub is_learner: AtomicBool,
     /// Woken after entries were applied.
@@ -61,11 +61,11 @@ pub struct Replica {
     /// Counts what is applied.
     pub meter: Meter,
     /// What was compacted.
-    pub compactions: Compactions,
+    pub compactions: CompactionHashes,
     /// This member's own.
     pub quota: Quota,
     /// Since the process began.
-    pub writes: Writes,
+    pub writes: PrefixWrites,
     member_id: u64,
     /// Whoever may have proposed an entry.
     batchers: [Arc<Batcher>; 2],
@@ -75,7 +75,7 @@ pub struct Replica {
     pub(super) observer: std::sync::OnceLock<Arc<dyn super::sim_observer::Observer>>,
 }
 
-impl Replica {
+impl Applier {
     /// Ties the state to its consumers, at the applied index the state was recovered to.
     pub fn new(
         member_id: u64,
@@ -88,18 +88,18 @@ impl Replica {
     ) -> Self {
         Self {
             sole_voter: AtomicBool::new(is_sole_voter(&applied_state.membership, member_id)),
-            is_alone: AtomicBool::new(is_alone(&applied_state.membership)),
+            is_only_member: AtomicBool::new(is_only_member(&applied_state.membership)),
             is_learner: AtomicBool::new(is_learner(&applied_state.membership, member_id)),
-            roster: ArcSwap::from_pointee(applied_state.roster()),
+            cluster_members: ArcSwap::from_pointee(applied_state.cluster_members()),
             applied_index: AtomicU64::new(applied_state.log_id.map_or(0, |id| id.index)),
             applied_term: AtomicU64::new(applied_state.log_id.map_or(0, |id| id.leader_id.term)),
             spare_bytes: AtomicU64::new(u64::MAX),
             applied_state: Mutex::new(applied_state),
             progress: Notify::new(),
             meter,
-            compactions: Compactions::default(),
+            compactions: CompactionHashes::default(),
             quota: Quota::default(),
-            writes: Writes::after(store.revision()),
+            writes: PrefixWrites::after(store.revision()),
             store,
             hub,
             member_id,
@@ -111,14 +111,14 @@ impl Replica {
     }
 
     /// With a limit to what may be written.
-    pub(super) fn within(mut self, quota: Quota) -> Self {
+    pub(super) fn with_quota(mut self, quota: Quota) -> Self {
         self.quota = quota;
         self
     }
 
     /// Tells somebody of everything that is applied.
     #[cfg(feature = "simulation")]
-    pub fn observed_by(&self, observer: Option<Arc<dyn super::sim_observer::Observer>>) {
+    pub fn set_observer(&self, observer: Option<Arc<dyn super::sim_observer::Observer>>) {
         if let Some(observer) = observer {
             drop(self.observer.set(observer));
         }
@@ -135,18 +135,18 @@ impl Replica {
     }
 
     /// Who is in the cluster; never waits.
-    pub fn roster(&self) -> Arc<Roster> {
-        self.roster.load_full()
+    pub fn cluster_members(&self) -> Arc<ClusterMembers> {
+        self.cluster_members.load_full()
     }
 
-    fn note_membership(&self, applied_state: &AppliedState) {
+    fn publish_membership(&self, applied_state: &AppliedState) {
         self.sole_voter.store(is_sole_voter(&applied_state.membership, self.member_id), Ordering::Release);
-        self.is_alone.store(is_alone(&applied_state.membership), Ordering::Release);
+        self.is_only_member.store(is_only_member(&applied_state.membership), Ordering::Release);
         self.is_learner.store(is_learner(&applied_state.membership, self.member_id), Ordering::Release);
-        self.roster.store(Arc::new(applied_state.roster()));
+        self.cluster_members.store(Arc::new(applied_state.cluster_members()));
     }
 
-    fn note_applied(&self, log_id: Option<LogId>) {
+    fn publish_applied(&self, log_id: Option<LogId>) {
         let (term, index) = log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
         self.applied_term.store(term, Ordering::Release);
         self.applied_index.store(index, Ordering::Release);
@@ -172,13 +172,13 @@ impl Replica {
         }
         let replaced = self.store.replace(loaded.store);
         *applied_state = loaded.applied_state;
-        self.note_membership(&applied_state);
-        self.note_applied(applied_state.log_id);
+        self.publish_membership(&applied_state);
+        self.publish_applied(applied_state.log_id);
         (self.on_lease)(LeaseChange::Replaced { leases: self.store.leases() });
         self.hub.permissions_changed();
         self.hub.publish(&[], self.store.revision());
         for batcher in &self.batchers {
-            batcher.give_up_pending();
+            batcher.fail_pending();
         }
         Ok(replaced)
     }
@@ -187,37 +187,37 @@ impl Replica {
     pub(super) fn is_widely_watched(&self, commands: &[Command]) -> bool {
         let mut keys: Vec<&[u8]> = Vec::with_capacity(commands.len());
         for command in commands {
-            match command.parts().1 {
+            match command.split_caller().1 {
                 Command::Put(put) => keys.push(&put.key),
                 Command::DeleteRange(delete) => keys.push(&delete.key),
-                Command::Txn(txn) => add_keys(txn, &mut keys),
+                Command::Txn(txn) => collect_write_keys(txn, &mut keys),
                 _ => {}
             }
         }
-        self.hub.reaches_more_than(RANGES_IN_PLACE_MAX, keys.into_iter())
+        self.hub.fan_out_exceeds(INLINE_WATCH_RANGES_MAX, keys.into_iter())
     }
 
     /// Applies an entry, whose commands were decoded. May take long.
     pub(super) fn apply(&self, entry: Entry, commands: &[Command]) -> io::Result<()> {
         #[cfg(feature = "simulation")]
-        let observed = super::log_store::to_log(entry.clone())?;
+        let observed = super::log_store::to_wal_entry(entry.clone())?;
         let mut applied_state = self.applied_state.lock();
         let members = matches!(entry.payload, EntryPayload::Membership(_)).then(|| members(&applied_state.membership));
-        let is_news = applied_state.advance(&entry);
+        let is_new = applied_state.advance(&entry);
         if let Some(before) = members {
-            change_logging::members(self.member_id, &before, &self::members(&applied_state.membership));
+            change_logging::log_member_changes(self.member_id, &before, &self::members(&applied_state.membership));
         }
         match &entry.payload {
             EntryPayload::Blank => {}
-            EntryPayload::Normal(proposal) if is_news || planted(Mutant::BatchTwice) => {
+            EntryPayload::Normal(proposal) if is_new || planted(Mutant::BatchTwice) => {
                 self.apply_proposal(entry.log_id.index, proposal, commands);
             }
             EntryPayload::Normal(_) => {
                 tracing::debug!(index = entry.log_id.index, "a batch that was sent twice is passed over");
             }
-            EntryPayload::Membership(_) => self.note_membership(&applied_state),
+            EntryPayload::Membership(_) => self.publish_membership(&applied_state),
         }
-        self.note_applied(applied_state.log_id);
+        self.publish_applied(applied_state.log_id);
         #[cfg(feature = "simulation")]
         if let Some(observer) = self.observer.get() {
             observer.applied(&observed, &self.store);
@@ -226,73 +226,73 @@ impl Replica {
     }
 
     fn apply_proposal(&self, index: u64, proposal: &Proposal, commands: &[Command]) {
-        let mut meter = self.meter.entry();
-        let permissions = self.store.auth().changes();
+        let mut meter = self.meter.start_entry();
+        let permissions = self.store.auth().change_count();
         let (origin, sequence, _) = proposal.parts();
-        let is_awaited = self.batchers.iter().any(|batcher| batcher.awaits(origin, sequence));
-        let answers = if is_awaited { Answers::Brief } else { Answers::Unheard };
+        let is_awaited = self.batchers.iter().any(|batcher| batcher.is_awaited(origin, sequence));
+        let response_mode = if is_awaited { ResponseMode::Deferred } else { ResponseMode::StatusOnly };
         let mut results = Vec::with_capacity(commands.len());
         let mut batches = Vec::with_capacity(commands.len());
         for command in commands {
-            let has_room = self.quota.has_room(&self.store, command);
-            let before = match command.parts().1 {
+            let fits_quota = self.quota.allows(&self.store, command);
+            let before = match command.split_caller().1 {
                 Command::Compact(request) => Some((self.store.view(), request.revision)),
                 _ => None,
             };
-            let users = match command.parts() {
+            let auth_change = match command.split_caller() {
                 (caller, Command::Auth(change)) => Some((caller, change, self.store.auth().load())),
                 _ => None,
             };
-            let (mut applied, effects) = self.store.apply_answering(command, answers);
-            if let Some((caller, change, before)) = users
+            let (mut applied, effects) = self.store.apply_with_mode(command, response_mode);
+            if let Some((caller, change, before)) = auth_change
                 && applied.response.is_ok()
             {
-                change_logging::users(change, caller, &before, &self.store.auth().load());
+                change_logging::log_auth_change(change, caller, &before, &self.store.auth().load());
             }
             if let Some((before, revision)) = before
                 && applied.response.is_ok()
             {
-                self.compactions.note(before, revision);
+                self.compactions.enqueue(before, revision);
             }
-            if !has_room && applied.response.is_ok() {
+            if !fits_quota && applied.response.is_ok() {
                 // It is done, here as everywhere; whoever asked is told that it was one too many.
-                self.quota.note_passed();
+                self.quota.notify_exceeded();
                 applied.response = Err(state::Error::NoSpace);
             }
-            meter.command(command, &applied, &effects);
+            meter.record_command(command, &applied, &effects);
             results.push(applied);
             batches.extend(effects.events);
             if let Some(change) = effects.lease {
                 (self.on_lease)(change);
             }
         }
-        if self.store.auth().changes() != permissions {
+        if self.store.auth().change_count() != permissions {
             self.hub.permissions_changed();
         }
         if !batches.is_empty() {
             self.hub.publish(&batches, self.store.revision());
         }
-        meter.end(index, commands.len());
+        meter.finish(index, commands.len());
         if let Some(replies) = self.batchers.iter().find_map(|batcher| batcher.take(origin, sequence)) {
-            answer(replies, results);
+            send_results(replies, results);
         }
     }
 }
 
 /// Adds the keys that a transaction may change, of ranges the first.
-fn add_keys<'a>(txn: &'a pb::TxnRequest, keys: &mut Vec<&'a [u8]>) {
+fn collect_write_keys<'a>(txn: &'a pb::TxnRequest, keys: &mut Vec<&'a [u8]>) {
     use pb::request_op::Request;
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
             Some(Request::RequestPut(put)) => keys.push(&put.key),
             Some(Request::RequestDeleteRange(delete)) => keys.push(&delete.key),
-            Some(Request::RequestTxn(nested)) => add_keys(nested, keys),
+            Some(Request::RequestTxn(nested)) => collect_write_keys(nested, keys),
             Some(Request::RequestRange(_)) | None => {}
         }
     }
 }
 
-fn answer(replies: Vec<Reply>, results: Vec<Applied>) {
+fn send_results(replies: Vec<Reply>, results: Vec<ApplyResult>) {
     debug_assert_eq!(replies.len(), results.len(), "one reply a command");
     for (reply, applied) in replies.into_iter().zip(results) {
         // A client that has gone away no longer waits; its command is applied all the same.
@@ -305,7 +305,7 @@ fn is_sole_voter(membership: &StoredMembership, member_id: u64) -> bool {
     voters.next() == Some(member_id) && voters.next().is_none()
 }
 
-fn is_alone(membership: &StoredMembership) -> bool {
+fn is_only_member(membership: &StoredMembership) -> bool {
     membership.nodes().nth(1).is_none()
 }
 

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use super::error::Error;
 use crate::base::memory_budget;
 use crate::persist::raft_types::{PROPOSAL_HEADER_BYTES, Proposal};
-use crate::state::{Applied, Command};
+use crate::state::{ApplyResult, Command};
 
 /// A batch is closed when it has grown past this; one larger command makes a batch of its own.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -29,28 +29,28 @@ const BATCH_COMMANDS_MAX: usize = 4096;
 /// Work of one batch, some milliseconds; one command with more makes a batch of its own.
 const BATCH_WORK_MAX: u64 = 5000;
 /// A command with more work queues apart: more than the 128 comparisons and 128 operations that a transaction usually may have.
-const SHORT_WORK_MAX: u64 = 300;
+const LIGHT_WORK_MAX: u64 = 300;
 /// The longest time that commands with much work leave to others between two turns.
-const REST_MAX: Duration = Duration::from_secs(1);
+const HEAVY_COOLDOWN_MAX: Duration = Duration::from_secs(1);
 /// Commands that may wait, proposed or not, before [`Error::TooManyRequests`]; their bytes have a [share](shares::WAITING).
 const WAITING_COMMANDS_MAX: usize = 1 << 20;
 /// A longer command is large: more than requests may have by default, so that one or a few may fill that share.
 const SMALL_BYTES_MAX: usize = 2 << 20;
 /// However much the large ones have, the others may have this part of it.
-const SMALL_ONE_IN: usize = 4;
+const SMALL_BUDGET_DIVISOR: usize = 4;
 
 /// Work that may wait (see [`crate::state::Store::work`]): half a minute or so, during which every member applies nothing else.
 const WAITING_WORK_MAX: u64 = 30_000_000;
 
 /// Batches on their way, above which those that nobody waits for any more are looked for and forgotten.
-const PENDING_SWEEP: usize = 64;
+const SWEEP_THRESHOLD: usize = 64;
 
 /// Where the result of one command goes.
-pub type Reply = oneshot::Sender<Result<Applied, Error>>;
+pub type Reply = oneshot::Sender<Result<ApplyResult, Error>>;
 
 /// What became of a batch.
 #[derive(Debug)]
-pub enum Delivered {
+pub enum Delivery {
     /// It is in the log of a quorum; this member answers when it has applied it itself.
     Committed,
     /// It will not be answered by apply; the error says whether it may have been done all the same.
@@ -59,37 +59,37 @@ pub enum Delivered {
 
 /// Collects commands into proposals and keeps the replies until apply takes them.
 pub struct Batcher {
-    origin: u64,
+    session: u64,
     // Guards the batch being filled; held for the copy of one command.
-    open: Mutex<Open>,
+    queues: Mutex<Queues>,
     // Guards the replies of batches on their way; taken once a batch by the proposer and once by apply.
-    pending: Mutex<HashMap<u64, Pending>>,
+    pending: Mutex<HashMap<u64, PendingBatch>>,
     waiting_bytes: AtomicUsize,
     /// Those of them that are of large commands.
     large_bytes: AtomicUsize,
     waiting_commands: AtomicUsize,
     waiting_work: AtomicU64,
-    rung: Notify,
+    wakeup: Notify,
 }
 
-struct Open {
-    batches: VecDeque<Batch>,
+struct Queues {
+    light: VecDeque<Batch>,
     /// Of commands with much work.
-    long: VecDeque<Batch>,
-    turn: Turn,
+    heavy: VecDeque<Batch>,
+    turn: HeavyTurn,
     /// Whether others than these came since their turn began.
-    others_came: bool,
+    light_arrived: bool,
     sequence: u64,
     closed: bool,
 }
 
 /// Whether commands with much work may go.
 #[derive(Clone, Copy)]
-enum Turn {
+enum HeavyTurn {
     /// Some went then, and are not applied yet.
-    Taken(Instant),
+    InFlight(Instant),
     /// From then on.
-    From(Instant),
+    ReadyAt(Instant),
 }
 
 struct Batch {
@@ -100,30 +100,30 @@ struct Batch {
 }
 
 /// A batch on its way.
-struct Pending {
+struct PendingBatch {
     payload_bytes: usize,
     large_bytes: usize,
     work: u64,
-    is_long: bool,
+    is_heavy: bool,
     replies: Vec<Reply>,
 }
 
-impl Pending {
-    fn is_wanted(&self) -> bool {
+impl PendingBatch {
+    fn has_waiters(&self) -> bool {
         self.replies.iter().any(|reply| !reply.is_closed())
     }
 }
 
 impl Batcher {
     /// An empty batcher; `origin` must differ from every earlier life of this member.
-    pub fn new(origin: u64) -> Self {
+    pub fn new(session: u64) -> Self {
         Self {
-            origin,
-            open: Mutex::new(Open {
-                batches: VecDeque::new(),
-                long: VecDeque::new(),
-                turn: Turn::From(Instant::now()),
-                others_came: false,
+            session,
+            queues: Mutex::new(Queues {
+                light: VecDeque::new(),
+                heavy: VecDeque::new(),
+                turn: HeavyTurn::ReadyAt(Instant::now()),
+                light_arrived: false,
                 sequence: 0,
                 closed: false,
             }),
@@ -132,7 +132,7 @@ impl Batcher {
             large_bytes: AtomicUsize::new(0),
             waiting_commands: AtomicUsize::new(0),
             waiting_work: AtomicU64::new(0),
-            rung: Notify::new(),
+            wakeup: Notify::new(),
         }
     }
 
@@ -140,19 +140,19 @@ impl Batcher {
     ///
     /// # Errors
     /// [`Error::TooManyRequests`] or [`Error::Stopped`]; then nothing was proposed.
-    pub fn add(&self, command: &Command, work: u64) -> Result<oneshot::Receiver<Result<Applied, Error>>, Error> {
-        self.add_within(command, work, memory_budget::WAITING.bytes())
+    pub fn add(&self, command: &Command, work: u64) -> Result<oneshot::Receiver<Result<ApplyResult, Error>>, Error> {
+        self.add_with_budget(command, work, memory_budget::PENDING_COMMANDS.bytes())
     }
 
     /// The same, where `share` bytes may wait.
     #[inline]
-    fn add_within(
+    fn add_with_budget(
         &self,
         command: &Command,
         work: u64,
-        share: usize,
-    ) -> Result<oneshot::Receiver<Result<Applied, Error>>, Error> {
-        if (self.waiting_bytes.load(Ordering::Relaxed) > share && !self.fits_beside_large(command, share))
+        budget: usize,
+    ) -> Result<oneshot::Receiver<Result<ApplyResult, Error>>, Error> {
+        if (self.waiting_bytes.load(Ordering::Relaxed) > budget && !self.fits_small_reserve(command, budget))
             || self.waiting_commands.load(Ordering::Relaxed) > WAITING_COMMANDS_MAX
             || self.waiting_work.load(Ordering::Relaxed).saturating_add(work) > WAITING_WORK_MAX
         {
@@ -160,15 +160,15 @@ impl Batcher {
         }
         let (reply, result) = oneshot::channel();
         let wake = {
-            let mut open = self.open.lock();
-            if open.closed {
+            let mut queues = self.queues.lock();
+            if queues.closed {
                 return Err(Error::Stopped);
             }
-            let is_long = work > SHORT_WORK_MAX;
-            open.others_came |= !is_long;
-            let queue = if is_long { &mut open.long } else { &mut open.batches };
+            let is_heavy = work > LIGHT_WORK_MAX;
+            queues.light_arrived |= !is_heavy;
+            let queue = if is_heavy { &mut queues.heavy } else { &mut queues.light };
             let wake = queue.is_empty();
-            let batch = open_batch(queue, work, self.origin);
+            let batch = open_batch(queue, work, self.session);
             let bytes = command.encode(&mut batch.payload);
             batch.replies.push(reply);
             batch.work += work;
@@ -182,21 +182,21 @@ impl Batcher {
             wake
         };
         if wake {
-            self.rung.notify_one();
+            self.wakeup.notify_one();
         }
         Ok(result)
     }
 
     /// Whether a command may wait though the share is used up: one client's large request is not to have everybody's writes refused.
     #[cold]
-    fn fits_beside_large(&self, command: &Command, share: usize) -> bool {
+    fn fits_small_reserve(&self, command: &Command, budget: usize) -> bool {
         let [all, large] = [&self.waiting_bytes, &self.large_bytes].map(|bytes| bytes.load(Ordering::Relaxed));
-        all.saturating_sub(large) <= share / SMALL_ONE_IN && command.size() <= SMALL_BYTES_MAX
+        all.saturating_sub(large) <= budget / SMALL_BUDGET_DIVISOR && command.size() <= SMALL_BYTES_MAX
     }
 
     /// Whether it was told to end.
     pub fn is_closed(&self) -> bool {
-        self.open.lock().closed
+        self.queues.lock().closed
     }
 
     /// Commands waiting or on their way.
@@ -206,21 +206,21 @@ impl Batcher {
 
     /// The replies of a batch that apply has reached, in the order of its commands; `None` for another process's
     /// batch or one that was given up.
-    pub fn take(&self, origin: u64, sequence: u64) -> Option<Vec<Reply>> {
-        if origin != self.origin {
+    pub fn take(&self, session: u64, sequence: u64) -> Option<Vec<Reply>> {
+        if session != self.session {
             return None;
         }
         self.remove(sequence)
     }
 
     /// Whether somebody here waits for a batch that apply has reached.
-    pub fn awaits(&self, origin: u64, sequence: u64) -> bool {
-        origin == self.origin && self.is_wanted(sequence)
+    pub fn is_awaited(&self, session: u64, sequence: u64) -> bool {
+        session == self.session && self.has_waiters(sequence)
     }
 
     fn remove(&self, sequence: u64) -> Option<Vec<Reply>> {
         let pending = self.pending.lock().remove(&sequence)?;
-        self.done(&pending);
+        self.release_budget(&pending);
         Some(pending.replies)
     }
 
@@ -230,10 +230,10 @@ impl Batcher {
     /// Nothing is said that could turn out wrong. One that is in the snapshot was applied, one that never reached the
     /// log was not, and one whose entry is still to come is applied later, when [`Batcher::take`] no longer finds it;
     /// unknown is true of all three. Batches that are still open wait on: they were never proposed.
-    pub fn give_up_pending(&self) {
-        let given_up = std::mem::take(&mut *self.pending.lock());
-        for pending in given_up.into_values() {
-            self.done(&pending);
+    pub fn fail_pending(&self) {
+        let abandoned = std::mem::take(&mut *self.pending.lock());
+        for pending in abandoned.into_values() {
+            self.release_budget(&pending);
             for reply in pending.replies {
                 drop(reply.send(Err(Error::LeaderChanged)));
             }
@@ -241,24 +241,24 @@ impl Batcher {
     }
 
     /// Whether anybody still waits for a batch; what nobody waits for need not be proposed.
-    pub fn is_wanted(&self, sequence: u64) -> bool {
-        self.pending.lock().get(&sequence).is_some_and(Pending::is_wanted)
+    pub fn has_waiters(&self, sequence: u64) -> bool {
+        self.pending.lock().get(&sequence).is_some_and(PendingBatch::has_waiters)
     }
 
     /// Refuses everything from now on and tells whoever waits.
     pub fn close(&self) {
         let batches = {
-            let mut open = self.open.lock();
-            open.closed = true;
-            let long = std::mem::take(&mut open.long);
-            std::mem::take(&mut open.batches).into_iter().chain(long)
+            let mut queues = self.queues.lock();
+            queues.closed = true;
+            let heavy = std::mem::take(&mut queues.heavy);
+            std::mem::take(&mut queues.light).into_iter().chain(heavy)
         };
         let pending = std::mem::take(&mut *self.pending.lock());
         let pending = pending.into_values().flat_map(|pending| pending.replies);
         for reply in batches.flat_map(|batch| batch.replies).chain(pending) {
             drop(reply.send(Err(Error::Stopped)));
         }
-        self.rung.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Hands batches to `deliver` until [`Batcher::close`]; one of these runs per batcher. Several batches are never under
@@ -266,13 +266,14 @@ impl Batcher {
     ///
     /// What nobody waits for any more when its turn comes is left out. A leader's commands may have waited while it lost the
     /// leadership and won it again: whoever proposed them has let go of them, and what they were about has begun anew.
-    pub async fn run<F: Future<Output = Delivered>>(&self, deliver: impl Fn(u64, Proposal) -> F) {
+    pub async fn run<F: Future<Output = Delivery>>(&self, deliver: impl Fn(u64, Proposal) -> F) {
         while let Some((sequence, proposal)) = self.next().await {
-            let is_wanted = self.is_wanted(sequence);
-            let fate = if is_wanted { deliver(sequence, proposal).await } else { Delivered::Failed(Error::Timeout) };
-            match fate {
-                Delivered::Committed => self.sweep(),
-                Delivered::Failed(error) => {
+            let has_waiters = self.has_waiters(sequence);
+            let outcome =
+                if has_waiters { deliver(sequence, proposal).await } else { Delivery::Failed(Error::Timeout) };
+            match outcome {
+                Delivery::Committed => self.sweep(),
+                Delivery::Failed(error) => {
                     for reply in self.remove(sequence).into_iter().flatten() {
                         drop(reply.send(Err(error.clone())));
                     }
@@ -284,12 +285,12 @@ impl Batcher {
     /// Forgets batches that nobody waits for any more: they are committed, but this member, cut off, has not heard of it.
     fn sweep(&self) {
         let mut pending = self.pending.lock();
-        if pending.len() > PENDING_SWEEP {
-            let unwanted: Vec<u64> =
-                pending.iter().filter(|(_, batch)| !batch.is_wanted()).map(|(&sequence, _)| sequence).collect();
-            for sequence in unwanted {
-                if let Some(unwanted) = pending.remove(&sequence) {
-                    self.done(&unwanted);
+        if pending.len() > SWEEP_THRESHOLD {
+            let abandoned: Vec<u64> =
+                pending.iter().filter(|(_, batch)| !batch.has_waiters()).map(|(&sequence, _)| sequence).collect();
+            for sequence in abandoned {
+                if let Some(abandoned) = pending.remove(&sequence) {
+                    self.release_budget(&abandoned);
                 }
             }
         }
@@ -298,76 +299,77 @@ impl Batcher {
     pub(super) async fn next(&self) -> Option<(u64, Proposal)> {
         loop {
             let turn = {
-                let mut open = self.open.lock();
-                if let Some((batch, is_long)) = open.pop() {
-                    open.sequence += 1;
-                    let sequence = open.sequence;
-                    drop(open);
+                let mut queues = self.queues.lock();
+                if let Some((batch, is_heavy)) = queues.pop() {
+                    queues.sequence += 1;
+                    let sequence = queues.sequence;
+                    drop(queues);
                     let Batch { payload, large_bytes, work, replies } = batch;
-                    let pending = Pending { payload_bytes: payload.len(), large_bytes, work, is_long, replies };
+                    let pending = PendingBatch { payload_bytes: payload.len(), large_bytes, work, is_heavy, replies };
                     self.pending.lock().insert(sequence, pending);
                     return Some((sequence, Proposal::finish(payload, sequence)));
                 }
-                if open.closed {
+                if queues.closed {
                     return None;
                 }
-                open.next_turn()
+                queues.next_turn()
             };
             match turn {
                 // Woken or not, it is time to look again.
-                Some(turn) => drop(timeout_at(turn, self.rung.notified()).await),
-                None => self.rung.notified().await,
+                Some(turn) => drop(timeout_at(turn, self.wakeup.notified()).await),
+                None => self.wakeup.notified().await,
             }
         }
     }
 
-    fn done(&self, pending: &Pending) {
+    fn release_budget(&self, pending: &PendingBatch) {
         // The header and the format byte of a payload were never counted.
         let bytes = pending.payload_bytes.saturating_sub(PROPOSAL_HEADER_BYTES + 1);
         self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.large_bytes.fetch_sub(pending.large_bytes, Ordering::Relaxed);
         self.waiting_commands.fetch_sub(pending.replies.len(), Ordering::Relaxed);
         self.waiting_work.fetch_sub(pending.work, Ordering::Relaxed);
-        if pending.is_long {
-            self.open.lock().end_turn();
-            self.rung.notify_one();
+        if pending.is_heavy {
+            self.queues.lock().end_turn();
+            self.wakeup.notify_one();
         }
     }
 }
 
-impl Open {
+impl Queues {
     /// The next batch, and whether it is one of those with much work.
     fn pop(&mut self) -> Option<(Batch, bool)> {
-        if let Turn::From(turn) = self.turn {
+        if let HeavyTurn::ReadyAt(turn) = self.turn {
             let now = Instant::now();
-            if !self.long.is_empty() && turn <= now {
-                (self.turn, self.others_came) = (Turn::Taken(now), !self.batches.is_empty());
-                return self.long.pop_front().map(|batch| (batch, true));
+            if !self.heavy.is_empty() && turn <= now {
+                (self.turn, self.light_arrived) = (HeavyTurn::InFlight(now), !self.light.is_empty());
+                return self.heavy.pop_front().map(|batch| (batch, true));
             }
         }
-        self.batches.pop_front().map(|batch| (batch, false))
+        self.light.pop_front().map(|batch| (batch, false))
     }
 
     /// Commands with much work were applied, or given up.
     fn end_turn(&mut self) {
-        if let Turn::Taken(since) = self.turn {
+        if let HeavyTurn::InFlight(since) = self.turn {
             let now = Instant::now();
-            let rest = if self.others_came { now.duration_since(since).min(REST_MAX) } else { Duration::ZERO };
-            self.turn = Turn::From(now + rest);
+            let cooldown =
+                if self.light_arrived { now.duration_since(since).min(HEAVY_COOLDOWN_MAX) } else { Duration::ZERO };
+            self.turn = HeavyTurn::ReadyAt(now + cooldown);
         }
     }
 
     /// When commands with much work may go, if any wait for that.
     fn next_turn(&self) -> Option<Instant> {
         match self.turn {
-            Turn::From(turn) if !self.long.is_empty() => Some(turn),
-            Turn::From(_) | Turn::Taken(_) => None,
+            HeavyTurn::ReadyAt(turn) if !self.heavy.is_empty() => Some(turn),
+            HeavyTurn::ReadyAt(_) | HeavyTurn::InFlight(_) => None,
         }
     }
 }
 
 /// The batch of a queue to which a command with so much work is added.
-fn open_batch(queue: &mut VecDeque<Batch>, work: u64, origin: u64) -> &mut Batch {
+fn open_batch(queue: &mut VecDeque<Batch>, work: u64, session: u64) -> &mut Batch {
     let full = queue.back().is_none_or(|batch| {
         batch.payload.len() > BATCH_BYTES_MAX
             || batch.replies.len() >= BATCH_COMMANDS_MAX
@@ -375,7 +377,7 @@ fn open_batch(queue: &mut VecDeque<Batch>, work: u64, origin: u64) -> &mut Batch
     });
     if full {
         let mut payload = BytesMut::with_capacity(4096);
-        Proposal::begin(origin, &mut payload);
+        Proposal::begin(session, &mut payload);
         Command::begin_batch(&mut payload);
         queue.push_back(Batch { payload, large_bytes: 0, work: 0, replies: Vec::new() });
     }
@@ -392,28 +394,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_snapshot_may_have_covered_is_answered_as_unknown_and_nothing_else_is() {
+    async fn snapshot_install_fails_only_in_flight_batches() {
         let batcher = Batcher::new(1);
-        let mut on_its_way = batcher.add(&put(), 1).unwrap();
+        let mut in_flight = batcher.add(&put(), 1).unwrap();
         let (sequence, proposal) = batcher.next().await.unwrap();
-        let mut open = batcher.add(&put(), 1).unwrap();
-        batcher.give_up_pending();
-        assert_eq!(on_its_way.try_recv().unwrap(), Err(Error::LeaderChanged));
-        assert!(open.try_recv().is_err(), "never proposed, so it waits on");
+        let mut queued = batcher.add(&put(), 1).unwrap();
+        batcher.fail_pending();
+        assert_eq!(in_flight.try_recv().unwrap(), Err(Error::LeaderChanged));
+        assert!(queued.try_recv().is_err(), "never proposed, so it waits on");
         assert_eq!(batcher.waiting(), 1);
 
-        let (origin, same, _) = proposal.parts();
-        assert!(sequence == same && batcher.take(origin, sequence).is_none(), "applied later all the same");
+        let (session, proposal_sequence, _) = proposal.parts();
+        assert!(
+            sequence == proposal_sequence && batcher.take(session, sequence).is_none(),
+            "applied later all the same"
+        );
         let (sequence, _) = batcher.next().await.unwrap();
-        assert_eq!(batcher.take(origin, sequence).unwrap().len(), 1);
+        assert_eq!(batcher.take(session, sequence).unwrap().len(), 1);
         assert_eq!((batcher.waiting(), batcher.waiting_bytes.load(Ordering::Relaxed)), (0, 0));
     }
 
     #[tokio::test]
-    async fn more_work_than_members_do_in_reasonable_time_is_refused_until_some_is_done() {
+    async fn excess_work_is_rejected_until_some_is_applied() {
         let batcher = Batcher::new(1);
         assert!(matches!(batcher.add(&put(), u64::MAX), Err(Error::TooManyRequests)), "whatever waits");
-        let _much = batcher.add(&put(), WAITING_WORK_MAX).unwrap();
+        let _heavy = batcher.add(&put(), WAITING_WORK_MAX).unwrap();
         assert!(matches!(batcher.add(&put(), 1), Err(Error::TooManyRequests)));
         let (sequence, _) = batcher.next().await.unwrap();
         assert!(matches!(batcher.add(&put(), 1), Err(Error::TooManyRequests)), "under way is not done");
@@ -422,41 +427,42 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_that_is_larger_than_the_share_leaves_room_for_small_ones() {
-        const SHARE: usize = 4 * SMALL_BYTES_MAX;
-        let of = |bytes| Command::Put(pb::PutRequest { value: vec![0; bytes].into(), ..pb::PutRequest::default() });
-        let (batcher, large, small) = (Batcher::new(1), of(SHARE + 1), of(SHARE / SMALL_ONE_IN * 2 / 3));
-        let _large = batcher.add_within(&large, 1, SHARE).unwrap();
-        let is_refused = |command| matches!(batcher.add_within(command, 1, SHARE), Err(Error::TooManyRequests));
-        assert_eq!([&large, &small, &small, &small].map(is_refused), [true, false, false, true]);
+    async fn oversized_request_leaves_budget_for_small_requests() {
+        const BUDGET: usize = 4 * SMALL_BYTES_MAX;
+        let put_of = |bytes| Command::Put(pb::PutRequest { value: vec![0; bytes].into(), ..pb::PutRequest::default() });
+        let (batcher, large, small) =
+            (Batcher::new(1), put_of(BUDGET + 1), put_of(BUDGET / SMALL_BUDGET_DIVISOR * 2 / 3));
+        let _large = batcher.add_with_budget(&large, 1, BUDGET).unwrap();
+        let is_rejected = |command| matches!(batcher.add_with_budget(command, 1, BUDGET), Err(Error::TooManyRequests));
+        assert_eq!([&large, &small, &small, &small].map(is_rejected), [true, false, false, true]);
         let (sequence, _) = batcher.next().await.unwrap();
         assert!(batcher.take(1, sequence).is_some());
         assert_eq!(batcher.large_bytes.load(Ordering::Relaxed), 0);
-        assert_eq!([&large, &small].map(is_refused), [false, true], "the small ones have their part");
+        assert_eq!([&large, &small].map(is_rejected), [false, true], "the small ones have their part");
     }
 
     /// A leader was cut off when leases with many keys ran out. It lost the leadership and won it again while all but the first
     /// revocation left their turn to others; a client renewed its lease meanwhile, and lost it all the same.
     #[tokio::test]
-    async fn what_was_given_up_while_it_waited_for_its_turn_is_not_proposed() {
+    async fn cancelled_batch_is_not_proposed() {
         let batcher = Batcher::new(1);
         drop(batcher.add(&put(), BATCH_WORK_MAX).unwrap());
-        let wanted = batcher.add(&put(), 1).unwrap();
+        let awaited = batcher.add(&put(), 1).unwrap();
         let delivered = Mutex::new(Vec::new());
         let deliver = |_: u64, proposal: Proposal| {
             delivered.lock().push(proposal.parts().1);
             batcher.close();
-            std::future::ready(Delivered::Committed)
+            std::future::ready(Delivery::Committed)
         };
         batcher.run(deliver).await;
         assert_eq!(*delivered.lock(), [2], "the first was given up");
-        assert_eq!(wanted.await.unwrap(), Err(Error::Stopped), "it was on its way at the end");
+        assert_eq!(awaited.await.unwrap(), Err(Error::Stopped), "it was on its way at the end");
     }
 
     #[tokio::test]
-    async fn commands_with_much_work_leave_others_as_much_time_as_they_take() {
+    async fn heavy_batches_yield_equal_time_to_light_commands() {
         let batcher = Batcher::new(1);
-        let long: Vec<_> = (0..3).map(|_| batcher.add(&put(), BATCH_WORK_MAX).unwrap()).collect();
+        let heavy: Vec<_> = (0..3).map(|_| batcher.add(&put(), BATCH_WORK_MAX).unwrap()).collect();
         let (first, _) = batcher.next().await.unwrap();
         // Nobody else is there yet.
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -464,15 +470,15 @@ mod tests {
         let (second, _) = batcher.next().await.unwrap();
         assert_eq!(batcher.pending.lock()[&second].work, BATCH_WORK_MAX);
 
-        let short = batcher.add(&put(), 1).unwrap();
-        let (one, _) = batcher.next().await.unwrap();
-        assert_eq!(batcher.pending.lock()[&one].work, 1, "it does not wait behind the third");
+        let light = batcher.add(&put(), 1).unwrap();
+        let (light_sequence, _) = batcher.next().await.unwrap();
+        assert_eq!(batcher.pending.lock()[&light_sequence].work, 1, "it does not wait behind the third");
         tokio::time::sleep(Duration::from_millis(100)).await;
         let ended = Instant::now();
-        assert!(batcher.take(1, second).is_some() && batcher.take(1, one).is_some());
+        assert!(batcher.take(1, second).is_some() && batcher.take(1, light_sequence).is_some());
         let (third, _) = batcher.next().await.unwrap();
         assert_eq!(batcher.pending.lock()[&third].work, BATCH_WORK_MAX);
         assert!(ended.elapsed() >= Duration::from_millis(90), "{:?}", ended.elapsed());
-        drop((long, short));
+        drop((heavy, light));
     }
 }

@@ -5,26 +5,26 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::logging::list;
+use crate::logging::field_list;
 use crate::persist::raft_types::MemberInfo;
 use crate::state::auth::{Auth, Caller, Change};
 
 /// Tells of a change of users and roles, by whoever is known to have made it.
-pub(super) fn users(change: &Change, caller: Option<&Caller>, before: &Auth, after: &Auth) {
+pub(super) fn log_auth_change(change: &Change, caller: Option<&Caller>, before: &Auth, after: &Auth) {
     let roles = |auth: &Auth, user: &str| json!(auth.user(user).map(|user| user.roles().to_vec()).unwrap_or_default());
     let text = |bytes: &[u8]| json!(String::from_utf8_lossy(bytes));
-    let (what, mut fields): (_, Vec<(&str, Value)>) = match change {
+    let (message, mut fields): (_, Vec<(&str, Value)>) = match change {
         Change::Enable(_) | Change::Disable(_) if before.is_enabled() == after.is_enabled() => return,
         Change::Enable(_) => ("enabled authentication", Vec::new()),
         Change::Disable(_) => ("disabled authentication", Vec::new()),
         Change::UserAdd(request) => ("added a user", vec![("user-name", json!(request.name))]),
         Change::UserDelete(request) => {
-            let had = roles(before, &request.name);
-            ("deleted a user", vec![("user-name", json!(request.name)), ("user-roles", had)])
+            let old_roles = roles(before, &request.name);
+            ("deleted a user", vec![("user-name", json!(request.name)), ("user-roles", old_roles)])
         }
         Change::UserChangePassword(request) => {
-            let has = roles(after, &request.name);
-            ("changed a password of a user", vec![("user-name", json!(request.name)), ("user-roles", has)])
+            let current_roles = roles(after, &request.name);
+            ("changed a password of a user", vec![("user-name", json!(request.name)), ("user-roles", current_roles)])
         }
         Change::UserGrantRole(request) => (
             "granted a role to a user",
@@ -66,7 +66,7 @@ pub(super) fn users(change: &Change, caller: Option<&Caller>, before: &Auth, aft
         ),
     };
     fields.extend(caller.map(Caller::name).filter(|name| !name.is_empty()).map(|name| ("by", json!(name))));
-    tracing::info!(fields = list(&fields), "{what}");
+    tracing::info!(fields = field_list(&fields), "{message}");
 }
 
 /// Who is in the cluster: where peers reach each member, and whether it is a learner.
@@ -79,22 +79,24 @@ const PROMOTED: [&str; 3] = ["promoted-member-id", "promoted-member-urls", "prom
 const REMOVED: [&str; 3] = ["removed-remote-peer-id", "removed-remote-peer-urls", "removed-remote-peer-is-learner"];
 
 /// Tells of members that came, went, moved or were promoted.
-pub(super) fn members(local_id: u64, before: &Members, after: &Members) {
-    let tell = |what: &str, keys: [&str; 3], id: u64, (info, is_learner): &(MemberInfo, bool)| {
+pub(super) fn log_member_changes(local_id: u64, before: &Members, after: &Members) {
+    let log_change = |message: &str, keys: [&str; 3], id: u64, (info, is_learner): &(MemberInfo, bool)| {
         let values = [json!(format!("{id:x}")), json!(info.peer_urls), json!(is_learner)];
         let mut fields = vec![("local-member-id", json!(format!("{local_id:x}")))];
         fields.extend(keys.into_iter().zip(values));
-        tracing::info!(fields = list(&fields), "{what}");
+        tracing::info!(fields = field_list(&fields), "{message}");
     };
     for (&id, member) in after {
         match before.get(&id) {
-            None => tell("added member", ADDED, id, member),
-            Some((info, _)) if info.peer_urls != member.0.peer_urls => tell("updated member", UPDATED, id, member),
-            Some((_, true)) if !member.1 => tell("promote member", PROMOTED, id, member),
+            None => log_change("added member", ADDED, id, member),
+            Some((info, _)) if info.peer_urls != member.0.peer_urls => {
+                log_change("updated member", UPDATED, id, member)
+            }
+            Some((_, true)) if !member.1 => log_change("promote member", PROMOTED, id, member),
             Some(_) => {}
         }
     }
     for (&id, member) in before.iter().filter(|(id, _)| !after.contains_key(id)) {
-        tell("removed member", REMOVED, id, member);
+        log_change("removed member", REMOVED, id, member);
     }
 }

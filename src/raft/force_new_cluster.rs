@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use super::log_store::{LogStore, begin_behind, vote_for_itself};
+use super::log_store::{LogStore, save_self_vote, start_log_after};
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::{MemberInfo, Membership, StoredMembership, log_id};
 use crate::persist::snapshot::{Snapshots, StateView};
-use crate::state::{Answers, Store};
-use crate::storage::wal::{Log, LogEntry, Recovered};
+use crate::state::{ResponseMode, Store};
+use crate::storage::wal::{LogEntry, Wal, WalState};
 
 /// Bytes of entries read at a time.
 const READ_BYTES: usize = 8 << 20;
@@ -24,41 +24,41 @@ const READ_BYTES: usize = 8 << 20;
 ///
 /// # Errors
 /// The disk's.
-pub fn make_alone(
-    me: u64,
+pub fn make_single_member(
+    member_id: u64,
     peer_urls: Vec<String>,
-    log: &Arc<Log>,
-    recovered: &Recovered,
+    wal: &Arc<Wal>,
+    recovered: &WalState,
     store: &Store,
     mut applied_state: AppliedState,
     snapshots: &Snapshots,
 ) -> io::Result<()> {
-    let log_store = LogStore::new(log.clone(), recovered)?;
-    let voted = log_store.vote().map_or(0, |vote| vote.leader_id.term);
+    let log_store = LogStore::new(wal.clone(), recovered)?;
+    let vote_term = log_store.vote().map_or(0, |vote| vote.leader_id.term);
     let (last_term, last_index) = applied_state.log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
     // As if this member, leading a new term, had removed the others with one more entry.
-    let removal = log_id(voted.max(last_term) + 1, last_index + 1);
+    let removal = log_id(vote_term.max(last_term) + 1, last_index + 1);
     // Its own URLs are those that the cluster knew, if it did.
-    let peer_urls = applied_state.membership.get_node(&me).map_or(peer_urls, |info| info.peer_urls.clone());
-    let alone = BTreeMap::from([(me, MemberInfo { peer_urls, becomes_voter: false })]);
-    let membership = Membership::new(vec![BTreeSet::from([me])], alone).map_err(io::Error::other)?;
-    applied_state.follow(StoredMembership::new(Some(removal), membership));
-    applied_state.removed.remove(&me);
+    let peer_urls = applied_state.membership.get_node(&member_id).map_or(peer_urls, |info| info.peer_urls.clone());
+    let nodes = BTreeMap::from([(member_id, MemberInfo { peer_urls, becomes_voter: false })]);
+    let membership = Membership::new(vec![BTreeSet::from([member_id])], nodes).map_err(io::Error::other)?;
+    applied_state.set_membership(StoredMembership::new(Some(removal), membership));
+    applied_state.removed.remove(&member_id);
     applied_state.log_id = Some(removal);
     // Before there is a state at that term: whoever starts from this leads in it, killed here or later.
-    vote_for_itself(log, me, removal.leader_id.term)?;
+    save_self_vote(wal, member_id, removal.leader_id.term)?;
     snapshots.save(&StateView { applied_state, meta: store.meta(), view: store.view() })?;
-    begin_behind(log, me, removal, removal.leader_id.term)
+    start_log_after(wal, member_id, removal, removal.leader_id.term)
 }
 
 /// Applies everything that the log holds behind the applied index, for a member that does not run.
 ///
 /// # Errors
 /// The disk's; an entry that cannot be read.
-pub fn replay(log: &Log, store: &Store, applied_state: &mut AppliedState) -> io::Result<()> {
+pub fn replay(wal: &Wal, store: &Store, applied_state: &mut AppliedState) -> io::Result<()> {
     loop {
-        let next = applied_state.log_id.map_or(0, |id| id.index + 1).max(log.state().first_index);
-        let entries = log.read(next, u64::MAX, READ_BYTES).map_err(io::Error::other)?;
+        let next = applied_state.log_id.map_or(0, |id| id.index + 1).max(wal.state().first_index);
+        let entries = wal.read(next, u64::MAX, READ_BYTES).map_err(io::Error::other)?;
         if entries.is_empty() {
             return Ok(());
         }
@@ -71,9 +71,9 @@ pub fn replay(log: &Log, store: &Store, applied_state: &mut AppliedState) -> io:
 /// # Errors
 /// When it cannot be read.
 pub fn apply(entry: LogEntry, store: &Store, applied_state: &mut AppliedState) -> io::Result<()> {
-    for command in applied_state.take(entry)? {
+    for command in applied_state.advance_raw(entry)? {
         // The answers belong to clients that are long gone.
-        store.apply_answering(&command, Answers::Unheard);
+        store.apply_with_mode(&command, ResponseMode::StatusOnly);
     }
     Ok(())
 }

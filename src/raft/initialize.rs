@@ -8,23 +8,23 @@ use crate::persist::raft_types;
 use crate::proto::peer::ConfirmRequest;
 
 /// How long the members of a new cluster leave it to the one with the smallest id to begin.
-const BEGIN_ELECTIONS: u32 = 1;
+const GRACE_ELECTION_TIMEOUTS: u32 = 1;
 
 impl Node {
     /// Nobody else votes: there is nothing to wait for. The log's membership counts, as nothing may be applied yet.
-    async fn elect_if_alone(&self) -> Result<(), openraft::errors::Fatal<raft_types::TypeConfig>> {
+    async fn elect_if_sole_voter(&self) -> Result<(), openraft::errors::Fatal<raft_types::TypeConfig>> {
         let me = BTreeSet::from([self.identity.member_id]);
-        let alone = self.raft.with_raft_state(move |state| {
+        let is_sole_voter = self.raft.with_raft_state(move |state| {
             let membership = state.membership_state.effective().membership();
             membership.voter_ids().next().is_some() && read_index::is_quorum(membership, &me)
         });
-        if alone.await? { self.raft.trigger().elect(false).await } else { Ok(()) }
+        if is_sole_voter.await? { self.raft.trigger().elect(false).await } else { Ok(()) }
     }
 
     /// Gets a new cluster going, or a member that is alone. In a new cluster the member with the smallest id begins, as
     /// soon as a quorum is there, so that the members do not vote against each other; if it is not there, the others do not
     /// wait for it for ever.
-    pub(super) async fn begin(self: Arc<Self>) {
+    pub(super) async fn initialize(self: Arc<Self>) {
         let me = self.identity.member_id;
         let initialized = match self.raft.is_initialized().await {
             Ok(initialized) => initialized,
@@ -32,7 +32,7 @@ impl Node {
             Err(error) => return tracing::error!(%error, "raft ended at its start"),
         };
         if initialized {
-            if let Err(error) = self.elect_if_alone().await {
+            if let Err(error) = self.elect_if_sole_voter().await {
                 tracing::error!(%error, "raft ended at its start");
             }
             return;
@@ -44,19 +44,19 @@ impl Node {
         }
         // Held, for no membership has them yet.
         let others: Vec<_> =
-            members.iter().filter(|(id, _)| **id != me).map(|(&id, info)| self.peers.peer(id, info)).collect();
+            members.iter().filter(|(id, _)| **id != me).map(|(&id, info)| self.peers.get_or_add(id, info)).collect();
         let is_first = members.keys().next() == Some(&me);
-        let patience = self.leader_deadline() * BEGIN_ELECTIONS;
-        let waited = tokio::time::timeout(patience, async {
+        let grace_period = self.election_timeout() * GRACE_ELECTION_TIMEOUTS;
+        let wait = tokio::time::timeout(grace_period, async {
             loop {
-                let begun = !is_first && self.leadership().leader.is_some();
-                if begun || is_first && reached(&others).await > members.len() / 2 {
+                let has_leader = !is_first && self.leadership().leader.is_some();
+                if has_leader || is_first && count_reachable(&others).await > members.len() / 2 {
                     return;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
-        if waited.await.is_err() {
+        if wait.await.is_err() {
             tracing::info!("not all members of the new cluster are there yet");
         }
         match self.raft.initialize(members.clone()).await {
@@ -71,11 +71,11 @@ impl Node {
 }
 
 /// How many members of the new cluster are there, this one included.
-async fn reached(others: &[Arc<transport::Peer>]) -> usize {
-    let mut there = 1;
+async fn count_reachable(others: &[Arc<transport::Peer>]) -> usize {
+    let mut reachable = 1;
     for peer in others {
         let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
-        there += usize::from(peer.control(POLL_INTERVAL * 50, &request).await.is_ok());
+        reachable += usize::from(peer.call_control(POLL_INTERVAL * 50, &request).await.is_ok());
     }
-    there
+    reachable
 }

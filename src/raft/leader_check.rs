@@ -12,26 +12,26 @@ use super::Node;
 use crate::base::mutants::{Mutant, planted};
 
 /// Those who may wait for a proof.
-const WAITING_MAX: usize = 1 << 16;
+const WAITERS_MAX: usize = 1 << 16;
 /// A round begins when nobody has come for so many turns of the runtime,
-const QUIET_TURNS: usize = 2;
+const IDLE_YIELDS: usize = 2;
 /// and after so many at the latest.
-const TURNS_MAX: usize = 16;
+const YIELDS_MAX: usize = 16;
 
 /// Is told when the round began that showed it, by the clock; and is dropped when none did.
-type Waiting = oneshot::Sender<Duration>;
+type Waiter = oneshot::Sender<Duration>;
 
 /// The end of [`Proofs`] for [`Node::run_proofs`].
-pub struct Queue(mpsc::Receiver<Waiting>);
+pub struct CheckQueue(mpsc::Receiver<Waiter>);
 
 /// Those who wait for the next proof.
-pub struct Proofs(mpsc::Sender<Waiting>);
+pub struct LeaderChecks(mpsc::Sender<Waiter>);
 
-impl Proofs {
+impl LeaderChecks {
     /// Nobody waits yet.
-    pub fn new() -> (Self, Queue) {
-        let (sender, receiver) = mpsc::channel(WAITING_MAX);
-        (Self(sender), Queue(receiver))
+    pub fn new() -> (Self, CheckQueue) {
+        let (sender, receiver) = mpsc::channel(WAITERS_MAX);
+        (Self(sender), CheckQueue(receiver))
     }
 }
 
@@ -41,8 +41,8 @@ impl Node {
     ///
     /// A successor has been elected after the time given, so that for an election timeout from then on no answer is wrong that gives a
     /// lease its whole time: a new leader gives it as much and an election timeout more, from its own beginning.
-    pub async fn prove_leadership(&self) -> Option<Duration> {
-        if self.leads_alone() {
+    pub async fn confirm_leadership(&self) -> Option<Duration> {
+        if self.is_sole_voter_leader() {
             return Some(self.meter().clock.now());
         }
         if !self.is_leader() {
@@ -51,45 +51,45 @@ impl Node {
         if planted(Mutant::RenewedUnproven) {
             return Some(self.meter().clock.now());
         }
-        let (waiting, began) = oneshot::channel();
-        self.proofs.0.try_send(waiting).ok()?;
-        began.await.ok()
+        let (waiter, started_at) = oneshot::channel();
+        self.leader_checks.0.try_send(waiter).ok()?;
+        started_at.await.ok()
     }
 
     /// Makes proofs for as long as somebody asks; one of these runs per member.
-    pub(super) async fn run_proofs(self: Arc<Self>, Queue(mut queue): Queue) {
-        let mut waiting = Vec::new();
-        while queue.recv_many(&mut waiting, WAITING_MAX).await > 0 {
-            gather(&mut queue, &mut waiting).await;
-            if let Some(began) = self.proof().await {
-                for one in waiting.drain(..) {
+    pub(super) async fn run_leader_checks(self: Arc<Self>, CheckQueue(mut queue): CheckQueue) {
+        let mut waiters = Vec::new();
+        while queue.recv_many(&mut waiters, WAITERS_MAX).await > 0 {
+            collect_waiters(&mut queue, &mut waiters).await;
+            if let Some(started_at) = self.leader_check_round().await {
+                for waiter in waiters.drain(..) {
                     // Who has gone needs no answer.
-                    one.send(began).ok();
+                    waiter.send(started_at).ok();
                 }
             }
-            waiting.clear();
+            waiters.clear();
         }
     }
 
-    async fn proof(&self) -> Option<Duration> {
+    async fn leader_check_round(&self) -> Option<Duration> {
         // They may have waited for the round before theirs, in which it has turned out.
         if !self.is_leader() {
             return None;
         }
-        let round = tokio::time::timeout(self.leader_deadline(), self.read_index.next()).await.ok()?.ok()?;
-        round.is_led_here.then_some(round.began)
+        let round = tokio::time::timeout(self.election_timeout(), self.read_index.next_round()).await.ok()?.ok()?;
+        round.is_local_leader.then_some(round.started_at)
     }
 }
 
 /// Takes those who come, for as long as some do.
-async fn gather(queue: &mut mpsc::Receiver<Waiting>, waiting: &mut Vec<Waiting>) {
-    let mut quiet = 0;
-    for _ in 0..TURNS_MAX {
+async fn collect_waiters(queue: &mut mpsc::Receiver<Waiter>, waiters: &mut Vec<Waiter>) {
+    let mut idle_yields = 0;
+    for _ in 0..YIELDS_MAX {
         tokio::task::yield_now().await;
-        let before = waiting.len();
-        waiting.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(WAITING_MAX - before));
-        quiet = if waiting.len() == before { quiet + 1 } else { 0 };
-        if quiet == QUIET_TURNS {
+        let before = waiters.len();
+        waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(WAITERS_MAX - before));
+        idle_yields = if waiters.len() == before { idle_yields + 1 } else { 0 };
+        if idle_yields == IDLE_YIELDS {
             return;
         }
     }
@@ -100,16 +100,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn those_who_go_on_coming_share_a_round_but_do_not_put_it_off_for_ever() {
-        let (proofs, Queue(mut queue)) = Proofs::new();
-        let mut waiting = Vec::new();
-        let one_a_turn = async {
-            for _ in 0..10 * TURNS_MAX {
-                proofs.0.try_send(oneshot::channel().0).unwrap();
+    async fn steady_arrivals_share_round_with_bounded_delay() {
+        let (checks, CheckQueue(mut queue)) = LeaderChecks::new();
+        let mut waiters = Vec::new();
+        let producer = async {
+            for _ in 0..10 * YIELDS_MAX {
+                checks.0.try_send(oneshot::channel().0).unwrap();
                 tokio::task::yield_now().await;
             }
         };
-        tokio::join!(one_a_turn, gather(&mut queue, &mut waiting));
-        assert!((TURNS_MAX - 1..=TURNS_MAX + 1).contains(&waiting.len()), "{}", waiting.len());
+        tokio::join!(producer, collect_waiters(&mut queue, &mut waiters));
+        assert!((YIELDS_MAX - 1..=YIELDS_MAX + 1).contains(&waiters.len()), "{}", waiters.len());
     }
 }

@@ -10,69 +10,69 @@ use std::time::Duration;
 
 use super::Node;
 use super::error;
-use super::membership::{ChangeError, Changed, Error, HEALTH_INTERVAL};
+use super::membership::{AppliedChange, ChangeError, Error, HEALTH_INTERVAL};
 
 /// How long the leadership may take to move, in election timeouts.
-const TRANSFER_ELECTIONS: u32 = 3;
+const TRANSFER_ELECTION_TIMEOUTS: u32 = 3;
 /// It is offered so often in one election timeout.
-const OFFERS_PER_ELECTION: u32 = 3;
+const ATTEMPTS_PER_ELECTION_TIMEOUT: u32 = 3;
 /// How often a leader that stops looks whether anybody is left.
-const LOOK_INTERVAL: Duration = Duration::from_millis(20);
+const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Node {
     /// Hands the leadership over and returns when the other member has it.
-    pub(super) async fn move_leader(&self, to: u64) -> Result<Changed, ChangeError> {
+    pub(super) async fn move_leader(&self, to: u64) -> Result<AppliedChange, ChangeError> {
         // A voter to Raft, not only to clients: one that is still to get its vote cannot be elected, and openraft's leader
         // takes no writes while it waits for that, which would be for ever.
         if !self.voters().contains(&to) {
             return Err(Error::BadTransferee.into());
         }
-        let index = self.replica.applied_index();
+        let index = self.applier.applied_index();
         if to == self.identity.member_id {
-            return Ok(Changed { added: None, index });
+            return Ok(AppliedChange { added: None, index });
         }
         if !self.is_active(to) {
             return Err(error::Error::Timeout.into());
         }
-        let moved = async {
+        let transfer = async {
             loop {
-                match self.offer_leadership(to).await? {
+                match self.request_transfer(to).await? {
                     None => {}
-                    Some(leader) if leader == to => return Ok(Changed { added: None, index }),
+                    Some(leader) if leader == to => return Ok(AppliedChange { added: None, index }),
                     // Somebody else was elected.
                     Some(_) => return Err(ChangeError::from(error::Error::Timeout)),
                 }
             }
         };
-        let deadline = self.leader_deadline() * TRANSFER_ELECTIONS;
-        tokio::time::timeout(deadline, moved).await.unwrap_or(Err(error::Error::Timeout.into()))
+        let timeout = self.election_timeout() * TRANSFER_ELECTION_TIMEOUTS;
+        tokio::time::timeout(timeout, transfer).await.unwrap_or(Err(error::Error::Timeout.into()))
     }
 
     /// Tells a voter to lead, and waits a moment for another member to do so; gives who does then, if anybody. Whoever has called this
     /// must go on calling it.
-    async fn offer_leadership(&self, to: u64) -> Result<Option<u64>, error::Error> {
+    async fn request_transfer(&self, to: u64) -> Result<Option<u64>, error::Error> {
         self.raft.trigger().transfer_leader(to).await.map_err(|error| error::Error::Fatal(error.to_string()))?;
         let me = self.identity.member_id;
         let mut leadership = self.leadership.subscribe();
-        let taken = leadership.wait_for(|now| now.leader.is_some_and(|leader| leader != me));
-        match tokio::time::timeout(self.leader_deadline() / OFFERS_PER_ELECTION, taken).await {
-            Ok(Ok(now)) => Ok(now.leader),
+        let new_leader = leadership.wait_for(|current| current.leader.is_some_and(|leader| leader != me));
+        match tokio::time::timeout(self.election_timeout() / ATTEMPTS_PER_ELECTION_TIMEOUT, new_leader).await {
+            Ok(Ok(current)) => Ok(current.leader),
             Ok(Err(_)) | Err(_) => Ok(None),
         }
     }
 
     /// Before this member stops: gives the leadership, if it has it, to the voter whose log is most complete, or else to another.
-    pub async fn give_up_leadership(&self, at_most: Duration) {
+    pub async fn resign_leadership(&self, timeout: Duration) {
         if !self.is_leader() {
             return;
         }
         let me = self.identity.member_id;
-        let mut others: Vec<u64> = self.voters().into_iter().filter(|&id| id != me && self.is_active(id)).collect();
+        let mut candidates: Vec<u64> = self.voters().into_iter().filter(|&id| id != me && self.is_active(id)).collect();
         // Of equals, the one that was heard last: another may have begun to hang.
-        others.sort_by_cached_key(|&id| (Reverse(self.progress(id).1), self.silence(id)));
-        let given_up = async {
-            for &to in others.iter().cycle() {
-                if let Some(leader) = self.offer_leadership(to).await? {
+        candidates.sort_by_cached_key(|&id| (Reverse(self.replication_progress(id).1), self.time_since_response(id)));
+        let transfer = async {
+            for &to in candidates.iter().cycle() {
+                if let Some(leader) = self.request_transfer(to).await? {
                     tracing::info!(to = format!("{leader:x}"), "leadership handed over");
                     // Until the others follow it, it may need this member's vote.
                     return self.await_applied_term(self.leadership().term).await;
@@ -80,45 +80,45 @@ impl Node {
             }
             Ok(())
         };
-        let given_up = async {
+        let transfer = async {
             tokio::select! {
                 biased;
-                given_up = given_up => given_up,
-                () = self.until_alone() => {
+                result = transfer => result,
+                () = self.await_voters_disconnected() => {
                     tracing::info!("the other members have ended, too; nobody is to lead");
                     Ok(())
                 }
             }
         };
-        match tokio::time::timeout(at_most, given_up).await {
+        match tokio::time::timeout(timeout, transfer).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "leadership not handed over"),
-            Err(_) => tracing::warn!(?at_most, "nobody leads yet in this member's place"),
+            Err(_) => tracing::warn!(?timeout, "nobody leads yet in this member's place"),
         }
     }
 
     /// Returns when no other voter is connected any more, as when all members are stopped at the same time.
-    async fn until_alone(&self) {
+    async fn await_voters_disconnected(&self) {
         let me = self.identity.member_id;
-        let is_there = |id: u64| id != me && self.peers.get(id).is_some_and(|peer| peer.is_connected());
-        while self.voters().into_iter().any(is_there) {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+        let is_connected = |id: u64| id != me && self.peers.get(id).is_some_and(|peer| peer.is_connected());
+        while self.voters().into_iter().any(is_connected) {
+            tokio::time::sleep(CONNECTION_POLL_INTERVAL).await;
         }
     }
 
     /// Lets no member stand for election by itself, so that the leadership moves only to whom it is given.
     #[cfg(test)]
-    pub(crate) fn forbid_elections(&self) {
+    pub(crate) fn disable_elections(&self) {
         self.raft.runtime_config().elect(false);
     }
 
     /// Whether another member is there, as far as can be seen from here.
     fn is_active(&self, id: u64) -> bool {
-        self.silence(id).is_some_and(|silence| silence < HEALTH_INTERVAL.min(self.leader_deadline() * 5))
+        self.time_since_response(id).is_some_and(|elapsed| elapsed < HEALTH_INTERVAL.min(self.election_timeout() * 5))
     }
 
     /// How long ago another member last answered, if there is a connection to it.
-    fn silence(&self, id: u64) -> Option<Duration> {
-        self.peers.get(id).filter(|peer| peer.is_connected())?.silence()
+    fn time_since_response(&self, id: u64) -> Option<Duration> {
+        self.peers.get(id).filter(|peer| peer.is_connected())?.time_since_response()
     }
 }

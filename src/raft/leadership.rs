@@ -29,86 +29,88 @@ pub struct Leadership {
 /// Whom Raft names as the leader, and since when. A moment later it is shown to lead: by a quorum's first answer if it is this
 /// member, by being heard of if it is another.
 #[derive(Default)]
-struct Named {
+struct ReportedLeader {
     leader: Option<u64>,
     term: u64,
     since: Duration,
 }
 
-impl Named {
+impl ReportedLeader {
     /// Notes who is named at `now`, and whether that is so new that it may yet be shown. A leader that has lost its quorum, or
     /// is gone, was named long before.
-    fn is_new(&mut self, leader: Option<u64>, term: u64, now: Duration, patience: Duration) -> bool {
+    fn is_new(&mut self, leader: Option<u64>, term: u64, now: Duration, grace_period: Duration) -> bool {
         if (self.leader, self.term) != (leader, term) {
             *self = Self { leader, term, since: now };
         }
-        leader.is_some() && now.saturating_sub(self.since) < patience
+        leader.is_some() && now.saturating_sub(self.since) < grace_period
     }
 }
 
 /// A member whose disk has failed ends this soon, however seldom its heartbeats are.
-const LOOK_INTERVAL_MAX: Duration = Duration::from_millis(250);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// What is to change in a moment is seen this part of the time later that it took.
-const LATE_ONE_IN: u32 = 50;
+const POLL_BACKOFF_DIVISOR: u32 = 50;
 
 impl Node {
     /// Keeps [`Node::leadership`] true.
     pub(super) async fn run_leadership(self: Arc<Self>) {
         let mut metrics = self.raft.server_metrics();
-        let interval = Duration::from_millis(self.options.heartbeat_interval_ms).min(LOOK_INTERVAL_MAX);
-        let mut named = Named::default();
+        let interval = Duration::from_millis(self.options.heartbeat_interval_ms).min(POLL_INTERVAL_MAX);
+        let mut reported = ReportedLeader::default();
         let mut unsettled_since = None;
         loop {
-            let is_settled = self.note_leadership(&mut named);
+            let is_settled = self.refresh_leadership(&mut reported);
             let wait = if is_settled {
                 unsettled_since = None;
                 // Nobody else says anything that would change who leads.
-                let interval = if self.leads_alone() { LOOK_INTERVAL_MAX } else { interval };
+                let interval = if self.is_sole_voter_leader() { POLL_INTERVAL_MAX } else { interval };
                 self.meter().clock.until_next(interval)
             } else {
                 // A new leader's first entry may wait for hours for a disk that is full.
                 let now = self.meter().clock.now();
                 let waited = now.saturating_sub(*unsettled_since.get_or_insert(now));
-                (waited / LATE_ONE_IN).min(interval).max(POLL_INTERVAL)
+                (waited / POLL_BACKOFF_DIVISOR).min(interval).max(POLL_INTERVAL)
             };
             if let Some(reason) = self.failure() {
-                self.end_with(reason);
+                self.fail_with(reason);
             }
             // Raft has ended; a change and no change in time are both a reason to look again.
             if let Ok(Err(_)) = tokio::time::timeout(wait, metrics.changed()).await {
-                return self.note_end().await;
+                return self.on_raft_exit().await;
             }
         }
     }
 
     /// Lets whoever waits for [`Node::failed`] know; the first reason stays.
-    pub(super) fn end_with(&self, reason: String) {
-        self.ended.send_if_modified(|ended| {
-            let is_news = ended.is_none();
-            ended.get_or_insert(reason);
-            is_news
+    pub(super) fn fail_with(&self, reason: String) {
+        self.exit_reason.send_if_modified(|exit_reason| {
+            let is_first = exit_reason.is_none();
+            exit_reason.get_or_insert(reason);
+            is_first
         });
     }
 
     /// Whether [`Node::failed`] has come because the cluster has removed this member.
     pub fn was_removed(&self) -> bool {
-        self.ended.borrow().as_deref() == Some(REMOVED)
+        self.exit_reason.borrow().as_deref() == Some(REMOVED)
     }
 
     /// Whether [`Node::failed`] has come because either this member or the others were restored without each other, or from
     /// different snapshots.
-    pub fn has_another_past(&self) -> bool {
-        self.identity.amnesia.noted().is_some() || self.past.parted().is_some() || self.origin_failure().is_some()
+    pub fn has_diverged(&self) -> bool {
+        self.identity.restore_guard.tripped_by().is_some()
+            || self.divergence_guard.divergence().is_some()
+            || self.origin_failure().is_some()
     }
 
     /// Why this member cannot go on. Looked at here, and not by whoever waits for it: the metrics change with every entry, and
     /// a thread that waits for that is woken each time, which was a third of all wake-ups of a follower.
     fn failure(&self) -> Option<String> {
         // openraft hears of it at its next request, which in a quiet cluster may be long after, and names the request.
-        if let Some(why) = self.log.failure() {
-            return Some(format!("the log has failed and takes no more: {why}"));
+        if let Some(cause) = self.wal.failure() {
+            return Some(format!("the log has failed and takes no more: {cause}"));
         }
-        if let Some(other) = self.identity.amnesia.noted() {
+        if let Some(other) = self.identity.restore_guard.tripped_by() {
             let me = self.identity.member_id;
             return Some(format!(
                 "member {me:x} was restored from a snapshot, but member {other:x} knows it from before and has gone on since: what \
@@ -117,10 +119,10 @@ impl Node {
                  snapshot, stop all members, and restore each of them from it"
             ));
         }
-        if let Some(parted) = self.past.parted() {
+        if let Some(divergence) = self.divergence_guard.divergence() {
             let me = self.identity.member_id;
             return Some(format!(
-                "{parted}: the others were restored from a snapshot without member {me:x}, whose data stays as it is. To go on with \
+                "{divergence}: the others were restored from a snapshot without member {me:x}, whose data stays as it is. To go on with \
                  them, restore this member from the same file, or remove it from the cluster (etcdctl member remove {me:x}), add it anew \
                  and start it without data and with --initial-cluster-state=existing; to go on with what this one has, stop the \
                  others and start it with --force-new-cluster"
@@ -129,10 +131,10 @@ impl Node {
         if let Some(reason) = self.origin_failure() {
             return Some(reason);
         }
-        if self.checkpoint.is_distrusted() {
+        if self.checkpoint.is_corrupt() {
             return Some("the disk has damaged the state, which the next start takes from snapshot and log".to_owned());
         }
-        if self.checkpoint.has_ended() {
+        if self.checkpoint.has_exited() {
             return Some("the checkpoint's thread has ended, without which the log would grow for ever".to_owned());
         }
         let running = self.raft.metrics().borrow_watched().running_state.clone();
@@ -140,26 +142,26 @@ impl Node {
     }
 
     /// Raft is no more: by [`Node::shutdown`], or because its task has panicked, which its metrics do not tell.
-    async fn note_end(&self) {
+    async fn on_raft_exit(&self) {
         // When it was told to end, nobody asks it: it would log that as an error.
         if !self.batcher.is_closed()
             && let Err(reason) = self.raft.with_raft_state(|_| ()).await
         {
-            self.end_with(format!("raft has ended: {reason}"));
+            self.fail_with(format!("raft has ended: {reason}"));
         }
     }
 
     /// Asks after this member's place in the cluster for as long as no leader speaks to it, or its removal has begun: whoever
     /// leads sends it nothing from the second half on, and one that was removed while it was away is told so by nobody else.
-    pub(super) async fn run_belonging(self: Arc<Self>) {
+    pub(super) async fn run_removal_checks(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(self.leader_deadline()).await;
+            tokio::time::sleep(self.election_timeout()).await;
             if self.is_leaving() {
-                self.peers.ask_for_removal().await;
+                self.peers.check_removal_applied().await;
             }
-            if self.leadership().leader.is_none() && !self.peers.have_expelled() {
+            if self.leadership().leader.is_none() && !self.peers.is_removal_confirmed() {
                 // A member that has no leader itself says so after that time.
-                tokio::join!(self.peers.ask_for_belonging(self.leader_deadline() * 2), self.shake_hands());
+                tokio::join!(self.peers.check_still_member(self.election_timeout() * 2), self.handshake_all());
             }
         }
     }
@@ -167,44 +169,45 @@ impl Node {
     /// Whether the first half of this member's removal is in its log, and nothing that has overruled it.
     fn is_leaving(&self) -> bool {
         let server = self.raft.server_metrics().borrow_watched().clone();
-        is_on_the_way_out(server.membership_config.membership(), self.identity.member_id)
+        is_outgoing_voter(server.membership_config.membership(), self.identity.member_id)
     }
 
     /// Looks who leads; `false` when this will change by itself in a moment.
-    fn note_leadership(&self, named: &mut Named) -> bool {
+    fn refresh_leadership(&self, reported: &mut ReportedLeader) -> bool {
         let server = self.raft.server_metrics().borrow_watched().clone();
         let term = server.vote.leader_id().term();
         let me = self.identity.member_id;
         self.identity.term.store(term, Ordering::Release);
-        let is_mine = server.state == ServerState::Leader;
-        let leader = server
-            .current_leader
-            .filter(|&leader| if leader == me { is_mine && self.has_quorum() } else { self.heard_lately() });
-        let roster = self.replica.roster();
-        let is_removed = roster.removed.contains(&me);
-        if !is_mine && (is_removed || self.peers.have_expelled()) {
-            self.end_with(REMOVED.to_owned());
+        let is_raft_leader = server.state == ServerState::Leader;
+        let leader = server.current_leader.filter(|&leader| {
+            if leader == me { is_raft_leader && self.has_quorum() } else { self.has_leader_contact() }
+        });
+        let cluster_members = self.applier.cluster_members();
+        let is_removed = cluster_members.removed.contains(&me);
+        if !is_raft_leader && (is_removed || self.peers.is_removal_confirmed()) {
+            self.fail_with(REMOVED.to_owned());
         }
-        self.peers.update(roster.membership.membership(), |id| self.is_removed(id));
-        self.log_store.note_voters(server.membership_config.membership());
+        self.peers.update(cluster_members.membership.membership(), |id| self.is_removed(id));
+        self.log_store.set_voters(server.membership_config.membership());
         self.track_acks(server.membership_config.membership());
         // Raft wakes fifty times a second to tell others who leads, and to stand when nobody does. Whoever leads a cluster of
         // one need do neither, until the membership names somebody else, which its metrics say before anybody is added.
         // Nor need a follower who has just heard of his leader.
-        let is_alone = is_mine && server.membership_config.membership().nodes().count() == 1;
-        let is_led = leader.is_some_and(|leader| leader != me) && is_fresh(self.unheard_for(), self.leader_deadline());
-        self.raft.runtime_config().tick(!is_alone && !is_led);
+        let is_only_member = is_raft_leader && server.membership_config.membership().nodes().count() == 1;
+        let has_recent_leader = leader.is_some_and(|leader| leader != me)
+            && can_pause_ticks(self.time_since_leader_contact(), self.election_timeout());
+        self.raft.runtime_config().tick(!is_only_member && !has_recent_leader);
         let before = self.leadership();
         if leader == Some(me) && before.leader != Some(me) {
             // Lease clocks begin anew now. What is in the log may end a lease that ran out before a pause without a quorum, and
             // whoever renews it must hear of that.
-            self.led_from.store(self.log_store.last_index(), Ordering::Release);
+            self.leader_start_index.store(self.log_store.last_index(), Ordering::Release);
         }
         let is_leading = leader == Some(me)
-            && self.replica.applied_term() == term
-            && self.replica.applied_index() >= self.led_from.load(Ordering::Acquire);
-        let now = Leadership { leader, term, is_leading };
-        if now != before {
+            && self.applier.applied_term() == term
+            && self.applier.applied_index() >= self.leader_start_index.load(Ordering::Acquire);
+        let current = Leadership { leader, term, is_leading };
+        if current != before {
             match leader {
                 Some(leader) if before.leader != Some(leader) => {
                     self.meter().metrics.server.leader_changes_seen.inc();
@@ -217,9 +220,9 @@ impl Node {
                 }
                 Some(_) => {}
             }
-            self.leadership.send_replace(now);
+            self.leadership.send_replace(current);
         }
-        let is_new = named.is_new(server.current_leader, term, self.meter().clock.now(), self.leader_deadline());
+        let is_new = reported.is_new(server.current_leader, term, self.meter().clock.now(), self.election_timeout());
         match leader {
             Some(leader) => is_leading || leader != me,
             None => !is_new,
@@ -229,25 +232,25 @@ impl Node {
     /// Whether a quorum has answered this leader lately.
     fn has_quorum(&self) -> bool {
         let acknowledged = self.raft.data_metrics().borrow_watched().last_quorum_acked;
-        self.replica.sole_voter.load(Ordering::Acquire)
+        self.applier.sole_voter.load(Ordering::Acquire)
             || planted(Mutant::ReadIndexUnconfirmed)
-            || acknowledged.is_some_and(|at| at.elapsed() < self.leader_deadline())
+            || acknowledged.is_some_and(|at| at.elapsed() < self.election_timeout())
     }
 
-    fn heard_lately(&self) -> bool {
+    fn has_leader_contact(&self) -> bool {
         let now = self.meter().clock.now().as_millis() as u64;
-        let heard = self.heard_ms.load(Ordering::Acquire).checked_sub(1);
-        heard.is_some_and(|heard| now.saturating_sub(heard) < self.options.election_timeout_ms)
+        let contact_ms = self.leader_contact_ms.load(Ordering::Acquire).checked_sub(1);
+        contact_ms.is_some_and(|contact_ms| now.saturating_sub(contact_ms) < self.options.election_timeout_ms)
     }
 
     /// Since a leader was heard of; `None` if never, or if the clock has gone back.
-    fn unheard_for(&self) -> Option<Duration> {
-        let heard = self.heard_ms.load(Ordering::Acquire).checked_sub(1)?;
-        self.meter().clock.now().checked_sub(Duration::from_millis(heard))
+    fn time_since_leader_contact(&self) -> Option<Duration> {
+        let contact_ms = self.leader_contact_ms.load(Ordering::Acquire).checked_sub(1)?;
+        self.meter().clock.now().checked_sub(Duration::from_millis(contact_ms))
     }
 
     /// Silence after which a leader is none.
-    pub fn leader_deadline(&self) -> Duration {
+    pub fn election_timeout(&self) -> Duration {
         Duration::from_millis(self.options.election_timeout_ms)
     }
 
@@ -264,12 +267,12 @@ impl Node {
 
 /// Whether no election can be due before the next look, which comes within a heartbeat: a fifth of `election_timeout` at most. The soonest one
 /// is due after two fifths, when a leader has given up its lease.
-fn is_fresh(silence: Option<Duration>, election_timeout: Duration) -> bool {
-    silence.is_some_and(|silence| silence < election_timeout / 5)
+fn can_pause_ticks(elapsed: Option<Duration>, election_timeout: Duration) -> bool {
+    elapsed.is_some_and(|elapsed| elapsed < election_timeout / 5)
 }
 
 /// Whether a member votes by a membership that is half changed, and will not when it is whole.
-fn is_on_the_way_out(membership: &Membership, id: u64) -> bool {
+fn is_outgoing_voter(membership: &Membership, id: u64) -> bool {
     match &membership.get_joint_config()[..] {
         [before, .., after] => before.contains(&id) && !after.contains(&id),
         _ => false,
@@ -284,11 +287,11 @@ mod tests {
     use crate::persist::raft_types::MemberInfo;
 
     #[test]
-    fn a_member_is_on_the_way_out_between_the_halves_of_its_removal() {
+    fn voter_is_outgoing_only_in_joint_config_that_removes_it() {
         let is_leaving = |configs: &[&[u64]], id: u64| {
             let configs = configs.iter().map(|ids| ids.iter().copied().collect::<BTreeSet<u64>>()).collect::<Vec<_>>();
             let nodes: BTreeMap<u64, MemberInfo> = (1..=4).map(|id| (id, MemberInfo::default())).collect();
-            is_on_the_way_out(&Membership::new(configs, nodes).unwrap(), id)
+            is_outgoing_voter(&Membership::new(configs, nodes).unwrap(), id)
         };
         assert!(is_leaving(&[&[1, 2, 3], &[1, 3]], 2));
         assert!(!is_leaving(&[&[1, 2, 3], &[1, 3]], 3));
@@ -298,16 +301,17 @@ mod tests {
     }
 
     #[test]
-    fn rafts_timer_stands_still_between_heartbeats_and_runs_before_an_election_is_due() {
-        let is_fresh = |silence: Option<u64>| is_fresh(silence.map(Duration::from_millis), Duration::from_secs(1));
-        assert_eq!([Some(0), Some(150), Some(200), None].map(is_fresh), [true, true, false, false]);
+    fn ticks_pause_between_heartbeats_and_resume_before_election() {
+        let can_pause =
+            |elapsed: Option<u64>| can_pause_ticks(elapsed.map(Duration::from_millis), Duration::from_secs(1));
+        assert_eq!([Some(0), Some(150), Some(200), None].map(can_pause), [true, true, false, false]);
     }
 
     #[test]
-    fn a_leader_is_new_for_an_election_timeout_in_each_of_its_terms() {
-        let mut named = Named::default();
+    fn leader_is_new_for_one_election_timeout_per_term() {
+        let mut reported = ReportedLeader::default();
         let mut is_new =
-            |leader, term, now| named.is_new(leader, term, Duration::from_millis(now), Duration::from_secs(1));
+            |leader, term, now| reported.is_new(leader, term, Duration::from_millis(now), Duration::from_secs(1));
         assert!(!is_new(None, 0, 0));
         assert!(is_new(Some(1), 1, 5000) && is_new(Some(1), 1, 5999));
         assert!(!is_new(Some(1), 1, 6000), "nobody answers it");

@@ -16,12 +16,12 @@ use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::replication::lazy_replication::Feed;
-use super::replication::local_ack::Receipts;
+use super::replication::lazy_replication::StreamTracker;
+use super::replication::local_ack::LocalAcks;
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::{Entry, LogId, Membership, Payload, Proposal, TypeConfig, Vote, log_id};
-use crate::storage::wal::{Done, Log, LogEntry, Recovered};
+use crate::storage::wal::{Completion, LogEntry, Wal, WalState};
 
 /// What an entry holds; on disk, never reuse a number.
 const KIND_BLANK: u8 = 0;
@@ -33,18 +33,18 @@ const KIND_MEMBERSHIP: u8 = 2;
 const READ_BYTES_MAX: usize = 1 << 20;
 
 /// Entries that are kept here too, if they have no more than [`READ_BYTES_MAX`].
-const NEWEST_MAX: usize = 16;
+const TAIL_ENTRIES_MAX: usize = 16;
 
 /// The log as openraft sees it. Clones share it.
 #[derive(Clone)]
 pub struct LogStore {
-    log: Arc<Log>,
+    wal: Arc<Wal>,
     // Guards small values that openraft reads from its tasks and writes from one; never held across an await.
     cache: Arc<Mutex<Cache>>,
     /// Says when openraft hears that entries are on the disk.
-    receipts: Arc<Receipts<IOFlushed<TypeConfig>>>,
+    local_acks: Arc<LocalAcks<IOFlushed<TypeConfig>>>,
     /// Where it is noted how long the disk takes.
-    timing: Option<Arc<(Feed, Clock)>>,
+    timing: Option<Arc<(StreamTracker, Clock)>>,
     #[cfg(feature = "simulation")]
     observer: Option<Arc<dyn super::sim_observer::Observer>>,
 }
@@ -56,36 +56,36 @@ struct Cache {
     purged: Option<LogId>,
     /// The newest entries. They are read twice or three times at once, to be sent and to be applied, when the log thread has just
     /// been woken for them and would be in the way.
-    newest: VecDeque<Entry>,
+    tail: VecDeque<Entry>,
     /// Whether the last membership that came since the start names more than one member.
-    names_others: bool,
+    has_other_members: bool,
 }
 
 impl Cache {
-    fn note(&mut self, entries: &[Entry]) {
-        let next = self.newest.back().map(|last| last.log_id.index + 1);
+    fn append(&mut self, entries: &[Entry]) {
+        let next = self.tail.back().map(|last| last.log_id.index + 1);
         if next != entries.first().map(|first| first.log_id.index) {
             // A snapshot took the place of what lay between.
-            self.newest.clear();
+            self.tail.clear();
         }
-        self.newest.extend(entries.iter().cloned());
+        self.tail.extend(entries.iter().cloned());
         for entry in entries {
             if let EntryPayload::Membership(membership) = &entry.payload {
-                self.names_others = membership.nodes().nth(1).is_some();
+                self.has_other_members = membership.nodes().nth(1).is_some();
             }
         }
-        let mut bytes: usize = self.newest.iter().map(payload_bytes).sum();
-        while self.newest.len() > NEWEST_MAX || bytes > READ_BYTES_MAX {
-            bytes -= self.newest.pop_front().as_ref().map_or(0, payload_bytes);
+        let mut bytes: usize = self.tail.iter().map(payload_bytes).sum();
+        while self.tail.len() > TAIL_ENTRIES_MAX || bytes > READ_BYTES_MAX {
+            bytes -= self.tail.pop_front().as_ref().map_or(0, payload_bytes);
         }
     }
 
     /// The entries from `start` to before `end`, as many as it has, if it has the first.
     fn read(&self, start: u64, end: u64) -> Option<Vec<Entry>> {
-        let first = self.newest.front()?.log_id.index;
+        let first = self.tail.front()?.log_id.index;
         let skipped = usize::try_from(start.checked_sub(first)?).ok()?;
         let count = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
-        let entries: Vec<Entry> = self.newest.iter().skip(skipped).take(count).cloned().collect();
+        let entries: Vec<Entry> = self.tail.iter().skip(skipped).take(count).cloned().collect();
         (!entries.is_empty()).then_some(entries)
     }
 }
@@ -99,20 +99,20 @@ impl LogStore {
     ///
     /// # Errors
     /// When the vote, committed or purged log id in it cannot be read.
-    pub fn new(log: Arc<Log>, recovered: &Recovered) -> io::Result<Self> {
+    pub fn new(wal: Arc<Wal>, recovered: &WalState) -> io::Result<Self> {
         let purged: Option<LogId> = decode::<Option<LogId>>("purged log id", recovered.purged.as_ref())?.flatten();
         let cache = Cache {
             vote: decode("vote", recovered.vote.as_ref())?,
             committed: decode("committed log id", recovered.committed.as_ref())?,
             last: recovered.last.map(|(index, term)| log_id(term, index)).max(purged),
             purged,
-            newest: VecDeque::new(),
-            names_others: false,
+            tail: VecDeque::new(),
+            has_other_members: false,
         };
         Ok(Self {
-            log,
+            wal,
             cache: Arc::new(Mutex::new(cache)),
-            receipts: Arc::default(),
+            local_acks: Arc::default(),
             timing: None,
             #[cfg(feature = "simulation")]
             observer: None,
@@ -121,14 +121,14 @@ impl LogStore {
 
     /// Notes how long the disk takes for entries.
     #[must_use]
-    pub fn timed_by(self, disk: Feed, clock: Clock) -> Self {
+    pub fn with_latency_tracking(self, disk: StreamTracker, clock: Clock) -> Self {
         Self { timing: Some(Arc::new((disk, clock))), ..self }
     }
 
     /// Tells somebody of every append.
     #[cfg(feature = "simulation")]
     #[must_use]
-    pub fn observed_by(self, observer: Option<Arc<dyn super::sim_observer::Observer>>) -> Self {
+    pub fn with_observer(self, observer: Option<Arc<dyn super::sim_observer::Observer>>) -> Self {
         Self { observer, ..self }
     }
 
@@ -150,23 +150,26 @@ impl LogStore {
     ///
     /// # Errors
     /// The disk's; the log says that its conflicting entry is committed.
-    pub async fn drop_tail_overruled_by(&self, applied: LogId) -> io::Result<()> {
+    pub async fn truncate_conflicting_tail(&self, applied: LogId) -> io::Result<()> {
         let index = applied.index;
         if index == 0 || index > self.last_index() || self.purged().is_some_and(|purged| purged.index >= index) {
             return Ok(());
         }
-        let ids = async |from| Ok::<_, io::Error>(self.read(from, from + 1).await?.first().map(|entry| entry.log_id));
-        let Some(own) = ids(index).await?.filter(|own| own.index == index && *own != applied) else { return Ok(()) };
+        let log_id_at =
+            async |from| Ok::<_, io::Error>(self.read(from, from + 1).await?.first().map(|entry| entry.log_id));
+        let Some(own) = log_id_at(index).await?.filter(|own| own.index == index && *own != applied) else {
+            return Ok(());
+        };
         if self.committed().is_some_and(|committed| committed.index >= index) {
-            let (ours, theirs) = (own.leader_id.term, applied.leader_id.term);
+            let (wal_term, applied_term) = (own.leader_id.term, applied.leader_id.term);
             return Err(invalid(format!(
-                "the WAL has committed entry {index} in term {ours}, the state has applied it in term {theirs}: they are not \
+                "the WAL has committed entry {index} in term {wal_term}, the state has applied it in term {applied_term}: they are not \
                  of the same cluster history. Restore this member from a backup, or replace it"
             )));
         }
         let before = match self.purged().filter(|purged| purged.index == index - 1) {
             Some(purged) => Some(purged),
-            None => ids(index - 1).await?,
+            None => log_id_at(index - 1).await?,
         };
         tracing::warn!(
             from = index,
@@ -187,20 +190,20 @@ impl LogStore {
     }
 
     /// Whether the last membership that was written since the start, applied or not, names more than one member.
-    pub fn names_others(&self) -> bool {
-        self.cache.lock().names_others
+    pub fn has_other_members(&self) -> bool {
+        self.cache.lock().has_other_members
     }
 
     /// Another member has answered that it has the log of this one, its leader, up to here.
-    pub fn note_answer(&self, matching: Option<LogId>) {
-        tell(self.receipts.answered(matching));
+    pub fn on_follower_ack(&self, matching: Option<LogId>) {
+        notify_flushed(self.local_acks.on_follower_ack(matching));
     }
 
     /// Notes who votes, by the newest membership that is known. Whoever follows it says so now and then, for a log that was opened again
     /// knows of nobody.
-    pub fn note_voters(&self, membership: &Membership) {
+    pub fn set_voters(&self, membership: &Membership) {
         let needs_others = membership.get_joint_config().iter().any(|voters| voters.len() > 1);
-        tell(self.receipts.need_others(needs_others));
+        notify_flushed(self.local_acks.set_needs_followers(needs_others));
     }
 
     /// Last purged log id.
@@ -208,7 +211,7 @@ impl LogStore {
         self.cache.lock().purged
     }
 
-    async fn durable(&self, start: impl FnOnce(Box<dyn FnOnce(io::Result<()>) + Send>)) -> io::Result<()> {
+    async fn await_durable(&self, start: impl FnOnce(Box<dyn FnOnce(io::Result<()>) + Send>)) -> io::Result<()> {
         let (done, outcome) = oneshot::channel();
         start(Box::new(move |result| {
             // The receiver is gone only when the whole member is.
@@ -251,26 +254,26 @@ impl LogStore {
         if let Some(entries) = self.cache.lock().read(start, end) {
             return Ok(entries);
         }
-        let start = start.max(self.log.first_index());
-        let entries = if self.log.is_in_memory(start) || planted(Mutant::CatchUpInPlace) {
-            self.log.read(start, end, READ_BYTES_MAX)
+        let start = start.max(self.wal.first_index());
+        let entries = if self.wal.is_cached(start) || planted(Mutant::CatchUpInPlace) {
+            self.wal.read(start, end, READ_BYTES_MAX)
         } else {
-            let log = self.log.clone();
-            crate::base::blocking::spawn(move || log.read(start, end, READ_BYTES_MAX))
+            let wal = self.wal.clone();
+            crate::base::blocking::spawn(move || wal.read(start, end, READ_BYTES_MAX))
                 .await
                 .map_err(io::Error::other)?
         };
-        entries.map_err(io::Error::other)?.into_iter().map(from_log).collect()
+        entries.map_err(io::Error::other)?.into_iter().map(from_wal_entry).collect()
     }
 
     /// All entries from `start` to before `end`, read as they are taken.
     fn entries(&self, start: u64, end: u64) -> impl Stream<Item = io::Result<Entry>> + use<> {
-        let slices = stream::try_unfold((self.clone(), start), move |(store, next)| async move {
+        let chunks = stream::try_unfold((self.clone(), start), move |(store, next)| async move {
             let entries = if next < end { store.read(next, end).await? } else { Vec::new() };
             let last = entries.last().map(|last| last.log_id.index);
             Ok::<_, io::Error>(last.map(|last| (stream::iter(entries.into_iter().map(Ok)), (store, last + 1))))
         });
-        slices.try_flatten()
+        chunks.try_flatten()
     }
 }
 
@@ -291,16 +294,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Before it is durable: a peer that asks for it in between must not be told an older one, for openraft sends the
         // vote on its way when this returns.
         self.cache.lock().vote = Some(*vote);
-        tell(self.receipts.voted(vote.leader_id.term));
+        notify_flushed(self.local_acks.on_vote(vote.leader_id.term));
         if planted(Mutant::VoteNotKept) {
             return Ok(());
         }
-        self.durable(|done| self.log.save_vote(bytes, done)).await
+        self.await_durable(|done| self.wal.save_vote(bytes, done)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(committed) = committed {
-            self.log.save_committed(encode(&committed)?);
+            self.wal.save_committed(encode(&committed)?);
             self.cache.lock().committed = Some(committed);
         }
         Ok(())
@@ -321,55 +324,55 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let last = entries.last().map(|last| last.log_id);
         for entry in &entries {
             if let EntryPayload::Membership(membership) = &entry.payload {
-                self.note_voters(membership);
+                self.set_voters(membership);
             }
         }
         if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
             let mut cache = self.cache.lock();
             let before = cache.last.replace(last.log_id);
-            cache.note(&entries);
+            cache.append(&entries);
             drop(cache);
             let first = first.log_id;
             if before.is_none() && first.index > 0 {
                 // openraft begins a log at 0, its conformance suite at 1: what lies before was never there.
-                let never_there = encode(&None::<LogId>)?;
-                self.log.purge(first.index - 1, never_there, Box::new(|_| ()));
+                let no_log_id = encode(&None::<LogId>)?;
+                self.wal.purge(first.index - 1, no_log_id, Box::new(|_| ()));
             }
         }
-        let entries = entries.into_iter().map(to_log).collect::<io::Result<Vec<_>>>()?;
+        let entries = entries.into_iter().map(to_wal_entry).collect::<io::Result<Vec<_>>>()?;
         #[cfg(feature = "simulation")]
         if let Some(observer) = &self.observer {
             observer.appended(&entries);
         }
         if planted(Mutant::AckBeforeSync) {
-            self.log.append(entries, Box::new(|_| ()));
+            self.wal.append(entries, Box::new(|_| ()));
             callback.io_completed(Ok(()));
             return Ok(());
         }
-        let (receipts, timing) = (self.receipts.clone(), self.timing.clone());
+        let (local_acks, timing) = (self.local_acks.clone(), self.timing.clone());
         if let (Some((disk, clock)), Some(last)) = (timing.as_deref(), last) {
-            disk.sent(last, clock.now());
+            disk.on_sent(last, clock.now());
         }
         let done = move |result: io::Result<()>| {
             if let Some((disk, clock)) = timing.as_deref() {
-                disk.answered(last, clock.now());
+                disk.on_ack(last, clock.now());
             }
             match (result, last) {
                 // Of these openraft looks at the newest only.
                 (Ok(()), Some(last)) if matches!(callback, IOFlushed::Notify(_)) => {
-                    tell(receipts.written(last, callback));
+                    notify_flushed(local_acks.on_flushed(last, callback));
                 }
                 (result, _) => callback.io_completed(result),
             }
         };
-        self.log.append(entries, Box::new(done));
+        self.wal.append(entries, Box::new(done));
         Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let index = last_log_id.map(|last| last.index);
-        self.cache.lock().newest.retain(|entry| Some(entry.log_id.index) <= index);
-        self.durable(|done| self.log.truncate_after(index, done)).await?;
+        self.cache.lock().tail.retain(|entry| Some(entry.log_id.index) <= index);
+        self.await_durable(|done| self.wal.truncate_after(index, done)).await?;
         let mut cache = self.cache.lock();
         cache.last = cache.last.min(last_log_id).max(cache.purged);
         Ok(())
@@ -379,9 +382,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let bytes = encode(&purged)?;
         // openraft's core waits for this, and sends no heartbeat meanwhile. A purge that a power cut takes back is made again, and
         // when the log has failed `Node::failure` sees it.
-        self.log.purge(purged.index, bytes, Box::new(|_| ()));
+        self.wal.purge(purged.index, bytes, Box::new(|_| ()));
         let mut cache = self.cache.lock();
-        cache.newest.retain(|entry| entry.log_id.index > purged.index);
+        cache.tail.retain(|entry| entry.log_id.index > purged.index);
         cache.purged = cache.purged.max(Some(purged));
         cache.last = cache.last.max(Some(purged));
         drop(cache);
@@ -396,41 +399,41 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 ///
 /// # Errors
 /// The disk's.
-pub fn begin_behind(log: &Log, member_id: u64, applied: LogId, term: u64) -> io::Result<()> {
-    vote_for_itself(log, member_id, term.max(applied.leader_id.term))?;
+pub fn start_log_after(wal: &Wal, member_id: u64, applied: LogId, term: u64) -> io::Result<()> {
+    save_self_vote(wal, member_id, term.max(applied.leader_id.term))?;
     let purged = encode(&applied)?;
-    wait_for(|done| log.purge(applied.index, purged, done))
+    wait_for(|done| wal.purge(applied.index, purged, done))
 }
 
 /// Gives a member's vote to itself. Durable on return; blocks.
 ///
 /// # Errors
 /// The disk's.
-pub fn vote_for_itself(log: &Log, member_id: u64, term: u64) -> io::Result<()> {
+pub fn save_self_vote(wal: &Wal, member_id: u64, term: u64) -> io::Result<()> {
     let vote = encode(&Vote::new(term, member_id))?;
-    wait_for(|done| log.save_vote(vote, done))
+    wait_for(|done| wal.save_vote(vote, done))
 }
 
 /// Adds entries to a log that Raft does not run on yet. Durable on return; blocks.
 ///
 /// # Errors
 /// The disk's.
-pub fn append(log: &Log, entries: Vec<Entry>) -> io::Result<()> {
+pub fn append(wal: &Wal, entries: Vec<Entry>) -> io::Result<()> {
     if entries.is_empty() {
         return Ok(());
     }
-    let entries = entries.into_iter().map(to_log).collect::<io::Result<Vec<_>>>()?;
-    wait_for(|done| log.append(entries, done))
+    let entries = entries.into_iter().map(to_wal_entry).collect::<io::Result<Vec<_>>>()?;
+    wait_for(|done| wal.append(entries, done))
 }
 
 /// Lets openraft know that entries are on the disk.
-fn tell(receipt: Option<IOFlushed<TypeConfig>>) {
-    if let Some(receipt) = receipt {
-        receipt.io_completed(Ok(()));
+fn notify_flushed(callback: Option<IOFlushed<TypeConfig>>) {
+    if let Some(callback) = callback {
+        callback.io_completed(Ok(()));
     }
 }
 
-fn wait_for(start: impl FnOnce(Done)) -> io::Result<()> {
+fn wait_for(start: impl FnOnce(Completion)) -> io::Result<()> {
     let (sender, outcome) = sync_channel(1);
     // The receiver waits below, so that nothing is lost.
     start(Box::new(move |result| drop(sender.send(result))));
@@ -451,7 +454,7 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-pub(super) fn to_log(entry: Entry) -> io::Result<LogEntry> {
+pub(super) fn to_wal_entry(entry: Entry) -> io::Result<LogEntry> {
     let (kind, payload) = match entry.payload {
         EntryPayload::Blank => (KIND_BLANK, Bytes::new()),
         EntryPayload::Normal(proposal) => (KIND_PROPOSAL, proposal.bytes().clone()),
@@ -465,7 +468,7 @@ pub(crate) fn is_proposal(entry: &LogEntry) -> bool {
     entry.kind == KIND_PROPOSAL
 }
 
-pub(crate) fn from_log(entry: LogEntry) -> io::Result<Entry> {
+pub(crate) fn from_wal_entry(entry: LogEntry) -> io::Result<Entry> {
     let payload: Payload = match entry.kind {
         KIND_BLANK => EntryPayload::Blank,
         KIND_PROPOSAL => EntryPayload::Normal(
@@ -486,9 +489,9 @@ fn encode(value: &impl serde::Serialize) -> io::Result<Bytes> {
     serde_json::to_vec(value).map(Bytes::from).map_err(io::Error::other)
 }
 
-fn decode<T: serde::de::DeserializeOwned>(what: &str, bytes: Option<&Bytes>) -> io::Result<Option<T>> {
+fn decode<T: serde::de::DeserializeOwned>(field: &str, bytes: Option<&Bytes>) -> io::Result<Option<T>> {
     bytes
-        .map(|bytes| serde_json::from_slice(bytes).map_err(|error| invalid(format!("{what} in the log: {error}"))))
+        .map(|bytes| serde_json::from_slice(bytes).map_err(|error| invalid(format!("{field} in the log: {error}"))))
         .transpose()
 }
 

@@ -26,7 +26,7 @@ use super::transport::CallError;
 use super::{Leadership, Node};
 use crate::base::mutants::{Mutant, planted};
 use crate::config::{Url, ids};
-use crate::logging::list;
+use crate::logging::field_list;
 use crate::persist::raft_types::{LogId, MemberInfo, Membership};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::peer;
@@ -98,7 +98,7 @@ pub enum Error {
 }
 
 impl Error {
-    fn from_number(number: u32) -> Option<Self> {
+    fn from_code(number: u32) -> Option<Self> {
         let all = [
             Self::NotFound,
             Self::UrlExists,
@@ -126,7 +126,7 @@ pub enum ChangeError {
 
 /// What a change made.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Changed {
+pub struct AppliedChange {
     /// The member added.
     pub added: Option<pb::Member>,
     /// Log index of the change.
@@ -139,66 +139,66 @@ impl Node {
     ///
     /// # Errors
     /// [`ChangeError`].
-    pub async fn change(&self, change: Change) -> Result<Changed, ChangeError> {
-        let changing = async {
-            let changed = self.change_somewhere(&change).await?;
+    pub async fn change_membership(&self, change: Change) -> Result<AppliedChange, ChangeError> {
+        let operation = async {
+            let changed = self.submit_change(&change).await?;
             // Nobody sends a member the entry by which it is removed.
             if change != Change::Remove(self.identity.member_id) {
                 self.await_applied_index(changed.index).await?;
             }
             Ok(changed)
         };
-        tokio::time::timeout(self.request_timeout(), changing).await.unwrap_or(Err(error::Error::Timeout.into()))
+        tokio::time::timeout(self.request_timeout(), operation).await.unwrap_or(Err(error::Error::Timeout.into()))
     }
 
-    async fn change_somewhere(&self, change: &Change) -> Result<Changed, ChangeError> {
+    async fn submit_change(&self, change: &Change) -> Result<AppliedChange, ChangeError> {
         let before = self.members();
         // Whether it may have been made already, by a leader whose answer was lost.
-        let mut is_unknown = false;
+        let mut may_have_applied = false;
         loop {
             let Leadership { leader, .. } = self.leadership();
-            let tried = match leader {
+            let attempt = match leader {
                 Some(leader) if leader == self.identity.member_id => self.change_as_leader(change.clone()).await,
                 Some(leader) => self.forward_change(leader, change).await,
                 None => Ok(None),
             };
-            match (tried, change) {
+            match (attempt, change) {
                 (Ok(Some(changed)), _) => return Ok(changed),
                 (Ok(None), _) => {}
                 // What the one before has made of it the next one knows.
-                (Err(ChangeError::Raft(error::Error::LeaderChanged)), _) => is_unknown = true,
+                (Err(ChangeError::Raft(error::Error::LeaderChanged)), _) => may_have_applied = true,
                 // A member is removed but once, so that asking again does no harm. A leader that removed itself often ends
                 // before its answer is on its way.
-                (Err(ChangeError::Raft(error::Error::Timeout)), Change::Remove(_)) => is_unknown = true,
-                (Err(ChangeError::Refused(Error::NotFound)), Change::Remove(_)) if is_unknown => {}
-                (Err(ChangeError::Refused(refused)), _) if is_unknown => {
+                (Err(ChangeError::Raft(error::Error::Timeout)), Change::Remove(_)) => may_have_applied = true,
+                (Err(ChangeError::Refused(Error::NotFound)), Change::Remove(_)) if may_have_applied => {}
+                (Err(ChangeError::Refused(rejection)), _) if may_have_applied => {
                     // Perhaps only because it was made.
                     self.read_barrier().await?;
-                    return self.made(change, &before).ok_or(refused.into());
+                    return self.find_applied_change(change, &before).ok_or(rejection.into());
                 }
-                (Err(fate), _) => return Err(fate),
+                (Err(error), _) => return Err(error),
             }
             if let Change::Remove(id) = *change
-                && is_unknown
+                && may_have_applied
                 && self.is_removed(id)
             {
-                return Ok(Changed { added: None, index: self.replica.applied_index() });
+                return Ok(AppliedChange { added: None, index: self.applier.applied_index() });
             }
-            self.await_change(RETRY_INTERVAL).await;
+            self.await_leader_change(RETRY_INTERVAL).await;
         }
     }
 
     /// What a change has made that may have been made, as of now; `before` it there were these members.
-    fn made(&self, change: &Change, before: &[pb::Member]) -> Option<Changed> {
+    fn find_applied_change(&self, change: &Change, before: &[pb::Member]) -> Option<AppliedChange> {
         let members = self.members();
-        let has = |id: u64, is_so: &dyn Fn(&pb::Member) -> bool| find(&members, id).is_ok_and(is_so);
+        let has = |id: u64, predicate: &dyn Fn(&pb::Member) -> bool| find_member(&members, id).is_ok_and(predicate);
         let mut added = None;
-        let is_made = match change {
+        let is_applied = match change {
             Change::Add { peer_urls, is_learner } => {
                 let is_new = |member: &&pb::Member| before.iter().all(|other| other.id != member.id);
-                let is_asked_for =
+                let matches_request =
                     |member: &&pb::Member| member.peer_ur_ls == *peer_urls && member.is_learner == *is_learner;
-                added = members.iter().filter(is_new).find(is_asked_for).cloned();
+                added = members.iter().filter(is_new).find(matches_request).cloned();
                 added.is_some()
             }
             Change::Remove(id) => self.is_removed(*id),
@@ -206,27 +206,27 @@ impl Node {
             Change::Promote(id) => has(*id, &|member| !member.is_learner),
             Change::MoveLeader(to) => self.leadership().leader == Some(*to),
         };
-        is_made.then(|| Changed { added, index: self.replica.applied_index() })
+        is_applied.then(|| AppliedChange { added, index: self.applier.applied_index() })
     }
 
     /// `None`: certainly not done, for that member does not lead or cannot be reached.
-    async fn forward_change(&self, leader: u64, change: &Change) -> Result<Option<Changed>, ChangeError> {
+    async fn forward_change(&self, leader: u64, change: &Change) -> Result<Option<AppliedChange>, ChangeError> {
         let Some(peer) = self.peers.get(leader) else { return Ok(None) };
         let request = peer::ChangeRequest { envelope: peer.envelope(), change: Some(to_wire(change.clone())) };
         let mut leadership = self.leadership.subscribe();
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answer = peer.control(self.request_timeout(), &request) => answer,
+            response = peer.call_control(self.request_timeout(), &request) => response,
             // As long as nobody else leads, it may come back to it, and there is nobody else to ask.
-            _ = leadership.wait_for(|now| now.leader.is_some_and(|next| next != leader)) => {
+            _ = leadership.wait_for(|current| current.leader.is_some_and(|next| next != leader)) => {
                 return Err(error::Error::LeaderChanged.into());
             }
         };
-        match answer {
-            Ok(answer) if !answer.leading => Ok(None),
-            Ok(answer) => match Error::from_number(answer.refusal) {
-                Some(refused) => Err(refused.into()),
-                None => Ok(Some(Changed { added: answer.added, index: answer.index })),
+        match response {
+            Ok(response) if !response.leading => Ok(None),
+            Ok(response) => match Error::from_code(response.refusal) {
+                Some(rejection) => Err(rejection.into()),
+                None => Ok(Some(AppliedChange { added: response.added, index: response.index })),
             },
             Err(CallError::NotSent(_)) => Ok(None),
             Err(CallError::Unknown(_)) => Err(error::Error::Timeout.into()),
@@ -237,7 +237,7 @@ impl Node {
     ///
     /// # Errors
     /// [`ChangeError`].
-    pub(super) async fn change_as_leader(&self, change: Change) -> Result<Option<Changed>, ChangeError> {
+    pub(super) async fn change_as_leader(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
         if !self.is_leader() {
             return Ok(None);
         }
@@ -245,62 +245,62 @@ impl Node {
             return self.move_leader(to).await.map(Some);
         }
         let is_promotion = matches!(change, Change::Promote(_));
-        let changed = self.change_when_settled(change).await;
+        let changed = self.commit_change(change).await;
         if is_promotion {
             self.count_promotion(&changed);
         }
         changed
     }
 
-    async fn change_when_settled(&self, change: Change) -> Result<Option<Changed>, ChangeError> {
+    async fn commit_change(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
         let promoted = if let Change::Promote(id) = change { Some(id) } else { None };
         let (written, added) = {
             // One at a time, so that the checks hold for what is changed.
-            let _alone = self.changing.lock().await;
-            let Some(base) = self.settled().await? else { return Ok(None) };
-            let (wanted, added) = self.check(change)?;
+            let _guard = self.membership_lock.lock().await;
+            let Some(base) = self.await_stable_membership().await? else { return Ok(None) };
+            let (changes, added) = self.validate_change(change)?;
             if let Some(id) = promoted {
-                self.let_begin_anew(id, false).await;
+                self.allow_log_revert(id, false).await;
             }
-            (self.write_membership(wanted, base).await?, added)
+            (self.write_membership(changes, base).await?, added)
         };
         if let Some(added) = &added {
-            self.let_begin_anew(added.id, true).await;
+            self.allow_log_revert(added.id, true).await;
         }
         let index = match written {
-            Written::No => return Ok(None),
-            Written::At(index) => index,
-            Written::Half(id) => self.await_second_half(id).await,
+            WriteOutcome::Rejected => return Ok(None),
+            WriteOutcome::Applied(index) => index,
+            WriteOutcome::Joint(id) => self.await_final_config(id).await,
         };
         self.await_applied_index(index).await?;
-        Ok(Some(Changed { added, index }))
+        Ok(Some(AppliedChange { added, index }))
     }
 
     /// As etcd counts them: on the leader, with the texts that clients are given.
-    fn count_promotion(&self, changed: &Result<Option<Changed>, ChangeError>) {
+    fn count_promotion(&self, changed: &Result<Option<AppliedChange>, ChangeError>) {
         let server = &self.meter().metrics.server;
         match changed {
             Ok(Some(_)) => server.learner_promote_successes.inc(),
             Ok(None) => {}
-            Err(fate) => server.learner_promote_failures.with_label_values(&[&format!("etcdserver: {fate}")]).inc(),
+            Err(error) => server.learner_promote_failures.with_label_values(&[&format!("etcdserver: {error}")]).inc(),
         }
     }
 
     /// What to do for a change, and the member that comes to be by it.
-    fn check(&self, change: Change) -> Result<(ChangeMembers<u64, MemberInfo>, Option<pb::Member>), Error> {
+    fn validate_change(&self, change: Change) -> Result<(ChangeMembers<u64, MemberInfo>, Option<pb::Member>), Error> {
         let members = self.members();
         Ok(match change {
             Change::Add { peer_urls, is_learner } => {
                 self.check_add(&members, &peer_urls, is_learner)?;
-                let id = self.new_id(&peer_urls, &members);
+                let id = self.new_member_id(&peer_urls, &members);
                 let info = MemberInfo { peer_urls: peer_urls.clone(), becomes_voter: !is_learner };
                 let member = pb::Member { id, peer_ur_ls: peer_urls, is_learner, ..pb::Member::default() };
                 (ChangeMembers::AddNodes(BTreeMap::from([(id, info)])), Some(member))
             }
             Change::Remove(id) => (self.check_remove(&members, id)?, None),
             Change::Update { id, peer_urls } => {
-                find(&members, id)?;
-                unused(&peer_urls, members.iter().filter(|other| other.id != id))?;
+                find_member(&members, id)?;
+                check_urls_unused(&peer_urls, members.iter().filter(|other| other.id != id))?;
                 let becomes_voter = self.becomes_voter(id);
                 let info = MemberInfo { peer_urls, becomes_voter };
                 (ChangeMembers::SetNodes(BTreeMap::from([(id, info)])), None)
@@ -316,7 +316,7 @@ impl Node {
     /// Where the membership stands from which a change may start: whole, and applied here. One whose second half is missing
     /// is brought to its end first. `None` when this member does not lead, or takes nothing now, or is no member any more:
     /// openraft's leader still takes what it is given then, but in no state in which a membership may be.
-    async fn settled(&self) -> Result<Option<LogId>, error::Error> {
+    async fn await_stable_membership(&self) -> Result<Option<LogId>, error::Error> {
         loop {
             let newest = self.raft.with_raft_state(|state| {
                 let newest = state.membership_state.effective();
@@ -324,8 +324,8 @@ impl Node {
             });
             let (id, is_joint) = newest.await.map_err(|error| error::Error::Fatal(error.to_string()))?;
             let Some(id) = id else { return Ok(None) };
-            while self.is_leader() && self.replica.applied_index() < id.index {
-                self.await_change(RETRY_INTERVAL).await;
+            while self.is_leader() && self.applier.applied_index() < id.index {
+                self.await_leader_change(RETRY_INTERVAL).await;
             }
             if !self.is_leader() || self.is_removed(self.identity.member_id) {
                 return Ok(None);
@@ -335,7 +335,9 @@ impl Node {
             }
             tracing::info!(index = id.index, "the second half of a change of the membership is made up for");
             // Nothing more is wanted than what is under way.
-            let Written::At(_) = self.write_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), id).await? else {
+            let WriteOutcome::Applied(_) =
+                self.write_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), id).await?
+            else {
                 return Ok(None);
             };
         }
@@ -344,12 +346,12 @@ impl Node {
     /// Writes a membership into the log, behind the one at `base` and no other.
     async fn write_membership(
         &self,
-        wanted: ChangeMembers<u64, MemberInfo>,
+        changes: ChangeMembers<u64, MemberInfo>,
         base: LogId,
-    ) -> Result<Written, error::Error> {
-        let behind_base = Precondition::LastMembershipLogId { last_membership_log_id: Some(base) };
-        match self.raft.change_membership_if(wanted.clone(), false, [behind_base]).await {
-            Ok(written) => Ok(Written::At(written.log_id.index)),
+    ) -> Result<WriteOutcome, error::Error> {
+        let precondition = Precondition::LastMembershipLogId { last_membership_log_id: Some(base) };
+        match self.raft.change_membership_if(changes.clone(), false, [precondition]).await {
+            Ok(written) => Ok(WriteOutcome::Applied(written.log_id.index)),
             Err(RaftError::APIError(
                 ClientWriteError::ForwardToLeader(_)
                 | ClientWriteError::PreconditionFailed(_)
@@ -357,11 +359,11 @@ impl Node {
             )) => {
                 // Which of the two entries was not taken, the error does not say. The first one is applied before the second
                 // one is written.
-                let roster = self.replica.roster();
-                let applied = roster.membership.log_id().filter(|id| *id != base);
-                Ok(match applied.filter(|_| is_under_way(roster.membership.membership(), &wanted)) {
-                    Some(id) => Written::Half(id),
-                    None => Written::No,
+                let cluster_members = self.applier.cluster_members();
+                let applied = cluster_members.membership.log_id().filter(|id| *id != base);
+                Ok(match applied.filter(|_| reflects_change(cluster_members.membership.membership(), &changes)) {
+                    Some(id) => WriteOutcome::Joint(id),
+                    None => WriteOutcome::Rejected,
                 })
             }
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Err(error::Error::LeaderChanged),
@@ -370,65 +372,67 @@ impl Node {
     }
 
     /// Waits until a change of which the first half stands at `id` is whole, by whomever; where it is then.
-    async fn await_second_half(&self, id: LogId) -> u64 {
+    async fn await_final_config(&self, id: LogId) -> u64 {
         loop {
             {
-                let roster = self.replica.roster();
-                match roster.membership.log_id() {
-                    Some(newest) if *newest != id || !is_joint(roster.membership.membership()) => return newest.index,
+                let cluster_members = self.applier.cluster_members();
+                match cluster_members.membership.log_id() {
+                    Some(newest) if *newest != id || !is_joint(cluster_members.membership.membership()) => {
+                        return newest.index;
+                    }
                     _ => {}
                 }
             }
-            self.await_change(RETRY_INTERVAL).await;
+            self.await_leader_change(RETRY_INTERVAL).await;
         }
     }
 
     fn check_add(&self, members: &[pb::Member], urls: &[String], is_learner: bool) -> Result<(), Error> {
         if self.options.strict_reconfig_check {
-            self.check_quorum_with_another(members, is_learner).inspect_err(|error| {
-                let why = match error {
+            self.check_quorum_after_add(members, is_learner).inspect_err(|error| {
+                let reason = match error {
                     Error::Unhealthy => {
                         "local member has not been connected to majority peers, reconfigure breaks active quorum"
                     }
                     _ => "not enough healthy members",
                 };
-                let asked = format!("PeerURLs:{urls:?} IsLearner:{is_learner}");
-                self.tell_of_refusal("add", "requested-member-add", &asked, why, *error);
+                let requested = format!("PeerURLs:{urls:?} IsLearner:{is_learner}");
+                self.log_rejected_change("add", "requested-member-add", &requested, reason, *error);
             })?;
         }
-        unused(urls, members.iter())?;
+        check_urls_unused(urls, members.iter())?;
         let learners = members.iter().filter(|member| member.is_learner).count();
         if is_learner && learners >= self.options.max_learners { Err(Error::TooManyLearners) } else { Ok(()) }
     }
 
     /// Whether there is a quorum, as seen from here, with one more member that is down.
-    fn check_quorum_with_another(&self, members: &[pb::Member], is_learner: bool) -> Result<(), Error> {
+    fn check_quorum_after_add(&self, members: &[pb::Member], is_learner: bool) -> Result<(), Error> {
         let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
         let started = voters.iter().filter(|member| is_started(member)).count();
         // A started member alone may get a second one.
-        let is_alone = started == 1 && voters.len() == 1;
-        if !is_learner && !is_alone && started < quorum(voters.len() + 1) {
+        let is_sole_voter = started == 1 && voters.len() == 1;
+        if !is_learner && !is_sole_voter && started < quorum(voters.len() + 1) {
             return Err(Error::NotEnoughStarted);
         }
         // As with etcd a learner is refused, too, though it stands for no quorum.
-        if voters.len() > 1 && self.connected(&voters) < quorum(voters.len() + 1) {
+        if voters.len() > 1 && self.count_connected(&voters) < quorum(voters.len() + 1) {
             return Err(Error::Unhealthy);
         }
         Ok(())
     }
 
     /// Says in etcd's words why the membership stays as it is.
-    fn tell_of_refusal(&self, what: &str, key: &str, asked: &str, why: &str, error: Error) {
+    fn log_rejected_change(&self, action: &str, key: &str, requested: &str, reason: &str, error: Error) {
         let fields = [
             ("local-member-id", format!("{:x}", self.identity.member_id).into()),
-            (key, asked.into()),
+            (key, requested.into()),
             ("error", format!("etcdserver: {error}").into()),
         ];
-        tracing::warn!(fields = list(&fields), "rejecting member {what} request; {why}");
+        tracing::warn!(fields = field_list(&fields), "rejecting member {action} request; {reason}");
     }
 
     fn check_remove(&self, members: &[pb::Member], id: u64) -> Result<ChangeMembers<u64, MemberInfo>, Error> {
-        let member = find(members, id)?;
+        let member = find_member(members, id)?;
         let is_voter = self.voters().contains(&id);
         let others: Vec<_> = members.iter().filter(|other| !other.is_learner && other.id != id).collect();
         if !member.is_learner {
@@ -436,14 +440,14 @@ impl Node {
                 return Err(Error::NotEnoughStarted);
             }
             if self.options.strict_reconfig_check {
-                self.check_quorum_without(members, &others, id).inspect_err(|error| {
-                    let why = match error {
+                self.check_quorum_after_remove(members, &others, id).inspect_err(|error| {
+                    let reason = match error {
                         Error::Unhealthy => {
                             "local member has not been connected to all peers, reconfigure breaks active quorum"
                         }
                         _ => "not enough healthy members",
                     };
-                    self.tell_of_refusal("remove", "requested-member-remove", &format!("{id:x}"), why, *error);
+                    self.log_rejected_change("remove", "requested-member-remove", &format!("{id:x}"), reason, *error);
                 })?;
             }
         }
@@ -452,7 +456,7 @@ impl Node {
     }
 
     /// Whether there is a quorum, as seen from here, when a voter is gone.
-    fn check_quorum_without(&self, members: &[pb::Member], others: &[&pb::Member], id: u64) -> Result<(), Error> {
+    fn check_quorum_after_remove(&self, members: &[pb::Member], others: &[&pb::Member], id: u64) -> Result<(), Error> {
         if others.iter().filter(|other| is_started(other)).count() < quorum(others.len()) {
             return Err(Error::NotEnoughStarted);
         }
@@ -461,15 +465,15 @@ impl Node {
             return Ok(());
         }
         let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
-        if self.connected(&voters) < 1 + quorum(voters.len() - 1) { Err(Error::Unhealthy) } else { Ok(()) }
+        if self.count_connected(&voters) < 1 + quorum(voters.len() - 1) { Err(Error::Unhealthy) } else { Ok(()) }
     }
 
     fn check_promote(&self, members: &[pb::Member], id: u64) -> Result<(), Error> {
-        let member = find(members, id)?;
+        let member = find_member(members, id)?;
         if !member.is_learner {
             return Err(Error::NotLearner);
         }
-        let (last, matched) = self.progress(id);
+        let (last, matched) = self.replication_progress(id);
         if !is_started(member) || matched.is_none_or(|matched| matched * 100 < last * READY_PERCENT) {
             return Err(Error::LearnerNotReady);
         }
@@ -485,45 +489,45 @@ impl Node {
     }
 
     /// The leader's last index, and the one up to which a member's log is known to agree.
-    pub(crate) fn progress(&self, id: u64) -> (u64, Option<u64>) {
+    pub(crate) fn replication_progress(&self, id: u64) -> (u64, Option<u64>) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let matched = metrics.replication.and_then(|replication| replication.get(&id).copied().flatten());
         (metrics.last_log_index.unwrap_or(0), matched.map(|matched| matched.index))
     }
 
     /// Whether all other voters have been connected for as long as a change of the membership demands.
-    pub fn is_well_connected(&self) -> bool {
+    pub fn is_fully_connected(&self) -> bool {
         let members = self.members();
         let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
-        self.connected(&voters) == voters.len()
+        self.count_connected(&voters) == voters.len()
     }
 
     /// How many of these have been connected for long enough to be counted on; this member always is.
-    fn connected(&self, members: &[&pb::Member]) -> usize {
-        let least = HEALTH_INTERVAL.min(self.leader_deadline() * 5);
+    fn count_connected(&self, members: &[&pb::Member]) -> usize {
+        let min_duration = HEALTH_INTERVAL.min(self.election_timeout() * 5);
         let is_connected = |id: u64| {
             id == self.identity.member_id
-                || self.peers.get(id).and_then(|peer| peer.connected_for()).is_some_and(|time| time > least)
+                || self.peers.get(id).and_then(|peer| peer.connected_for()).is_some_and(|time| time > min_duration)
         };
         members.iter().filter(|member| is_connected(member.id)).count()
     }
 
     /// The ids of those who vote, by what is applied here.
     pub(super) fn voters(&self) -> BTreeSet<u64> {
-        self.replica.roster().membership.voter_ids().collect()
+        self.applier.cluster_members().membership.voter_ids().collect()
     }
 
     fn becomes_voter(&self, id: u64) -> bool {
-        self.replica.roster().membership.get_node(&id).is_some_and(|info| info.becomes_voter)
+        self.applier.cluster_members().membership.get_node(&id).is_some_and(|info| info.becomes_voter)
     }
 
     /// An id as etcd makes it, from the URLs and the time; from a later time if somebody has or had it. The same URLs may be
     /// added, removed and added again within a second, and a removed member is listened to by nobody.
-    fn new_id(&self, peer_urls: &[String], members: &[pb::Member]) -> u64 {
+    fn new_member_id(&self, peer_urls: &[String], members: &[pb::Member]) -> u64 {
         let urls: Vec<Url> = peer_urls.iter().filter_map(|text| Url::parse(text).ok()).collect();
         let now = i64::try_from(self.meter().clock.unix_millis() / 1000).unwrap_or(i64::MAX);
         let mut ids =
-            (0..).map(|later| ids::member_id(&urls, &self.options.cluster_token, Some(now.saturating_add(later))));
+            (0..).map(|offset| ids::member_id(&urls, &self.options.cluster_token, Some(now.saturating_add(offset))));
         let is_free = |id: &u64| {
             planted(Mutant::MemberIdTaken) || !self.is_removed(*id) && members.iter().all(|member| member.id != *id)
         };
@@ -532,14 +536,14 @@ impl Node {
 
     /// Whether a member that has no vote may come back without the log that it had. openraft's leader counts on what a member has once had, and
     /// would send such a one nothing that it can take.
-    async fn let_begin_anew(&self, id: u64, may: bool) {
-        let refused = match self.raft.trigger().allow_next_revert(&id, may).await {
+    async fn allow_log_revert(&self, id: u64, allow: bool) {
+        let reason = match self.raft.trigger().allow_next_revert(&id, allow).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
         // It has just gone, or somebody else leads, who sees to it then.
-        tracing::debug!(refused, member = format!("{id:x}"), may, "a new member may not be told from what it was");
+        tracing::debug!(reason, member = format!("{id:x}"), allow, "a new member may not be told from what it was");
     }
 
     /// Makes voters of the learners that were added as voters, once they serve and have caught up, and writes the second half of a
@@ -550,31 +554,33 @@ impl Node {
             if !self.is_leader() {
                 continue;
             }
-            let (is_half_done, voteless) = {
-                let roster = self.replica.roster();
-                let voters: BTreeSet<u64> = roster.membership.voter_ids().collect();
-                let voteless = roster.membership.nodes().filter(|(id, _)| !voters.contains(id));
-                let voteless: Vec<(u64, bool)> = voteless.map(|(id, info)| (*id, info.becomes_voter)).collect();
-                (is_joint(roster.membership.membership()), voteless)
+            let (in_joint_config, learners) = {
+                let cluster_members = self.applier.cluster_members();
+                let voters: BTreeSet<u64> = cluster_members.membership.voter_ids().collect();
+                let learners = cluster_members.membership.nodes().filter(|(id, _)| !voters.contains(id));
+                let learners: Vec<(u64, bool)> = learners.map(|(id, info)| (*id, info.becomes_voter)).collect();
+                (is_joint(cluster_members.membership.membership()), learners)
             };
-            if is_half_done {
-                let _alone = self.changing.lock().await;
-                if let Err(error) = self.settled().await {
+            if in_joint_config {
+                let _guard = self.membership_lock.lock().await;
+                if let Err(error) = self.await_stable_membership().await {
                     tracing::warn!(%error, "a change of the membership stays half done for now");
                 }
             }
-            for (id, becomes_voter) in voteless {
-                let (last, Some(matched)) = self.progress(id) else { continue };
+            for (id, becomes_voter) in learners {
+                let (last, Some(matched)) = self.replication_progress(id) else { continue };
                 if !self.store().members().iter().any(|member| member.id == id && is_started(member)) {
-                    self.let_begin_anew(id, true).await;
+                    self.allow_log_revert(id, true).await;
                     continue;
                 }
                 if !becomes_voter || matched + PROMOTE_LAG_MAX < last {
                     continue;
                 }
-                match self.give_vote(id).await {
-                    Ok(Written::At(_)) => tracing::info!(member = format!("{id:x}"), "a new member votes from now on"),
-                    Ok(Written::Half(_) | Written::No) => {}
+                match self.auto_promote(id).await {
+                    Ok(WriteOutcome::Applied(_)) => {
+                        tracing::info!(member = format!("{id:x}"), "a new member votes from now on")
+                    }
+                    Ok(WriteOutcome::Joint(_) | WriteOutcome::Rejected) => {}
                     Err(error) => tracing::warn!(%error, member = format!("{id:x}"), "no vote for a new member yet"),
                 }
             }
@@ -582,13 +588,13 @@ impl Node {
     }
 
     /// Makes a voter of a learner, if it still is one.
-    async fn give_vote(&self, id: u64) -> Result<Written, error::Error> {
-        let _alone = self.changing.lock().await;
-        let Some(base) = self.settled().await? else { return Ok(Written::No) };
+    async fn auto_promote(&self, id: u64) -> Result<WriteOutcome, error::Error> {
+        let _guard = self.membership_lock.lock().await;
+        let Some(base) = self.await_stable_membership().await? else { return Ok(WriteOutcome::Rejected) };
         if !self.becomes_voter(id) || self.voters().contains(&id) {
-            return Ok(Written::No);
+            return Ok(WriteOutcome::Rejected);
         }
-        self.let_begin_anew(id, false).await;
+        self.allow_log_revert(id, false).await;
         self.write_membership(ChangeMembers::AddVoterIds(BTreeSet::from([id])), base).await
     }
 
@@ -596,10 +602,10 @@ impl Node {
     #[cfg(test)]
     pub(crate) async fn begin_removal(&self, id: u64) {
         let (before, nodes) = {
-            let roster = self.replica.roster();
+            let cluster_members = self.applier.cluster_members();
             let nodes: BTreeMap<u64, MemberInfo> =
-                roster.membership.nodes().map(|(id, info)| (*id, info.clone())).collect();
-            (roster.membership.voter_ids().collect::<BTreeSet<u64>>(), nodes)
+                cluster_members.membership.nodes().map(|(id, info)| (*id, info.clone())).collect();
+            (cluster_members.membership.voter_ids().collect::<BTreeSet<u64>>(), nodes)
         };
         let after = before.iter().copied().filter(|other| *other != id).collect();
         let joint = Membership::new(vec![before, after], nodes).expect("every voter has its node");
@@ -609,13 +615,13 @@ impl Node {
 }
 
 /// How far a membership came into the log.
-enum Written {
+enum WriteOutcome {
     /// It is there, and applied.
-    At(u64),
+    Applied(u64),
     /// Its first half is, here, and nobody can do without the second one: whoever leads writes it.
-    Half(LogId),
+    Joint(LogId),
     /// Nothing of it is.
-    No,
+    Rejected,
 }
 
 fn is_joint(membership: &Membership) -> bool {
@@ -623,9 +629,9 @@ fn is_joint(membership: &Membership) -> bool {
 }
 
 /// Whether those who vote in the end are those that a change of them asks for.
-fn is_under_way(membership: &Membership, wanted: &ChangeMembers<u64, MemberInfo>) -> bool {
+fn reflects_change(membership: &Membership, changes: &ChangeMembers<u64, MemberInfo>) -> bool {
     let Some(voters) = membership.get_joint_config().last() else { return false };
-    match wanted {
+    match changes {
         ChangeMembers::AddVoterIds(ids) => ids.is_subset(voters),
         ChangeMembers::RemoveVoters(ids) => ids.is_disjoint(voters),
         // Others have no two halves.
@@ -641,11 +647,11 @@ fn is_started(member: &pb::Member) -> bool {
     !member.name.is_empty()
 }
 
-fn find(members: &[pb::Member], id: u64) -> Result<&pb::Member, Error> {
+fn find_member(members: &[pb::Member], id: u64) -> Result<&pb::Member, Error> {
     members.iter().find(|member| member.id == id).ok_or(Error::NotFound)
 }
 
-fn unused<'a>(urls: &[String], mut members: impl Iterator<Item = &'a pb::Member>) -> Result<(), Error> {
+fn check_urls_unused<'a>(urls: &[String], mut members: impl Iterator<Item = &'a pb::Member>) -> Result<(), Error> {
     let is_used = members.any(|member| member.peer_ur_ls.iter().any(|url| urls.contains(url)));
     if is_used { Err(Error::UrlExists) } else { Ok(()) }
 }
@@ -677,12 +683,14 @@ pub fn from_wire(change: peer::change_request::Change) -> Change {
 ///
 /// # Errors
 /// The fate that the asking member cannot know.
-pub fn answer(fate: Result<Option<Changed>, ChangeError>) -> Result<peer::ChangeResponse, error::Error> {
-    match fate {
+pub fn to_response(outcome: Result<Option<AppliedChange>, ChangeError>) -> Result<peer::ChangeResponse, error::Error> {
+    match outcome {
         Ok(None) => Ok(peer::ChangeResponse::default()),
-        Ok(Some(Changed { added, index })) => Ok(peer::ChangeResponse { leading: true, refusal: 0, added, index }),
-        Err(ChangeError::Refused(refused)) => {
-            Ok(peer::ChangeResponse { leading: true, refusal: refused as u32, ..Default::default() })
+        Ok(Some(AppliedChange { added, index })) => {
+            Ok(peer::ChangeResponse { leading: true, refusal: 0, added, index })
+        }
+        Err(ChangeError::Refused(rejection)) => {
+            Ok(peer::ChangeResponse { leading: true, refusal: rejection as u32, ..Default::default() })
         }
         Err(ChangeError::Raft(error)) => Err(error),
     }
@@ -693,19 +701,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_refusal_has_its_number_on_the_wire() {
+    fn rejection_codes_round_trip() {
         for number in 1..=8 {
-            let error = Error::from_number(number).unwrap();
+            let error = Error::from_code(number).unwrap();
             assert_eq!(error as u32, number);
-            let answer = answer(Err(error.into())).unwrap();
-            assert!(answer.leading && answer.refusal == number);
+            let response = to_response(Err(error.into())).unwrap();
+            assert!(response.leading && response.refusal == number);
         }
-        assert_eq!(Error::from_number(0), None);
-        assert_eq!(Error::from_number(9), None);
+        assert_eq!(Error::from_code(0), None);
+        assert_eq!(Error::from_code(9), None);
     }
 
     #[test]
-    fn every_change_is_the_same_after_the_wire() {
+    fn changes_round_trip() {
         let urls = || vec!["http://127.0.0.1:2380".to_owned()];
         for change in [
             Change::Add { peer_urls: urls(), is_learner: true },

@@ -14,9 +14,9 @@ use crate::base::clock::Clock;
 use crate::config::{ETCD_CLUSTER_VERSION, ETCD_VERSION, minor_of};
 use crate::metrics::{Metrics, Op};
 use crate::proto::etcdserverpb as pb;
-use crate::proto::redact::loggable;
+use crate::proto::redact::to_text;
 use crate::state::auth::Change;
-use crate::state::{Applied, Command, Effects, LeaseChange, OpCounts, Response};
+use crate::state::{ApplyResult, Command, Effects, LeaseChange, OpCounts, Response};
 use pb::alarm_request::AlarmAction;
 
 /// A read that waits longer for its index is slow, as etcd's retry of one.
@@ -44,10 +44,10 @@ impl Meter {
     }
 
     /// Counts a proposal's fate.
-    pub(super) fn proposed(&self, op: Op, started: Duration, fate: &Result<Applied, Error>) {
+    pub(super) fn record_proposal(&self, op: Op, started: Duration, outcome: &Result<ApplyResult, Error>) {
         let server = &self.metrics.server;
-        server.request_duration_seconds.observe(op, fate.is_ok(), self.since(started));
-        match fate {
+        server.request_duration_seconds.observe(op, outcome.is_ok(), self.since(started));
+        match outcome {
             // What was refused at the door, here or at a shutdown, is no failed proposal in etcd either.
             Ok(_) | Err(Error::TooManyRequests | Error::Unreadable(_) | Error::Stopped) => {}
             Err(Error::NoLeader | Error::NotLeader | Error::LeaderChanged | Error::Timeout | Error::Fatal(_)) => {
@@ -57,9 +57,9 @@ impl Meter {
     }
 
     /// Counts a read index that was asked for.
-    pub(super) fn read_index<T>(&self, started: Duration, fate: &Result<T, Error>) {
+    pub(super) fn record_read_index<T>(&self, started: Duration, outcome: &Result<T, Error>) {
         let server = &self.metrics.server;
-        if fate.is_err() {
+        if outcome.is_err() {
             server.read_indexes_failed.inc();
         }
         let took = self.since(started);
@@ -67,7 +67,7 @@ impl Meter {
             server.slow_read_indexes.inc();
             tracing::warn!(?took, "waiting for ReadIndex response took too long, retrying");
         }
-        if matches!(fate, Err(Error::Timeout)) {
+        if matches!(outcome, Err(Error::Timeout)) {
             tracing::warn!(
                 timeout = ?took,
                 "timed out waiting for read index response (local node might have slow network)"
@@ -76,7 +76,7 @@ impl Meter {
     }
 
     /// Counts a slice of a compaction, which held the index and dropped so many revisions.
-    pub(crate) fn compaction_slice(&self, started: Duration, dropped: usize) {
+    pub(crate) fn record_compaction_step(&self, started: Duration, dropped: usize) {
         let (mvcc, milliseconds) = (&self.metrics.mvcc, self.since(started).as_secs_f64() * 1e3);
         mvcc.db_compaction_pause_milliseconds.observe(milliseconds);
         mvcc.index_compaction_pause_milliseconds.observe(milliseconds);
@@ -84,31 +84,31 @@ impl Meter {
     }
 
     /// Counts a compaction that is done.
-    pub(crate) fn compaction(&self, started: Duration) {
+    pub(crate) fn record_compaction(&self, started: Duration) {
         let mvcc = &self.metrics.mvcc;
         mvcc.db_compaction_total_milliseconds.observe(self.since(started).as_secs_f64() * 1e3);
         mvcc.db_compaction_last.set(i64::try_from(self.clock.unix_millis() / 1000).unwrap_or(i64::MAX));
     }
 
     /// Tells of a range that was read and took longer than applying may.
-    pub fn read(&self, took: Duration, request: &pb::RangeRequest, answer: Option<&pb::RangeResponse>) {
+    pub fn record_range(&self, took: Duration, request: &pb::RangeRequest, response: Option<&pb::RangeResponse>) {
         if took <= self.slow_apply {
             return;
         }
         self.metrics.server.slow_apply.inc();
-        let (keys, bytes) = answer.map_or((0, 0), |answer| (answer.kvs.len(), answer.encoded_len()));
+        let (keys, bytes) = response.map_or((0, 0), |response| (response.kvs.len(), response.encoded_len()));
         tracing::warn!(
             ?took,
             "expected-duration" = ?self.slow_apply,
             prefix = "read-only range ",
-            request = loggable("etcdserverpb.RangeRequest", &request.encode_to_vec()),
+            request = to_text("etcdserverpb.RangeRequest", &request.encode_to_vec()),
             response = format!("range_response_count:{keys} size:{bytes}"),
             "apply request took too long"
         );
     }
 
     /// Tells, on every member, as which release the cluster acts from now on.
-    fn cluster_version(&self, from: &str, to: &str) {
+    fn record_cluster_version(&self, from: &str, to: &str) {
         self.metrics.server.set_cluster_version(from);
         self.metrics.server.set_cluster_version(to);
         if from == to {
@@ -121,9 +121,16 @@ impl Meter {
     }
 
     /// Begins an entry.
-    pub(super) fn entry(&self) -> EntryMeter<'_> {
+    pub(super) fn start_entry(&self) -> EntryMeter<'_> {
         let now = self.clock.now();
-        EntryMeter { meter: self, started: now, before: now, operations: OpCounts::default(), txns: 0, slowest: None }
+        EntryMeter {
+            meter: self,
+            started: now,
+            last_command_at: now,
+            operations: OpCounts::default(),
+            txns: 0,
+            slowest: None,
+        }
     }
 }
 
@@ -132,16 +139,16 @@ pub struct EntryMeter<'a> {
     meter: &'a Meter,
     started: Duration,
     /// When the command before was done.
-    before: Duration,
+    last_command_at: Duration,
     operations: OpCounts,
     /// Commands of more than one operation.
     txns: u64,
     /// The command that took longest, if that was too long.
-    slowest: Option<Slow>,
+    slowest: Option<SlowCommand>,
 }
 
 /// A command that took long, as the log tells it.
-struct Slow {
+struct SlowCommand {
     took: Duration,
     request: String,
     response_bytes: usize,
@@ -149,13 +156,14 @@ struct Slow {
 
 impl EntryMeter<'_> {
     /// Counts a command of the entry.
-    pub(super) fn command(&mut self, command: &Command, applied: &Applied, effects: &Effects) {
+    pub(super) fn record_command(&mut self, command: &Command, applied: &ApplyResult, effects: &Effects) {
         let now = self.meter.clock.now();
-        let took = now.saturating_sub(self.before);
-        self.before = now;
+        let took = now.saturating_sub(self.last_command_at);
+        self.last_command_at = now;
         self.meter.metrics.server.apply_duration_seconds.observe(op(command), applied.response.is_ok(), took);
         if took > self.meter.slow_apply && self.slowest.as_ref().is_none_or(|slowest| slowest.took < took) {
-            self.slowest = Some(Slow { took, request: shown(command), response_bytes: response_bytes(applied) });
+            self.slowest =
+                Some(SlowCommand { took, request: describe_command(command), response_bytes: response_bytes(applied) });
         }
         let OpCounts { puts, deletes, ranges } = effects.operations;
         self.operations.puts += puts;
@@ -163,20 +171,20 @@ impl EntryMeter<'_> {
         self.operations.ranges += ranges;
         self.txns += u64::from(puts + deletes + ranges > 1);
         if let Some(change) = &effects.lease {
-            self.lease(change);
+            self.record_lease(change);
         }
-        if let (Command::Alarm(request), Ok(Response::Alarm(alarms))) = (command.parts().1, &applied.response)
+        if let (Command::Alarm(request), Ok(Response::Alarm(alarms))) = (command.split_caller().1, &applied.response)
             && request.action() != AlarmAction::Get
         {
             let is_raised = request.action() == AlarmAction::Activate;
             alarms.iter().for_each(|alarm| self.meter.metrics.server.set_alarm(alarm, is_raised));
         }
         if let Ok(Response::Downgraded { from, to }) = &applied.response {
-            self.meter.cluster_version(from, to);
+            self.meter.record_cluster_version(from, to);
         }
     }
 
-    fn lease(&self, change: &LeaseChange) {
+    fn record_lease(&self, change: &LeaseChange) {
         let lease = &self.meter.metrics.lease;
         match change {
             LeaseChange::Granted { ttl, .. } => {
@@ -190,7 +198,7 @@ impl EntryMeter<'_> {
     }
 
     /// Ends the entry: everything of it is visible.
-    pub(super) fn end(self, index: u64, commands: usize) {
+    pub(super) fn finish(self, index: u64, commands: usize) {
         let mvcc = &self.meter.metrics.mvcc;
         mvcc.put.inc_by(self.operations.puts);
         mvcc.delete.inc_by(self.operations.deletes);
@@ -199,8 +207,8 @@ impl EntryMeter<'_> {
         let took = self.meter.since(self.started);
         if took > self.meter.slow_apply {
             self.meter.metrics.server.slow_apply.inc();
-            let many = || Slow { took, request: format!("{commands} requests"), response_bytes: 0 };
-            let Slow { took, request, response_bytes } = self.slowest.unwrap_or_else(many);
+            let whole_entry = || SlowCommand { took, request: format!("{commands} requests"), response_bytes: 0 };
+            let SlowCommand { took, request, response_bytes } = self.slowest.unwrap_or_else(whole_entry);
             tracing::warn!(
                 ?took,
                 "expected-duration" = ?self.meter.slow_apply,
@@ -215,35 +223,37 @@ impl EntryMeter<'_> {
 }
 
 /// A command as the log tells it, without values.
-fn shown(command: &Command) -> String {
-    let shown = |kind: &str, name: &str, encoded: Vec<u8>| format!("{kind}:<{}>", loggable(name, &encoded));
-    match command.parts().1 {
-        Command::Put(request) => shown("put", "etcdserverpb.PutRequest", request.encode_to_vec()),
+fn describe_command(command: &Command) -> String {
+    let describe = |kind: &str, name: &str, encoded: Vec<u8>| format!("{kind}:<{}>", to_text(name, &encoded));
+    match command.split_caller().1 {
+        Command::Put(request) => describe("put", "etcdserverpb.PutRequest", request.encode_to_vec()),
         Command::DeleteRange(request) => {
-            shown("delete_range", "etcdserverpb.DeleteRangeRequest", request.encode_to_vec())
+            describe("delete_range", "etcdserverpb.DeleteRangeRequest", request.encode_to_vec())
         }
-        Command::Txn(request) => shown("txn", "etcdserverpb.TxnRequest", request.encode_to_vec()),
-        Command::Compact(request) => shown("compaction", "etcdserverpb.CompactionRequest", request.encode_to_vec()),
-        Command::LeaseGrant(request) => shown("lease_grant", "etcdserverpb.LeaseGrantRequest", request.encode_to_vec()),
+        Command::Txn(request) => describe("txn", "etcdserverpb.TxnRequest", request.encode_to_vec()),
+        Command::Compact(request) => describe("compaction", "etcdserverpb.CompactionRequest", request.encode_to_vec()),
+        Command::LeaseGrant(request) => {
+            describe("lease_grant", "etcdserverpb.LeaseGrantRequest", request.encode_to_vec())
+        }
         Command::LeaseRevoke(request) => {
-            shown("lease_revoke", "etcdserverpb.LeaseRevokeRequest", request.encode_to_vec())
+            describe("lease_revoke", "etcdserverpb.LeaseRevokeRequest", request.encode_to_vec())
         }
         command => op(command).name().to_owned(),
     }
 }
 
-fn response_bytes(applied: &Applied) -> usize {
+fn response_bytes(applied: &ApplyResult) -> usize {
     match &applied.response {
-        Ok(Response::Put(answer)) => answer.encoded_len(),
-        Ok(Response::DeleteRange(answer)) => answer.encoded_len(),
-        Ok(Response::Txn(answer)) => answer.encoded_len(),
+        Ok(Response::Put(response)) => response.encoded_len(),
+        Ok(Response::DeleteRange(response)) => response.encoded_len(),
+        Ok(Response::Txn(response)) => response.encoded_len(),
         Ok(_) | Err(_) => 0,
     }
 }
 
 /// What a command is in the metrics.
 pub fn op(command: &Command) -> Op {
-    match command.parts().1 {
+    match command.split_caller().1 {
         Command::Put(_) => Op::Put,
         Command::DeleteRange(_) => Op::DeleteRange,
         Command::Txn(_) => Op::Txn,
@@ -267,7 +277,7 @@ pub fn op(command: &Command) -> Op {
             Change::RoleGrantPermission(_) => Op::AuthRoleGrantPermission,
             Change::RoleRevokePermission(_) => Op::AuthRoleRevokePermission,
         },
-        Command::For(_) => unreachable!("what somebody asks for is none of these"),
+        Command::WithCaller(_) => unreachable!("what somebody asks for is none of these"),
     }
 }
 
@@ -275,38 +285,38 @@ pub fn op(command: &Command) -> Op {
 mod tests {
     use super::*;
     use crate::config::Config;
-    use crate::logging::logged;
+    use crate::logging::capture_logs;
 
     #[test]
-    fn only_what_takes_longer_than_expected_is_a_slow_apply() {
+    fn slow_apply_is_counted_only_above_threshold() {
         let (metrics, clock) = (Arc::new(Metrics::new(&Config::for_test())), Clock::system());
         let meter = Meter::new(metrics.clone(), clock.clone(), Duration::from_secs(1000));
-        meter.entry().end(1, 0);
+        meter.start_entry().finish(1, 0);
         assert_eq!(metrics.server.slow_apply.get(), 0);
-        let entry = meter.entry();
+        let entry = meter.start_entry();
         clock.skew(Duration::from_secs(2000).as_nanos() as i64);
-        entry.end(2, 0);
+        entry.finish(2, 0);
         assert_eq!(metrics.server.slow_apply.get(), 1);
     }
 
     #[test]
-    fn a_read_that_waits_long_is_told_in_etcds_words() {
+    fn slow_read_index_logs_etcd_warnings() {
         let clock = Clock::system();
         let meter = Meter::new(Arc::new(Metrics::new(&Config::for_test())), clock.clone(), Duration::MAX);
         let started = clock.now();
-        assert_eq!(logged(|| meter.read_index(started + Duration::from_secs(1000), &Ok(()))), "");
+        assert_eq!(capture_logs(|| meter.record_read_index(started + Duration::from_secs(1000), &Ok(()))), "");
         clock.skew(Duration::from_secs(2000).as_nanos() as i64);
-        let said = logged(|| meter.read_index::<()>(started, &Err(Error::Timeout)));
-        assert!(said.contains("waiting for ReadIndex response took too long, retrying"), "{said}");
-        assert!(said.contains("timed out waiting for read index response"), "{said}");
+        let output = capture_logs(|| meter.record_read_index::<()>(started, &Err(Error::Timeout)));
+        assert!(output.contains("waiting for ReadIndex response took too long, retrying"), "{output}");
+        assert!(output.contains("timed out waiting for read index response"), "{output}");
     }
 
     #[test]
-    fn a_proposal_refused_at_the_door_has_not_failed() {
+    fn rejected_proposal_is_not_counted_as_failed() {
         let metrics = Arc::new(Metrics::new(&Config::for_test()));
         let meter = Meter::new(metrics.clone(), Clock::system(), Duration::MAX);
         for error in [Error::TooManyRequests, Error::Stopped, Error::Timeout, Error::NoLeader] {
-            meter.proposed(Op::Put, Duration::ZERO, &Err(error));
+            meter.record_proposal(Op::Put, Duration::ZERO, &Err(error));
         }
         assert_eq!(metrics.server.proposals_failed.get(), 2);
     }

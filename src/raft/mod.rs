@@ -38,13 +38,13 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch as channel;
 use tokio::task::JoinHandle;
 
-pub use crate::maintenance::prefix_stats::Usage;
+pub use crate::maintenance::prefix_stats::PrefixUsage;
 pub use applier::LeaseObserver;
 pub use error::Error;
 pub use leadership::Leadership;
 
 use crate::base::clock::Clock;
-use crate::base::mutants::{Mutant, planted, shows_once_in};
+use crate::base::mutants::{Mutant, planted, triggers_once_in};
 use crate::maintenance::disk_usage;
 use crate::maintenance::retention;
 use crate::maintenance::scrub;
@@ -60,17 +60,17 @@ use crate::persist::snapshot::Snapshots;
 use crate::proto::etcdserverpb as pb;
 use crate::state::auth::Caller;
 use crate::state::command::FIRST_ENTRY_FORMAT;
-use crate::state::{Applied, Command, Store};
-use crate::storage::disk_space::Room;
-use crate::storage::wal::Log;
-use crate::storage::write_gate::Workplace;
+use crate::state::{ApplyResult, Command, Store};
+use crate::storage::disk_space::DiskSpace;
+use crate::storage::wal::Wal;
+use crate::storage::write_gate::WriteGate;
 use crate::watch::Hub;
-use applier::Replica;
+use applier::Applier;
 use batcher::Batcher;
-use guards::divergence::Past;
+use guards::divergence::DivergenceGuard;
 use guards::member_files::MemberFiles;
 use guards::restore_digest::Origin;
-use guards::restored_member::Amnesia;
+use guards::restored_member::RestoreGuard;
 use log_store::LogStore;
 use metrics::Meter;
 use quota::Quota;
@@ -93,13 +93,13 @@ const BACKOFF: &str = "20ms 50ms 100ms ...500ms";
 const SIZE_BYTES_MIN: u64 = 4096;
 
 /// Terms that a member may come to between two messages: a thousand elections a second for 34 years …
-const TERM_USUAL_MAX: u64 = 1 << 40;
+const PLAUSIBLE_TERM_MAX: u64 = 1 << 40;
 /// … and by how much a message may be ahead behind that. 2^31 leaps are left to the end of the numbers.
-const TERM_LEAP_MAX: u64 = 1 << 32;
+const TERM_JUMP_MAX: u64 = 1 << 32;
 /// How often every member asks every other one how far away it is, as etcd's prober; sooner when there is a new one.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A write waits no longer than this for the checkpoint.
-const PACE_MAX: Duration = Duration::from_millis(100);
+const WRITE_STALL_MAX: Duration = Duration::from_millis(100);
 
 /// What a node is started with.
 #[derive(Clone, Debug)]
@@ -143,7 +143,7 @@ pub struct Identity {
     /// The cluster, as etcd computes it.
     pub cluster_id: u64,
     /// Whether others may remember what it has forgotten.
-    pub amnesia: Amnesia,
+    pub restore_guard: RestoreGuard,
     term: AtomicU64,
     /// Set if the cluster was restored from a snapshot.
     origin: OnceLock<Origin>,
@@ -154,8 +154,8 @@ pub struct Identity {
 impl Identity {
     /// In term 0, until Raft has started.
     pub fn new(member_id: u64, cluster_id: u64) -> Self {
-        let (amnesia, term) = (Amnesia::default(), AtomicU64::new(0));
-        Self { member_id, cluster_id, amnesia, term, origin: OnceLock::new(), files: None }
+        let (restore_guard, term) = (RestoreGuard::default(), AtomicU64::new(0));
+        Self { member_id, cluster_id, restore_guard, term, origin: OnceLock::new(), files: None }
     }
 
     /// The same, for a member with a data directory, and with the origin that it found there.
@@ -167,7 +167,7 @@ impl Identity {
     /// The same, of a member that was restored from a snapshot and has not taken part in its cluster since.
     #[must_use]
     pub fn restored(self) -> Self {
-        Self { amnesia: Amnesia::of_restored(), ..self }
+        Self { restore_guard: RestoreGuard::armed(), ..self }
     }
 
     /// Whether a vote may be true: one message must not bring the terms so far that no election can follow.
@@ -175,10 +175,10 @@ impl Identity {
     /// # Errors
     /// [`Malformed`](wire::Malformed).
     pub fn check_term(&self, vote: Option<&crate::proto::peer::Ballot>) -> Result<(), codec::Malformed> {
-        let own = self.term.load(Ordering::Acquire);
+        let local_term = self.term.load(Ordering::Acquire);
         match vote.filter(|_| !planted(Mutant::TermUnbounded)) {
-            Some(vote) if vote.term > own.max(TERM_USUAL_MAX).saturating_add(TERM_LEAP_MAX) => {
-                Err(codec::Malformed(format!("a vote in term {}, when this member is in term {own}", vote.term)))
+            Some(vote) if vote.term > local_term.max(PLAUSIBLE_TERM_MAX).saturating_add(TERM_JUMP_MAX) => {
+                Err(codec::Malformed(format!("a vote in term {}, when this member is in term {local_term}", vote.term)))
             }
             _ => Ok(()),
         }
@@ -196,13 +196,13 @@ impl Identity {
 }
 
 /// What was opened and recovered before the node starts.
-pub struct Parts {
+pub struct NodeParts {
     /// Who this member is.
     pub identity: Arc<Identity>,
     /// The Raft log.
-    pub log: Arc<Log>,
+    pub wal: Arc<Wal>,
     /// What its recovery found.
-    pub recovered: crate::storage::wal::Recovered,
+    pub recovered: crate::storage::wal::WalState,
     /// The state as of `applied_state`.
     pub store: Arc<Store>,
     /// How far `store` has applied the log.
@@ -214,7 +214,7 @@ pub struct Parts {
     /// The snapshot files.
     pub snapshots: Snapshots,
     /// What the file systems of all these have left.
-    pub room: Arc<Room>,
+    pub disk_space: Arc<DiskSpace>,
     /// How other members are reached.
     pub dial: Arc<dyn Dial>,
     /// Which of the ways to them are cut, for tests.
@@ -254,43 +254,43 @@ pub struct Node {
     pub(crate) options: Options,
     pub(crate) identity: Arc<Identity>,
     pub(crate) raft: Raft,
-    pub(crate) replica: Arc<Replica>,
+    pub(crate) applier: Arc<Applier>,
     /// What clients propose.
     pub(crate) batcher: Arc<Batcher>,
     /// What only a leader may propose.
-    leaders_batcher: Arc<Batcher>,
-    pub(crate) log: Arc<Log>,
+    leader_batcher: Arc<Batcher>,
+    pub(crate) wal: Arc<Wal>,
     log_store: LogStore,
     pub(crate) checkpoint: Checkpoint,
-    pub(crate) places: disk_usage::Places,
+    pub(crate) file_usage: disk_usage::MeasuredDirs,
     pub(crate) snapshots: Snapshots,
     /// Rung when a snapshot is wanted before it is due.
-    pub(crate) snapshot_asked: Arc<tokio::sync::Notify>,
-    pub(crate) room: Arc<Room>,
-    fetches: resync::Fetches,
+    pub(crate) snapshot_requested: Arc<tokio::sync::Notify>,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    resync_limits: resync::ResyncLimits,
     /// Held while a snapshot that has come is read and installed: each is a whole state in memory.
-    installing: Arc<tokio::sync::Semaphore>,
+    install_permit: Arc<tokio::sync::Semaphore>,
     /// Last entry of the last file of the log that the disk has damaged; 0 = none.
-    pub(crate) damaged_index: AtomicU64,
+    pub(crate) corrupt_index: AtomicU64,
     /// Whether backups are made of the log.
     pub(crate) is_backed_up: std::sync::atomic::AtomicBool,
     pub(crate) peers: Arc<Peers>,
-    past: Past,
+    divergence_guard: DivergenceGuard,
     read_index: ReadIndex,
-    proofs: leader_check::Proofs,
+    leader_checks: leader_check::LeaderChecks,
     leadership: channel::Sender<Leadership>,
     /// When a leader was heard last, milliseconds of the clock, plus one; 0 = never.
-    heard_ms: Arc<AtomicU64>,
+    leader_contact_ms: Arc<AtomicU64>,
     /// The last entry that there was when this member was last seen to begin to lead.
-    led_from: AtomicU64,
+    leader_start_index: AtomicU64,
     /// Held while the membership is checked and changed.
-    changing: tokio::sync::Mutex<()>,
+    membership_lock: tokio::sync::Mutex<()>,
     /// When others may be asked again who is in the cluster; held while they are.
-    next_ask: tokio::sync::Mutex<Duration>,
+    next_member_query: tokio::sync::Mutex<Duration>,
     /// Set once the handshakes of the start are over. Votes wait for it.
-    has_shaken_hands: channel::Sender<bool>,
+    handshakes_done: channel::Sender<bool>,
     /// Why this member cannot go on.
-    ended: channel::Sender<Option<String>>,
+    exit_reason: channel::Sender<Option<String>>,
     tasks: parking_lot::Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -300,90 +300,90 @@ impl Node {
     ///
     /// # Errors
     /// [`Error::Fatal`] when the log or the state cannot be read.
-    pub async fn start(options: Options, origin: u64, parts: Parts) -> Result<Arc<Self>, Error> {
+    pub async fn start(options: Options, session: u64, parts: NodeParts) -> Result<Arc<Self>, Error> {
         let fatal = |error: &dyn std::fmt::Display| Error::Fatal(error.to_string());
-        let log_store = LogStore::new(parts.log.clone(), &parts.recovered).map_err(|error| fatal(&error))?;
+        let log_store = LogStore::new(parts.wal.clone(), &parts.recovered).map_err(|error| fatal(&error))?;
         #[cfg(feature = "simulation")]
-        let log_store = log_store.observed_by(parts.observer.clone());
-        let batcher = Arc::new(Batcher::new(origin));
-        let leaders_batcher = Arc::new(Batcher::new(origin.wrapping_add(1)));
+        let log_store = log_store.with_observer(parts.observer.clone());
+        let batcher = Arc::new(Batcher::new(session));
+        let leader_batcher = Arc::new(Batcher::new(session.wrapping_add(1)));
         let (applied_state, clock) = (parts.applied_state, parts.clock);
         let (identity, metrics) = (parts.identity.clone(), parts.metrics.clone());
         let heartbeat_interval = Duration::from_millis(options.heartbeat_interval_ms);
         let peers = Arc::new(Peers::new(identity, parts.dial, parts.links, metrics, clock.clone(), heartbeat_interval));
-        let log_store = log_store.timed_by(peers.own_disk(), clock.clone());
+        let log_store = log_store.with_latency_tracking(peers.track_local_disk(), clock.clone());
         if let Some(applied) = applied_state.log_id.filter(|_| applied_state.membership.nodes().nth(1).is_some()) {
-            log_store.drop_tail_overruled_by(applied).await.map_err(|error| fatal(&error))?;
+            log_store.truncate_conflicting_tail(applied).await.map_err(|error| fatal(&error))?;
         }
         peers.update(applied_state.membership.membership(), |_| false);
         if applied_state.membership.nodes().next().is_none() {
             // They speak to this member before it has a membership.
             for (&id, info) in options.initial_members.iter().filter(|(id, _)| **id != parts.identity.member_id) {
-                peers.peer(id, info);
+                peers.get_or_add(id, info);
             }
         }
-        let replica = Replica::new(
+        let applier = Applier::new(
             parts.identity.member_id,
             parts.store,
             parts.hub,
             applied_state,
-            [batcher.clone(), leaders_batcher.clone()],
+            [batcher.clone(), leader_batcher.clone()],
             parts.on_lease,
             Meter::new(parts.metrics, clock, options.warning_apply_duration),
         );
-        let replica = Arc::new(replica.within(Quota::new(options.quota_bytes)));
+        let applier = Arc::new(applier.with_quota(Quota::new(options.quota_bytes)));
         #[cfg(feature = "simulation")]
-        replica.observed_by(parts.observer);
-        parts.checkpoint.attach(replica.clone());
+        applier.set_observer(parts.observer);
+        parts.checkpoint.attach(applier.clone());
         let config = raft_config(&options, parts.identity.cluster_id).validate().map_err(|error| fatal(&error))?;
-        let state_machine = StateMachine::new(replica.clone(), parts.snapshots.clone(), parts.checkpoint.clone())
-            .paced(options.history_bytes);
+        let state_machine = StateMachine::new(applier.clone(), parts.snapshots.clone(), parts.checkpoint.clone())
+            .with_history_limit(options.history_bytes);
         let network = Network(peers.clone(), log_store.clone());
         let raft = Raft::new(parts.identity.member_id, Arc::new(config), network, log_store.clone(), state_machine)
             .await
             .map_err(|error| fatal(&error))?;
         let (read_index, reads) = ReadIndex::new();
-        let (proofs, unproven) = leader_check::Proofs::new();
-        let past = Past::new(replica.clone(), log_store.clone());
+        let (leader_checks, check_queue) = leader_check::LeaderChecks::new();
+        let divergence_guard = DivergenceGuard::new(applier.clone(), log_store.clone());
         let node = Arc::new(Self {
             raft,
-            replica,
+            applier,
             batcher,
-            leaders_batcher,
-            log: parts.log,
+            leader_batcher,
+            wal: parts.wal,
             log_store,
             checkpoint: parts.checkpoint,
-            places: disk_usage::Places::new(),
+            file_usage: disk_usage::MeasuredDirs::new(),
             snapshots: parts.snapshots,
-            snapshot_asked: Arc::default(),
-            room: parts.room,
-            fetches: resync::Fetches::default(),
-            installing: Arc::new(tokio::sync::Semaphore::new(1)),
-            damaged_index: AtomicU64::new(0),
+            snapshot_requested: Arc::default(),
+            disk_space: parts.disk_space,
+            resync_limits: resync::ResyncLimits::default(),
+            install_permit: Arc::new(tokio::sync::Semaphore::new(1)),
+            corrupt_index: AtomicU64::new(0),
             is_backed_up: false.into(),
             identity: parts.identity,
             peers,
-            past,
+            divergence_guard,
             read_index,
-            proofs,
+            leader_checks,
             leadership: channel::channel(Leadership::default()).0,
-            heard_ms: Arc::new(AtomicU64::new(0)),
-            led_from: AtomicU64::new(0),
-            changing: tokio::sync::Mutex::new(()),
-            next_ask: tokio::sync::Mutex::default(),
-            has_shaken_hands: channel::Sender::new(false),
-            ended: channel::channel(None).0,
+            leader_contact_ms: Arc::new(AtomicU64::new(0)),
+            leader_start_index: AtomicU64::new(0),
+            membership_lock: tokio::sync::Mutex::new(()),
+            next_member_query: tokio::sync::Mutex::default(),
+            handshakes_done: channel::Sender::new(false),
+            exit_reason: channel::channel(None).0,
             tasks: parking_lot::Mutex::new(Vec::new()),
             options,
         });
-        node.spawn_tasks(reads, unproven);
+        node.spawn_tasks(reads, check_queue);
         Ok(node)
     }
 
     fn spawn_tasks(
         self: &Arc<Self>,
-        reads: tokio::sync::mpsc::Receiver<read_index::Waiting>,
-        unproven: leader_check::Queue,
+        reads: tokio::sync::mpsc::Receiver<read_index::ReadWaiter>,
+        check_queue: leader_check::CheckQueue,
     ) {
         let proposer = {
             let node = self.clone();
@@ -391,24 +391,24 @@ impl Node {
                 node.batcher.run(|sequence, proposal| node.deliver(sequence, proposal)).await;
             })
         };
-        let leaders_proposer = {
+        let leader_proposer = {
             let node = self.clone();
             tokio::spawn(async move {
-                node.leaders_batcher.run(|_, proposal| node.deliver_as_leader(proposal)).await;
+                node.leader_batcher.run(|_, proposal| node.deliver_as_leader(proposal)).await;
             })
         };
-        let log = {
+        let retention = {
             let node = Arc::downgrade(self);
-            tokio::spawn(retention::run(node, self.snapshot_asked.clone()))
+            tokio::spawn(retention::run(node, self.snapshot_requested.clone()))
         };
         let scrub = tokio::spawn(scrub::run(Arc::downgrade(self)));
-        let residence = tokio::spawn(evictor::run(self.checkpoint.shelf(), self.meter().clock.clone()));
-        let begin = tokio::spawn(self.clone().begin());
+        let evictor = tokio::spawn(evictor::run(self.checkpoint.blob_store(), self.meter().clock.clone()));
+        let initialize = tokio::spawn(self.clone().initialize());
         let status = tokio::spawn(self.clone().run_leadership());
         let reads = tokio::spawn(self.clone().run_read_rounds(reads));
-        let proofs = tokio::spawn(self.clone().run_proofs(unproven));
+        let leader_checks = tokio::spawn(self.clone().run_leader_checks(check_queue));
         let promotions = tokio::spawn(self.clone().run_promotions());
-        let belonging = tokio::spawn(self.clone().run_belonging());
+        let removal_checks = tokio::spawn(self.clone().run_removal_checks());
         let probes = tokio::spawn(self.clone().run_probes());
         let compactions = tokio::spawn(self.clone().run_compactions());
         let alarms = tokio::spawn(self.clone().run_quota());
@@ -416,17 +416,17 @@ impl Node {
         let ack_reports = tokio::spawn(self.clone().run_ack_reports());
         let rollbacks = tokio::spawn(self.clone().run_rollbacks());
         self.tasks.lock().extend([
-            begin,
+            initialize,
             proposer,
-            leaders_proposer,
+            leader_proposer,
             status,
-            log,
+            retention,
             scrub,
-            residence,
+            evictor,
             reads,
-            proofs,
+            leader_checks,
             promotions,
-            belonging,
+            removal_checks,
             probes,
             compactions,
             alarms,
@@ -439,13 +439,13 @@ impl Node {
     /// Measures the way to the other members, and connects followers, who have nothing else to say to each other: whoever leads
     /// next counts on those alone to whom it has been connected for a while.
     async fn run_probes(self: Arc<Self>) {
-        let (mut leadership, mut newcomers) = (self.watch_leadership(), self.peers.newcomers());
+        let (mut leadership, mut new_peers) = (self.watch_leadership(), self.peers.watch_new_peers());
         // Before there is a leader most of a new cluster may not be there yet, and each that is not would be warned of.
         tokio::time::timeout(PROBE_INTERVAL, leadership.wait_for(|now| now.leader.is_some())).await.ok();
         loop {
-            newcomers.mark_unchanged();
+            new_peers.mark_unchanged();
             self.peers.probe().await;
-            tokio::time::timeout(PROBE_INTERVAL, newcomers.changed()).await.ok();
+            tokio::time::timeout(PROBE_INTERVAL, new_peers.changed()).await.ok();
         }
     }
 
@@ -455,24 +455,24 @@ impl Node {
     /// # Errors
     /// [`Error::Stopped`].
     pub async fn ready(&self) -> Result<(), Error> {
-        let round = self.read_index.next().await?;
+        let round = self.read_index.next_round().await?;
         self.await_applied_index(round.index).await
     }
 
     /// Returns once the entry at `index` is applied here.
     async fn await_applied_index(&self, index: u64) -> Result<(), Error> {
-        self.await_applied(|| self.replica.applied_index() >= index).await
+        self.await_applied(|| self.applier.applied_index() >= index).await
     }
 
     /// Returns once an entry of a leader of this term, or of a later one, is applied here: a quorum has it, and follows that leader.
     async fn await_applied_term(&self, term: u64) -> Result<(), Error> {
-        self.await_applied(|| self.replica.applied_term() >= term).await
+        self.await_applied(|| self.applier.applied_term() >= term).await
     }
 
-    async fn await_applied(&self, is_enough: impl Fn() -> bool) -> Result<(), Error> {
+    async fn await_applied(&self, is_reached: impl Fn() -> bool) -> Result<(), Error> {
         loop {
-            let progress = self.replica.progress.notified();
-            if is_enough() {
+            let progress = self.applier.progress.notified();
+            if is_reached() {
                 return Ok(());
             }
             if self.batcher.is_closed() {
@@ -486,43 +486,47 @@ impl Node {
     ///
     /// # Errors
     /// [`Error`]; which of them leave the outcome unknown is said there.
-    pub async fn propose(&self, command: Command) -> Result<Applied, Error> {
+    pub async fn propose(&self, command: Command) -> Result<ApplyResult, Error> {
         let (op, started) = (metrics::op(&command), self.meter().clock.now());
         let format = command.entry_format();
         if format > FIRST_ENTRY_FORMAT {
             // Boxed, as the pause below.
             Box::pin(self.check_entry_format(format)).await?;
         }
-        if let Some(pause) = self.pace() {
+        if let Some(delay) = self.write_stall() {
             // Boxed: it is seldom, and would make every write's future larger.
-            Box::pin(tokio::time::sleep(pause)).await;
+            Box::pin(tokio::time::sleep(delay)).await;
         }
-        let result = self.batcher.add(&command, self.store().work(&command));
+        let result = self.batcher.add(&command, self.store().estimate_cost(&command));
         drop(command);
-        let fate = match result {
+        let outcome = match result {
             Ok(result) => self.await_result(result).await,
             Err(error) => Err(error),
         };
-        self.meter().proposed(op, started, &fate);
-        fate
+        self.meter().record_proposal(op, started, &outcome);
+        outcome
     }
 
     /// Says how much more memory the process may take before writes are refused; history gets a part of it.
-    pub fn note_spare_memory(&self, bytes: u64) {
-        self.replica.spare_bytes.store(bytes, Ordering::Relaxed);
+    pub fn set_spare_memory(&self, bytes: u64) {
+        self.applier.spare_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// How long a write is to wait where changes come faster than the checkpoint takes them from the heap: the longer, the more are
     /// there, until both are equally fast.
-    fn pace(&self) -> Option<Duration> {
-        let (most, heap_bytes) = (self.options.history_bytes?, self.store().history_heap_bytes());
-        let allowed = flush_policy::history_bytes(most, heap_bytes, self.replica.spare_bytes.load(Ordering::Relaxed));
+    fn write_stall(&self) -> Option<Duration> {
+        let (history_limit, heap_bytes) = (self.options.history_bytes?, self.store().history_heap_bytes());
+        let allowed = flush_policy::write_stall_bytes(
+            history_limit,
+            heap_bytes,
+            self.applier.spare_bytes.load(Ordering::Relaxed),
+        );
         let excess = heap_bytes.checked_sub(allowed)?;
         if heap_bytes >= flush_policy::HISTORY_BYTES_MIN {
             // Worth a round of its own: nobody is to wait while the checkpoint does.
-            self.checkpoint.hurry();
+            self.checkpoint.request_commit();
         }
-        Some(PACE_MAX.mul_f64((excess as f64 / allowed as f64).min(1.0)))
+        Some(WRITE_STALL_MAX.mul_f64((excess as f64 / allowed as f64).min(1.0)))
     }
 
     /// As [`Node::propose`], but only while this member leads, without a break, until the command is in the log: for what
@@ -530,25 +534,25 @@ impl Node {
     ///
     /// # Errors
     /// [`Error::NotLeader`] and what [`Node::propose`] gives.
-    pub async fn propose_as_leader(&self, command: Command) -> Result<Applied, Error> {
+    pub async fn propose_as_leader(&self, command: Command) -> Result<ApplyResult, Error> {
         if !self.is_leader() {
             return Err(Error::NotLeader);
         }
         // Waiting for the others' word would be a break.
         debug_assert_eq!(command.entry_format(), FIRST_ENTRY_FORMAT, "every member reads what only a leader proposes");
-        let is_guarded = self.store().auth().is_enabled();
-        let command = if is_guarded { Command::For(Box::new((Caller::Cluster, command))) } else { command };
+        let auth_enabled = self.store().auth().is_enabled();
+        let command = if auth_enabled { Command::WithCaller(Box::new((Caller::Cluster, command))) } else { command };
         let (op, started) = (metrics::op(&command), self.meter().clock.now());
-        let result = self.leaders_batcher.add(&command, self.store().work(&command))?;
-        let fate = self.await_result(result).await;
-        self.meter().proposed(op, started, &fate);
-        fate
+        let result = self.leader_batcher.add(&command, self.store().estimate_cost(&command))?;
+        let outcome = self.await_result(result).await;
+        self.meter().record_proposal(op, started, &outcome);
+        outcome
     }
 
     async fn await_result(
         &self,
-        result: tokio::sync::oneshot::Receiver<Result<Applied, Error>>,
-    ) -> Result<Applied, Error> {
+        result: tokio::sync::oneshot::Receiver<Result<ApplyResult, Error>>,
+    ) -> Result<ApplyResult, Error> {
         match tokio::time::timeout(self.request_timeout(), result).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(Error::Stopped),
@@ -563,14 +567,14 @@ impl Node {
     /// # Errors
     /// [`Error::Timeout`] without a leader that can prove to be one; [`Error::TooManyRequests`]; [`Error::Stopped`].
     pub async fn read_barrier(&self) -> Result<(), Error> {
-        let unasked = planted(Mutant::ReadWithoutIndex) || shows_once_in(5000, Mutant::SeldomStale);
-        if self.answers_alone() || unasked {
+        let skips_read_index = planted(Mutant::ReadWithoutIndex) || triggers_once_in(5000, Mutant::SeldomStale);
+        if self.can_skip_read_index() || skips_read_index {
             return Ok(());
         }
         let started = self.meter().clock.now();
-        let fate = tokio::time::timeout(self.request_timeout(), self.ready()).await.unwrap_or(Err(Error::Timeout));
-        self.meter().read_index(started, &fate);
-        fate
+        let outcome = tokio::time::timeout(self.request_timeout(), self.ready()).await.unwrap_or(Err(Error::Timeout));
+        self.meter().record_read_index(started, &outcome);
+        outcome
     }
 
     /// 5 s and two elections, as etcd's `ReqTimeout`.
@@ -580,7 +584,7 @@ impl Node {
 
     /// The replicated state, for reading.
     pub fn store(&self) -> &Arc<Store> {
-        &self.replica.store
+        &self.applier.store
     }
 
     /// A response header at a revision.
@@ -591,7 +595,7 @@ impl Node {
     /// What this member knows now.
     pub fn status(&self) -> Status {
         let committed = self.raft.data_metrics().borrow_watched().cluster_committed;
-        let applied_index = self.replica.applied_index();
+        let applied_index = self.applier.applied_index();
         let Leadership { leader, term, .. } = self.leadership();
         Status {
             member_id: self.identity.member_id,
@@ -600,13 +604,13 @@ impl Node {
             term,
             committed_index: committed.map_or(0, |id| id.index).max(applied_index),
             applied_index,
-            is_learner: self.replica.is_learner.load(Ordering::Acquire),
+            is_learner: self.applier.is_learner.load(Ordering::Acquire),
         }
     }
 
     /// The members: the addresses in the log's membership joined with the names and client URLs they published.
     pub fn members(&self) -> Vec<pb::Member> {
-        self.members_of(self.replica.roster().membership.membership())
+        self.members_of(self.applier.cluster_members().membership.membership())
     }
 
     fn members_of(&self, membership: &raft_types::Membership) -> Vec<pb::Member> {
@@ -627,8 +631,8 @@ impl Node {
     ///
     /// # Errors
     /// The file's.
-    pub fn snapshot_file(&self) -> std::io::Result<snapshot::TemporaryFile> {
-        self.snapshots.write_temporary(snapshot::StateView::of(&self.replica))
+    pub fn snapshot_file(&self) -> std::io::Result<snapshot::ClientSnapshot> {
+        self.snapshots.prepare_for_client(snapshot::StateView::capture(&self.applier))
     }
 
     /// Whether this member leads and has caught up with the terms before its own.
@@ -638,7 +642,7 @@ impl Node {
 
     /// Whether this member has no vote.
     pub fn is_learner(&self) -> bool {
-        self.replica.is_learner.load(Ordering::Acquire)
+        self.applier.is_learner.load(Ordering::Acquire)
     }
 
     /// The way to the leader, when another member leads.
@@ -653,12 +657,12 @@ impl Node {
 
     /// Commands waiting to be applied.
     pub fn proposals_pending(&self) -> usize {
-        self.batcher.waiting() + self.leaders_batcher.waiting()
+        self.batcher.waiting() + self.leader_batcher.waiting()
     }
 
     /// The metrics, and the clock to measure by.
     pub fn meter(&self) -> &Meter {
-        &self.replica.meter
+        &self.applier.meter
     }
 
     /// What is in use of the store, for `Maintenance.Status` and the metrics: what counts against the quota. Its files may take
@@ -668,23 +672,23 @@ impl Node {
     }
 
     /// The log, for its figures.
-    pub fn log(&self) -> &Arc<Log> {
-        &self.log
+    pub fn wal(&self) -> &Arc<Wal> {
+        &self.wal
     }
 
     /// The file systems of this member.
-    pub fn room(&self) -> &Arc<Room> {
-        &self.room
+    pub fn disk_space(&self) -> &Arc<DiskSpace> {
+        &self.disk_space
     }
 
     /// For who changes files of this member on a helper thread.
-    pub fn workplace(&self) -> &Arc<Workplace> {
-        self.snapshots.workplace()
+    pub fn write_gate(&self) -> &Arc<WriteGate> {
+        self.snapshots.write_gate()
     }
 
     /// What is wrong with this member's disk, though it serves all the same.
     pub fn warnings(&self) -> Vec<String> {
-        [self.snapshots.trouble(), self.checkpoint.trouble()].into_iter().flatten().collect()
+        [self.snapshots.last_error(), self.checkpoint.last_error()].into_iter().flatten().collect()
     }
 
     /// The checkpoint, for its figures.
@@ -701,15 +705,15 @@ impl Node {
             return Err(Error::Stopped);
         }
         // Whoever asks for its hash next is to get that of before.
-        self.replica.compactions.settled(revision).await;
+        self.applier.compactions.wait_hashed(revision).await;
         Ok(())
     }
 
     /// Returns when Raft has ended by itself, with the reason; the member must then stop, for its storage cannot be
     /// trusted any more.
     pub async fn failed(&self) -> String {
-        let mut ended = self.ended.subscribe();
-        match ended.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
+        let mut exit_reason = self.exit_reason.subscribe();
+        match exit_reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
             Ok(Some(reason)) => reason,
             Ok(None) | Err(_) => "raft has ended".to_owned(),
         }
@@ -718,11 +722,11 @@ impl Node {
     /// Refuses new commands, ends Raft and brings the checkpoint up to the last applied entry.
     pub async fn shutdown(&self) {
         self.batcher.close();
-        self.leaders_batcher.close();
+        self.leader_batcher.close();
         // Reads that wait for an entry may do so in vain from now on, and are told, too.
-        self.replica.progress.notify_waiters();
+        self.applier.progress.notify_waiters();
         self.snapshots.stop();
-        self.log.stop_waiting_for_room();
+        self.wal.stop_waiting_for_space();
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft did not end cleanly");
         }

@@ -14,13 +14,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::error::Error;
-use super::guards::divergence::Parted;
+use super::guards::divergence::Divergence;
 use super::membership::{self, from_wire};
-use super::replication::commit_notify::Haste;
+use super::replication::commit_notify::ClientActivity;
 use super::transport;
 use super::transport::codec::{self, Malformed};
 use super::{Leadership, Node};
-use crate::base::blocking::Later;
+use crate::base::blocking::DeferredDrop;
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::{LogId, Proposal, TypeConfig, Vote};
 use crate::persist::snapshot::Snapshot;
@@ -28,48 +28,48 @@ use crate::proto::peer;
 use crate::state::command::ENTRY_FORMAT;
 
 /// Receipts that a planted bug gives before their entries are in the log.
-const RECEIPTS_MAX: usize = 64;
+const EARLY_ACKS_MAX: usize = 64;
 /// What may have made two members of different clusters.
-const WHY_MISMATCH: &str = "the two were not started with the same --initial-cluster and --initial-cluster-token, or \
+const CLUSTER_MISMATCH_HINT: &str = "the two were not started with the same --initial-cluster and --initial-cluster-token, or \
                             one of them has the data of another cluster";
 
 /// Why a peer is not listened to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// It belongs to another cluster.
-    #[error("cluster ID mismatch: {}", if planted(Mutant::TokenUnnamed) { "refused" } else { WHY_MISMATCH })]
-    Cluster,
+    #[error("cluster ID mismatch: {}", if planted(Mutant::TokenUnnamed) { "refused" } else { CLUSTER_MISMATCH_HINT })]
+    ClusterMismatch,
     /// It looks for another member here.
-    #[error("member {found:x} is here, not {wanted:x}")]
-    Member {
+    #[error("member {actual:x} is here, not {expected:x}")]
+    MemberMismatch {
         /// Who is here.
-        found: u64,
+        actual: u64,
         /// Who was looked for.
-        wanted: u64,
+        expected: u64,
     },
     /// It was removed and has not heard of it.
     #[error("{}", transport::REMOVED)]
     Removed,
     /// It is not the member that it says it is, or nobody knows that one.
     #[error("the sender could not be shown to be member {0:x}")]
-    Stranger(u64),
+    Unauthenticated(u64),
     /// It speaks of a group that is not here.
     #[error("no Raft group {0}")]
-    Group(u32),
+    UnknownGroup(u32),
     /// It announces a snapshot for which there is no room.
-    #[error("a snapshot of {bytes} bytes is announced, and there is room for {room}")]
-    Room {
+    #[error("a snapshot of {bytes} bytes is announced, and there is room for {free_bytes}")]
+    NoSpace {
         /// As announced.
         bytes: u64,
         /// What the file system has left for it.
-        room: u64,
+        free_bytes: u64,
     },
     /// It leads a cluster that was restored without this member, or the other way round.
     #[error(transparent)]
-    Parted(#[from] Parted),
+    Diverged(#[from] Divergence),
     /// It was restored from another snapshot than this member.
     #[error("the two members were not restored from the same snapshot")]
-    Origin,
+    OriginMismatch,
     /// This member, or the sender of a vote request, has lost something that it acknowledged.
     #[error("a rolled-back member takes no part in Raft")]
     RolledBack,
@@ -97,12 +97,14 @@ impl From<Malformed> for RequestError {
 
 /// Reads a snapshot that has come, and not on a helper thread: the member is of no use to anybody until that is done, and helpers give way to
 /// all that runs on the machine.
-async fn read_at_once<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    crate::base::blocking::apart("install", read).await?.ok_or_else(|| io::Error::other("reading it panicked"))?
+async fn read_on_own_thread<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    crate::base::blocking::run_on_thread("install", read)
+        .await?
+        .ok_or_else(|| io::Error::other("reading it panicked"))?
 }
 
 /// Says which of the secrets that a request asks about is `own`.
-pub(super) fn vouch(own: u64, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
+pub(super) fn confirm_secret(own: u64, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
     let is_own = request.shown.map(|shown| shown == own);
     let own = if request.others.contains(&own) { own } else { 0 };
     peer::ConfirmResponse { is_own, own, ..peer::ConfirmResponse::default() }
@@ -111,22 +113,23 @@ pub(super) fn vouch(own: u64, request: &peer::ConfirmRequest) -> peer::ConfirmRe
 impl Node {
     /// Whether a member was removed from the cluster.
     pub fn is_removed(&self, id: u64) -> bool {
-        self.replica.roster().removed.contains(&id)
+        self.applier.cluster_members().removed.contains(&id)
     }
 
     /// Follows a leader's entries; answers come in order. The first message was admitted.
-    pub fn follow(
+    pub fn handle_append_stream(
         &self,
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
     ) -> BoxStream<'static, Result<peer::AppendResponse, Error>> {
-        let (identity, past, peers) = (self.identity.clone(), self.past.clone(), self.peers.clone());
+        let (identity, divergence_guard, peers) =
+            (self.identity.clone(), self.divergence_guard.clone(), self.peers.clone());
         let to_append = move |request: peer::AppendRequest| {
-            if peers.acks().own_loss().is_some() {
+            if peers.acks().own_rollback().is_some() {
                 return Err(Rejection::RolledBack);
             }
             identity.check_term(request.vote.as_ref())?;
-            let request = codec::to_append(request)?;
-            past.check_append(&request)?;
+            let request = codec::decode_append(request)?;
+            divergence_guard.check_append(&request)?;
             Ok::<_, Rejection>(request)
         };
         let requests = requests.map(to_append).take_while(|request| {
@@ -137,38 +140,40 @@ impl Node {
         });
         let requests = Box::pin(requests.filter_map(|request| std::future::ready(request.ok())));
         if planted(Mutant::AckOnReceipt) {
-            let (receipts, receipt) = mpsc::channel(RECEIPTS_MAX);
+            let (ack_sender, ack_receiver) = mpsc::channel(EARLY_ACKS_MAX);
             let requests = requests.inspect(move |request| {
                 if let Some(last) = request.entries.last() {
                     // One that finds no room is given with the next one.
-                    receipts.try_send(last.log_id).ok();
+                    ack_sender.try_send(last.log_id).ok();
                 }
             });
-            let early = ReceiverStream::new(receipt).map(|last| Ok(codec::appended(Ok(Some(last)), false)));
-            let late = self.follow_all(Box::pin(requests)).filter(|_| std::future::ready(false));
+            let early =
+                ReceiverStream::new(ack_receiver).map(|last| Ok(codec::encode_append_response(Ok(Some(last)), false)));
+            let late = self.stream_append(Box::pin(requests)).filter(|_| std::future::ready(false));
             return futures_util::stream::select(early, late).boxed();
         }
-        self.follow_all(requests)
+        self.stream_append(requests)
     }
 
-    fn follow_all(
+    fn stream_append(
         &self,
         requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     ) -> BoxStream<'static, Result<peer::AppendResponse, Error>> {
-        let (heard, clock, hub) = (self.heard_ms.clone(), self.meter().clock.clone(), self.replica.hub.clone());
+        let (contact_ms, clock, hub) =
+            (self.leader_contact_ms.clone(), self.meter().clock.clone(), self.applier.hub.clone());
         let raft = self.raft.clone();
         // The stream borrows nothing of Raft's handle, but its type says so.
         let results = futures_util::stream::once(async move { raft.stream_append(requests).boxed() }).flatten();
-        let answers = results.map(move |result| match result {
+        let responses = results.map(move |result| match result {
             Ok(result) => {
                 if result.is_ok() {
-                    heard.store(clock.now().as_millis() as u64 + 1, Ordering::Release);
+                    contact_ms.store(clock.now().as_millis() as u64 + 1, Ordering::Release);
                 }
-                Ok(codec::appended(result, hub.watchers() > 0))
+                Ok(codec::encode_append_response(result, hub.watchers() > 0))
             }
             Err(error) => Err(Error::Fatal(error.to_string())),
         });
-        answers.boxed()
+        responses.boxed()
     }
 
     /// Takes a heartbeat. openraft answers when the disk has all entries that came before; when that takes long, this member
@@ -176,17 +181,17 @@ impl Node {
     ///
     /// # Errors
     /// Malformed; this member stops.
-    pub async fn heartbeat(&self, request: peer::AppendRequest) -> Result<peer::AppendResponse, RequestError> {
+    pub async fn handle_heartbeat(&self, request: peer::AppendRequest) -> Result<peer::AppendResponse, RequestError> {
         self.identity.check_term(request.vote.as_ref())?;
-        let request: AppendEntriesRequest<TypeConfig> = codec::to_append(request)?;
-        self.past.check_append(&request).map_err(Rejection::from)?;
+        let request: AppendEntriesRequest<TypeConfig> = codec::decode_append(request)?;
+        self.divergence_guard.check_append(&request).map_err(Rejection::from)?;
         let (vote, previous, is_heartbeat) = (request.vote, request.prev_log_id, request.entries.is_empty());
         let mut results = Box::pin(self.raft.stream_append(Box::pin(futures_util::stream::iter([request]))));
         // The leader waits for an interval.
-        let patience = Duration::from_millis(self.options.heartbeat_interval_ms) / 4;
-        let mut result = tokio::time::timeout(patience, results.next()).await.ok();
-        let may_answer = is_heartbeat && !planted(Mutant::HeartbeatBehindDisk);
-        if result.is_none() && may_answer && self.holds(vote, previous).await {
+        let disk_wait = Duration::from_millis(self.options.heartbeat_interval_ms) / 4;
+        let mut result = tokio::time::timeout(disk_wait, results.next()).await.ok();
+        let may_respond_early = is_heartbeat && !planted(Mutant::HeartbeatBehindDisk);
+        if result.is_none() && may_respond_early && self.has_durable_log(vote, previous).await {
             result = Some(Some(Ok(Ok(previous))));
         }
         let result = match result {
@@ -195,13 +200,13 @@ impl Node {
         };
         let result = result.ok_or(Error::Stopped)?.map_err(|error| Error::Fatal(error.to_string()))?;
         if result.is_ok() {
-            self.hear();
+            self.record_leader_contact();
         }
-        Ok(codec::appended(result, self.replica.hub.watchers() > 0))
+        Ok(codec::encode_append_response(result, self.applier.hub.watchers() > 0))
     }
 
     /// Whether Raft follows the leader with this vote, and the disk has that leader's log up to here.
-    async fn holds(&self, vote: Vote, last: Option<LogId>) -> bool {
+    async fn has_durable_log(&self, vote: Vote, last: Option<LogId>) -> bool {
         // Answered behind all that Raft was told before.
         let follows = self.raft.with_raft_state(move |state| *state.vote_ref() == vote).await;
         let durable = self.raft.watch_log_progress().get();
@@ -212,33 +217,33 @@ impl Node {
     ///
     /// # Errors
     /// Malformed; this member stops.
-    pub async fn vote(&self, request: peer::VoteRequest) -> Result<peer::VoteResponse, RequestError> {
+    pub async fn handle_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteResponse, RequestError> {
         self.identity.check_term(request.vote.as_ref())?;
         let (pre_vote, from) = (request.pre_vote, request.envelope.map_or(0, |envelope| envelope.from));
-        let request = codec::to_vote_request(request)?;
+        let request = codec::decode_vote_request(request)?;
         // Any member that is up may know that this one was rolled back.
-        self.has_shaken_hands.subscribe().wait_for(|is_done| *is_done).await.map_err(|_| Error::Stopped)?;
+        self.handshakes_done.subscribe().wait_for(|is_done| *is_done).await.map_err(|_| Error::Stopped)?;
         // Raft compares the candidate's log with this member's only, which may lag as well.
-        let lacks_committed = request.last_log_id < self.peers.acks().of(from).committed;
+        let lacks_committed = request.last_log_id < self.peers.acks().get(from).committed;
         if self.is_rolled_back() || lacks_committed {
             return Err(Rejection::RolledBack.into());
         }
         let voted = if pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
-        Ok(codec::vote_response(&voted.map_err(|error| Error::Fatal(error.to_string()))?))
+        Ok(codec::encode_vote_response(&voted.map_err(|error| Error::Fatal(error.to_string()))?))
     }
 
     /// Hears who is to lead next.
     ///
     /// # Errors
     /// Malformed; this member stops.
-    pub async fn hear_of_transfer(
+    pub async fn handle_transfer_leader(
         &self,
         request: peer::TransferLeaderRequest,
     ) -> Result<peer::TransferLeaderResponse, RequestError> {
         self.identity.check_term(request.from_leader.as_ref())?;
-        let request = codec::to_transfer(request)?;
-        let heard = self.raft.handle_transfer_leader(request).await;
-        let refusal = match heard.map_err(|error| Error::Fatal(error.to_string()))? {
+        let request = codec::decode_transfer(request)?;
+        let result = self.raft.handle_transfer_leader(request).await;
+        let refusal = match result.map_err(|error| Error::Fatal(error.to_string()))? {
             Ok(()) => String::new(),
             Err(refusal) => refusal.to_string(),
         };
@@ -249,91 +254,96 @@ impl Node {
     ///
     /// # Errors
     /// Malformed, too large for the disk, or cut short; the disk's; this member stops.
-    pub async fn install(
+    pub async fn handle_snapshot(
         &self,
-        head: peer::SnapshotHead,
+        header: peer::SnapshotHead,
         mut chunks: Pin<Box<dyn Stream<Item = Bytes> + Send>>,
     ) -> Result<peer::SnapshotResponse, RequestError> {
-        let from = head.envelope.as_ref().map_or(0, |envelope| envelope.from);
+        let from = header.envelope.as_ref().map_or(0, |envelope| envelope.from);
         let started = self.meter().clock.now();
         let transfer = self.peers.get(from).map(|peer| peer.metrics.snapshots_received.begin());
-        self.identity.check_term(head.vote.as_ref())?;
-        let vote = codec::to_vote(head.vote)?;
-        self.past.check(&vote, head.last.map(codec::to_id)).map_err(Rejection::from)?;
-        let index = head.last.map_or(0, |id| id.index);
+        self.identity.check_term(header.vote.as_ref())?;
+        let vote = codec::decode_vote(header.vote)?;
+        self.divergence_guard.check(&vote, header.last.map(codec::decode_log_id)).map_err(Rejection::from)?;
+        let index = header.last.map_or(0, |id| id.index);
         tracing::info!(
             "remote-snapshot-sender-id" = format!("{from:x}"),
             "incoming-snapshot-index" = index,
-            bytes = head.bytes,
+            bytes = header.bytes,
             "receiving database snapshot"
         );
-        let failed = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
+        let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
         let snapshots = self.snapshots.clone();
-        let begun =
-            crate::base::blocking::spawn(move || match snapshots.room_bytes()?.filter(|room| head.bytes > *room) {
-                Some(room) => Ok(Err(room)),
+        let opened = crate::base::blocking::spawn(move || {
+            match snapshots.receivable_bytes()?.filter(|free_bytes| header.bytes > *free_bytes) {
+                Some(free_bytes) => Ok(Err(free_bytes)),
                 None => snapshots.receive().map(Ok),
-            });
-        let begun = begun.await.map_err(|error| failed(io::Error::other(error)))?.map_err(failed)?;
-        let mut file = Later::new(begun.map_err(|room| {
+            }
+        });
+        let opened = opened.await.map_err(|error| to_fatal(io::Error::other(error)))?.map_err(to_fatal)?;
+        let mut file = DeferredDrop::new(opened.map_err(|free_bytes| {
             tracing::warn!(
-                bytes = head.bytes,
-                room,
+                bytes = header.bytes,
+                free_bytes,
                 "a peer's snapshot is refused, because the disk has no room for it"
             );
-            Rejection::Room { bytes: head.bytes, room }
+            Rejection::NoSpace { bytes: header.bytes, free_bytes }
         })?);
         let mut received = 0;
         while let Some(chunk) = chunks.next().await {
             received += chunk.len() as u64;
-            if received > head.bytes {
+            if received > header.bytes {
                 break;
             }
-            self.hear();
-            let mut taken = file.take();
-            let written = crate::base::blocking::spawn(move || taken.write_all(&chunk).map(|()| taken)).await;
-            file = Later::new(written.map_err(|error| failed(io::Error::other(error)))?.map_err(failed)?);
+            self.record_leader_contact();
+            let mut writer = file.into_inner();
+            let written = crate::base::blocking::spawn(move || writer.write_all(&chunk).map(|()| writer)).await;
+            file = DeferredDrop::new(written.map_err(|error| to_fatal(io::Error::other(error)))?.map_err(to_fatal)?);
         }
-        if received != head.bytes {
-            return Err(Malformed(format!("{received} bytes of a snapshot of {}", head.bytes)).into());
+        if received != header.bytes {
+            return Err(Malformed(format!("{received} bytes of a snapshot of {}", header.bytes)).into());
         }
-        let file = file.take();
-        let received = read_at_once(move || {
+        let file = file.into_inner();
+        let received = read_on_own_thread(move || {
             let snapshot = file.finish()?;
             Ok(Snapshot { meta: snapshot.meta()?, snapshot })
         });
         let snapshot = received.await.map_err(|error| {
-            tracing::warn!(from = format!("{from:x}"), bytes = head.bytes, %error, "a peer's snapshot is refused");
-            failed(error)
+            tracing::warn!(from = format!("{from:x}"), bytes = header.bytes, %error, "a peer's snapshot is refused");
+            to_fatal(error)
         })?;
         tracing::info!(
             "local-member-id" = format!("{:x}", self.identity.member_id),
             "remote-snapshot-sender-id" = format!("{from:x}"),
             "incoming-snapshot-index" = index,
-            "incoming-snapshot-size-bytes" = head.bytes,
+            "incoming-snapshot-size-bytes" = header.bytes,
             "download-took" = ?self.meter().since(started),
             "received and saved database snapshot"
         );
         // On its own: a large state may take longer than the sender waits, who would send it again and again.
-        let vote = tokio::spawn(self.live_on_from(snapshot, vote)).await.map_err(|_| Error::Stopped)??;
+        let vote = tokio::spawn(self.install_received(snapshot, vote)).await.map_err(|_| Error::Stopped)??;
         if let Some(transfer) = transfer {
             transfer.succeeded(self.meter().since(started).as_secs_f64());
         }
-        Ok(peer::SnapshotResponse { vote: Some(codec::vote(&vote)) })
+        Ok(peer::SnapshotResponse { vote: Some(codec::encode_vote(&vote)) })
     }
 
     /// Reads the state in a snapshot that has come, and gives it to Raft; whom this member has voted for then. What cannot be read is refused
     /// here, for an error behind Raft is the end of the member.
-    fn live_on_from(&self, snapshot: Snapshot, vote: Vote) -> impl Future<Output = Result<Vote, Error>> + Send + use<> {
-        let (raft, replica, snapshots) = (self.raft.clone(), self.replica.clone(), self.snapshots.clone());
-        let installing = self.installing.clone();
+    fn install_received(
+        &self,
+        snapshot: Snapshot,
+        vote: Vote,
+    ) -> impl Future<Output = Result<Vote, Error>> + Send + use<> {
+        let (raft, applier, snapshots) = (self.raft.clone(), self.applier.clone(), self.snapshots.clone());
+        let install_permit = self.install_permit.clone();
         async move {
             // Raft may have no use for it.
-            let _removed_later = Later::new(snapshot.snapshot.clone());
-            let _one_at_a_time = installing.acquire().await.map_err(|_| Error::Stopped)?;
-            if snapshot.meta.last_log_id.is_some_and(|last| last.index > replica.applied_index()) {
+            let _deferred_drop = DeferredDrop::new(snapshot.snapshot.clone());
+            let _permit = install_permit.acquire().await.map_err(|_| Error::Stopped)?;
+            if snapshot.meta.last_log_id.is_some_and(|last| last.index > applier.applied_index()) {
                 let received = snapshot.clone();
-                read_at_once(move || snapshots.read_ahead(&received)).await.map_err(|error| {
+                read_on_own_thread(move || snapshots.preload(&received)).await.map_err(|error| {
                     tracing::warn!(%error, "a peer's snapshot is refused");
                     Error::Fatal(format!("snapshot: {error}"))
                 })?;
@@ -350,29 +360,29 @@ impl Node {
         }
     }
 
-    fn hear(&self) {
-        self.heard_ms.store(self.meter().clock.now().as_millis() as u64 + 1, Ordering::Release);
+    fn record_leader_contact(&self) {
+        self.leader_contact_ms.store(self.meter().clock.now().as_millis() as u64 + 1, Ordering::Release);
     }
 
     /// Whom this member has voted for, or knows to lead.
-    pub fn newest_vote(&self) -> Option<peer::Ballot> {
-        self.log_store.vote().as_ref().map(codec::vote)
+    pub fn latest_vote(&self) -> Option<peer::Ballot> {
+        self.log_store.vote().as_ref().map(codec::encode_vote)
     }
 
     /// Says whom it has voted for, which entries it reads, and which secret it has shown to the member that asks, if that is one of these.
-    pub fn confirm_for_peer(&self, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
-        let vouched = request.shown.map(|_| peer::ConfirmResponse {
+    pub fn handle_confirm(&self, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
+        let handshake = request.shown.map(|_| peer::ConfirmResponse {
             acknowledgements: self.report_acks(),
             origin: self.identity.origin.get().map(|origin| origin.to_wire()).unwrap_or_default(),
-            ..vouch(self.peers.secret_for(request.envelope.map_or(0, |envelope| envelope.from)), request)
+            ..confirm_secret(self.peers.secret_for(request.envelope.map_or(0, |envelope| envelope.from)), request)
         });
-        peer::ConfirmResponse { vote: self.newest_vote(), entry_format: ENTRY_FORMAT, ..vouched.unwrap_or_default() }
+        peer::ConfirmResponse { vote: self.latest_vote(), entry_format: ENTRY_FORMAT, ..handshake.unwrap_or_default() }
     }
 
     /// Clients wait at another member.
-    fn note_haste(&self, id: u64, note: impl FnOnce(&Haste, Duration)) {
+    fn record_client_activity(&self, id: u64, record: impl FnOnce(&ClientActivity, Duration)) {
         if let Some(peer) = self.peers.get(id) {
-            note(&peer.haste, peer.now());
+            record(&peer.activity, peer.now());
         }
     }
 
@@ -380,17 +390,17 @@ impl Node {
     ///
     /// # Errors
     /// It does not lead, or cannot prove it in time.
-    pub async fn read_index_for_peer(&self, request: peer::ReadIndexRequest) -> Result<peer::ReadIndexResponse, Error> {
+    pub async fn handle_read_index(&self, request: peer::ReadIndexRequest) -> Result<peer::ReadIndexResponse, Error> {
         if !self.is_leader() {
             return Err(Error::NotLeader);
         }
         let from = request.envelope.map_or(0, |envelope| envelope.from);
-        self.note_haste(from, Haste::note_read);
+        self.record_client_activity(from, ClientActivity::record_read);
         if let Some(index) = self.index_confirmed_by(from, request.vote).await {
             return Ok(peer::ReadIndexResponse { index });
         }
         // Shares a round with this member's own reads.
-        let round = tokio::time::timeout(self.leader_deadline(), self.read_index.next()).await;
+        let round = tokio::time::timeout(self.election_timeout(), self.read_index.next_round()).await;
         Ok(peer::ReadIndexResponse { index: round.map_err(|_| Error::Timeout)??.index })
     }
 
@@ -398,16 +408,16 @@ impl Node {
     ///
     /// # Errors
     /// Malformed; its fate is unknown.
-    pub async fn propose_for_peer(&self, request: peer::ProposeRequest) -> Result<peer::ProposeResponse, RequestError> {
-        self.note_haste(request.envelope.map_or(0, |envelope| envelope.from), Haste::note_write);
+    pub async fn handle_propose(&self, request: peer::ProposeRequest) -> Result<peer::ProposeResponse, RequestError> {
+        self.record_client_activity(request.envelope.map_or(0, |envelope| envelope.from), ClientActivity::record_write);
         let proposal = Proposal::from_bytes(request.proposal)
             .ok_or_else(|| Malformed("a proposal without its header".to_owned()))?;
         let (_, _, batch) = proposal.parts();
         crate::state::Command::decode_batch(batch).map_err(|error| Malformed(error.to_string()))?;
-        let accepted = self.accept(proposal).await?;
+        let accepted = self.accept_forwarded(proposal).await?;
         Ok(peer::ProposeResponse {
             accepted,
-            committed: self.log_store.committed().filter(|_| accepted).map(codec::id),
+            committed: self.log_store.committed().filter(|_| accepted).map(codec::encode_log_id),
         })
     }
 
@@ -415,16 +425,16 @@ impl Node {
     ///
     /// # Errors
     /// Malformed; its fate is unknown.
-    pub async fn change_for_peer(&self, request: peer::ChangeRequest) -> Result<peer::ChangeResponse, RequestError> {
+    pub async fn handle_change(&self, request: peer::ChangeRequest) -> Result<peer::ChangeResponse, RequestError> {
         let change = request.change.ok_or_else(|| Malformed("no change".to_owned()))?;
-        Ok(membership::answer(self.change_as_leader(from_wire(change)).await)?)
+        Ok(membership::to_response(self.change_as_leader(from_wire(change)).await)?)
     }
 
     /// Who is in the cluster, for a member that joins it, or has been removed, or hears of somebody unknown; by the newest
     /// membership in the log where no leader is to confirm it.
-    pub async fn members_for_peer(&self, linearizable: bool) -> peer::MembersResponse {
+    pub async fn handle_members(&self, linearizable: bool) -> peer::MembersResponse {
         let confirmed = linearizable
-            && matches!(tokio::time::timeout(self.leader_deadline(), self.read_barrier()).await, Ok(Ok(())));
+            && matches!(tokio::time::timeout(self.election_timeout(), self.read_barrier()).await, Ok(Ok(())));
         let Leadership { leader, .. } = self.leadership();
         let newest = self.raft.with_raft_state(|state| state.membership_state.effective().membership().clone());
         let members = match newest.await {

@@ -25,19 +25,19 @@ pub struct Quota {
     /// `--quota-backend-bytes`; `None` is no limit.
     bytes_max: Option<u64>,
     /// Woken when something was applied that did not fit.
-    passed: Notify,
+    exceeded: Notify,
 }
 
 impl Quota {
     /// Of so many bytes.
     pub fn new(bytes_max: Option<u64>) -> Self {
-        Self { bytes_max, passed: Notify::new() }
+        Self { bytes_max, exceeded: Notify::new() }
     }
 
     /// Whether a command fits that is about to be applied.
-    pub(super) fn has_room(&self, store: &Store, command: &Command) -> bool {
+    pub(super) fn allows(&self, store: &Store, command: &Command) -> bool {
         let Some(bytes_max) = self.bytes_max else { return true };
-        let cost = match command.parts().1 {
+        let cost = match command.split_caller().1 {
             Command::Put(put) => put_cost(put),
             Command::Txn(txn) => txn_cost(txn),
             Command::LeaseGrant(_) => lease_cost(),
@@ -47,18 +47,18 @@ impl Quota {
     }
 
     /// Notes that one did not.
-    pub(super) fn note_passed(&self) {
-        self.passed.notify_one();
+    pub(super) fn notify_exceeded(&self) {
+        self.exceeded.notify_one();
     }
 }
 
 impl Node {
     /// Raises NOSPACE when what was applied has passed this member's quota, for ever.
     pub(super) async fn run_quota(self: Arc<Self>) {
-        let quota = &self.replica.quota;
+        let quota = &self.applier.quota;
         let alarm = pb::AlarmMember { member_id: self.identity.member_id, alarm: pb::AlarmType::Nospace.into() };
         loop {
-            quota.passed.notified().await;
+            quota.exceeded.notified().await;
             if self.store().alarms().contains(&alarm) {
                 continue;
             }
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_weighs_as_much_as_its_heavier_branch_with_nested_puts() {
+    fn txn_cost_is_larger_branch_including_nested_puts() {
         let delete = pb::RequestOp { request: Some(Request::RequestDeleteRange(pb::DeleteRangeRequest::default())) };
         assert_eq!(txn_cost(&txn(vec![delete], vec![])), 0);
         assert_eq!(txn_cost(&txn(vec![put("k", "v")], vec![])), 258);

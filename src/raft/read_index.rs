@@ -54,45 +54,45 @@ use crate::persist::raft_types::{Membership, StoredMembership, Vote};
 use crate::proto::peer;
 
 /// Reads that may wait for their round.
-const WAITING_MAX: usize = 1 << 16;
+const WAITERS_MAX: usize = 1 << 16;
 /// How long those that were asked first may take before the others are asked as well.
-const CONFIRM_PATIENCE: Duration = Duration::from_millis(20);
+const HEDGE_DELAY: Duration = Duration::from_millis(20);
 /// Pause before a round that failed is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What a round has shown.
 #[derive(Clone, Copy, Debug)]
-pub struct Round {
+pub struct ReadRound {
     /// Whoever has applied the log up to here may answer.
     pub index: u64,
     /// Whether this member is the leader that was confirmed.
-    pub is_led_here: bool,
+    pub is_local_leader: bool,
     /// When it began, by the clock.
-    pub began: Duration,
+    pub started_at: Duration,
 }
 
 /// A read on its way to a round.
-pub type Waiting = oneshot::Sender<Round>;
+pub type ReadWaiter = oneshot::Sender<ReadRound>;
 
 /// Reads on their way to the next round.
 pub struct ReadIndex {
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<ReadWaiter>,
 }
 
 impl ReadIndex {
     /// A queue, and its end for [`Node::run_read_rounds`].
-    pub fn new() -> (Self, mpsc::Receiver<Waiting>) {
-        let (queue, waiting) = mpsc::channel(WAITING_MAX);
-        (Self { queue }, waiting)
+    pub fn new() -> (Self, mpsc::Receiver<ReadWaiter>) {
+        let (queue, receiver) = mpsc::channel(WAITERS_MAX);
+        (Self { queue }, receiver)
     }
 
     /// A round that begins after this call; never, when no round succeeds: the caller has a deadline.
     ///
     /// # Errors
     /// [`Error::TooManyRequests`] when too many wait; [`Error::Stopped`].
-    pub async fn next(&self) -> Result<Round, Error> {
-        let (answer, round) = oneshot::channel();
-        self.queue.try_send(answer).map_err(|error| match error {
+    pub async fn next_round(&self) -> Result<ReadRound, Error> {
+        let (waiter, round) = oneshot::channel();
+        self.queue.try_send(waiter).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Error::TooManyRequests,
             mpsc::error::TrySendError::Closed(_) => Error::Stopped,
         })?;
@@ -102,9 +102,9 @@ impl ReadIndex {
 
 impl Node {
     /// Makes rounds for as long as somebody asks; one of these runs per member.
-    pub(super) async fn run_read_rounds(self: Arc<Self>, mut waiting: mpsc::Receiver<Waiting>) {
+    pub(super) async fn run_read_rounds(self: Arc<Self>, mut receiver: mpsc::Receiver<ReadWaiter>) {
         let mut reads = Vec::new();
-        while waiting.recv_many(&mut reads, WAITING_MAX).await > 0 {
+        while receiver.recv_many(&mut reads, WAITERS_MAX).await > 0 {
             loop {
                 reads.retain(|read| !read.is_closed());
                 if reads.is_empty() {
@@ -118,10 +118,10 @@ impl Node {
                     }
                     break;
                 }
-                self.await_change(RETRY_INTERVAL).await;
+                self.await_leader_change(RETRY_INTERVAL).await;
                 // The next attempt is as good for those that came meanwhile.
-                while reads.len() < WAITING_MAX
-                    && let Ok(read) = waiting.try_recv()
+                while reads.len() < WAITERS_MAX
+                    && let Ok(read) = receiver.try_recv()
                 {
                     reads.push(read);
                 }
@@ -130,18 +130,18 @@ impl Node {
     }
 
     /// One round; `None` when there is no leader that could prove to be one.
-    async fn read_round(&self) -> Option<Round> {
-        let began = self.meter().clock.now();
+    async fn read_round(&self) -> Option<ReadRound> {
+        let started_at = self.meter().clock.now();
         let Leadership { leader, .. } = self.leadership();
         let leader = leader?;
         if leader == self.identity.member_id {
             let index = self.confirmed_index().await?;
-            return Some(Round { index, is_led_here: true, began });
+            return Some(ReadRound { index, is_local_leader: true, started_at });
         }
         let peer = self.peers.get(leader)?;
-        let request = peer::ReadIndexRequest { envelope: peer.envelope(), vote: self.newest_vote() };
-        match self.while_led_by(leader, peer.control(peer.answer_deadline * 2, &request)).await? {
-            Ok(answer) => Some(Round { index: answer.index, is_led_here: false, began }),
+        let request = peer::ReadIndexRequest { envelope: peer.envelope(), vote: self.latest_vote() };
+        match self.while_led_by(leader, peer.call_control(peer.response_timeout * 2, &request)).await? {
+            Ok(response) => Some(ReadRound { index: response.index, is_local_leader: false, started_at }),
             Err(failure) => {
                 tracing::debug!(%failure, leader = format!("{leader:x}"), "no read index from the leader");
                 None
@@ -150,12 +150,12 @@ impl Node {
     }
 
     /// Whether this member leads and nobody could without its vote; see the module.
-    pub(super) fn leads_alone(&self) -> bool {
-        self.replica.sole_voter.load(Ordering::Acquire) && self.term_led().is_some()
+    pub(super) fn is_sole_voter_leader(&self) -> bool {
+        self.applier.sole_voter.load(Ordering::Acquire) && self.leader_term().is_some()
     }
 
     /// The term in which this member leads, as far as it can know without asking anybody.
-    pub(super) fn term_led(&self) -> Option<u64> {
+    pub(super) fn leader_term(&self) -> Option<u64> {
         let Leadership { term, is_leading, .. } = self.leadership();
         let is_own =
             |vote: Vote| *vote.leader_id().node_id() == self.identity.member_id && vote.leader_id().term() == term;
@@ -166,20 +166,22 @@ impl Node {
     ///
     /// For what needs no index, without a turn of Raft. The membership may be one change behind that of the log: of two that follow each
     /// other, no quorum of one is without a member of each of the other's.
-    pub fn led_by_vote_of(&self, from: u64, vote: Option<peer::Ballot>) -> bool {
+    pub fn is_leadership_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> bool {
         let me = self.identity.member_id;
-        let is_for_me = self.term_led().zip(vote).is_some_and(|(term, vote)| is_for(vote, me, term));
+        let is_for_me = self.leader_term().zip(vote).is_some_and(|(term, vote)| is_vote_for(vote, me, term));
         let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
         is_for_me && is_quorum(membership.membership(), &BTreeSet::from([me, from]))
     }
 
     /// Whether besides that nobody else can have answered a client.
-    pub(super) fn answers_alone(&self) -> bool {
-        self.leads_alone() && self.replica.is_alone.load(Ordering::Acquire) && !self.log_store.names_others()
+    pub(super) fn can_skip_read_index(&self) -> bool {
+        self.is_sole_voter_leader()
+            && self.applier.is_only_member.load(Ordering::Acquire)
+            && !self.log_store.has_other_members()
     }
 
     /// This member as a leader, `None` when it is none or has committed nothing yet.
-    pub(super) async fn leading(&self) -> Option<Leading> {
+    pub(super) async fn leader_state(&self) -> Option<LeaderState> {
         let state = self.raft.with_raft_state(|state| {
             let membership = state.membership_state.effective().clone();
             let is_leader = state.server_state == ServerState::Leader;
@@ -187,14 +189,15 @@ impl Node {
         });
         let (term, committed, membership) = state.await.ok()??;
         let committed = committed.filter(|id| id.leader_id.term == term)?;
-        Some(Leading { term, committed: committed.index, membership })
+        Some(LeaderState { term, committed: committed.index, membership })
     }
 
     /// On the leader: an index for what a member had received when it asked, if its vote makes a quorum.
     pub(super) async fn index_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> Option<u64> {
         let me = self.identity.member_id;
-        let Leading { term, committed, membership } = self.leading().await?;
-        let is_confirmed = is_for(vote?, me, term) && is_quorum(membership.membership(), &BTreeSet::from([me, from]));
+        let LeaderState { term, committed, membership } = self.leader_state().await?;
+        let is_confirmed =
+            is_vote_for(vote?, me, term) && is_quorum(membership.membership(), &BTreeSet::from([me, from]));
         let is_confirmed = is_confirmed || planted(Mutant::ReadIndexUnconfirmed);
         is_confirmed.then_some(committed)
     }
@@ -202,58 +205,60 @@ impl Node {
     /// On the leader: an index that covers everything acknowledged before the call.
     pub(super) async fn confirmed_index(&self) -> Option<u64> {
         let me = self.identity.member_id;
-        let Leading { term, committed, membership } = self.leading().await?;
+        let LeaderState { term, committed, membership } = self.leader_state().await?;
         let membership = membership.membership();
         let mut confirmed = BTreeSet::from([me]);
         if is_quorum(membership, &confirmed) || planted(Mutant::ReadIndexUnconfirmed) {
             return Some(committed);
         }
-        let mut unasked: Vec<u64> =
+        let mut remaining: Vec<u64> =
             membership.voter_ids().filter(|id| *id != me).collect::<BTreeSet<_>>().into_iter().collect();
-        let silence = |id: &u64| self.peers.get(*id).and_then(|peer| peer.silence()).unwrap_or(Duration::MAX);
-        unasked.sort_by_cached_key(|id| silence(id).as_millis() / CONFIRM_PATIENCE.as_millis());
-        let (mut asked, mut answers) = (confirmed.clone(), FuturesUnordered::new());
-        let mut enough = unasked.iter().take_while(|id| !is_quorum(membership, &asked) && asked.insert(**id)).count();
+        let idle_time =
+            |id: &u64| self.peers.get(*id).and_then(|peer| peer.time_since_response()).unwrap_or(Duration::MAX);
+        remaining.sort_by_cached_key(|id| idle_time(id).as_millis() / HEDGE_DELAY.as_millis());
+        let (mut queried, mut responses) = (confirmed.clone(), FuturesUnordered::new());
+        let mut to_query =
+            remaining.iter().take_while(|id| !is_quorum(membership, &queried) && queried.insert(**id)).count();
         loop {
-            answers.extend(unasked.drain(..enough).map(|id| self.confirm(id, term)));
-            enough = unasked.len();
+            responses.extend(remaining.drain(..to_query).map(|id| self.query_vote(id, term)));
+            to_query = remaining.len();
             tokio::select! {
-                Some(answer) = answers.next() => match answer {
+                Some(response) = responses.next() => match response {
                     Some(voter) => {
                         confirmed.insert(voter);
                         if is_quorum(membership, &confirmed) {
                             return Some(committed);
                         }
                         // Those that were asked are to answer first.
-                        enough = if answers.is_empty() { enough } else { 0 };
+                        to_query = if responses.is_empty() { to_query } else { 0 };
                     }
-                    None if answers.is_empty() && unasked.is_empty() => return None,
+                    None if responses.is_empty() && remaining.is_empty() => return None,
                     None => {}
                 },
-                () = tokio::time::sleep(CONFIRM_PATIENCE), if !unasked.is_empty() => {}
+                () = tokio::time::sleep(HEDGE_DELAY), if !remaining.is_empty() => {}
                 else => return None,
             }
         }
     }
 
     /// The voter's id when its newest vote is for this member in `term`.
-    async fn confirm(&self, voter: u64, term: u64) -> Option<u64> {
+    async fn query_vote(&self, voter: u64, term: u64) -> Option<u64> {
         let peer = self.peers.get(voter)?;
         let request = peer::ConfirmRequest { envelope: peer.envelope(), ..peer::ConfirmRequest::default() };
-        let vote = peer.control(peer.answer_deadline, &request).await.ok()?.vote?;
-        is_for(vote, self.identity.member_id, term).then_some(voter)
+        let vote = peer.call_control(peer.response_timeout, &request).await.ok()?.vote?;
+        is_vote_for(vote, self.identity.member_id, term).then_some(voter)
     }
 }
 
 /// What a leader knows of itself.
 #[derive(Debug)]
-pub(super) struct Leading {
+pub(super) struct LeaderState {
     pub term: u64,
     pub committed: u64,
     pub membership: Arc<StoredMembership>,
 }
 
-fn is_for(vote: peer::Ballot, member: u64, term: u64) -> bool {
+fn is_vote_for(vote: peer::Ballot, member: u64, term: u64) -> bool {
     vote.term == term && vote.member_id == member
 }
 
@@ -275,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_is_a_majority_of_every_configuration() {
+    fn quorum_is_majority_of_every_configuration() {
         let quorum =
             |configs: &[&[u64]], members: &[u64]| is_quorum(&membership(configs), &members.iter().copied().collect());
         assert!(quorum(&[&[1]], &[1]));

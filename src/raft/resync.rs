@@ -26,68 +26,73 @@ use tokio::sync::Semaphore;
 
 use super::Node;
 use super::error::Error;
-use super::peer_handler::vouch;
+use super::peer_handler::confirm_secret;
 use super::replication::network::stream_file;
 use super::transport::{self, Dial, GROUP};
-use crate::base::blocking::Later;
+use crate::base::blocking::DeferredDrop;
 use crate::persist::snapshot::Snapshots;
 use crate::proto::peer::{self, Envelope};
 use crate::state::Command;
 
 /// How long a member may take to send the next part of the file.
-const PART_DEADLINE: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// At most so often a snapshot is written because a peer asks for one.
-const WRITE_INTERVAL: Duration = Duration::from_secs(60);
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// And so often an entry.
 const BARRIER_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Keeps those who ask from costing more than a member in need does.
-pub(super) struct Fetches {
+pub(super) struct ResyncLimits {
     /// Held by the one that is being sent a file.
-    sending: Arc<Semaphore>,
+    send_permit: Arc<Semaphore>,
     // Guards when a snapshot was last written for a peer.
-    written_at: Mutex<Option<Duration>>,
+    last_snapshot_at: Mutex<Option<Duration>>,
     // Guards when an entry was last committed for a peer.
-    barrier_at: Mutex<Option<Duration>>,
+    last_barrier_at: Mutex<Option<Duration>>,
 }
 
-impl Default for Fetches {
+impl Default for ResyncLimits {
     fn default() -> Self {
-        Self { sending: Arc::new(Semaphore::new(1)), written_at: Mutex::default(), barrier_at: Mutex::default() }
+        Self {
+            send_permit: Arc::new(Semaphore::new(1)),
+            last_snapshot_at: Mutex::default(),
+            last_barrier_at: Mutex::default(),
+        }
     }
 }
 
 /// A snapshot on its way.
-pub type Parts = Pin<Box<dyn Stream<Item = peer::SnapshotRequest> + Send>>;
+pub type ChunkStream = Pin<Box<dyn Stream<Item = peer::SnapshotRequest> + Send>>;
 
 impl Node {
     /// The newest snapshot, for a member that needs one which holds the entry at `index`.
     ///
     /// # Errors
     /// There is none yet; one is written then, if the entry is there.
-    pub async fn snapshot_for_peer(&self, index: u64) -> Result<Parts, Error> {
-        let reaches = |snapshot: &crate::persist::snapshot::Snapshot| {
+    pub async fn handle_fetch(&self, index: u64) -> Result<ChunkStream, Error> {
+        let covers_index = |snapshot: &crate::persist::snapshot::Snapshot| {
             snapshot.meta.last_log_id.is_some_and(|last| last.index >= index)
         };
-        if index > self.replica.applied_index() {
+        if index > self.applier.applied_index() {
             return Err(Error::Fatal(format!("entry {index} is not applied here")));
         }
-        let Some(snapshot) = self.snapshots.finished().filter(reaches) else {
-            if self.is_due(&self.fetches.written_at, WRITE_INTERVAL) {
+        let Some(snapshot) = self.snapshots.finished().filter(covers_index) else {
+            if self.try_rate_limit(&self.resync_limits.last_snapshot_at, SNAPSHOT_INTERVAL) {
                 self.snapshot_now().await?;
             }
             return Err(Error::Fatal(format!("no snapshot reaches entry {index} yet")));
         };
-        let sending = self.fetches.sending.clone().try_acquire_owned().map_err(|_| Error::TooManyRequests)?;
-        let failed = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
-        let file = snapshot.snapshot.open_checked().await.map_err(failed)?;
-        let (_, parts) = stream_file(file);
+        let send_permit =
+            self.resync_limits.send_permit.clone().try_acquire_owned().map_err(|_| Error::TooManyRequests)?;
+        let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
+        let file = snapshot.snapshot.open_verified().await.map_err(to_fatal)?;
+        let (_, chunks) = stream_file(file);
         // The file stays as long as it is read.
-        let state = (Box::pin(parts), (Later::new(snapshot), sending));
-        Ok(Box::pin(stream::unfold(state, async |(mut parts, snapshot)| {
-            Some((parts.next().await?, (parts, snapshot)))
+        let state = (Box::pin(chunks), (DeferredDrop::new(snapshot), send_permit));
+        Ok(Box::pin(stream::unfold(state, async |(mut chunks, snapshot)| {
+            Some((chunks.next().await?, (chunks, snapshot)))
         })))
     }
 
@@ -95,19 +100,19 @@ impl Node {
     ///
     /// # Errors
     /// Too many ask; no quorum.
-    pub async fn barrier_for_peer(&self) -> Result<u64, Error> {
-        if !self.is_due(&self.fetches.barrier_at, BARRIER_INTERVAL) {
+    pub async fn handle_barrier(&self) -> Result<u64, Error> {
+        if !self.try_rate_limit(&self.resync_limits.last_barrier_at, BARRIER_INTERVAL) {
             return Err(Error::TooManyRequests);
         }
         let me = self.identity.member_id;
-        let itself = self.store().members().iter().find(|member| member.id == me).cloned();
-        let known = itself.ok_or_else(|| Error::Fatal("this member has only just begun".to_owned()))?;
-        self.propose(Command::Publish(known)).await?;
-        Ok(self.replica.applied_index())
+        let published = self.store().members().iter().find(|member| member.id == me).cloned();
+        let local_member = published.ok_or_else(|| Error::Fatal("this member has only just begun".to_owned()))?;
+        self.propose(Command::Publish(local_member)).await?;
+        Ok(self.applier.applied_index())
     }
 
     /// Whether something is done that is done once in an interval.
-    fn is_due(&self, last: &Mutex<Option<Duration>>, interval: Duration) -> bool {
+    fn try_rate_limit(&self, last: &Mutex<Option<Duration>>, interval: Duration) -> bool {
         let (now, mut last) = (self.meter().clock.now(), last.lock());
         let is_due = last.is_none_or(|last| now.saturating_sub(last) >= interval);
         if is_due {
@@ -118,7 +123,7 @@ impl Node {
 }
 
 /// A member that has no data, and asks for it.
-pub struct Fetcher {
+pub struct ResyncClient {
     member_id: u64,
     cluster_id: u64,
     dial: Arc<dyn Dial>,
@@ -126,7 +131,7 @@ pub struct Fetcher {
     secret: u64,
 }
 
-impl Fetcher {
+impl ResyncClient {
     /// The member of these ids. Its peers' port has to answer by [`Fetcher::confirm`] while it asks.
     pub fn new(member_id: u64, cluster_id: u64, dial: Arc<dyn Dial>) -> Self {
         Self { member_id, cluster_id, dial, secret: RandomState::new().hash_one(member_id) | 1 }
@@ -136,7 +141,7 @@ impl Fetcher {
     pub fn confirm(&self, request: &peer::ConfirmRequest) -> Option<peer::ConfirmResponse> {
         let envelope = request.envelope?;
         let is_addressed = (envelope.cluster_id, envelope.to) == (self.cluster_id, self.member_id);
-        (is_addressed && request.shown.is_some()).then(|| vouch(self.secret, request))
+        (is_addressed && request.shown.is_some()).then(|| confirm_secret(self.secret, request))
     }
 
     /// Has an entry committed that is newer than this call, while this member is silent; its index, or a later one.
@@ -145,21 +150,22 @@ impl Fetcher {
     /// Nobody of the cluster is there, or they are no quorum.
     pub async fn barrier(&self, urls: Vec<String>) -> io::Result<u64> {
         let envelope = Some(self.envelope_to(urls.clone()).await?);
-        let (line, request) = (transport::line_to(self.dial.clone(), urls), peer::BarrierRequest { envelope });
-        let asked = tokio::time::timeout(PART_DEADLINE, line.ask(&request)).await;
-        let answer = asked.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?.map_err(failed)?;
-        Ok(answer.index)
+        let (connection, request) =
+            (transport::connection_to(self.dial.clone(), urls), peer::BarrierRequest { envelope });
+        let result = tokio::time::timeout(CHUNK_TIMEOUT, connection.unary(&request)).await;
+        let response = result.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?.map_err(to_io_error)?;
+        Ok(response.index)
     }
 
     /// What a message to the member behind `urls` begins with, if it is of this cluster.
     async fn envelope_to(&self, urls: Vec<String>) -> io::Result<Envelope> {
-        let deadline = transport::first_answer_deadline(&*self.dial);
-        let other = transport::ask_members(self.dial.clone(), urls, false, deadline).await.map_err(failed)?;
-        if other.cluster_id != self.cluster_id {
-            return Err(io::Error::other(format!("it is of another cluster, {:x}", other.cluster_id)));
+        let timeout = transport::first_response_timeout(&*self.dial);
+        let remote = transport::fetch_members(self.dial.clone(), urls, false, timeout).await.map_err(to_io_error)?;
+        if remote.cluster_id != self.cluster_id {
+            return Err(io::Error::other(format!("it is of another cluster, {:x}", remote.cluster_id)));
         }
         let Self { cluster_id, member_id: from, secret, .. } = *self;
-        Ok(Envelope { cluster_id, from, to: other.member_id, group: GROUP, secret })
+        Ok(Envelope { cluster_id, from, to: remote.member_id, group: GROUP, secret })
     }
 
     /// Gets a snapshot that holds the entry at `index` from the member behind `urls`, and makes it this member's newest.
@@ -169,16 +175,19 @@ impl Fetcher {
     pub async fn fetch(&self, urls: Vec<String>, index: u64, snapshots: &Snapshots) -> io::Result<()> {
         let envelope = Some(self.envelope_to(urls.clone()).await?);
         let request = peer::FetchRequest { envelope, index };
-        let asking = futures_util::stream::once(std::future::ready(request));
-        let mut parts = transport::line_to(self.dial.clone(), urls).exchange("Fetch", asking).await.map_err(failed)?;
+        let requests = futures_util::stream::once(std::future::ready(request));
+        let mut chunks = transport::connection_to(self.dial.clone(), urls)
+            .streaming("Fetch", requests)
+            .await
+            .map_err(to_io_error)?;
         let mut file = snapshots.receive()?;
         loop {
-            let part = tokio::time::timeout(PART_DEADLINE, parts.next()).await;
-            let part: Option<Result<peer::SnapshotRequest, _>> =
-                part.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
-            let Some(part) = part else { break };
-            let part = part.map_err(io::Error::other)?;
-            let write = move || file.write_all(&part.chunk).map(|()| file);
+            let message = tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await;
+            let message: Option<Result<peer::SnapshotRequest, _>> =
+                message.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
+            let Some(message) = message else { break };
+            let message = message.map_err(io::Error::other)?;
+            let write = move || file.write_all(&message.chunk).map(|()| file);
             file = crate::base::blocking::spawn(write).await.map_err(io::Error::other)??;
         }
         let snapshots = snapshots.clone();
@@ -194,6 +203,6 @@ impl Fetcher {
     }
 }
 
-fn failed(failure: transport::CallError) -> io::Error {
+fn to_io_error(failure: transport::CallError) -> io::Error {
     io::Error::other(failure.to_string())
 }

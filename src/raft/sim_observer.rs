@@ -24,7 +24,7 @@ pub struct Role {
     /// The term that it is in.
     pub term: u64,
     /// Whether it leads in that term.
-    pub leads: bool,
+    pub is_leader: bool,
     /// The last entry of its log.
     pub last_index: u64,
 }
@@ -33,7 +33,7 @@ impl Node {
     /// What this member is to Raft.
     pub fn role(&self) -> Role {
         let server = self.raft.server_metrics().borrow_watched().clone();
-        let leads = server.state == ServerState::Leader && server.vote.is_committed();
-        Role { term: server.vote.leader_id().term(), leads, last_index: self.log_store.last_index() }
+        let is_leader = server.state == ServerState::Leader && server.vote.is_committed();
+        Role { term: server.vote.leader_id().term(), is_leader, last_index: self.log_store.last_index() }
     }
 }

@@ -22,17 +22,17 @@ impl Alarms {
     /// none (`rpc` refuses it before) does nothing.
     pub fn apply(&mut self, request: &pb::AlarmRequest) -> Vec<pb::AlarmMember> {
         let alarm = (request.alarm, request.member_id);
-        let touched = vec![pb::AlarmMember { member_id: request.member_id, alarm: request.alarm }];
+        let affected = vec![pb::AlarmMember { member_id: request.member_id, alarm: request.alarm }];
         match AlarmAction::try_from(request.action) {
             Ok(AlarmAction::Get) => {
-                let any = request.alarm == AlarmType::None as i32;
-                self.list().into_iter().filter(|raised| any || raised.alarm == request.alarm).collect()
+                let matches_any_type = request.alarm == AlarmType::None as i32;
+                self.list().into_iter().filter(|raised| matches_any_type || raised.alarm == request.alarm).collect()
             }
             Ok(AlarmAction::Activate) if request.alarm != AlarmType::None as i32 => {
                 self.raised.insert(alarm);
-                touched
+                affected
             }
-            Ok(AlarmAction::Deactivate) if self.raised.remove(&alarm) => touched,
+            Ok(AlarmAction::Deactivate) if self.raised.remove(&alarm) => affected,
             Ok(AlarmAction::Activate | AlarmAction::Deactivate) | Err(_) => Vec::new(),
         }
     }

@@ -3,27 +3,27 @@
 
 use super::auth::permission;
 use super::auth::{self, Change, Login};
-use super::command::{Applied, Command, Effects, LeaseChange, Response};
+use super::command::{ApplyResult, Command, Effects, LeaseChange, Response};
 use super::error::Error;
 use super::lease;
 use super::mvcc::key_index::{KeyRange, NEWEST};
-use super::mvcc::store::{Data, Store};
+use super::mvcc::store::{Store, StoreData};
 use super::mvcc::txn;
-use super::mvcc::write_txn::{Draft, Outcome};
-use super::response::{Answers, LongTxn};
+use super::mvcc::write_txn::{WriteOutcome, WriteTxn};
+use super::response::{DeferredTxn, ResponseMode};
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
 use pb::AlarmType;
 
 /// A command with more work than this changes a copy of the index and swaps it in, so that readers do not wait for it.
-const WORK_IN_PLACE_MAX: u64 = 1000;
+const IN_PLACE_COST_MAX: u64 = 1000;
 /// The same where each key may have to come from a disk.
-const FAR_WORK_IN_PLACE_MAX: u64 = 20;
+const PAGED_OUT_IN_PLACE_COST_MAX: u64 = 20;
 /// Keys whose records are looked for before an entry is applied: some milliseconds.
-const FAR_LOOKS_MAX: usize = 4096;
+const RESIDENCY_CHECKS_MAX: usize = 4096;
 /// Keys that change their lease under one lock of the leases.
-const MOVES_AT_ONCE: usize = 1000;
+const LEASE_MOVES_PER_LOCK: usize = 1000;
 
 /// Which alarms refuse a command.
 #[derive(Clone, Copy)]
@@ -33,65 +33,67 @@ struct AlarmCheck {
 
 impl Store {
     /// Applies a command and answers it whole. Called by one thread, in log order.
-    pub fn apply(&self, command: &Command) -> (Applied, Effects) {
-        self.apply_answering(command, Answers::Whole)
+    pub fn apply(&self, command: &Command) -> (ApplyResult, Effects) {
+        self.apply_with_mode(command, ResponseMode::Full)
     }
 
     /// As [`Store::apply`], which changes the same whatever it answers.
-    pub fn apply_answering(&self, command: &Command, answers: Answers) -> (Applied, Effects) {
-        let work = self.work(command);
+    pub fn apply_with_mode(&self, command: &Command, mode: ResponseMode) -> (ApplyResult, Effects) {
+        let cost = self.estimate_cost(command);
         let _writer = self.writer.lock();
-        let (caller, command) = command.parts();
+        let (caller, command) = command.split_caller();
         if self.auth.is_enabled()
-            && let Err(refused) = permission::check(&self.auth.load(), caller, command, &self.leases)
+            && let Err(error) = permission::check(&self.auth.load(), caller, command, &self.leases)
         {
-            return self.change(|_| Err(refused.into()));
+            return self.write_metadata(|_| Err(error.into()));
         }
         match command {
-            Command::Put(request) => self.write(AlarmCheck { no_space: true }, work, |draft| {
-                draft.check_put(request)?;
-                Ok(Response::Put(draft.put(request)))
+            Command::Put(request) => self.write_keys(AlarmCheck { no_space: true }, cost, |write_txn| {
+                write_txn.check_put(request)?;
+                Ok(Response::Put(write_txn.put(request)))
             }),
-            Command::DeleteRange(request) => self.write(AlarmCheck { no_space: false }, work, |draft| {
-                draft.answers(answers);
-                Ok(Response::DeleteRange(draft.delete_range(request)))
+            Command::DeleteRange(request) => self.write_keys(AlarmCheck { no_space: false }, cost, |write_txn| {
+                write_txn.set_response_mode(mode);
+                Ok(Response::DeleteRange(write_txn.delete_range(request)))
             }),
-            Command::Txn(request) => self.write(AlarmCheck { no_space: txn::has_put(request) }, work, |draft| {
-                draft.answers(answers);
-                let response = txn::execute(draft, request)?;
-                Ok(match draft.late() {
-                    Some(late) if late.is_empty() => Response::Txn(response),
-                    late => Response::LongTxn(LongTxn::new(response, late)),
+            Command::Txn(request) => {
+                self.write_keys(AlarmCheck { no_space: txn::has_put(request) }, cost, |write_txn| {
+                    write_txn.set_response_mode(mode);
+                    let response = txn::execute(write_txn, request)?;
+                    Ok(match write_txn.take_deferred() {
+                        Some(deferred) if deferred.is_empty() => Response::Txn(response),
+                        deferred => Response::DeferredTxn(DeferredTxn::new(response, deferred)),
+                    })
                 })
-            }),
+            }
             Command::Compact(request) => self.compact(request),
             Command::LeaseGrant(request) => self.grant(request),
-            Command::LeaseRevoke(request) => self.revoke(request, work),
-            Command::Alarm(request) => self.change(|data| Ok(Response::Alarm(data.alarms.apply(request)))),
-            Command::Publish(member) => self.change(|data| {
+            Command::LeaseRevoke(request) => self.revoke(request, cost),
+            Command::Alarm(request) => self.write_metadata(|data| Ok(Response::Alarm(data.alarms.apply(request)))),
+            Command::Publish(member) => self.write_metadata(|data| {
                 data.members.insert(member.id, member.clone());
                 Ok(Response::Published)
             }),
-            Command::Downgrade(info) => self.change(|data| {
+            Command::Downgrade(info) => self.write_metadata(|data| {
                 let from = data.cluster_version();
                 data.downgrade = info.enabled.then(|| info.target_version.clone());
                 Ok(Response::Downgraded { from, to: data.cluster_version() })
             }),
             Command::Auth(change) => self.change_auth(change),
             Command::Login(login) => self.log_in(login),
-            Command::For(_) => unreachable!("what somebody asks for is none of these"),
+            Command::WithCaller(_) => unreachable!("what somebody asks for is none of these"),
         }
     }
 
     /// How much there is to do for a command, at most about: 1 for each key written or removed, which takes a microsecond
     /// or two, and as much for several that are compared or read. What it costs to find out does not grow with that.
-    pub fn work(&self, command: &Command) -> u64 {
-        match command.parts().1 {
+    pub fn estimate_cost(&self, command: &Command) -> u64 {
+        match command.split_caller().1 {
             Command::DeleteRange(request) => match KeyRange::new(&request.key, &request.range_end) {
                 KeyRange::One(_) => 1,
                 range @ KeyRange::Span { .. } => self.data.read().index.count(range, NEWEST),
             },
-            Command::Txn(request) => txn::work(self.data.read().reader(), request),
+            Command::Txn(request) => txn::estimate_cost(self.data.read().reader(), request),
             Command::LeaseRevoke(request) => self.leases.read().key_count(request.id) as u64,
             Command::Put(_)
             | Command::Compact(_)
@@ -101,77 +103,77 @@ impl Store {
             | Command::Auth(_)
             | Command::Login(_)
             | Command::Downgrade(_)
-            | Command::For(_) => 1,
+            | Command::WithCaller(_) => 1,
         }
     }
 
     /// Records that commands will look at while everybody waits for them, and that are not at hand; only when memory is short.
-    pub fn far_records(&self, commands: &[Command]) -> Vec<Record> {
-        let mut far = Vec::new();
-        if Record::may_be_far() {
-            let revoked = commands.iter().filter_map(|command| match command.parts().1 {
+    pub fn paged_out_records(&self, commands: &[Command]) -> Vec<Record> {
+        let mut paged_out = Vec::new();
+        if Record::may_be_paged_out() {
+            let revoked = commands.iter().filter_map(|command| match command.split_caller().1 {
                 Command::LeaseRevoke(request) => Some(request.id),
                 _ => None,
             });
             let leases = self.leases.read();
-            let leased = revoked.flat_map(|id| leases.keys(id).map(<[u8]>::to_vec));
-            let leased: Vec<Vec<u8>> = leased.take(FAR_LOOKS_MAX).collect();
+            let leased_keys = revoked.flat_map(|id| leases.keys(id).map(<[u8]>::to_vec));
+            let leased_keys: Vec<Vec<u8>> = leased_keys.take(RESIDENCY_CHECKS_MAX).collect();
             drop(leases);
             let data = self.data.read();
-            let mut looks = 0;
-            let mut look = |key: &[u8]| {
-                looks += 1;
-                if looks > FAR_LOOKS_MAX {
+            let mut checks = 0;
+            let mut check_key = |key: &[u8]| {
+                checks += 1;
+                if checks > RESIDENCY_CHECKS_MAX {
                     return;
                 }
-                let looked_at = data.index.records_written_over(key);
-                far.extend(looked_at.filter(|record| !record.is_at_hand()).cloned());
+                let needed = data.index.records_needed_to_write(key);
+                paged_out.extend(needed.filter(|record| !record.is_resident()).cloned());
             };
-            leased.iter().for_each(|key| look(key));
+            leased_keys.iter().for_each(|key| check_key(key));
             for command in commands {
-                match command.parts().1 {
-                    Command::Put(request) => look(&request.key),
-                    Command::DeleteRange(request) => look(&request.key),
-                    Command::Txn(request) => txn::for_each_key(request, &mut look),
+                match command.split_caller().1 {
+                    Command::Put(request) => check_key(&request.key),
+                    Command::DeleteRange(request) => check_key(&request.key),
+                    Command::Txn(request) => txn::for_each_key(request, &mut check_key),
                     _ => {}
                 }
             }
         }
-        far
+        paged_out
     }
 
     /// Runs a command that may change keys.
-    fn write(
+    fn write_keys(
         &self,
-        refusal: AlarmCheck,
-        work: u64,
-        run: impl FnOnce(&mut Draft<'_>) -> Result<Response, Error>,
-    ) -> (Applied, Effects) {
-        let work_max = if Record::may_be_far() { FAR_WORK_IN_PLACE_MAX } else { WORK_IN_PLACE_MAX };
-        let (response, outcome, revision) = if work <= work_max {
+        alarm_check: AlarmCheck,
+        cost: u64,
+        run: impl FnOnce(&mut WriteTxn<'_>) -> Result<Response, Error>,
+    ) -> (ApplyResult, Effects) {
+        let cost_max = if Record::may_be_paged_out() { PAGED_OUT_IN_PLACE_COST_MAX } else { IN_PLACE_COST_MAX };
+        let (response, outcome, revision) = if cost <= cost_max {
             let mut data = self.data.write();
-            if let Err(refused) = data.check(refusal) {
-                return (Applied { revision: data.revision, response: Err(refused) }, Effects::default());
+            if let Err(error) = data.check_alarms(alarm_check) {
+                return (ApplyResult { revision: data.revision, response: Err(error) }, Effects::default());
             }
             let (revision, compact_revision) = (data.revision, data.compact_revision);
-            let mut draft = Draft::new(&mut data.index, revision, compact_revision, Some(&self.leases));
-            let response = run(&mut draft);
-            let outcome = draft.finish();
+            let mut write_txn = WriteTxn::new(&mut data.index, revision, compact_revision, Some(&self.leases));
+            let response = run(&mut write_txn);
+            let outcome = write_txn.finish();
             let revision = data.publish(&outcome);
             (response, outcome, revision)
         } else {
             // Nobody else changes the index meanwhile: the caller holds the writer's lock.
             let view = {
                 let data = self.data.read();
-                if let Err(refused) = data.check(refusal) {
-                    return (Applied { revision: data.revision, response: Err(refused) }, Effects::default());
+                if let Err(error) = data.check_alarms(alarm_check) {
+                    return (ApplyResult { revision: data.revision, response: Err(error) }, Effects::default());
                 }
                 data.view()
             };
             let mut index = view.index;
-            let mut draft = Draft::new(&mut index, view.revision, view.compact_revision, Some(&self.leases));
-            let response = run(&mut draft);
-            let outcome = draft.finish();
+            let mut write_txn = WriteTxn::new(&mut index, view.revision, view.compact_revision, Some(&self.leases));
+            let response = run(&mut write_txn);
+            let outcome = write_txn.finish();
             let mut data = self.data.write();
             std::mem::swap(&mut data.index, &mut index);
             let revision = data.publish(&outcome);
@@ -180,23 +182,23 @@ impl Store {
             drop(index);
             (response, outcome, revision)
         };
-        let Outcome { batch: events, moves, operations, .. } = outcome;
-        for moves in moves.chunks(MOVES_AT_ONCE) {
-            self.leases.write().follow(moves);
+        let WriteOutcome { batch: events, moves, operations, .. } = outcome;
+        for moves in moves.chunks(LEASE_MOVES_PER_LOCK) {
+            self.leases.write().apply_moves(moves);
         }
-        (Applied { revision, response }, Effects { events, lease: None, operations })
+        (ApplyResult { revision, response }, Effects { events, lease: None, operations })
     }
 
     /// Runs a command that changes no key.
-    fn change(&self, run: impl FnOnce(&mut Data) -> Result<Response, Error>) -> (Applied, Effects) {
+    fn write_metadata(&self, run: impl FnOnce(&mut StoreData) -> Result<Response, Error>) -> (ApplyResult, Effects) {
         let mut data = self.data.write();
         let response = run(&mut data);
-        (Applied { revision: data.revision, response }, Effects::default())
+        (ApplyResult { revision: data.revision, response }, Effects::default())
     }
 
-    fn change_auth(&self, change: &Change) -> (Applied, Effects) {
-        self.change(|_| {
-            if let Some(changed) = self.auth.load().after(change)? {
+    fn change_auth(&self, change: &Change) -> (ApplyResult, Effects) {
+        self.write_metadata(|_| {
+            if let Some(changed) = self.auth.load().apply(change)? {
                 self.auth.store(changed.into());
             }
             Ok(Response::Auth)
@@ -204,23 +206,23 @@ impl Store {
     }
 
     /// Somebody may have changed the user since his password was checked.
-    fn log_in(&self, login: &Login) -> (Applied, Effects) {
-        self.change(|_| {
+    fn log_in(&self, login: &Login) -> (ApplyResult, Effects) {
+        self.write_metadata(|_| {
             let auth = self.auth.load();
             if !auth.is_enabled() {
                 return Err(auth::Error::NotEnabled.into());
             }
-            if !auth.holds(&login.user, login.revision) {
+            if !auth.is_login_valid(&login.user, login.revision) {
                 return Err(auth::Error::OldRevision.into());
             }
-            self.auth.log_in(login.clone());
+            self.auth.push_login(login.clone());
             Ok(Response::LoggedIn)
         })
     }
 
-    fn compact(&self, request: &pb::CompactionRequest) -> (Applied, Effects) {
-        self.change(|data| {
-            data.check(AlarmCheck { no_space: false })?;
+    fn compact(&self, request: &pb::CompactionRequest) -> (ApplyResult, Effects) {
+        self.write_metadata(|data| {
+            data.check_alarms(AlarmCheck { no_space: false })?;
             if request.revision <= data.compact_revision {
                 return Err(Error::Compacted);
             }
@@ -232,11 +234,11 @@ impl Store {
         })
     }
 
-    fn grant(&self, request: &pb::LeaseGrantRequest) -> (Applied, Effects) {
+    fn grant(&self, request: &pb::LeaseGrantRequest) -> (ApplyResult, Effects) {
         let pb::LeaseGrantRequest { id, ttl } = *request;
         let ttl = if planted(Mutant::TtlUnbounded) { ttl } else { ttl.min(lease::TTL_SECONDS_MAX) };
-        let (mut applied, mut effects) = self.change(|data| {
-            data.check(AlarmCheck { no_space: true })?;
+        let (mut applied, mut effects) = self.write_metadata(|data| {
+            data.check_alarms(AlarmCheck { no_space: true })?;
             Ok(Response::LeaseGrant(pb::LeaseGrantResponse { id, ttl, ..pb::LeaseGrantResponse::default() }))
         });
         if applied.response.is_err() {
@@ -255,16 +257,16 @@ impl Store {
         (applied, effects)
     }
 
-    fn revoke(&self, request: &pb::LeaseRevokeRequest, work: u64) -> (Applied, Effects) {
+    fn revoke(&self, request: &pb::LeaseRevokeRequest, cost: u64) -> (ApplyResult, Effects) {
         let id = request.id;
         let keys: Option<Vec<Box<[u8]>>> = {
             let leases = self.leases.read();
             leases.contains(id).then(|| leases.keys(id).map(Box::from).collect())
         };
-        let (applied, mut effects) = self.write(AlarmCheck { no_space: false }, work, |draft| {
-            let left = usize::from(planted(Mutant::LeaseLeavesKey));
-            for key in keys.as_ref().ok_or(Error::LeaseNotFound)?.iter().skip(left) {
-                draft.delete(KeyRange::One(key));
+        let (applied, mut effects) = self.write_keys(AlarmCheck { no_space: false }, cost, |write_txn| {
+            let skipped = usize::from(planted(Mutant::LeaseLeavesKey));
+            for key in keys.as_ref().ok_or(Error::LeaseNotFound)?.iter().skip(skipped) {
+                write_txn.delete(KeyRange::One(key));
             }
             Ok(Response::LeaseRevoke)
         });
@@ -276,14 +278,14 @@ impl Store {
     }
 }
 
-impl Data {
+impl StoreData {
     /// Every changing command is refused while an alarm says that data is corrupt, those that add bytes also while one
     /// says that space is used up.
-    fn check(&self, refusal: AlarmCheck) -> Result<(), Error> {
+    fn check_alarms(&self, alarm_check: AlarmCheck) -> Result<(), Error> {
         if self.alarms.is_raised(AlarmType::Corrupt) {
             return Err(Error::Corrupt);
         }
-        if refusal.no_space && self.alarms.is_raised(AlarmType::Nospace) {
+        if alarm_check.no_space && self.alarms.is_raised(AlarmType::Nospace) {
             return Err(Error::NoSpace);
         }
         Ok(())

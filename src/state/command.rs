@@ -18,7 +18,7 @@ use super::auth::{Caller, Change, Login};
 use super::error::Error;
 use super::mvcc::event::SharedBatch;
 use super::mvcc::write_txn::OpCounts;
-use super::response::LongTxn;
+use super::response::DeferredTxn;
 use crate::proto::etcdserverpb as pb;
 
 /// Version of the batch format above.
@@ -29,7 +29,7 @@ pub const FIRST_ENTRY_FORMAT: u32 = 1;
 /// The newest one that this build reads. Whoever adds a command, or changes what one does, raises it and gives it to that command.
 pub const ENTRY_FORMAT: u32 = 2;
 /// Transactions within each other, with the outermost, that the first format has: prost's own code reads no more.
-const FIRST_LEVELS_MAX: usize = 50;
+const FIRST_FORMAT_DEPTH_MAX: usize = 50;
 
 /// A replicated operation. The numbers are on disk and on the wire: never reuse one.
 #[derive(Clone, Debug, PartialEq)]
@@ -56,14 +56,14 @@ pub enum Command {
     /// Have every member know a user's token.
     Login(Login) = 10,
     /// One of the others, if its caller may do it. Never another one of these.
-    For(Box<(Caller, Command)>) = FOR,
+    WithCaller(Box<(Caller, Command)>) = WITH_CALLER,
     /// Act as an older release, or as this one again.
     Downgrade(pb::DowngradeInfo) = 12,
 }
 
-const FOR: u8 = 11;
+const WITH_CALLER: u8 = 11;
 /// What stands before the caller's name.
-const CALLER_BYTES: usize = 8 + 4;
+const CALLER_HEADER_BYTES: usize = 8 + 4;
 
 /// Why bytes are no batch of commands.
 #[derive(Debug, thiserror::Error)]
@@ -96,13 +96,13 @@ impl Command {
 
     /// Appends the command to a batch; returns the bytes it took.
     pub fn encode(&self, out: &mut BytesMut) -> usize {
-        let before = out.len();
+        let start = out.len();
         let (kind, len) = self.kind_and_len();
         out.reserve(5 + len);
         out.put_u32_le(u32::try_from(len).expect("requests are limited far below 4 GiB"));
         out.put_u8(kind);
         self.encode_payload(out);
-        out.len() - before
+        out.len() - start
     }
 
     /// About what it takes in a batch.
@@ -123,9 +123,9 @@ impl Command {
             Self::Auth(change) => (9, change.encoded_len()),
             Self::Login(m) => (10, m.encoded_len()),
             Self::Downgrade(m) => (12, m.encoded_len()),
-            Self::For(command) => {
+            Self::WithCaller(command) => {
                 let (caller, command) = &**command;
-                (FOR, CALLER_BYTES + caller.name().len() + 1 + command.kind_and_len().1)
+                (WITH_CALLER, CALLER_HEADER_BYTES + caller.name().len() + 1 + command.kind_and_len().1)
             }
         }
     }
@@ -143,7 +143,7 @@ impl Command {
             Self::Auth(change) => change.encode(out),
             Self::Login(m) => m.encode_raw(out),
             Self::Downgrade(m) => m.encode_raw(out),
-            Self::For(command) => {
+            Self::WithCaller(command) => {
                 let (caller, command) = &**command;
                 out.put_u64_le(caller.revision());
                 out.put_u32_le(u32::try_from(caller.name().len()).expect("it came in a request"));
@@ -155,9 +155,9 @@ impl Command {
     }
 
     /// The command itself, and on whose behalf it is done.
-    pub fn parts(&self) -> (Option<&Caller>, &Self) {
+    pub fn split_caller(&self) -> (Option<&Caller>, &Self) {
         match self {
-            Self::For(command) => (Some(&command.0), &command.1),
+            Self::WithCaller(command) => (Some(&command.0), &command.1),
             command => (None, command),
         }
     }
@@ -165,8 +165,8 @@ impl Command {
     /// The format of entries that a member has to read for this command; `raft` proposes none that some member may not.
     pub fn entry_format(&self) -> u32 {
         match self {
-            Self::For(command) => command.1.entry_format(),
-            Self::Txn(txn) if levels(txn) > FIRST_LEVELS_MAX => 2,
+            Self::WithCaller(command) => command.1.entry_format(),
+            Self::Txn(txn) if nesting_depth(txn) > FIRST_FORMAT_DEPTH_MAX => 2,
             Self::Downgrade(info) if info.enabled => 2,
             // A downgrade is cancelled only where all have read that it began.
             Self::Downgrade(_)
@@ -226,18 +226,18 @@ impl Command {
             7 => Self::Alarm(pb::AlarmRequest::decode(payload)?),
             8 => Self::Publish(pb::Member::decode(payload)?),
             9 => {
-                let number = payload.first().copied().unwrap_or_default();
-                Self::Auth(Change::decode(payload)?.ok_or(DecodeError::Change(number))?)
+                let tag = payload.first().copied().unwrap_or_default();
+                Self::Auth(Change::decode(payload)?.ok_or(DecodeError::Change(tag))?)
             }
             10 => Self::Login(Login::decode(payload)?),
-            FOR => Self::decode_for(payload)?,
+            WITH_CALLER => Self::decode_with_caller(payload)?,
             12 => Self::Downgrade(pb::DowngradeInfo::decode(payload)?),
             kind => return Err(DecodeError::Kind(kind)),
         })
     }
 
-    fn decode_for(mut payload: Bytes) -> Result<Self, DecodeError> {
-        if payload.len() < CALLER_BYTES {
+    fn decode_with_caller(mut payload: Bytes) -> Result<Self, DecodeError> {
+        if payload.len() < CALLER_HEADER_BYTES {
             return Err(DecodeError::Truncated);
         }
         let (revision, name_bytes) = (payload.get_u64_le(), payload.get_u32_le() as usize);
@@ -247,22 +247,22 @@ impl Command {
         let name = payload.split_to(name_bytes);
         let name = std::str::from_utf8(&name).map_err(|_| DecodeError::Caller)?;
         match payload.get_u8() {
-            FOR => Err(DecodeError::Kind(FOR)),
+            WITH_CALLER => Err(DecodeError::Kind(WITH_CALLER)),
             kind => {
                 let caller = Caller::user(name.into(), revision).unwrap_or(Caller::Cluster);
-                Ok(Self::For(Box::new((caller, Self::decode(kind, payload)?))))
+                Ok(Self::WithCaller(Box::new((caller, Self::decode(kind, payload)?))))
             }
         }
     }
 }
 
 /// How many transactions lie within each other, with this one.
-fn levels(txn: &pb::TxnRequest) -> usize {
-    let within = txn.success.iter().chain(&txn.failure).filter_map(|op| match &op.request {
-        Some(pb::request_op::Request::RequestTxn(txn)) => Some(levels(txn)),
+fn nesting_depth(txn: &pb::TxnRequest) -> usize {
+    let nested = txn.success.iter().chain(&txn.failure).filter_map(|op| match &op.request {
+        Some(pb::request_op::Request::RequestTxn(txn)) => Some(nesting_depth(txn)),
         _ => None,
     });
-    1 + within.max().unwrap_or(0)
+    1 + nested.max().unwrap_or(0)
 }
 
 /// What the proposer of a command gets back. Headers are absent (`rpc` fills them), but for those inside a
@@ -276,7 +276,7 @@ pub enum Response {
     /// To [`Command::Txn`].
     Txn(pb::TxnResponse),
     /// To [`Command::Txn`], too, when it has ranges that take long to read.
-    LongTxn(LongTxn),
+    DeferredTxn(DeferredTxn),
     /// To [`Command::Compact`].
     Compact,
     /// To [`Command::LeaseGrant`].
@@ -302,7 +302,7 @@ pub enum Response {
 
 /// The result of a command, the same on every member.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Applied {
+pub struct ApplyResult {
     /// The store's revision after the command.
     pub revision: i64,
     /// The answer, or why nothing was done.

@@ -26,7 +26,7 @@ pub enum Error {
     Corrupt,
     /// The ranges of a transaction have more keys together than a member holds in memory for one answer.
     #[error("the ranges of this transaction have too many keys together, ask for fewer")]
-    AnswerTooLong,
+    ResponseTooLarge,
     /// Users and roles are against it.
     #[error(transparent)]
     Auth(#[from] super::auth::Error),

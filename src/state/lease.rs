@@ -6,7 +6,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::meta::LeaseMeta;
-use super::mvcc::image_codec::{Input, Output};
+use super::mvcc::image_codec::{ImageReader, ImageWriter};
 use crate::proto::Record;
 
 /// The longest lease, in seconds, as etcd's. The state holds none that is longer, whoever granted it: what a peer, the log,
@@ -38,26 +38,26 @@ pub struct Leases {
     /// [`LeaseInfo::remaining_ttl`] where that is not 0, as it is only in what etcd has left.
     remaining_ttls: BTreeMap<i64, i64>,
     /// The keys of all leases; to count them when somebody asks would hold up whoever changes one.
-    attached: usize,
+    attached_key_count: usize,
 }
 
 #[derive(Debug)]
 struct Lease {
     ttl: i64,
-    keys: Keys,
+    keys: KeySet,
 }
 
 /// The keys of a lease. Most have one or none, and a set has room for eleven.
 #[derive(Debug)]
-enum Keys {
+enum KeySet {
     One(Box<[u8]>),
     /// Any number; `None` is none.
     #[expect(clippy::box_collection, reason = "so this takes no more room than one key")]
     Set(Option<Box<BTreeSet<Box<[u8]>>>>),
 }
 
-impl Keys {
-    const NONE: Self = Self::Set(None);
+impl KeySet {
+    const EMPTY: Self = Self::Set(None);
 
     fn len(&self) -> usize {
         match self {
@@ -93,7 +93,7 @@ impl Keys {
             Self::Set(keys) => keys.as_mut().is_some_and(|keys| keys.remove(key) && keys.is_empty()),
         };
         if is_last {
-            *self = Self::NONE;
+            *self = Self::EMPTY;
         }
     }
 }
@@ -115,26 +115,26 @@ impl Leases {
         let remaining_ttls = leases.iter().filter(|lease| lease.remaining_ttl != 0);
         let remaining_ttls = remaining_ttls.map(|lease| (lease.id, lease.remaining_ttl.min(TTL_SECONDS_MAX))).collect();
         let leases =
-            leases.iter().map(|lease| (lease.id, Lease { ttl: lease.ttl.min(TTL_SECONDS_MAX), keys: Keys::NONE }));
-        Self { leases: leases.collect(), remaining_ttls, attached: 0 }
+            leases.iter().map(|lease| (lease.id, Lease { ttl: lease.ttl.min(TTL_SECONDS_MAX), keys: KeySet::EMPTY }));
+        Self { leases: leases.collect(), remaining_ttls, attached_key_count: 0 }
     }
 
     /// Writes the keys that are attached.
-    pub fn write_to(&self, output: &mut Output<'_>) {
+    pub fn write_to(&self, output: &mut ImageWriter<'_>) {
         for lease in self.leases.values() {
-            output.number(lease.keys.len() as u64);
-            lease.keys.iter_from(&[]).for_each(|key| output.bytes(key));
+            output.write_varint(lease.keys.len() as u64);
+            lease.keys.iter_from(&[]).for_each(|key| output.write_bytes(key));
         }
     }
 
     /// The leases whose keys were written.
-    pub fn read_from(metas: &[LeaseMeta], input: &mut Input<'_>) -> Option<Self> {
+    pub fn read_from(metas: &[LeaseMeta], input: &mut ImageReader<'_>) -> Option<Self> {
         let mut leases = Self::new(metas);
         for lease in leases.leases.values_mut() {
-            for _ in 0..input.count()? {
-                lease.keys.insert(input.bytes()?);
+            for _ in 0..input.read_count()? {
+                lease.keys.insert(input.read_bytes()?);
             }
-            leases.attached += lease.keys.len();
+            leases.attached_key_count += lease.keys.len();
         }
         Some(leases)
     }
@@ -150,13 +150,13 @@ impl Leases {
     }
 
     /// About what they take in memory.
-    pub fn about_bytes(&self) -> u64 {
-        (self.leases.len() * LEASE_BYTES + self.attached_keys() * KEY_BYTES) as u64
+    pub fn estimated_bytes(&self) -> u64 {
+        (self.leases.len() * LEASE_BYTES + self.attached_key_count() * KEY_BYTES) as u64
     }
 
     /// How many keys all of them have.
-    pub fn attached_keys(&self) -> usize {
-        self.attached
+    pub fn attached_key_count(&self) -> usize {
+        self.attached_key_count
     }
 
     /// Whether the lease exists.
@@ -172,22 +172,22 @@ impl Leases {
     /// Adds a lease without keys.
     pub fn grant(&mut self, id: i64, ttl: i64) {
         self.revoke(id);
-        self.leases.insert(id, Lease { ttl, keys: Keys::NONE });
+        self.leases.insert(id, Lease { ttl, keys: KeySet::EMPTY });
     }
 
     /// Forgets a lease; its keys are the caller's to remove.
     pub fn revoke(&mut self, id: i64) {
-        self.attached -= self.leases.remove(&id).map_or(0, |lease| lease.keys.len());
+        self.attached_key_count -= self.leases.remove(&id).map_or(0, |lease| lease.keys.len());
         self.remaining_ttls.remove(&id);
     }
 
     /// Follows what a command did to keys, in order.
-    pub fn follow(&mut self, moves: &[LeaseMove]) {
+    pub fn apply_moves(&mut self, moves: &[LeaseMove]) {
         for LeaseMove { record, from, to } in moves {
             if let Some(lease) = self.leases.get_mut(from) {
-                let before = lease.keys.len();
+                let old_len = lease.keys.len();
                 lease.keys.remove(record.key());
-                self.attached -= before - lease.keys.len();
+                self.attached_key_count -= old_len - lease.keys.len();
             }
             self.attach(*to, record.key());
         }
@@ -196,9 +196,9 @@ impl Leases {
     /// Attaches a key, if the lease exists.
     pub fn attach(&mut self, id: i64, key: &[u8]) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            let before = lease.keys.len();
+            let old_len = lease.keys.len();
             lease.keys.insert(key);
-            self.attached += lease.keys.len() - before;
+            self.attached_key_count += lease.keys.len() - old_len;
         }
     }
 
@@ -208,7 +208,7 @@ impl Leases {
     }
 
     /// The first key attached from `from` on, if there is any.
-    pub fn key_from(&self, id: i64, from: &[u8]) -> Option<&[u8]> {
+    pub fn seek_key(&self, id: i64, from: &[u8]) -> Option<&[u8]> {
         self.leases.get(&id)?.keys.iter_from(from).next()
     }
 
@@ -249,13 +249,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_a_set_however_many_they_are() {
+    fn key_set_matches_btree_set() {
         const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
         const STEPS: u32 = 5;
         // Each way to insert and remove so often.
-        for way in 0..6_usize.pow(STEPS) {
-            let (mut keys, mut set) = (Keys::NONE, BTreeSet::new());
-            for step in (0..STEPS).map(|step| way / 6_usize.pow(step) % 6) {
+        for sequence in 0..6_usize.pow(STEPS) {
+            let (mut keys, mut set) = (KeySet::EMPTY, BTreeSet::new());
+            for step in (0..STEPS).map(|step| sequence / 6_usize.pow(step) % 6) {
                 let key = KEYS[step % 3];
                 if step < 3 {
                     keys.insert(key);
@@ -270,11 +270,11 @@ mod tests {
                 }
             }
         }
-        assert_eq!(size_of::<Keys>(), size_of::<Box<[u8]>>());
+        assert_eq!(size_of::<KeySet>(), size_of::<Box<[u8]>>());
     }
 
     #[test]
-    fn what_remained_of_a_lease_goes_with_it() {
+    fn revoke_removes_the_remaining_ttl() {
         let metas = [LeaseMeta { id: 1, ttl: 60, remaining_ttl: 7 }, LeaseMeta { id: 2, ttl: 60, remaining_ttl: 0 }];
         let mut leases = Leases::new(&metas);
         assert_eq!(leases.meta(), metas);

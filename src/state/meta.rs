@@ -117,7 +117,7 @@ pub enum RestoreError<E> {
     Source(E),
     /// There is no place for the records.
     #[error("{0}")]
-    Keep(#[source] std::io::Error),
+    Flush(#[source] std::io::Error),
     /// The state counts the changes of one command in 32 bits.
     #[error("record at revision {}/{}, which no command comes to", .0.main, .0.sub)]
     Revision(Revision),

@@ -6,26 +6,26 @@ use std::collections::VecDeque;
 
 use super::mvcc::key_index::KeyIndex;
 use super::mvcc::range::Reader;
-use super::mvcc::read_budget::Budget;
+use super::mvcc::read_budget::ReadBudget;
 use crate::proto::etcdserverpb as pb;
 use pb::response_op::Response;
 
 /// Which answer a command gives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answers {
+pub enum ResponseMode {
     /// All of it.
-    Whole,
+    Full,
     /// What takes long to read is left to [`LongTxn::read`].
-    Brief,
+    Deferred,
     /// Nobody waits: whether it was done, and nothing that was read.
-    Unheard,
+    StatusOnly,
 }
 
 /// A range of a transaction that is still to be read.
 #[derive(Clone, Debug)]
-pub struct LateRange {
+pub struct DeferredRange {
     /// Which of the transaction's ranges it is, from 1 on, in the order in which they are done.
-    pub number: u64,
+    pub ordinal: u64,
     /// What was asked.
     pub request: pb::RangeRequest,
     /// The state that it found.
@@ -38,48 +38,53 @@ pub struct LateRange {
 
 /// The answer to a transaction with long ranges, which are still to be read.
 #[derive(Clone, Debug)]
-pub struct LongTxn {
+pub struct DeferredTxn {
     response: pb::TxnResponse,
     /// `None`: more than anybody reads.
-    late: Option<VecDeque<LateRange>>,
+    deferred: Option<VecDeque<DeferredRange>>,
 }
 
-impl LongTxn {
-    pub(super) fn new(response: pb::TxnResponse, late: Option<Vec<LateRange>>) -> Self {
-        Self { response, late: late.map(VecDeque::from) }
+impl DeferredTxn {
+    pub(super) fn new(response: pb::TxnResponse, deferred: Option<Vec<DeferredRange>>) -> Self {
+        Self { response, deferred: deferred.map(VecDeque::from) }
     }
 
     /// The whole answer. Takes long: to be called where nobody else waits. If the budget is spent then, it is worth nothing.
-    pub fn read(self, budget: Option<&Budget>) -> pb::TxnResponse {
-        let Self { mut response, late } = self;
-        match late {
-            Some(mut late) => fill(&mut response, &mut 0, &mut late, budget),
+    pub fn resolve(self, budget: Option<&ReadBudget>) -> pb::TxnResponse {
+        let Self { mut response, deferred } = self;
+        match deferred {
+            Some(mut deferred) => fill_deferred(&mut response, &mut 0, &mut deferred, budget),
             // The answer would be too long.
-            None => budget.into_iter().for_each(|budget| budget.keep(usize::MAX)),
+            None => budget.into_iter().for_each(|budget| budget.charge_records(usize::MAX)),
         }
         response
     }
 }
 
-impl PartialEq for LongTxn {
+impl PartialEq for DeferredTxn {
     /// Whether both answer the same.
     fn eq(&self, other: &Self) -> bool {
-        self.clone().read(None) == other.clone().read(None)
+        self.clone().resolve(None) == other.clone().resolve(None)
     }
 }
 
-fn fill(response: &mut pb::TxnResponse, ranges: &mut u64, late: &mut VecDeque<LateRange>, budget: Option<&Budget>) {
+fn fill_deferred(
+    response: &mut pb::TxnResponse,
+    ranges_seen: &mut u64,
+    deferred: &mut VecDeque<DeferredRange>,
+    budget: Option<&ReadBudget>,
+) {
     for op in response.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
         match op {
-            Response::ResponseTxn(nested) => fill(nested, ranges, late, budget),
+            Response::ResponseTxn(nested) => fill_deferred(nested, ranges_seen, deferred, budget),
             Response::ResponseRange(range) => {
-                *ranges += 1;
-                if let Some(late) = late.pop_front_if(|late| late.number == *ranges) {
-                    let LateRange { request, index, revision, compact_revision, .. } = &late;
+                *ranges_seen += 1;
+                if let Some(deferred) = deferred.pop_front_if(|deferred| deferred.ordinal == *ranges_seen) {
+                    let DeferredRange { request, index, revision, compact_revision, .. } = &deferred;
                     let (revision, compact_revision) = (*revision, *compact_revision);
                     let reader = Reader { index, revision, compact_revision, budget };
-                    let read = reader.range(request).expect("its revision was checked when the transaction was done");
-                    *range = pb::RangeResponse { header: range.header.take(), ..read };
+                    let result = reader.range(request).expect("its revision was checked when the transaction was done");
+                    *range = pb::RangeResponse { header: range.header.take(), ..result };
                 }
             }
             Response::ResponsePut(_) | Response::ResponseDeleteRange(_) => {}

@@ -14,9 +14,9 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::fs::{self, Disk, File, Map, Open};
-use crate::base::blocking::Bin;
-use crate::base::mmap::{self, Mapped};
+use super::fs::{self, Disk, File, Mapping, OpenMode};
+use crate::base::blocking::DropQueue;
+use crate::base::mmap::{self, MappedRegion};
 
 /// The index image. It is deleted when a blob file is found corrupt.
 pub const IMAGE: &str = "image";
@@ -26,42 +26,42 @@ const NEW_IMAGE: &str = "image.new";
 const STARTS: &str = "starts";
 
 /// Fewer bytes than this may stay in memory.
-const FORGET_BYTES_MIN: u64 = 32 << 20;
+const EVICT_BYTES_MIN: u64 = 32 << 20;
 /// Bytes written at a time. Linux caches what one call writes as one piece of up to 2 MiB, all of which a look at one record then keeps in memory.
-const WRITTEN_BYTES: usize = 64 << 10;
+const WRITE_CHUNK_BYTES: usize = 64 << 10;
 /// Bytes read at a time from a file that is not mapped yet.
-const READ_BYTES: usize = 256 << 10;
+const READ_CHUNK_BYTES: usize = 256 << 10;
 
 /// The blob store.
-pub struct Shelf {
-    place: Arc<Place>,
-    made: AtomicU64,
+pub struct BlobStore {
+    blob_dir: Arc<BlobDir>,
+    next_number: AtomicU64,
     // Guards what was given out, by the address where it lies; held to add one, and to go through all.
-    files: Mutex<BTreeMap<usize, Weak<Shelved>>>,
-    put_bytes: AtomicU64,
+    files: Mutex<BTreeMap<usize, Weak<MappedFile>>>,
+    written_bytes: AtomicU64,
     /// As all files know it.
-    was_crowded: AtomicBool,
+    under_pressure: AtomicBool,
     // Held while all files are told how they are read, so that the last word is that of `was_crowded`.
-    advising: Mutex<()>,
+    advice_lock: Mutex<()>,
     /// Where files go that nobody reads any more.
-    bin: Bin<Arc<Shelved>>,
+    drop_queue: DropQueue<Arc<MappedFile>>,
 }
 
-struct Place {
+struct BlobDir {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     // Not held during disk calls.
-    names: Mutex<Names>,
+    retention: Mutex<Retention>,
     has_dir: AtomicBool,
     /// Whether a file was found that is not as it was written.
-    is_damaged: AtomicBool,
+    is_corrupt: AtomicBool,
 }
 
 /// The files that must not be deleted with their last reference.
 #[derive(Default)]
-struct Names {
+struct Retention {
     /// The files of the previous process, until they are adopted or swept.
-    found: BTreeSet<String>,
+    inherited: BTreeSet<String>,
     /// The blob files that the image names.
     pinned: BTreeSet<u64>,
     /// Those of them that have no reference left, with their sizes in bytes.
@@ -70,7 +70,7 @@ struct Names {
 
 /// A blob file as an image names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Blob {
+pub struct BlobMeta {
     /// Its name.
     pub number: u64,
     /// The CRC-32 of its bytes.
@@ -80,53 +80,55 @@ pub struct Blob {
 }
 
 /// What holds a mapped file for as long as its bytes are held.
-struct Shelved {
-    map: Arc<dyn Map>,
+struct MappedFile {
+    map: Arc<dyn Mapping>,
     /// What it is called here, until nobody holds it. One that is somebody else's as well may have no name of ours.
-    name: Option<(Arc<Place>, u64)>,
+    link: Option<(Arc<BlobDir>, u64)>,
     crc: u32,
-    _mapped: Mapped,
+    _mapped: MappedRegion,
 }
 
-impl Drop for Shelved {
+impl Drop for MappedFile {
     fn drop(&mut self) {
-        let Some((place, number)) = &self.name else { return };
-        let mut names = place.names.lock();
-        if names.pinned.contains(number) {
-            names.retained.insert(*number, self.map.bytes().len() as u64);
-        } else if !names.found.contains(&number.to_string()) {
-            drop(names);
-            place.discard(&number.to_string());
+        let Some((blob_dir, number)) = &self.link else { return };
+        let mut retention = blob_dir.retention.lock();
+        if retention.pinned.contains(number) {
+            retention.retained.insert(*number, self.map.bytes().len() as u64);
+        } else if !retention.inherited.contains(&number.to_string()) {
+            drop(retention);
+            blob_dir.discard(&number.to_string());
         }
     }
 }
 
 /// A file from which somebody reads, to be compared with what was put there.
-pub struct Held(Weak<Shelved>);
+pub struct BlobHandle(Weak<MappedFile>);
 
-impl Held {
+impl BlobHandle {
     /// Verifies the file's checksum and returns its size in bytes, or 0 if it is gone. Blocks.
     ///
     /// # Errors
     /// [`io::ErrorKind::InvalidData`] when it is corrupt or unreadable.
-    pub fn check(&self) -> io::Result<u64> {
+    pub fn verify(&self) -> io::Result<u64> {
         let Some(file) = self.0.upgrade() else { return Ok(0) };
         let bytes = file.map.bytes();
         // Through the mapping, an unreadable or truncated file would raise SIGBUS.
-        let opened =
-            file.name.as_ref().and_then(|(place, number)| place.disk.open(&place.path(*number), Open::Read).ok());
-        let crc = match opened.map(|opened| read_through(&*opened)) {
-            Some(Err(error)) if !fs::is_passing(&error) => Err(error),
+        let opened = file
+            .link
+            .as_ref()
+            .and_then(|(blob_dir, number)| blob_dir.disk.open(&blob_dir.path(*number), OpenMode::Read).ok());
+        let crc = match opened.map(|opened| file_crc(&*opened)) {
+            Some(Err(error)) if !fs::is_transient(&error) => Err(error),
             Some(Ok(crc)) => Ok(crc),
             _ => Ok(crc32fast::hash(bytes)),
         };
-        forget(&*file.map, mmap::is_crowded());
+        evict_map(&*file.map, mmap::is_oversubscribed());
         let reason = match crc {
             Ok(crc) if crc == file.crc => return Ok(bytes.len() as u64),
             Ok(_) => "a file of records is not as it was written".to_owned(),
             Err(error) => format!("a blob file cannot be read: {error}"),
         };
-        mmap::condemn(bytes);
+        mmap::mark_corrupt(bytes);
         Err(io::Error::new(io::ErrorKind::InvalidData, reason))
     }
 }
@@ -134,14 +136,14 @@ impl Held {
 /// Whoever lets go of the last bytes may serve clients: any read that is under way while a compaction empties files holds them all.
 struct MappedBytes {
     /// Until it is dropped.
-    file: Option<Arc<Shelved>>,
-    bin: Bin<Arc<Shelved>>,
+    file: Option<Arc<MappedFile>>,
+    drop_queue: DropQueue<Arc<MappedFile>>,
 }
 
 impl Drop for MappedBytes {
     fn drop(&mut self) {
         if let Some(file) = self.file.take() {
-            self.bin.put(file);
+            self.drop_queue.push(file);
         }
     }
 }
@@ -152,7 +154,7 @@ impl AsRef<[u8]> for MappedBytes {
     }
 }
 
-impl Place {
+impl BlobDir {
     fn path(&self, number: u64) -> PathBuf {
         self.dir.join(number.to_string())
     }
@@ -173,16 +175,16 @@ impl Place {
 
     /// Pins exactly these blob files, and deletes the others that only an image retained.
     fn pin(&self, numbers: BTreeSet<u64>) {
-        let mut names = self.names.lock();
-        let released: Vec<_> = names.retained.extract_if(.., |number, _| !numbers.contains(number)).collect();
-        names.pinned = numbers;
-        drop(names);
+        let mut retention = self.retention.lock();
+        let released: Vec<_> = retention.retained.extract_if(.., |number, _| !numbers.contains(number)).collect();
+        retention.pinned = numbers;
+        drop(retention);
         released.into_iter().for_each(|(number, _)| self.discard(&number.to_string()));
     }
 
-    fn condemn(&self) {
-        self.is_damaged.store(true, Ordering::SeqCst);
-        if !self.names.lock().found.contains(IMAGE) {
+    fn mark_corrupt(&self) {
+        self.is_corrupt.store(true, Ordering::SeqCst);
+        if !self.retention.lock().inherited.contains(IMAGE) {
             self.discard(IMAGE);
         }
     }
@@ -196,7 +198,7 @@ impl Place {
     }
 }
 
-impl Shelf {
+impl BlobStore {
     /// Opens the blob store in a directory of its own, without changing the disk. A missing
     /// directory is created by the first write.
     ///
@@ -204,14 +206,22 @@ impl Shelf {
     /// The file system's.
     pub fn open(disk: Arc<dyn Disk>, dir: PathBuf) -> io::Result<Self> {
         let has_dir = disk.exists(&dir)?;
-        let found: BTreeSet<String> =
+        let inherited: BTreeSet<String> =
             if has_dir { disk.read_dir(&dir)?.into_iter().collect() } else { BTreeSet::new() };
         // Whoever still holds a file of theirs, in this process, may remove its name later.
-        let made = found.iter().filter_map(|name| name.parse::<u64>().ok()).max().map_or(0, |last| last + 1);
-        let names = Mutex::new(Names { found, ..Names::default() });
-        let place = Arc::new(Place { disk, dir, names, has_dir: has_dir.into(), is_damaged: false.into() });
-        let (files, put_bytes, was_crowded, advising) = Default::default();
-        Ok(Self { place, made: made.into(), files, put_bytes, was_crowded, advising, bin: Bin::default() })
+        let next_number = inherited.iter().filter_map(|name| name.parse::<u64>().ok()).max().map_or(0, |last| last + 1);
+        let retention = Mutex::new(Retention { inherited, ..Retention::default() });
+        let blob_dir = Arc::new(BlobDir { disk, dir, retention, has_dir: has_dir.into(), is_corrupt: false.into() });
+        let (files, written_bytes, under_pressure, advice_lock) = Default::default();
+        Ok(Self {
+            blob_dir,
+            next_number: next_number.into(),
+            files,
+            written_bytes,
+            under_pressure,
+            advice_lock,
+            drop_queue: DropQueue::default(),
+        })
     }
 
     /// Deletes the files of the previous process that were not [adopted](Shelf::adopt_image). An
@@ -220,29 +230,31 @@ impl Shelf {
     /// # Errors
     /// The file system's.
     pub fn sweep(&self) -> io::Result<()> {
-        self.place.create_dir()?;
-        let found = std::mem::take(&mut self.place.names.lock().found);
-        let has_image = found.iter().any(|name| name.parse::<u64>().is_err());
+        self.blob_dir.create_dir()?;
+        let inherited = std::mem::take(&mut self.blob_dir.retention.lock().inherited);
+        let has_image = inherited.iter().any(|name| name.parse::<u64>().is_err());
         // Names sort after numbers, so an image goes before its blob files.
-        found.into_iter().rev().try_for_each(|name| match self.place.disk.remove(&self.place.dir.join(name)) {
-            // Whoever still held it in this process was faster.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
+        inherited.into_iter().rev().try_for_each(|name| {
+            match self.blob_dir.disk.remove(&self.blob_dir.dir.join(name)) {
+                // Whoever still held it in this process was faster.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                removed => removed,
+            }
         })?;
-        if has_image { self.place.disk.sync_dir(&self.place.dir) } else { Ok(()) }
+        if has_image { self.blob_dir.disk.sync_dir(&self.blob_dir.dir) } else { Ok(()) }
     }
 
     /// Whether the previous process left a file of this name.
-    pub fn has_found(&self, name: &str) -> bool {
-        self.place.names.lock().found.contains(name)
+    pub fn has_inherited(&self, name: &str) -> bool {
+        self.blob_dir.retention.lock().inherited.contains(name)
     }
 
     /// Opens such a file for reading.
     ///
     /// # Errors
     /// The file system's.
-    pub fn open_found(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        self.place.disk.open(&self.place.dir.join(name), Open::Read)
+    pub fn open_inherited(&self, name: &str) -> io::Result<Arc<dyn File>> {
+        self.blob_dir.disk.open(&self.blob_dir.dir.join(name), OpenMode::Read)
     }
 
     /// Makes such a file the current [`IMAGE`], pins its blob files and counts a start.
@@ -250,29 +262,29 @@ impl Shelf {
     /// # Errors
     /// The file system's.
     pub fn adopt_image(&self, name: &str, blobs: &[u64]) -> io::Result<()> {
-        let Place { disk, dir, .. } = &*self.place;
+        let BlobDir { disk, dir, .. } = &*self.blob_dir;
         if name != IMAGE {
             disk.rename(&dir.join(name), &dir.join(IMAGE))?;
         }
-        self.place.pin(blobs.iter().copied().collect());
-        let kept = [name, STARTS].map(str::to_owned).into_iter().chain(blobs.iter().map(u64::to_string));
-        let kept: BTreeSet<String> = kept.collect();
-        self.place.names.lock().found.retain(|name| !kept.contains(name));
-        let starts = self.starts() + 1;
-        if let Err(error) = disk.open(&dir.join(STARTS), Open::Create).and_then(|file| file.set_len(starts)) {
+        self.blob_dir.pin(blobs.iter().copied().collect());
+        let adopted = [name, STARTS].map(str::to_owned).into_iter().chain(blobs.iter().map(u64::to_string));
+        let adopted: BTreeSet<String> = adopted.collect();
+        self.blob_dir.retention.lock().inherited.retain(|name| !adopted.contains(name));
+        let starts = self.start_count() + 1;
+        if let Err(error) = disk.open(&dir.join(STARTS), OpenMode::Create).and_then(|file| file.set_len(starts)) {
             tracing::debug!(%error, "this start is not counted");
         }
         Ok(())
     }
 
     /// The number of starts from an image since the last graceful stop; 0 if that is unknown.
-    pub fn starts(&self) -> u64 {
-        self.open_found(STARTS).and_then(|file| file.len()).unwrap_or(0)
+    pub fn start_count(&self) -> u64 {
+        self.open_inherited(STARTS).and_then(|file| file.len()).unwrap_or(0)
     }
 
     /// Records a graceful stop.
-    pub fn reset_starts(&self) {
-        self.place.discard(STARTS);
+    pub fn reset_start_count(&self) {
+        self.blob_dir.discard(STARTS);
     }
 
     /// Replaces the [`IMAGE`] with the file that `write` fills and syncs. The caller holds a
@@ -283,25 +295,25 @@ impl Shelf {
     /// The file system's, and those of `write`.
     pub fn replace_image<T>(
         &self,
-        blobs: &[Blob],
+        blobs: &[BlobMeta],
         write: impl FnOnce(Arc<dyn File>) -> io::Result<T>,
     ) -> io::Result<T> {
-        let Place { disk, dir, .. } = &*self.place;
-        self.place.create_dir()?;
+        let BlobDir { disk, dir, .. } = &*self.blob_dir;
+        self.blob_dir.create_dir()?;
         let numbers: BTreeSet<u64> = blobs.iter().map(|blob| blob.number).collect();
-        let replaced = disk.open(&dir.join(NEW_IMAGE), Open::Create).and_then(write).and_then(|written| {
+        let replaced = disk.open(&dir.join(NEW_IMAGE), OpenMode::Create).and_then(write).and_then(|written| {
             // The names of the blob files are durable before an image that needs them.
             disk.sync_dir(dir)?;
             disk.rename(&dir.join(NEW_IMAGE), &dir.join(IMAGE))?;
             // Until the next sync, a power cut may leave either image.
-            self.place.names.lock().pinned.extend(&numbers);
+            self.blob_dir.retention.lock().pinned.extend(&numbers);
             disk.sync_dir(dir).map(|()| written)
         });
         match &replaced {
-            Ok(_) => self.place.pin(numbers),
-            Err(_) => self.place.discard(NEW_IMAGE),
+            Ok(_) => self.blob_dir.pin(numbers),
+            Err(_) => self.blob_dir.discard(NEW_IMAGE),
         }
-        if self.place.is_damaged.load(Ordering::SeqCst) {
+        if self.blob_dir.is_corrupt.load(Ordering::SeqCst) {
             self.remove_image();
         }
         replaced
@@ -310,18 +322,18 @@ impl Shelf {
     /// Deletes the [`IMAGE`] and the blob files that only it retains. Not durable: a start rejects
     /// an image that is invalid or lacks a blob file.
     pub fn remove_image(&self) {
-        self.place.discard(IMAGE);
-        self.place.pin(BTreeSet::new());
+        self.blob_dir.discard(IMAGE);
+        self.blob_dir.pin(BTreeSet::new());
     }
 
     /// Bytes of the blob files that only the image retains.
     pub fn retained_bytes(&self) -> u64 {
-        self.place.names.lock().retained.values().sum()
+        self.blob_dir.retention.lock().retained.values().sum()
     }
 
     /// Bytes that [`Shelf::put`] has written so far.
-    pub fn put_bytes(&self) -> u64 {
-        self.put_bytes.load(Ordering::Relaxed)
+    pub fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
     }
 
     /// Puts bytes into a file and gives them back as they lie there. They are on the disk by then: where that fails the
@@ -330,15 +342,15 @@ impl Shelf {
     /// # Errors
     /// The file system's.
     pub fn put(&self, bytes: &[u8]) -> io::Result<Bytes> {
-        let number = self.number()?;
-        let file = self.place.disk.create_new(&self.place.path(number))?;
-        let put = self.fill(&*file, bytes, Some((self.place.clone(), number)));
-        self.put_bytes.fetch_add(put.as_ref().map_or(0, |put| put.len() as u64), Ordering::Relaxed);
-        if put.is_err() {
+        let number = self.allocate_number()?;
+        let file = self.blob_dir.disk.create_new(&self.blob_dir.path(number))?;
+        let mapped = self.write_and_map(&*file, bytes, Some((self.blob_dir.clone(), number)));
+        self.written_bytes.fetch_add(mapped.as_ref().map_or(0, |put| put.len() as u64), Ordering::Relaxed);
+        if mapped.is_err() {
             // It would take the room that was lacking.
-            self.place.remove(number)?;
+            self.blob_dir.remove(number)?;
         }
-        put
+        mapped
     }
 
     /// As [`Shelf::put`], in a file that is the caller's and keeps its name; to make that durable is his, too.
@@ -346,20 +358,20 @@ impl Shelf {
     /// # Errors
     /// The file system's; then no file was created. An existing file is never overwritten.
     pub fn put_at(&self, path: &Path, bytes: &[u8]) -> io::Result<Bytes> {
-        let number = self.number()?;
+        let number = self.allocate_number()?;
         // Truncating a file that is mapped would raise SIGBUS in its readers.
-        let file = self.place.disk.create_new(path)?;
+        let file = self.blob_dir.disk.create_new(path)?;
         // Not every file system can.
-        let is_named = self.place.disk.link(path, &self.place.path(number)).is_ok();
-        let put = self.fill(&*file, bytes, is_named.then(|| (self.place.clone(), number)));
-        if put.is_err() {
-            self.place.disk.remove(path)?;
+        let is_linked = self.blob_dir.disk.link(path, &self.blob_dir.path(number)).is_ok();
+        let mapped = self.write_and_map(&*file, bytes, is_linked.then(|| (self.blob_dir.clone(), number)));
+        if mapped.is_err() {
+            self.blob_dir.disk.remove(path)?;
             // It would take the room that was lacking.
-            if is_named {
-                self.place.remove(number)?;
+            if is_linked {
+                self.blob_dir.remove(number)?;
             }
         }
-        put
+        mapped
     }
 
     /// The bytes of such a file that is there already. All of it is read before it is mapped: at a place that the disk cannot read,
@@ -370,174 +382,178 @@ impl Shelf {
     ///
     /// # Errors
     /// The file system's.
-    pub fn share(&self, path: &Path) -> io::Result<Bytes> {
-        let file = self.place.disk.open(path, Open::Read)?;
-        let crc = read_through(&*file)?;
+    pub fn map_shared(&self, path: &Path) -> io::Result<Bytes> {
+        let file = self.blob_dir.disk.open(path, OpenMode::Read)?;
+        let crc = file_crc(&*file)?;
         let map = match file.map() {
             Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
                 tracing::warn!(%error, "the system maps no more files (vm.max_map_count); records stay in memory");
-                return fs::read(&*self.place.disk, path).map(Bytes::from);
+                return fs::read(&*self.blob_dir.disk, path).map(Bytes::from);
             }
             map => map?,
         };
-        let number = self.number()?;
-        let is_named = self.place.disk.link(path, &self.place.path(number)).is_ok();
-        Ok(self.hold(map, is_named.then(|| (self.place.clone(), number)), crc))
+        let number = self.allocate_number()?;
+        let is_linked = self.blob_dir.disk.link(path, &self.blob_dir.path(number)).is_ok();
+        Ok(self.register(map, is_linked.then(|| (self.blob_dir.clone(), number)), crc))
     }
 
     /// Bytes of files that have no name here, and are copied for an image.
-    pub fn nameless_bytes(&self) -> u64 {
+    pub fn unlinked_bytes(&self) -> u64 {
         let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
-        files.iter().filter(|file| file.name.is_none()).map(|file| file.map.bytes().len() as u64).sum()
+        files.iter().filter(|file| file.link.is_none()).map(|file| file.map.bytes().len() as u64).sum()
     }
 
     /// Whether so much can be written, and as much room stays for others; as far as anybody can tell.
-    pub fn has_room(&self, bytes: u64) -> bool {
-        let space = self.place.create_dir().and_then(|()| self.place.disk.space(&self.place.dir));
+    pub fn has_free_space(&self, bytes: u64) -> bool {
+        let space = self.blob_dir.create_dir().and_then(|()| self.blob_dir.disk.space(&self.blob_dir.dir));
         space.is_ok_and(|space| space.is_none_or(|space| space.free_bytes / 2 >= bytes))
     }
 
     /// See [`Disk::life`].
-    pub fn life(&self) -> Option<String> {
-        self.place.disk.life()
+    pub fn boot_id(&self) -> Option<String> {
+        self.blob_dir.disk.boot_id()
     }
 
     /// The blob file that is mapped at these bytes, if it has a name here.
-    pub fn name_of(&self, bytes: &[u8]) -> Option<Blob> {
+    pub fn meta_of(&self, bytes: &[u8]) -> Option<BlobMeta> {
         let file = self.files.lock().get(&bytes.as_ptr().addr()).and_then(Weak::upgrade)?;
-        Some(Blob { number: file.name.as_ref()?.1, crc: file.crc, bytes: Some(file.map.bytes().len() as u64) })
+        Some(BlobMeta { number: file.link.as_ref()?.1, crc: file.crc, bytes: Some(file.map.bytes().len() as u64) })
     }
 
     /// Maps a blob file of the previous process. With `verifies`, checks its checksum first.
     ///
     /// # Errors
     /// The file is missing, unreadable or not the one described. The error names it.
-    pub fn take(&self, blob: Blob, verifies: bool) -> io::Result<Bytes> {
-        let (Blob { number, crc, bytes }, path) = (blob, self.place.path(blob.number));
-        let map = self.place.disk.open(&path, Open::Read).and_then(|file| {
+    pub fn map_inherited(&self, blob: BlobMeta, verify: bool) -> io::Result<Bytes> {
+        let (BlobMeta { number, crc, bytes }, path) = (blob, self.blob_dir.path(blob.number));
+        let map = self.blob_dir.disk.open(&path, OpenMode::Read).and_then(|file| {
             let len = file.len()?;
-            if bytes.is_some_and(|bytes| bytes != len) || verifies && read_through(&*file)? != crc {
+            if bytes.is_some_and(|bytes| bytes != len) || verify && file_crc(&*file)? != crc {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "length or checksum mismatch"));
             }
             file.map()
         });
         let map =
             map.map_err(|error| io::Error::new(error.kind(), format!("blob file {}: {error}", path.display())))?;
-        Ok(self.hold(map, Some((self.place.clone(), number)), crc))
+        Ok(self.register(map, Some((self.blob_dir.clone(), number)), crc))
     }
 
     /// Compares the file at whose beginning these bytes lie, if there is one, with what was put there. Blocks.
     ///
     /// # Errors
     /// As [`Held::check`].
-    pub fn check(&self, bytes: &[u8]) -> io::Result<()> {
+    pub fn verify(&self, bytes: &[u8]) -> io::Result<()> {
         let file = self.files.lock().get(&bytes.as_ptr().addr()).cloned();
-        file.map_or(Ok(0), |file| Held(file).check()).map(drop)
+        file.map_or(Ok(0), |file| BlobHandle(file).verify()).map(drop)
     }
 
     /// All files from which somebody reads.
-    pub fn held(&self) -> Vec<Held> {
-        self.files.lock().values().cloned().map(Held).collect()
+    pub fn handles(&self) -> Vec<BlobHandle> {
+        self.files.lock().values().cloned().map(BlobHandle).collect()
     }
 
     /// The name of a new blob file, in a directory that exists.
-    fn number(&self) -> io::Result<u64> {
-        self.place.create_dir().map(|()| self.made.fetch_add(1, Ordering::Relaxed))
+    fn allocate_number(&self) -> io::Result<u64> {
+        self.blob_dir.create_dir().map(|()| self.next_number.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn fill(&self, file: &dyn File, bytes: &[u8], name: Option<(Arc<Place>, u64)>) -> io::Result<Bytes> {
-        write(file, bytes)?;
+    fn write_and_map(&self, file: &dyn File, bytes: &[u8], link: Option<(Arc<BlobDir>, u64)>) -> io::Result<Bytes> {
+        write_chunked(file, bytes)?;
         file.sync_data()?;
         let map = file.map()?;
         if map.bytes().len() != bytes.len() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        Ok(self.hold(map, name, crc32fast::hash(bytes)))
+        Ok(self.register(map, link, crc32fast::hash(bytes)))
     }
 
-    fn hold(&self, map: Arc<dyn Map>, name: Option<(Arc<Place>, u64)>, crc: u32) -> Bytes {
-        let forgotten = map.clone();
-        let mapped = Mapped::new(map.bytes(), Arc::new(move || forget(&*forgotten, mmap::is_crowded())));
-        let place = self.place.clone();
-        let mapped = mapped.condemned_by(Arc::new(move || place.condemn()));
-        map.read_around(!self.was_crowded.load(Ordering::Relaxed));
-        let file = Arc::new(Shelved { map, name, crc, _mapped: mapped });
+    fn register(&self, map: Arc<dyn Mapping>, link: Option<(Arc<BlobDir>, u64)>, crc: u32) -> Bytes {
+        let evictable = map.clone();
+        let mapped =
+            MappedRegion::new(map.bytes(), Arc::new(move || evict_map(&*evictable, mmap::is_oversubscribed())));
+        let blob_dir = self.blob_dir.clone();
+        let mapped = mapped.with_corruption_hook(Arc::new(move || blob_dir.mark_corrupt()));
+        map.set_read_ahead(!self.under_pressure.load(Ordering::Relaxed));
+        let file = Arc::new(MappedFile { map, link, crc, _mapped: mapped });
         let mut files = self.files.lock();
         files.retain(|_, file| file.strong_count() > 0);
         files.insert(file.map.bytes().as_ptr().addr(), Arc::downgrade(&file));
-        Bytes::from_owner(MappedBytes { file: Some(file), bin: self.bin.clone() })
+        Bytes::from_owner(MappedBytes { file: Some(file), drop_queue: self.drop_queue.clone() })
     }
 
     /// Finds out whether the memory holds all files, and has the system read them accordingly. To be called now and then, when
     /// whoever started has read everything.
-    pub fn judge(&self) {
-        let is_crowded = mmap::judge();
-        if self.was_crowded.swap(is_crowded, Ordering::Relaxed) != is_crowded {
-            if is_crowded {
+    pub fn update_read_ahead(&self) {
+        let under_pressure = mmap::update_oversubscribed();
+        if self.under_pressure.swap(under_pressure, Ordering::Relaxed) != under_pressure {
+            if under_pressure {
                 tracing::info!("there are more records than the memory holds; some are read from the disk");
             } else {
                 tracing::info!("the memory holds all records again");
             }
             let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
-            let _advising = self.advising.lock();
-            files.iter().for_each(|file| file.map.read_around(!self.was_crowded.load(Ordering::Relaxed)));
+            let _guard = self.advice_lock.lock();
+            files.iter().for_each(|file| file.map.set_read_ahead(!self.under_pressure.load(Ordering::Relaxed)));
         }
     }
 
     /// Lets go of the memory that reading has taken, if that may be much; what is read again comes from the system's cache or
     /// from the disk.
-    pub fn forget(&self) {
-        self.forget_pages();
-        self.judge();
+    pub fn evict(&self) {
+        self.evict_pages();
+        self.update_read_ahead();
     }
 
     /// Whether there is enough for that to be done between its usual times; not where the system has to choose among the pages anyway.
-    pub fn is_to_be_trimmed(&self) -> bool {
-        !self.was_crowded.load(Ordering::Relaxed) && mmap::mapped_bytes() >= FORGET_BYTES_MIN
+    pub fn should_evict_early(&self) -> bool {
+        !self.under_pressure.load(Ordering::Relaxed) && mmap::mapped_bytes() >= EVICT_BYTES_MIN
     }
 
     /// Whether [`Shelf::forget`] has anything to give back.
-    pub fn is_to_be_forgotten(&self) -> bool {
-        self.was_crowded.load(Ordering::Relaxed) || mmap::mapped_bytes() >= FORGET_BYTES_MIN
+    pub fn should_evict(&self) -> bool {
+        self.under_pressure.load(Ordering::Relaxed) || mmap::mapped_bytes() >= EVICT_BYTES_MIN
     }
 
-    fn forget_pages(&self) {
+    fn evict_pages(&self) {
         let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
-        let _advising = self.advising.lock();
-        let is_crowded = self.was_crowded.load(Ordering::Relaxed);
-        if is_crowded || files.iter().map(|file| file.map.bytes().len() as u64).sum::<u64>() >= FORGET_BYTES_MIN {
-            files.iter().for_each(|file| forget(&*file.map, is_crowded));
+        let _guard = self.advice_lock.lock();
+        let under_pressure = self.under_pressure.load(Ordering::Relaxed);
+        if under_pressure || files.iter().map(|file| file.map.bytes().len() as u64).sum::<u64>() >= EVICT_BYTES_MIN {
+            files.iter().for_each(|file| evict_map(&*file.map, under_pressure));
         }
     }
 }
 
 /// Gives back a file's pages so that the system learns which of them were read. It keeps those of which it hears that twice before those
 /// that a list or a snapshot has passed once. But Linux, since 6.3, takes no note of reads in a file around which it is not to read.
-fn forget(map: &dyn Map, is_crowded: bool) {
-    if is_crowded {
-        map.read_around(true);
+fn evict_map(map: &dyn Mapping, under_pressure: bool) {
+    if under_pressure {
+        map.set_read_ahead(true);
     }
-    map.forget();
-    if is_crowded {
-        map.read_around(false);
+    map.evict();
+    if under_pressure {
+        map.set_read_ahead(false);
     }
 }
 
 /// Fills an empty file.
-fn write(file: &dyn File, bytes: &[u8]) -> io::Result<()> {
-    bytes.chunks(WRITTEN_BYTES).zip((0..).step_by(WRITTEN_BYTES)).try_for_each(|(piece, at)| file.write_at(at, piece))
+fn write_chunked(file: &dyn File, bytes: &[u8]) -> io::Result<()> {
+    bytes
+        .chunks(WRITE_CHUNK_BYTES)
+        .zip((0..).step_by(WRITE_CHUNK_BYTES))
+        .try_for_each(|(chunk, offset)| file.write_at(offset, chunk))
 }
 
 /// The checksum of a file.
-fn read_through(file: &dyn File) -> io::Result<u32> {
-    let (mut hasher, mut buffer, mut at) = (crc32fast::Hasher::new(), vec![0; READ_BYTES], 0);
+fn file_crc(file: &dyn File) -> io::Result<u32> {
+    let (mut hasher, mut buffer, mut offset) = (crc32fast::Hasher::new(), vec![0; READ_CHUNK_BYTES], 0);
     loop {
-        let read = file.read_at(at, &mut buffer)?;
+        let read = file.read_at(offset, &mut buffer)?;
         if read == 0 {
             return Ok(hasher.finalize());
         }
         hasher.update(&buffer[..read]);
-        at += read as u64;
+        offset += read as u64;
     }
 }
 
@@ -546,55 +562,55 @@ mod tests {
     use super::*;
     use crate::storage::fs::{Faults, RealDisk, SimDisk};
 
-    fn what_is_put_there_is_read_and_leaves_nothing(disk: Arc<dyn Disk>, dir: &Path) {
+    fn check_put_and_cleanup(disk: Arc<dyn Disk>, dir: &Path) {
         disk.create_dir_all(dir).unwrap();
-        let left = dir.join("5");
-        disk.open(&left, Open::Create).unwrap().write_at(0, b"of a killed process").unwrap();
-        let shelf = Shelf::open(disk.clone(), dir.to_owned()).unwrap();
-        shelf.sweep().unwrap();
+        let leftover = dir.join("5");
+        disk.open(&leftover, OpenMode::Create).unwrap().write_at(0, b"of a killed process").unwrap();
+        let blob_store = BlobStore::open(disk.clone(), dir.to_owned()).unwrap();
+        blob_store.sweep().unwrap();
         let bytes: Vec<u8> = (0..100_000_u32).flat_map(u32::to_le_bytes).collect();
-        let put = shelf.put(&bytes).unwrap();
+        let put = blob_store.put(&bytes).unwrap();
         assert_eq!(disk.read_dir(dir).unwrap().len(), 1);
-        let some = put.slice(4000..8000);
+        let slice = put.slice(4000..8000);
         drop(put);
-        shelf.files.lock().values().filter_map(Weak::upgrade).for_each(|file| file.map.forget());
-        assert_eq!(some, bytes[4000..8000]);
-        drop(some);
+        blob_store.files.lock().values().filter_map(Weak::upgrade).for_each(|file| file.map.evict());
+        assert_eq!(slice, bytes[4000..8000]);
+        drop(slice);
         assert!(
-            shelf.files.lock().values().all(|file| file.upgrade().is_none()),
+            blob_store.files.lock().values().all(|file| file.upgrade().is_none()),
             "the file goes with the last who reads it"
         );
         assert!(disk.read_dir(dir).unwrap().is_empty());
     }
 
-    fn name_in_image(shelf: &Shelf, files: &[&Bytes]) -> io::Result<Vec<Blob>> {
-        let blobs: Vec<Blob> = files.iter().map(|bytes| shelf.name_of(bytes).unwrap()).collect();
-        shelf.replace_image(&blobs, |file| file.sync_all()).map(|()| blobs)
+    fn write_image(blob_store: &BlobStore, files: &[&Bytes]) -> io::Result<Vec<BlobMeta>> {
+        let blobs: Vec<BlobMeta> = files.iter().map(|bytes| blob_store.meta_of(bytes).unwrap()).collect();
+        blob_store.replace_image(&blobs, |file| file.sync_all()).map(|()| blobs)
     }
 
-    fn an_image_retains_its_blob_files(disk: Arc<dyn Disk>, root: &Path) {
+    fn check_image_retains_blob_files(disk: Arc<dyn Disk>, root: &Path) {
         let dir = root.join("blobs");
-        let (open, names) = (|| Shelf::open(disk.clone(), dir.clone()).unwrap(), || disk.read_dir(&dir).unwrap());
+        let (open, names) = (|| BlobStore::open(disk.clone(), dir.clone()).unwrap(), || disk.read_dir(&dir).unwrap());
         let first = open();
         assert!(!disk.exists(&dir).unwrap(), "opening creates nothing");
         let (own, shared) = (first.put(&[1; 5000]).unwrap(), first.put(&[7; 9000]).unwrap());
-        let blobs = name_in_image(&first, &[&own, &shared]).unwrap();
+        let blobs = write_image(&first, &[&own, &shared]).unwrap();
         drop((own, shared, first.put(b"garbage").unwrap()));
         assert_eq!(first.retained_bytes(), 14_000);
         assert_eq!(names(), ["0", "1", IMAGE]);
 
-        drop(open().take(blobs[0], true).unwrap());
+        drop(open().map_inherited(blobs[0], true).unwrap());
         assert_eq!(names(), ["0", "1", IMAGE], "reading deletes nothing");
 
         let next = open();
-        let [own, shared] = [0, 1].map(|at| next.take(blobs[at], true).unwrap());
+        let [own, shared] = [0, 1].map(|index| next.map_inherited(blobs[index], true).unwrap());
         assert!(own == [1; 5000][..] && shared == [7; 9000][..]);
         next.adopt_image(IMAGE, &[0, 1]).unwrap();
         next.sweep().unwrap();
         drop(own);
         assert!(next.replace_image(&[], |_| Err::<(), _>(io::ErrorKind::StorageFull.into())).is_err());
         assert_eq!(names(), ["0", "1", IMAGE, STARTS], "a failed write leaves the old image");
-        name_in_image(&next, &[&shared]).unwrap();
+        write_image(&next, &[&shared]).unwrap();
         drop(shared);
         assert_eq!(names(), ["1", IMAGE, STARTS]);
         next.remove_image();
@@ -602,10 +618,10 @@ mod tests {
     }
 
     #[test]
-    fn a_swept_image_does_not_return_after_a_power_cut() {
+    fn swept_image_stays_deleted_after_power_failure() {
         let (disk, dir) = (SimDisk::new(), Path::new("/shelf"));
-        let open = || Shelf::open(Arc::new(disk.clone()), dir.to_owned()).unwrap();
-        name_in_image(&open(), &[]).unwrap();
+        let open = || BlobStore::open(Arc::new(disk.clone()), dir.to_owned()).unwrap();
+        write_image(&open(), &[]).unwrap();
         open().sweep().unwrap();
         disk.crash(0.0, 1);
         assert!(disk.read_dir(dir).unwrap().is_empty());
@@ -613,29 +629,30 @@ mod tests {
 
     /// Through the mapping, the truncated file would raise SIGBUS.
     #[test]
-    fn a_check_finds_a_corrupt_or_truncated_blob_file_and_deletes_the_image() {
+    fn verify_detects_corruption_or_truncation_and_deletes_image() {
         for is_truncated in [false, true] {
             let dir = tempfile::tempdir().unwrap();
-            let shelf = Shelf::open(Arc::new(RealDisk), dir.path().to_owned()).unwrap();
-            let put = shelf.put(&[7; 90_000]).unwrap();
-            name_in_image(&shelf, &[&put]).unwrap();
-            assert_eq!(shelf.held()[0].check().unwrap(), 90_000);
-            let file = RealDisk.open(&dir.path().join("0"), Open::Write).unwrap();
+            let blob_store = BlobStore::open(Arc::new(RealDisk), dir.path().to_owned()).unwrap();
+            let put = blob_store.put(&[7; 90_000]).unwrap();
+            write_image(&blob_store, &[&put]).unwrap();
+            assert_eq!(blob_store.handles()[0].verify().unwrap(), 90_000);
+            let file = RealDisk.open(&dir.path().join("0"), OpenMode::Write).unwrap();
             if is_truncated { file.set_len(1) } else { file.write_at(5, b"x") }.unwrap();
-            assert_eq!(shelf.check(&put).unwrap_err().kind(), io::ErrorKind::InvalidData);
+            assert_eq!(blob_store.verify(&put).unwrap_err().kind(), io::ErrorKind::InvalidData);
             assert!(!dir.path().join(IMAGE).exists());
-            name_in_image(&shelf, &[&put]).unwrap();
+            write_image(&blob_store, &[&put]).unwrap();
             assert!(!dir.path().join(IMAGE).exists(), "no later image stays either");
         }
     }
 
     #[test]
-    fn a_mapped_file_is_never_overwritten() {
+    fn mapped_file_is_never_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         for disk in [Arc::new(RealDisk) as Arc<dyn Disk>, Arc::new(SimDisk::new())] {
-            let (shelf, path) = (Shelf::open(disk.clone(), dir.path().join("blobs")).unwrap(), dir.path().join("1"));
-            let put = shelf.put_at(&path, &[7; 90_000]).unwrap();
-            assert_eq!(shelf.put_at(&path, b"short").unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+            let (blob_store, path) =
+                (BlobStore::open(disk.clone(), dir.path().join("blobs")).unwrap(), dir.path().join("1"));
+            let put = blob_store.put_at(&path, &[7; 90_000]).unwrap();
+            assert_eq!(blob_store.put_at(&path, b"short").unwrap_err().kind(), io::ErrorKind::AlreadyExists);
             assert!(put == [7; 90_000][..] && fs::read(&*disk, &path).unwrap() == put);
         }
     }
@@ -650,85 +667,85 @@ mod tests {
 
     /// The scrub, and each snapshot, left all files in memory.
     #[test]
-    fn a_file_that_was_compared_or_given_back_takes_no_memory() {
+    fn verified_or_evicted_file_is_not_resident() {
         let dir = tempfile::tempdir().unwrap();
-        let shelf = Shelf::open(Arc::new(RealDisk), dir.path().to_owned()).unwrap();
-        let (on_heap, put) = (vec![7; 1 << 20], shelf.put(&vec![7; 1 << 20]).unwrap());
-        shelf.check(&put).unwrap();
+        let blob_store = BlobStore::open(Arc::new(RealDisk), dir.path().to_owned()).unwrap();
+        let (on_heap, put) = (vec![7; 1 << 20], blob_store.put(&vec![7; 1 << 20]).unwrap());
+        blob_store.verify(&put).unwrap();
         assert_eq!(resident_kilobytes(&put), 0);
-        mmap::bring(&put);
-        mmap::give_back(&put);
+        mmap::page_in(&put);
+        mmap::evict(&put);
         assert_eq!(resident_kilobytes(&put), 0);
-        mmap::give_back(&on_heap);
+        mmap::evict(&on_heap);
         assert!(put == on_heap, "nothing is lost of either");
     }
 
     /// In a crowd the system never heard which pages were in use, and one pass over everything took them all from the memory.
     #[test]
-    fn pages_are_given_back_while_the_system_takes_note_of_reads() {
+    fn eviction_temporarily_enables_read_ahead() {
         #[derive(Default)]
-        struct Noting {
-            reads_around: AtomicBool,
-            is_noted: AtomicBool,
+        struct RecordingMap {
+            read_ahead: AtomicBool,
+            evicted_with_read_ahead: AtomicBool,
         }
-        impl Map for Noting {
+        impl Mapping for RecordingMap {
             fn bytes(&self) -> &[u8] {
                 b"records"
             }
-            fn forget(&self) {
-                self.is_noted.store(self.reads_around.load(Ordering::Relaxed), Ordering::Relaxed);
+            fn evict(&self) {
+                self.evicted_with_read_ahead.store(self.read_ahead.load(Ordering::Relaxed), Ordering::Relaxed);
             }
-            fn read_around(&self, is_on: bool) {
-                self.reads_around.store(is_on, Ordering::Relaxed);
+            fn set_read_ahead(&self, enabled: bool) {
+                self.read_ahead.store(enabled, Ordering::Relaxed);
             }
         }
-        for is_crowded in [false, true] {
-            let map = Noting::default();
-            map.read_around(!is_crowded);
-            forget(&map, is_crowded);
-            assert!(map.is_noted.into_inner());
-            assert_eq!(map.reads_around.into_inner(), !is_crowded);
+        for under_pressure in [false, true] {
+            let map = RecordingMap::default();
+            map.set_read_ahead(!under_pressure);
+            evict_map(&map, under_pressure);
+            assert!(map.evicted_with_read_ahead.into_inner());
+            assert_eq!(map.read_ahead.into_inner(), !under_pressure);
         }
     }
 
     #[test]
-    fn blob_files_stay_until_no_image_names_them() {
+    fn blob_files_are_retained_while_an_image_refers_to_them() {
         let dir = tempfile::tempdir().unwrap();
-        an_image_retains_its_blob_files(Arc::new(RealDisk), dir.path());
-        an_image_retains_its_blob_files(Arc::new(SimDisk::new()), Path::new("/"));
+        check_image_retains_blob_files(Arc::new(RealDisk), dir.path());
+        check_image_retains_blob_files(Arc::new(SimDisk::new()), Path::new("/"));
     }
 
     #[test]
-    fn bytes_lie_in_files_that_go_with_them() {
+    fn blob_file_is_deleted_with_last_reference() {
         let dir = tempfile::tempdir().unwrap();
-        what_is_put_there_is_read_and_leaves_nothing(Arc::new(RealDisk), &dir.path().join("shelf"));
-        what_is_put_there_is_read_and_leaves_nothing(Arc::new(SimDisk::new()), Path::new("/shelf"));
+        check_put_and_cleanup(Arc::new(RealDisk), &dir.path().join("shelf"));
+        check_put_and_cleanup(Arc::new(SimDisk::new()), Path::new("/shelf"));
     }
 
     /// A start needs as many maps as the process before had, and each one failed.
     #[test]
-    fn what_cannot_be_mapped_any_more_is_read_into_memory() {
+    fn unmappable_file_is_read_onto_the_heap() {
         let disk = SimDisk::new();
-        let shelf = Shelf::open(Arc::new(disk.clone()), "/shelf".into()).unwrap();
+        let blob_store = BlobStore::open(Arc::new(disk.clone()), "/shelf".into()).unwrap();
         let path = Path::new("/another's");
-        drop(shelf.put_at(path, &[7; 9000]).unwrap());
-        disk.set_faults(Faults { refuse_maps: true, ..Faults::default() });
-        assert!(shelf.put(&[8; 9000]).is_err(), "whoever puts it there still has it");
-        assert_eq!(shelf.share(path).unwrap(), [7; 9000][..]);
+        drop(blob_store.put_at(path, &[7; 9000]).unwrap());
+        disk.set_faults(Faults { fail_mmap: true, ..Faults::default() });
+        assert!(blob_store.put(&[8; 9000]).is_err(), "whoever puts it there still has it");
+        assert_eq!(blob_store.map_shared(path).unwrap(), [7; 9000][..]);
     }
 
     /// A checkpoint has such files. The member died of one bad sector, and again at each start, though snapshot and log had all that
     /// it held.
     #[test]
-    fn a_file_that_the_disk_cannot_read_is_refused_before_it_is_mapped() {
+    fn unreadable_file_is_rejected_before_mapping() {
         let disk = SimDisk::new();
-        let shelf = Shelf::open(Arc::new(disk.clone()), "/shelf".into()).unwrap();
+        let blob_store = BlobStore::open(Arc::new(disk.clone()), "/shelf".into()).unwrap();
         let path = Path::new("/another's");
-        let put = shelf.put_at(path, &[7; 3 * READ_BYTES / 2]).unwrap();
+        let put = blob_store.put_at(path, &[7; 3 * READ_CHUNK_BYTES / 2]).unwrap();
         for reads in 0..2 {
             disk.set_faults(Faults { fail_read_after: Some(reads), ..Faults::default() });
-            assert!(shelf.share(path).is_err(), "after {reads} reads");
+            assert!(blob_store.map_shared(path).is_err(), "after {reads} reads");
         }
-        assert_eq!(shelf.share(path).unwrap(), put);
+        assert_eq!(blob_store.map_shared(path).unwrap(), put);
     }
 }

@@ -16,12 +16,12 @@ use crate::config::DiskReserve;
 
 /// The reserve, unless the operator chose another: this, or a part of a small file system.
 const RESERVE_BYTES: u64 = 64 << 20;
-const RESERVE_ONE_IN: u64 = 8;
+const RESERVE_DIVISOR: u64 = 8;
 
 /// A reserve in bytes, on a file system.
-pub fn reserve_of(reserve: DiskReserve, space: Space) -> u64 {
+pub fn reserve_size_bytes(reserve: DiskReserve, space: Space) -> u64 {
     match reserve {
-        DiskReserve::Usual => RESERVE_BYTES.min(space.total_bytes / RESERVE_ONE_IN),
+        DiskReserve::Usual => RESERVE_BYTES.min(space.total_bytes / RESERVE_DIVISOR),
         DiskReserve::Bytes(bytes) => bytes,
         DiskReserve::Off => 0,
     }
@@ -43,12 +43,12 @@ impl fmt::Display for Shortage {
         if planted(Mutant::FullUnsaid) {
             return f.write_str("when Write Log");
         }
-        let (free, needed) = (megabytes(self.free_bytes), megabytes(self.needed_bytes));
+        let (free, needed) = (format_mib(self.free_bytes), format_mib(self.needed_bytes));
         write!(f, "disk full: the file system of {} has {free} left, {needed} are needed", self.dir.display())
     }
 }
 
-fn megabytes(bytes: u64) -> String {
+fn format_mib(bytes: u64) -> String {
     format!("{}.{} MiB", bytes >> 20, ((bytes & 0xf_ffff) * 10) >> 20)
 }
 
@@ -62,7 +62,7 @@ impl From<Shortage> for io::Error {
 ///
 /// # Errors
 /// [`io::ErrorKind::StorageFull`] with a [`Shortage`]; the disk's.
-pub fn look_for(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
+pub fn require_free_space(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
     match disk.space(dir)? {
         Some(Space { free_bytes, .. }) if free_bytes < bytes => {
             Err(Shortage { dir: dir.to_owned(), free_bytes, needed_bytes: bytes }.into())
@@ -72,28 +72,28 @@ pub fn look_for(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
 }
 
 /// The room of one member.
-pub struct Room {
+pub struct DiskSpace {
     disk: Arc<dyn Disk>,
     /// Those that may be on file systems of their own.
     dirs: Vec<PathBuf>,
     reserve: DiskReserve,
     /// As of the last look.
-    is_short: AtomicBool,
+    is_low: AtomicBool,
     /// See [`Room::set_tmpfs_short`].
-    is_tmpfs_short: AtomicBool,
+    is_tmpfs_low: AtomicBool,
 }
 
-impl Room {
+impl DiskSpace {
     /// Of a member with files in these directories.
     pub fn new(disk: Arc<dyn Disk>, dirs: Vec<PathBuf>, reserve: DiskReserve) -> Self {
-        Self { disk, dirs, reserve, is_short: AtomicBool::new(false), is_tmpfs_short: AtomicBool::new(false) }
+        Self { disk, dirs, reserve, is_low: AtomicBool::new(false), is_tmpfs_low: AtomicBool::new(false) }
     }
 
     /// Looks whether the reserve is touched, and where. One that was touched must be there again with a quarter of it
     /// more, lest it is touched and whole by turns.
-    pub fn look(&self) -> Option<Shortage> {
-        let was_short = self.is_short.load(Ordering::Acquire);
-        let short = self.dirs.iter().find_map(|dir| {
+    pub fn poll(&self) -> Option<Shortage> {
+        let was_low = self.is_low.load(Ordering::Acquire);
+        let shortage = self.dirs.iter().find_map(|dir| {
             let space = match self.disk.space(dir) {
                 Ok(space) => space?,
                 Err(error) => {
@@ -101,13 +101,13 @@ impl Room {
                     return None;
                 }
             };
-            let reserve = reserve_of(self.reserve, space);
-            let needed_bytes = if was_short { reserve + reserve / 4 } else { reserve };
+            let reserve = reserve_size_bytes(self.reserve, space);
+            let needed_bytes = if was_low { reserve + reserve / 4 } else { reserve };
             let free_bytes = space.free_bytes;
             (free_bytes < needed_bytes).then(|| Shortage { dir: dir.clone(), free_bytes, needed_bytes })
         });
-        self.is_short.store(short.is_some(), Ordering::Release);
-        short
+        self.is_low.store(shortage.is_some(), Ordering::Release);
+        shortage
     }
 
     /// What each file system has, by a directory on it; none where nobody can tell.
@@ -122,44 +122,47 @@ impl Room {
 
     /// Records whether the files are on tmpfs and memory is short. That counts as a full disk, so
     /// that the WAL is purged and garbage is collected early.
-    pub fn set_tmpfs_short(&self, is_short: bool) {
-        self.is_tmpfs_short.store(is_short, Ordering::Release);
+    pub fn set_tmpfs_low(&self, is_low: bool) {
+        self.is_tmpfs_low.store(is_low, Ordering::Release);
     }
 
     /// Returns whether the free space was below the reserve at the last poll.
-    pub fn is_short(&self) -> bool {
-        self.is_short.load(Ordering::Acquire) || self.is_tmpfs_short.load(Ordering::Acquire)
+    pub fn is_low(&self) -> bool {
+        self.is_low.load(Ordering::Acquire) || self.is_tmpfs_low.load(Ordering::Acquire)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::fs::{Faults, Open, SimDisk};
+    use crate::storage::fs::{Faults, OpenMode, SimDisk};
 
     #[test]
-    fn the_reserve_is_touched_once_and_whole_once_while_the_room_goes_to_and_fro() {
+    fn shortage_has_hysteresis() {
         let disk = SimDisk::new();
         disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
-        let room = Room::new(Arc::new(disk.clone()), vec!["/".into()], DiskReserve::Bytes(100));
-        let file = disk.open(Path::new("/f"), Open::Create).unwrap();
-        let short = |used| {
+        let disk_space = DiskSpace::new(Arc::new(disk.clone()), vec!["/".into()], DiskReserve::Bytes(100));
+        let file = disk.open(Path::new("/f"), OpenMode::Create).unwrap();
+        let is_low_at = |used| {
             file.set_len(used).unwrap();
-            room.look().is_some()
+            disk_space.poll().is_some()
         };
-        assert_eq!([900, 901, 890, 876, 875, 890, 900].map(short), [false, true, true, true, false, false, false]);
+        assert_eq!([900, 901, 890, 876, 875, 890, 900].map(is_low_at), [false, true, true, true, false, false, false]);
         let shortage = {
             file.set_len(950).unwrap();
-            room.look().unwrap()
+            disk_space.poll().unwrap()
         };
         assert_eq!((shortage.free_bytes, shortage.needed_bytes), (50, 100));
-        assert!(look_for(&disk, Path::new("/"), 50).is_ok());
-        assert_eq!(look_for(&disk, Path::new("/"), 51).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert!(require_free_space(&disk, Path::new("/"), 50).is_ok());
+        assert_eq!(require_free_space(&disk, Path::new("/"), 51).unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 
     #[test]
-    fn a_small_file_system_has_a_small_reserve() {
-        let of = |total_bytes| reserve_of(DiskReserve::Usual, Space { free_bytes: 0, total_bytes });
-        assert_eq!([of(1 << 40), of(1 << 30), of(128 << 20)], [64 << 20, 64 << 20, 16 << 20]);
+    fn small_file_system_has_proportional_reserve() {
+        let reserve_for = |total_bytes| reserve_size_bytes(DiskReserve::Usual, Space { free_bytes: 0, total_bytes });
+        assert_eq!(
+            [reserve_for(1 << 40), reserve_for(1 << 30), reserve_for(128 << 20)],
+            [64 << 20, 64 << 20, 16 << 20]
+        );
     }
 }

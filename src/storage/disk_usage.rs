@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::data_dir::{checkpoint_of, log_of, snapshot_of, state_of};
+use super::data_dir::{checkpoint_path, snapshot_path, state_path, wal_path};
 
 /// The unit of `st_blocks`, whatever the file system's own.
 const BLOCK_BYTES: u64 = 512;
@@ -25,7 +25,7 @@ pub struct Usage {
     /// The member's own snapshots, also one that is being written.
     pub snapshot_bytes: u64,
     /// The log, with the segments that are prepared.
-    pub log_bytes: u64,
+    pub wal_bytes: u64,
 }
 
 impl Usage {
@@ -33,14 +33,14 @@ impl Usage {
     ///
     /// # Errors
     /// The file system's.
-    pub fn of(data_dir: &Path, wal_dir: Option<&Path>) -> io::Result<Self> {
+    pub fn measure(data_dir: &Path, wal_dir: Option<&Path>) -> io::Result<Self> {
         let mut seen = BTreeSet::new();
         // From the innermost on: snapshots lie below the state, and `--wal-dir` may be anywhere.
-        let snapshot_bytes = bytes_at(&snapshot_of(data_dir), &mut seen)?;
-        let checkpoint_bytes = bytes_at(&checkpoint_of(data_dir), &mut seen)?;
-        let state_bytes = checkpoint_bytes + bytes_at(&state_of(data_dir), &mut seen)?;
-        let log_bytes = bytes_at(&log_of(data_dir, wal_dir), &mut seen)?;
-        Ok(Self { state_bytes, checkpoint_bytes, snapshot_bytes, log_bytes })
+        let snapshot_bytes = allocated_bytes(&snapshot_path(data_dir), &mut seen)?;
+        let checkpoint_bytes = allocated_bytes(&checkpoint_path(data_dir), &mut seen)?;
+        let state_bytes = checkpoint_bytes + allocated_bytes(&state_path(data_dir), &mut seen)?;
+        let wal_bytes = allocated_bytes(&wal_path(data_dir, wal_dir), &mut seen)?;
+        Ok(Self { state_bytes, checkpoint_bytes, snapshot_bytes, wal_bytes })
     }
 }
 
@@ -51,9 +51,9 @@ impl Usage {
 /// The file system's.
 pub fn memory_backed_bytes(data_dir: &Path, wal_dir: Option<&Path>) -> io::Result<u64> {
     let (mut bytes, mut seen) = (0, BTreeSet::new());
-    for dir in [state_of(data_dir), log_of(data_dir, wal_dir)] {
+    for dir in [state_path(data_dir), wal_path(data_dir, wal_dir)] {
         if MEMORY_FILE_SYSTEMS.contains(&(rustix::fs::statfs(&dir)?.f_type as u32)) {
-            bytes += bytes_at(&dir, &mut seen)?;
+            bytes += allocated_bytes(&dir, &mut seen)?;
         }
     }
     Ok(bytes)
@@ -61,16 +61,16 @@ pub fn memory_backed_bytes(data_dir: &Path, wal_dir: Option<&Path>) -> io::Resul
 
 /// Bytes of a file, or of a directory and all below it, but for what was seen before, by device and inode. Links are followed, for a
 /// directory may have been moved to another disk.
-fn bytes_at(path: &Path, seen: &mut BTreeSet<(u64, u64)>) -> io::Result<u64> {
+fn allocated_bytes(path: &Path, seen: &mut BTreeSet<(u64, u64)>) -> io::Result<u64> {
     let mut count = || {
-        let found = fs::metadata(path)?;
-        if !seen.insert((found.dev(), found.ino())) {
+        let metadata = fs::metadata(path)?;
+        if !seen.insert((metadata.dev(), metadata.ino())) {
             return Ok(0);
         }
-        let mut bytes = found.blocks() * BLOCK_BYTES;
-        if found.is_dir() {
+        let mut bytes = metadata.blocks() * BLOCK_BYTES;
+        if metadata.is_dir() {
             for entry in fs::read_dir(path)? {
-                bytes += bytes_at(&entry?.path(), seen)?;
+                bytes += allocated_bytes(&entry?.path(), seen)?;
             }
         }
         io::Result::Ok(bytes)
@@ -78,6 +78,6 @@ fn bytes_at(path: &Path, seen: &mut BTreeSet<(u64, u64)>) -> io::Result<u64> {
     match count() {
         // It has gone meanwhile, or is not ours, as the `lost+found` of a disk that the log has for itself.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(0),
-        counted => counted,
+        result => result,
     }
 }

@@ -12,3 +12,7 @@ pub mod fs;
 pub mod temp_dir;
 pub mod wal;
 pub mod write_gate;
+
+// Former names, under which programs reach the error types that `kelson::Error` wraps.
+#[doc(hidden)]
+pub use self::{backend as engine, etcd_snapshot as etcd_file, wal as log};

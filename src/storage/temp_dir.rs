@@ -15,28 +15,28 @@ const LOCK_FILE: &str = "in-use";
 const UNLOCKED_FILE: &str = "in-use.new";
 
 /// A directory that goes, with all that is in it, when this is dropped.
-pub struct Scratch {
+pub struct ScratchDir {
     // Dropped first, so that nobody else removes it at the same time.
     directory: TempDir,
     _lock: File,
 }
 
-impl Scratch {
+impl ScratchDir {
     /// A new one.
     ///
     /// # Errors
     /// When there is no room, or no right to write there.
-    pub fn make() -> io::Result<Self> {
-        Self::make_in(&std::env::temp_dir())
+    pub fn create() -> io::Result<Self> {
+        Self::create_in(&std::env::temp_dir())
     }
 
     /// A new one in `place`.
     ///
     /// # Errors
     /// As [`Scratch::make`].
-    pub fn make_in(place: &Path) -> io::Result<Self> {
-        sweep(place);
-        let directory = tempfile::Builder::new().prefix(PREFIX).tempdir_in(place)?;
+    pub fn create_in(parent: &Path) -> io::Result<Self> {
+        remove_stale(parent);
+        let directory = tempfile::Builder::new().prefix(PREFIX).tempdir_in(parent)?;
         let unlocked = directory.path().join(UNLOCKED_FILE);
         let lock = File::create_new(&unlocked)?;
         // Where the file system knows no locks, nobody can tell who uses what, and nothing is removed.
@@ -53,8 +53,8 @@ impl Scratch {
 }
 
 /// Removes what nobody uses any more. What cannot be removed, such as another user's, does no harm here.
-fn sweep(place: &Path) {
-    let Ok(entries) = fs::read_dir(place) else { return };
+fn remove_stale(parent: &Path) {
+    let Ok(entries) = fs::read_dir(parent) else { return };
     for entry in entries.flatten() {
         let lock = entry.path().join(LOCK_FILE);
         if entry.file_name().to_string_lossy().starts_with(PREFIX)
@@ -74,32 +74,32 @@ mod tests {
     use super::*;
 
     /// A process that is killed runs no destructors, but lets go of its locks.
-    fn leave_behind(scratch: Scratch) {
-        let Scratch { directory, _lock: lock } = scratch;
+    fn abandon(scratch: ScratchDir) {
+        let ScratchDir { directory, _lock: lock } = scratch;
         fs::write(directory.keep().join("snapshot"), "many bytes").unwrap();
         drop(lock);
     }
 
     #[test]
-    fn what_a_killed_process_has_left_goes_when_the_next_directory_is_made() {
-        let place = tempfile::tempdir().unwrap();
-        let used = Scratch::make_in(place.path()).unwrap();
-        leave_behind(Scratch::make_in(place.path()).unwrap());
+    fn stale_directory_is_removed_when_the_next_is_created() {
+        let parent = tempfile::tempdir().unwrap();
+        let used = ScratchDir::create_in(parent.path()).unwrap();
+        abandon(ScratchDir::create_in(parent.path()).unwrap());
         // Another build's, perhaps, which locks nothing.
-        let strange = place.path().join(format!("{PREFIX}strange"));
-        fs::create_dir(&strange).unwrap();
+        let foreign = parent.path().join(format!("{PREFIX}strange"));
+        fs::create_dir(&foreign).unwrap();
         rustix::fs::mknodat(
             rustix::fs::CWD,
-            strange.join(LOCK_FILE),
+            foreign.join(LOCK_FILE),
             rustix::fs::FileType::Fifo,
             rustix::fs::Mode::RWXU,
             0,
         )
         .unwrap();
-        let new = Scratch::make_in(place.path()).unwrap();
-        assert!(used.path().exists() && new.path().exists() && strange.exists());
-        assert_eq!(fs::read_dir(place.path()).unwrap().count(), 3);
+        let new = ScratchDir::create_in(parent.path()).unwrap();
+        assert!(used.path().exists() && new.path().exists() && foreign.exists());
+        assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 3);
         drop((used, new));
-        assert_eq!(fs::read_dir(place.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 1);
     }
 }

@@ -12,30 +12,30 @@ use parking_lot::{RwLock, RwLockReadGuard};
 
 /// The files of one member.
 #[derive(Debug, Default)]
-pub struct Workplace {
+pub struct WriteGate {
     is_closed: AtomicBool,
     // Shared by those who work there; taken alone by nobody but who waits for them.
-    present: RwLock<()>,
+    writers: RwLock<()>,
 }
 
-impl Workplace {
+impl WriteGate {
     /// Lets a thread change files until what this gives is dropped; it may enter once more meanwhile.
     ///
     /// # Errors
     /// [`io::ErrorKind::Interrupted`]: the member has ended.
     pub fn enter(&self) -> io::Result<RwLockReadGuard<'_, ()>> {
         // Not held up by whoever waits for all to leave, for that one may wait for this thread.
-        let present = self.present.read_recursive();
+        let guard = self.writers.read_recursive();
         match self.is_closed.load(Ordering::Acquire) {
             true => Err(io::Error::new(io::ErrorKind::Interrupted, "the member has ended")),
-            false => Ok(present),
+            false => Ok(guard),
         }
     }
 
     /// Lets nobody in any more, and waits until all have left. Blocks.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
-        drop(self.present.write());
+        drop(self.writers.write());
     }
 }
 
@@ -46,22 +46,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_closed_when_all_have_left_and_nobody_comes_later() {
-        let workplace = Workplace::default();
+    fn close_waits_for_writers_and_rejects_new_ones() {
+        let gate = WriteGate::default();
         let (closed, is_closed) = sync_channel(1);
         std::thread::scope(|scope| {
-            let present = workplace.enter().unwrap();
+            let guard = gate.enter().unwrap();
             scope.spawn(|| {
-                workplace.close();
+                gate.close();
                 closed.send(()).unwrap();
             });
-            while workplace.enter().is_ok() {
+            while gate.enter().is_ok() {
                 std::thread::yield_now();
             }
             assert!(is_closed.try_recv().is_err(), "somebody is there");
-            drop(present);
+            drop(guard);
             is_closed.recv().unwrap();
         });
-        assert_eq!(workplace.enter().unwrap_err().kind(), io::ErrorKind::Interrupted);
+        assert_eq!(gate.enter().unwrap_err().kind(), io::ErrorKind::Interrupted);
     }
 }

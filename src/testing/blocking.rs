@@ -18,7 +18,7 @@ use bytes::Bytes;
 use tokio::runtime::Runtime;
 
 use super::{Builder, Error, State};
-use crate::client::{self, Event, KeyValue, Txn, TxnAnswer};
+use crate::client::{self, Event, KeyValue, Txn, TxnResponse};
 
 /// As [`testing::Cluster`](super::Cluster), which says more about each call. Dropping it ends its members.
 pub struct Cluster {
@@ -52,8 +52,8 @@ impl Cluster {
     }
 
     /// A client of one member.
-    pub fn client_of(&self, number: usize) -> Client {
-        Client { client: self.cluster.member(number).client(), runtime: self.runtime.clone() }
+    pub fn client_of(&self, index: usize) -> Client {
+        Client { client: self.cluster.member(index).client(), runtime: self.runtime.clone() }
     }
 
     /// Client URLs of all members, for other clients.
@@ -70,26 +70,26 @@ impl Cluster {
     }
 
     /// Ends a member as a power cut does.
-    pub fn kill(&mut self, number: usize) {
-        self.runtime.block_on(self.cluster.kill(number));
+    pub fn kill(&mut self, index: usize) {
+        self.runtime.block_on(self.cluster.kill(index));
     }
 
     /// Starts a member again, on what its disk has, and returns when it answers.
     ///
     /// # Errors
     /// [`Error::Member`].
-    pub fn restart(&mut self, number: usize) -> Result<(), Error> {
-        self.runtime.block_on(self.cluster.restart(number))
+    pub fn restart(&mut self, index: usize) -> Result<(), Error> {
+        self.runtime.block_on(self.cluster.restart(index))
     }
 
     /// Holds a member still: its connections stay open and it answers nothing.
-    pub fn pause(&mut self, number: usize) {
-        self.runtime.block_on(self.cluster.pause(number));
+    pub fn pause(&mut self, index: usize) {
+        self.runtime.block_on(self.cluster.pause(index));
     }
 
     /// Lets a paused member go on.
-    pub fn resume(&mut self, number: usize) {
-        self.cluster.resume(number);
+    pub fn resume(&mut self, index: usize) {
+        self.cluster.resume(index);
     }
 
     /// Lets messages pass only between members of the same group.
@@ -103,8 +103,8 @@ impl Cluster {
     }
 
     /// Turns a member's clock forward.
-    pub fn skew(&self, number: usize, by: Duration) {
-        self.cluster.skew(number, by);
+    pub fn skew(&self, index: usize, offset: Duration) {
+        self.cluster.skew(index, offset);
     }
 
     /// Waits until all members that run hold the same revisions.
@@ -131,8 +131,8 @@ pub struct Client {
 impl Client {
     /// The same client, which waits so long for each answer and each event.
     #[must_use]
-    pub fn patience(self, patience: Duration) -> Self {
-        Self { client: self.client.patience(patience), ..self }
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { client: self.client.with_timeout(timeout), ..self }
     }
 
     /// Gives a key a value, and returns the revision of that.
@@ -187,7 +187,7 @@ impl Client {
     ///
     /// # Errors
     /// [`client::Error`]
-    pub fn txn(&self, txn: Txn) -> Result<TxnAnswer, client::Error> {
+    pub fn txn(&self, txn: Txn) -> Result<TxnResponse, client::Error> {
         self.runtime.block_on(self.client.txn(txn))
     }
 
@@ -207,7 +207,7 @@ impl Client {
         Ok(Watch {
             watch: self.runtime.block_on(self.client.watch(key))?,
             runtime: self.runtime.clone(),
-            is_over: false,
+            is_finished: false,
         })
     }
 
@@ -219,7 +219,7 @@ impl Client {
         Ok(Watch {
             watch: self.runtime.block_on(self.client.watch_prefix(prefix))?,
             runtime: self.runtime.clone(),
-            is_over: false,
+            is_finished: false,
         })
     }
 
@@ -252,7 +252,7 @@ impl Client {
 /// other error there are none.
 pub struct Watch {
     watch: client::Watch,
-    is_over: bool,
+    is_finished: bool,
     runtime: Arc<Runtime>,
 }
 
@@ -260,11 +260,11 @@ impl Iterator for Watch {
     type Item = Result<Event, client::Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.is_over {
+        if self.is_finished {
             return None;
         }
         let next = self.runtime.block_on(self.watch.next());
-        self.is_over = !matches!(next, Ok(_) | Err(client::Error::Late(_)));
+        self.is_finished = !matches!(next, Ok(_) | Err(client::Error::Late(_)));
         Some(next)
     }
 }

@@ -86,6 +86,6 @@ impl Builder {
     /// # Errors
     /// [`Error`]; nothing is left running.
     pub async fn start(self) -> Result<Cluster, Error> {
-        Cluster::start_built(self).await
+        Cluster::from_builder(self).await
     }
 }

@@ -11,19 +11,19 @@ use super::builder::Builder;
 use super::port::Port;
 use super::{Error, State};
 use crate::base::clock::Clock;
-use crate::client::{Client, Route, Way};
+use crate::client::{ChannelPool, Client, Route};
 use crate::config::{ClusterState, Config, Url};
-use crate::embed::{MemoryDisk, Pause, Plumbing, Server};
+use crate::embed::{MemoryDisk, Overrides, PauseGuard, Server};
 use crate::raft::transport::Links;
 use crate::storage::fs::SimDisk;
 
 /// The share of unsynced changes that chance leaves on a disk in memory.
-const KEPT_UNSYNCED: f64 = 0.5;
+const UNSYNCED_SURVIVAL_RATE: f64 = 0.5;
 
 /// A member, running or not.
 pub struct Member {
     // Dropped first: what stands still cannot end.
-    pause: Option<Pause>,
+    pause: Option<PauseGuard>,
     server: Option<Server>,
     config: Config,
     /// Ports of clients and peers, which are held; a member that was given its clients' port holds only the other.
@@ -40,13 +40,13 @@ pub struct Member {
 }
 
 impl Member {
-    pub(super) fn new(builder: &Builder, number: usize, directory: &Path) -> Result<Self, Error> {
-        let name = format!("member-{number}");
+    pub(super) fn new(builder: &Builder, index: usize, directory: &Path) -> Result<Self, Error> {
+        let name = format!("member-{index}");
         let mut config = builder.config.clone();
         let directory = directory.join(&name);
         if !builder.is_as_configured {
             config.data_dir = match &builder.directory {
-                Some(kept) => Some(kept.join(&name)),
+                Some(root) => Some(root.join(&name)),
                 None => builder.on_disk.then(|| directory.clone()),
             };
             config.name = name;
@@ -57,13 +57,13 @@ impl Member {
         let disk = if config.data_dir.is_none() {
             // Else the member makes it, and waits until the disk has its name.
             std::fs::create_dir(&directory)?;
-            Some(MemoryDisk { log: SimDisk::new(), snapshots: directory })
+            Some(MemoryDisk { wal: SimDisk::new(), snapshots: directory })
         } else {
             None
         };
         let mut ports = Vec::new();
-        let is_chosen = |url: &Url| url.port().is_none_or(|port| port != 0);
-        if number > 0 || !config.listen_client_urls.iter().any(is_chosen) {
+        let has_fixed_port = |url: &Url| url.port().is_none_or(|port| port != 0);
+        if index > 0 || !config.listen_client_urls.iter().any(has_fixed_port) {
             let client = Port::reserve()?;
             let is_tls = config.listen_client_urls.iter().any(Url::is_tls);
             config.listen_client_urls = vec![url(if is_tls { "https" } else { "http" }, client.number())];
@@ -93,11 +93,11 @@ impl Member {
     }
 
     /// How `--initial-cluster` names it.
-    pub(super) fn as_initial(&self) -> (String, Vec<Url>) {
+    pub(super) fn initial_cluster_entry(&self) -> (String, Vec<Url>) {
         (self.config.name.clone(), self.config.initial_advertise_peer_urls.clone())
     }
 
-    pub(super) fn belong_to(&mut self, initial_cluster: &BTreeMap<String, Vec<Url>>, state: ClusterState) {
+    pub(super) fn set_initial_cluster(&mut self, initial_cluster: &BTreeMap<String, Vec<Url>>, state: ClusterState) {
         self.config.initial_cluster = initial_cluster.clone();
         self.config.initial_cluster_state = state;
     }
@@ -113,15 +113,15 @@ impl Member {
 
     /// Starts it on what it has on its disk.
     pub(super) async fn start(&mut self, links: &Links) -> Result<(), Error> {
-        let server = self.begin(links).await?;
-        self.serve(server);
+        let server = self.start_server(links).await?;
+        self.attach_server(server);
         Ok(())
     }
 
     /// What there is to wait for until it serves; the member can be looked at meanwhile.
-    pub(super) fn begin(&mut self, links: &Links) -> impl Future<Output = Result<Server, Error>> + use<> {
+    pub(super) fn start_server(&mut self, links: &Links) -> impl Future<Output = Result<Server, Error>> + use<> {
         self.clock = Clock::system();
-        let plumbing = Plumbing {
+        let overrides = Overrides {
             links: Some(links.clone()),
             clock: self.clock.clone(),
             disk: self.disk.clone(),
@@ -131,42 +131,42 @@ impl Member {
         let config = self.config.clone();
         async move {
             let name = config.name.clone();
-            Server::start_with(config, plumbing).await.map_err(|error| Error::Member { name, error })
+            Server::start_with(config, overrides).await.map_err(|error| Error::Member { name, error })
         }
     }
 
     /// It has begun to serve.
-    pub(super) fn serve(&mut self, server: Server) {
+    pub(super) fn attach_server(&mut self, server: Server) {
         let status = server.node().status();
         self.ids = Some((status.member_id, status.cluster_id));
         self.endpoint = server.client_endpoint();
         self.server = Some(server);
-        self.route.point(Some(Way::to(self.target())));
+        self.route.set(Some(ChannelPool::new(self.grpc_endpoint())));
     }
 
     pub(super) async fn kill(&mut self, seed: u64) {
         let Some(server) = self.server.take() else { return };
-        self.route.point(None);
+        self.route.set(None);
         // First the disk: whatever the member does until its threads have ended, nothing of it is durable.
         if let Some(disk) = &self.disk {
-            disk.log.crash(KEPT_UNSYNCED, seed);
+            disk.wal.crash(UNSYNCED_SURVIVAL_RATE, seed);
         }
         self.resume();
-        off_the_runtime(move || server.kill()).await;
+        run_blocking(move || server.kill()).await;
     }
 
     /// Ends it when nobody is to lead after it.
     pub(super) async fn stop(&mut self) {
-        if let Some(server) = self.take() {
+        if let Some(server) = self.take_server() {
             server.stop().await;
         }
     }
 
     /// What runs, for whoever ends it in an orderly way.
-    pub(super) fn take(&mut self) -> Option<Server> {
+    pub(super) fn take_server(&mut self) -> Option<Server> {
         self.resume();
         let server = self.server.take()?;
-        self.route.point(None);
+        self.route.set(None);
         Some(server)
     }
 
@@ -175,9 +175,9 @@ impl Member {
         self.stop().await;
     }
 
-    pub(super) async fn pause(&mut self, at_most: Duration) {
+    pub(super) async fn pause(&mut self, timeout: Duration) {
         if let Some(server) = self.server.as_ref().filter(|_| !self.is_paused()) {
-            self.pause = Some(server.pause(at_most).await);
+            self.pause = Some(server.pause(timeout).await);
         }
     }
 
@@ -185,8 +185,8 @@ impl Member {
         self.pause = None;
     }
 
-    pub(super) fn skew(&self, by: Duration) {
-        self.clock.skew(i64::try_from(by.as_nanos()).unwrap_or(i64::MAX));
+    pub(super) fn skew(&self, offset: Duration) {
+        self.clock.skew(i64::try_from(offset.as_nanos()).unwrap_or(i64::MAX));
     }
 
     /// Where the other members reach it.
@@ -195,7 +195,7 @@ impl Member {
     }
 
     /// In which term it leads, if it does and can.
-    pub(super) fn leads_in(&self) -> Option<u64> {
+    pub(super) fn leader_term(&self) -> Option<u64> {
         let server = self.server.as_ref().filter(|_| !self.is_paused())?;
         let leadership = server.node().leadership();
         leadership.is_leading.then_some(leadership.term)
@@ -203,7 +203,7 @@ impl Member {
 
     /// Whether it leads now.
     pub fn is_leading(&self) -> bool {
-        self.leads_in().is_some()
+        self.leader_term().is_some()
     }
 
     /// What it holds, if it runs; the future gives nothing when that cannot be hashed.
@@ -232,15 +232,15 @@ impl Member {
 
     /// Its client, which goes on when the member is killed and started again.
     pub fn client(&self) -> Client {
-        Client::on(self.route.clone())
+        Client::with_route(self.route.clone())
     }
 
     /// Where its clients' calls go now, if it runs.
-    pub(super) fn way(&self) -> Option<Arc<Way>> {
-        self.route.way()
+    pub(super) fn channel_pool(&self) -> Option<Arc<ChannelPool>> {
+        self.route.current()
     }
 
-    fn target(&self) -> Endpoint {
+    fn grpc_endpoint(&self) -> Endpoint {
         Endpoint::from_shared(self.endpoint.clone()).expect("an address makes a URL")
     }
 
@@ -249,7 +249,7 @@ impl Member {
     /// # Panics
     /// Outside a tokio runtime.
     pub fn channel(&self) -> Channel {
-        self.target().connect_lazy()
+        self.grpc_endpoint().connect_lazy()
     }
 
     /// What runs.
@@ -267,7 +267,7 @@ impl Member {
 
     /// Whether it stands still.
     pub fn is_paused(&self) -> bool {
-        self.pause.as_ref().is_some_and(|pause| !pause.is_over())
+        self.pause.as_ref().is_some_and(|pause| !pause.has_expired())
     }
 
     /// Whether it was removed from the cluster.
@@ -281,6 +281,6 @@ fn url(scheme: &str, port: u16) -> Url {
 }
 
 /// Joining threads blocks.
-async fn off_the_runtime(work: impl FnOnce() + Send + 'static) {
+async fn run_blocking(work: impl FnOnce() + Send + 'static) {
     tokio::task::spawn_blocking(work).await.expect("a member's threads end without a panic");
 }

@@ -86,25 +86,25 @@ use crate::embed::{self, Server};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::membership::{self, Change, ChangeError};
 use crate::raft::transport::Links;
-use crate::storage::temp_dir::Scratch;
+use crate::storage::temp_dir::ScratchDir;
 
 /// How often something that is waited for is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Longer than anything that is waited for takes on a busy machine; only a test that fails waits for it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A member that nobody resumes stands still for so long.
 const PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// After so many election timeouts the members of a cluster that is well have been connected for long enough.
-const SETTLED_ELECTIONS: u32 = 60;
+const RECONFIG_ELECTION_TIMEOUTS: u32 = 60;
 
 /// How many election timeouts a member that is stopped looks for somebody to lead after it: on a busy machine it takes long.
-const SUCCESSION_ELECTIONS: u32 = 10;
+const TRANSFER_ELECTION_TIMEOUTS: u32 = 10;
 
 /// Files that a process of tests may have open, if the system permits: a member has some 20, with its connections, and runners start a test
 /// on each core.
-const FILES: u64 = 16 << 10;
+const OPEN_FILES_TARGET: u64 = 16 << 10;
 
 /// Why a cluster or a member of it could not start, or the membership not be changed.
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +139,7 @@ pub struct State {
 
 /// Members that were started again.
 #[doc(hidden)]
-pub struct Started(Vec<(usize, Server)>);
+pub struct RestartedMembers(Vec<(usize, Server)>);
 
 /// Members of one cluster in this process. They are called by the order in which they were made, from 0; a member that
 /// was removed keeps its number. Dropping the cluster ends them all.
@@ -152,7 +152,7 @@ pub struct Cluster {
     /// Enters what survives of unsynced bytes; counts the kills.
     kills: u64,
     // Dropped last: the members' directories are in it.
-    directory: Scratch,
+    directory: ScratchDir,
 }
 
 impl Cluster {
@@ -170,24 +170,24 @@ impl Cluster {
         Builder::default()
     }
 
-    async fn start_built(builder: Builder) -> Result<Self, Error> {
+    async fn from_builder(builder: Builder) -> Result<Self, Error> {
         raise_files_limit();
-        let directory = Scratch::make()?;
+        let directory = ScratchDir::create()?;
         let links = Links::default();
         let mut members = Vec::new();
-        for number in 0..builder.size {
-            members.push(Member::new(&builder, number, directory.path())?);
+        for index in 0..builder.size {
+            members.push(Member::new(&builder, index, directory.path())?);
         }
-        let initial_cluster = members.iter().map(Member::as_initial).collect();
+        let initial_cluster = members.iter().map(Member::initial_cluster_entry).collect();
         if !builder.is_as_configured {
             for member in &mut members {
-                member.belong_to(&initial_cluster, ClusterState::New);
+                member.set_initial_cluster(&initial_cluster, ClusterState::New);
             }
         }
         // One of several processes may wait for the others for long, and says so.
-        links.set_new(!builder.is_as_configured);
+        links.set_quiet(!builder.is_as_configured);
         try_join_all(members.iter_mut().map(|member| member.start(&links))).await?;
-        links.set_new(false);
+        links.set_quiet(false);
         let cluster = Self { members, builder, links, route: Route::default(), kills: 0, directory };
         cluster.reroute();
         Ok(cluster)
@@ -202,32 +202,32 @@ impl Cluster {
     ///
     /// # Panics
     /// When there is none of that number, here and in every call that takes one.
-    pub fn member(&self, number: usize) -> &Member {
-        &self.members[number]
+    pub fn member(&self, index: usize) -> &Member {
+        &self.members[index]
     }
 
     /// A client of whichever member can serve: one that is killed, paused or cut off from most others is left for another. A
     /// call that is under way just then fails, as it would with any client; a watch goes on and misses nothing.
     pub fn client(&self) -> Client {
-        Client::on(self.route.clone())
+        Client::with_route(self.route.clone())
     }
 
     /// Leads the cluster's clients to the member that reaches the most others, of several the first.
     fn reroute(&self) {
         let running = || self.members.iter().filter(|member| member.is_running());
-        let reached = |from: &Member| {
+        let reachable_count = |from: &Member| {
             let is_open =
                 |to: &&Member| self.links.is_open(from.id(), to.id()) && self.links.is_open(to.id(), from.id());
             running().filter(|member| !member.is_paused()).filter(is_open).count()
         };
         // Of equals the last is taken. Where all stand still one is waited for, which goes on by itself some time.
-        let best = running().rev().max_by_key(|member| (!member.is_paused(), reached(member)));
-        self.route.point(best.and_then(Member::way));
+        let best = running().rev().max_by_key(|member| (!member.is_paused(), reachable_count(member)));
+        self.route.set(best.and_then(Member::channel_pool));
     }
 
     /// The numbers of the members that run.
     pub fn running(&self) -> Vec<usize> {
-        (0..self.members.len()).filter(|&number| self.members[number].is_running()).collect()
+        (0..self.members.len()).filter(|&index| self.members[index].is_running()).collect()
     }
 
     /// Client URLs of all members that were not removed, whether they run or not: a member that is started again has the
@@ -250,23 +250,25 @@ impl Cluster {
     ///
     /// # Panics
     /// When none of them comes to lead within a minute.
-    pub async fn leader_among(&self, numbers: &[usize]) -> usize {
+    pub async fn leader_among(&self, indexes: &[usize]) -> usize {
         let waiting = async {
             loop {
-                let leads = numbers.iter().filter_map(|&number| Some((self.members[number].leads_in()?, number)));
-                if let Some((_, number)) = leads.max() {
-                    return number;
+                let leaders = indexes.iter().filter_map(|&index| Some((self.members[index].leader_term()?, index)));
+                if let Some((_, index)) = leaders.max() {
+                    return index;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("none of {numbers:?} comes to lead"))
+        tokio::time::timeout(WAIT_TIMEOUT, waiting)
+            .await
+            .unwrap_or_else(|_| panic!("none of {indexes:?} comes to lead"))
     }
 
     /// Lets messages pass only between members of the same group. Who is named in none of them reaches nobody.
     pub fn partition(&self, groups: &[&[usize]]) {
         self.links.heal();
-        let group_of = |number| groups.iter().position(|group| group.contains(&number));
+        let group_of = |index| groups.iter().position(|group| group.contains(&index));
         for from in 0..self.members.len() {
             for to in (0..self.members.len()).filter(|&to| to != from) {
                 if group_of(from).is_none() || group_of(from) != group_of(to) {
@@ -297,10 +299,10 @@ impl Cluster {
 
     /// Ends a member as a power cut does: nothing is flushed, drained or told, and a disk in memory keeps of what was not
     /// synced only what chance leaves there, the same at every run. Nothing to do if it does not run.
-    pub async fn kill(&mut self, number: usize) {
+    pub async fn kill(&mut self, index: usize) {
         self.kills += 1;
         let seed = self.builder.seed.wrapping_add(self.kills);
-        self.members[number].kill(seed).await;
+        self.members[index].kill(seed).await;
         self.reroute();
     }
 
@@ -309,16 +311,16 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::Member`].
-    pub async fn restart(&mut self, number: usize) -> Result<(), Error> {
-        self.restart_all(&[number]).await
+    pub async fn restart(&mut self, index: usize) -> Result<(), Error> {
+        self.restart_all(&[index]).await
     }
 
     /// Starts several members at once, for when they are a quorum only together; otherwise as [`Cluster::restart`].
     ///
     /// # Errors
     /// [`Error::Member`].
-    pub async fn restart_all(&mut self, numbers: &[usize]) -> Result<(), Error> {
-        let started = self.begin_restart(numbers).await.await?;
+    pub async fn restart_all(&mut self, indexes: &[usize]) -> Result<(), Error> {
+        let started = self.begin_restart(indexes).await.await?;
         self.end_restart(started);
         Ok(())
     }
@@ -326,35 +328,38 @@ impl Cluster {
     /// As [`Cluster::restart_all`], but the cluster can be used while the members start: what comes of it is for
     /// [`Cluster::end_restart`]. Dropped before, it leaves them as if they had been killed.
     #[doc(hidden)]
-    pub async fn begin_restart(&mut self, numbers: &[usize]) -> impl Future<Output = Result<Started, Error>> + use<> {
-        for &number in numbers {
-            self.kill(number).await;
+    pub async fn begin_restart(
+        &mut self,
+        indexes: &[usize],
+    ) -> impl Future<Output = Result<RestartedMembers, Error>> + use<> {
+        for &index in indexes {
+            self.kill(index).await;
         }
         let links = &self.links;
-        let chosen = self.members.iter_mut().enumerate().filter(|(number, _)| numbers.contains(number));
-        let starting: Vec<_> = chosen
-            .map(|(number, member)| {
-                let starting = member.begin(links);
-                async move { Ok::<_, Error>((number, starting.await?)) }
+        let selected = self.members.iter_mut().enumerate().filter(|(index, _)| indexes.contains(index));
+        let starting: Vec<_> = selected
+            .map(|(index, member)| {
+                let starting = member.start_server(links);
+                async move { Ok::<_, Error>((index, starting.await?)) }
             })
             .collect();
-        async move { try_join_all(starting).await.map(Started) }
+        async move { try_join_all(starting).await.map(RestartedMembers) }
     }
 
     /// Lets members serve that have started.
     #[doc(hidden)]
-    pub fn end_restart(&mut self, started: Started) {
-        for (number, server) in started.0 {
-            self.members[number].serve(server);
+    pub fn end_restart(&mut self, started: RestartedMembers) {
+        for (index, server) in started.0 {
+            self.members[index].attach_server(server);
         }
         self.reroute();
     }
 
     /// Stops a member in an orderly way, as SIGTERM does: one that leads gives the leadership to another first.
     /// [`Cluster::restart`] starts it again. Nothing to do if it does not run.
-    pub async fn stop(&mut self, number: usize) {
-        if let Some(server) = self.members[number].take() {
-            server.hand_over(server.node().leader_deadline() * SUCCESSION_ELECTIONS).await;
+    pub async fn stop(&mut self, index: usize) {
+        if let Some(server) = self.members[index].take_server() {
+            server.transfer_leadership(server.node().election_timeout() * TRANSFER_ELECTION_TIMEOUTS).await;
             server.stop().await;
         }
         self.reroute();
@@ -362,28 +367,28 @@ impl Cluster {
 
     /// Holds a member still as SIGSTOP does: its sockets stay open and it does nothing, until it is resumed, killed or
     /// dropped, or two minutes have passed. Nothing to do if it does not run.
-    pub async fn pause(&mut self, number: usize) {
-        self.members[number].pause(PAUSE_MAX).await;
+    pub async fn pause(&mut self, index: usize) {
+        self.members[index].pause(PAUSE_MAX).await;
         self.reroute();
     }
 
     /// Lets a paused member go on.
-    pub fn resume(&mut self, number: usize) {
-        self.members[number].resume();
+    pub fn resume(&mut self, index: usize) {
+        self.members[index].resume();
         self.reroute();
     }
 
     /// Turns a member's clock forward, and so shortens the leases if it leads; until it is started again.
-    pub fn skew(&self, number: usize, by: Duration) {
-        self.members[number].skew(by);
+    pub fn skew(&self, index: usize, offset: Duration) {
+        self.members[index].skew(offset);
     }
 
     /// Makes a member write its snapshot file and purge its log behind it, which it otherwise does when the log is long.
     ///
     /// # Panics
     /// When the member does not run or has failed.
-    pub async fn snapshot(&self, number: usize) {
-        let node = self.members[number].server().node().clone();
+    pub async fn snapshot(&self, index: usize) {
+        let node = self.members[index].server().node().clone();
         node.snapshot_now().await.expect("a member that runs can be told to write a snapshot");
     }
 
@@ -404,17 +409,18 @@ impl Cluster {
     }
 
     async fn add(&mut self, is_learner: bool) -> Result<usize, Error> {
-        let number = self.members.len();
-        let mut member = Member::new(&self.builder, number, self.directory.path())?;
+        let index = self.members.len();
+        let mut member = Member::new(&self.builder, index, self.directory.path())?;
         let leader = self.leader().await;
-        self.change(leader, Change::Add { peer_urls: vec![member.peer_url().to_string()], is_learner }).await?;
-        let there = self.members.iter().filter(|member| !member.is_removed());
-        let initial_cluster = there.chain([&member]).map(Member::as_initial).collect();
-        member.belong_to(&initial_cluster, ClusterState::Existing);
+        self.change_membership(leader, Change::Add { peer_urls: vec![member.peer_url().to_string()], is_learner })
+            .await?;
+        let existing = self.members.iter().filter(|member| !member.is_removed());
+        let initial_cluster = existing.chain([&member]).map(Member::initial_cluster_entry).collect();
+        member.set_initial_cluster(&initial_cluster, ClusterState::Existing);
         member.start(&self.links).await?;
         self.members.push(member);
         self.reroute();
-        Ok(number)
+        Ok(index)
     }
 
     /// Gives a member another address for the others, as an operator does: the cluster is told by `by`, then the member is started there.
@@ -422,22 +428,22 @@ impl Cluster {
     /// # Errors
     /// [`Error`].
     #[doc(hidden)]
-    pub async fn relocate(&mut self, number: usize, by: usize) -> Result<(), Error> {
-        let url = self.members[number].relocate()?;
-        self.change(by, Change::Update { id: self.members[number].id(), peer_urls: vec![url] }).await?;
-        self.restart(number).await
+    pub async fn relocate(&mut self, index: usize, via: usize) -> Result<(), Error> {
+        let url = self.members[index].relocate()?;
+        self.change_membership(via, Change::Update { id: self.members[index].id(), peer_urls: vec![url] }).await?;
+        self.restart(index).await
     }
 
     /// Changes the membership; a cluster that is too young for that, as etcd sees it, is given the time.
-    async fn change(&self, by: usize, change: Change) -> Result<(), ChangeError> {
-        let node = self.members[by].server().node();
-        let settled = tokio::time::Instant::now() + node.leader_deadline() * SETTLED_ELECTIONS;
+    async fn change_membership(&self, via: usize, change: Change) -> Result<(), ChangeError> {
+        let node = self.members[via].server().node();
+        let deadline = tokio::time::Instant::now() + node.election_timeout() * RECONFIG_ELECTION_TIMEOUTS;
         loop {
-            match node.change(change.clone()).await {
-                Err(ChangeError::Refused(membership::Error::Unhealthy)) if tokio::time::Instant::now() < settled => {
+            match node.change_membership(change.clone()).await {
+                Err(ChangeError::Refused(membership::Error::Unhealthy)) if tokio::time::Instant::now() < deadline => {
                     tokio::time::sleep(POLL_INTERVAL * 10).await;
                 }
-                changed => return changed.map(drop),
+                result => return result.map(drop),
             }
         }
     }
@@ -449,7 +455,7 @@ impl Cluster {
             .members
             .iter()
             .filter(|member| member.is_running())
-            .all(|member| member.server().node().is_well_connected())
+            .all(|member| member.server().node().is_fully_connected())
         {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -459,11 +465,11 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::Change`]; the member runs on then.
-    pub async fn remove_member(&mut self, number: usize) -> Result<(), Error> {
-        let others: Vec<usize> = self.running().into_iter().filter(|&other| other != number).collect();
-        let by = others.into_iter().find(|&other| !self.members[other].is_paused()).unwrap_or(number);
-        self.change(by, Change::Remove(self.members[number].id())).await?;
-        self.members[number].remove().await;
+    pub async fn remove_member(&mut self, index: usize) -> Result<(), Error> {
+        let others: Vec<usize> = self.running().into_iter().filter(|&other| other != index).collect();
+        let via = others.into_iter().find(|&other| !self.members[other].is_paused()).unwrap_or(index);
+        self.change_membership(via, Change::Remove(self.members[index].id())).await?;
+        self.members[index].remove().await;
         self.reroute();
         Ok(())
     }
@@ -486,7 +492,7 @@ impl Cluster {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        match tokio::time::timeout(PATIENCE, waiting).await {
+        match tokio::time::timeout(WAIT_TIMEOUT, waiting).await {
             Ok(state) => state,
             Err(_) => panic!("the members that run do not come to agree: {last:?}"),
         }
@@ -506,22 +512,22 @@ impl Cluster {
     /// The same, with the member's number.
     pub async fn first_failed(&self) -> (usize, String) {
         let running = self.members.iter().enumerate().filter(|(_, member)| member.is_running());
-        let failing: Vec<_> = running
-            .map(|(number, member)| {
-                Box::pin(async move { (number, format!("{}: {}", member.name(), member.server().failed().await)) })
+        let failures: Vec<_> = running
+            .map(|(index, member)| {
+                Box::pin(async move { (index, format!("{}: {}", member.name(), member.server().failed().await)) })
             })
             .collect();
-        if failing.is_empty() {
+        if failures.is_empty() {
             return std::future::pending().await;
         }
-        select_all(failing).await.0
+        select_all(failures).await.0
     }
 
     /// Ends a member that has failed because a client has removed it; `false` if it has not, or was the last one. The others go on.
-    pub async fn let_go(&mut self, number: usize) -> bool {
-        let is_removed = self.running().len() > 1 && self.members[number].server().was_removed();
+    pub async fn stop_if_removed(&mut self, index: usize) -> bool {
+        let is_removed = self.running().len() > 1 && self.members[index].server().was_removed();
         if is_removed {
-            self.members[number].remove().await;
+            self.members[index].remove().await;
             self.reroute();
         }
         is_removed
@@ -536,7 +542,7 @@ impl Cluster {
 /// Lets this process open [`FILES`], or as many as it may. It usually begins with 1024.
 fn raise_files_limit() {
     let limit = getrlimit(Resource::Nofile);
-    let wanted = limit.maximum.unwrap_or(u64::MAX).min(FILES);
+    let wanted = limit.maximum.unwrap_or(u64::MAX).min(OPEN_FILES_TARGET);
     if limit.current.is_some_and(|current| current < wanted)
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit })
     {

@@ -16,7 +16,7 @@ use crate::config::{self, Config, TlsConfig};
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Nobody here speaks TLS.
-    #[error("{}", config::left_out("TLS"))]
+    #[error("{}", config::missing_feature("TLS"))]
     Absent,
     /// The other side did not say anything in time.
     #[error("the TLS handshake was not finished after {0:?}")]
@@ -38,7 +38,7 @@ pub type TlsStream<S> = S;
 
 /// Whoever connects.
 #[derive(Clone, Debug, Default)]
-pub struct Visitor {
+pub struct HandshakeInfo {
     /// From where; `None` over a Unix socket.
     pub address: Option<SocketAddr>,
     /// Whom the visitor takes this member for.
@@ -53,7 +53,7 @@ impl Acceptor {
     ///
     /// # Errors
     /// None.
-    pub async fn accept<S>(&self, _: S, _: &mut Visitor) -> Result<TlsStream<Begun<S>>, Error> {
+    pub async fn accept<S>(&self, _: S, _: &mut HandshakeInfo) -> Result<TlsStream<Begun<S>>, Error> {
         match *self {}
     }
 
@@ -61,7 +61,7 @@ impl Acceptor {
     ///
     /// # Errors
     /// None.
-    pub async fn accept_begun<S>(&self, _: Begun<S>, _: &mut Visitor) -> Result<TlsStream<Begun<S>>, Error> {
+    pub async fn accept_sniffed<S>(&self, _: Begun<S>, _: &mut HandshakeInfo) -> Result<TlsStream<Begun<S>>, Error> {
         match *self {}
     }
 }
@@ -100,7 +100,7 @@ pub struct ClientIdentity {
 
 impl ClientIdentity {
     /// Nobody.
-    pub fn of<S>(_: &S) -> Option<Self> {
+    pub fn from_stream<S>(_: &S) -> Option<Self> {
         None
     }
 }
@@ -121,8 +121,11 @@ impl Transports {
     /// [`Error::Absent`] if the configuration asks for TLS.
     pub fn open(config: &Config, _: &Clock) -> Result<Self, Error> {
         let urls = config.listen_client_urls.iter().chain(&config.listen_peer_urls).chain(&config.listen_metrics_urls);
-        let asks = |tls: &TlsConfig| *tls != TlsConfig::default();
-        if asks(&config.client_tls) || asks(&config.peer_tls) || urls.into_iter().any(config::Url::is_tls) {
+        let is_configured = |tls: &TlsConfig| *tls != TlsConfig::default();
+        if is_configured(&config.client_tls)
+            || is_configured(&config.peer_tls)
+            || urls.into_iter().any(config::Url::is_tls)
+        {
             return Err(Error::Absent);
         }
         Ok(Self { client: None, peer: None, dialer: Arc::new(Dialer) })

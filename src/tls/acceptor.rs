@@ -6,32 +6,32 @@ use std::time::Duration;
 
 use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;
-use rustls::server::{Acceptor as Greeting, NoServerSessionStorage};
+use rustls::server::{Acceptor as HelloAcceptor, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::files::{Material, Reloading, Sources};
-use super::provider::{provider, unusable, versions};
-use super::sniff::Begun;
-use super::verify::{Allowed, Verifier, with_reason};
+use super::files::{Material, Reloader, Sources};
+use super::provider::{provider, settings_error, versions};
+use super::sniff::SniffedStream;
+use super::verify::{AllowedNames, Verifier, with_reason};
 use super::{Error, HANDSHAKE_TIMEOUT, resolver, san_check};
 use crate::config::Config;
 use crate::config::tls::Side;
 
 /// What may follow the handshake, the better first.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 /// Go's answer to a browser or curl that forgot the s.
-const PLAINTEXT_ANSWER: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+const PLAINTEXT_RESPONSE: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
 /// How long, and for how many bytes, a refused client may go on before it is cut.
-const PARTING_TIMEOUT: Duration = Duration::from_secs(1);
-const PARTING_BYTES_MAX: u64 = 64 << 10;
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+const LINGER_BYTES_MAX: u64 = 64 << 10;
 
 /// Whoever connects, as far as is known before the handshake is over.
 #[derive(Clone, Debug, Default)]
-pub struct Visitor {
+pub struct HandshakeInfo {
     /// From where; `None` over a Unix socket.
     pub address: Option<SocketAddr>,
     /// Whom the visitor takes this member for; empty as long as it has not said so.
@@ -40,7 +40,7 @@ pub struct Visitor {
 
 /// Makes encrypted connections of accepted ones.
 pub struct Acceptor {
-    files: Arc<Reloading<ServerConfig>>,
+    files: Arc<Reloader<ServerConfig>>,
     /// Whether a certificate must name the address that it comes from.
     checks_addresses: bool,
     handshake_timeout: Duration,
@@ -59,13 +59,13 @@ impl Acceptor {
             Side::Client => &config.client_tls,
             Side::Peer => &config.peer_tls,
         };
-        let (allowed, provider, versions) = (Allowed::new(tls), provider(config), versions(config));
+        let (allowed, provider, versions) = (AllowedNames::new(tls), provider(config), versions(config));
         let build = {
             let provider = provider.clone();
-            move |material| build(material, &allowed, &provider, &versions)
+            move |material| server_config(material, &allowed, &provider, &versions)
         };
         Ok(Some(Self {
-            files: Arc::new(Reloading::open(sources, provider, build)?),
+            files: Arc::new(Reloader::open(sources, provider, build)?),
             checks_addresses: side == Side::Peer && !tls.skip_client_san_verification,
             handshake_timeout: HANDSHAKE_TIMEOUT,
         }))
@@ -76,57 +76,66 @@ impl Acceptor {
     ///
     /// # Errors
     /// When the other side is refused, silent or does not speak TLS, or a file is missing or broken.
-    pub async fn accept<S>(&self, stream: S, visitor: &mut Visitor) -> Result<TlsStream<Begun<S>>, Error>
+    pub async fn accept<S>(&self, stream: S, info: &mut HandshakeInfo) -> Result<TlsStream<SniffedStream<S>>, Error>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let handshake = async { self.handshake(Begun::read(stream).await.map_err(Error::Handshake)?, visitor).await };
-        self.in_time(handshake).await
+        let handshake =
+            async { self.handshake(SniffedStream::sniff(stream).await.map_err(Error::Handshake)?, info).await };
+        self.with_timeout(handshake).await
     }
 
     /// As [`Acceptor::accept`], on a connection that has begun.
     ///
     /// # Errors
     /// As there.
-    pub async fn accept_begun<S>(&self, stream: Begun<S>, visitor: &mut Visitor) -> Result<TlsStream<Begun<S>>, Error>
+    pub async fn accept_sniffed<S>(
+        &self,
+        stream: SniffedStream<S>,
+        info: &mut HandshakeInfo,
+    ) -> Result<TlsStream<SniffedStream<S>>, Error>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        self.in_time(self.handshake(stream, visitor)).await
+        self.with_timeout(self.handshake(stream, info)).await
     }
 
-    async fn in_time<T>(&self, handshake: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    async fn with_timeout<T>(&self, handshake: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let handshake = tokio::time::timeout(self.handshake_timeout, with_reason(handshake));
         handshake.await.map_err(|_| Error::Timeout(self.handshake_timeout))?
     }
 
-    async fn handshake<S>(&self, stream: Begun<S>, visitor: &mut Visitor) -> Result<TlsStream<Begun<S>>, Error>
+    async fn handshake<S>(
+        &self,
+        stream: SniffedStream<S>,
+        info: &mut HandshakeInfo,
+    ) -> Result<TlsStream<SniffedStream<S>>, Error>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = refuse_plaintext(stream).await?;
+        let stream = reject_plaintext(stream).await?;
         let config = self.files.current().await?;
-        let mut greeting = std::pin::pin!(LazyConfigAcceptor::new(Greeting::default(), stream));
-        let greeted = match greeting.as_mut().await {
-            Ok(greeted) => greeted,
+        let mut hello_reader = std::pin::pin!(LazyConfigAcceptor::new(HelloAcceptor::default(), stream));
+        let start = match hello_reader.as_mut().await {
+            Ok(start) => start,
             Err(error) => {
-                if let Some(stream) = greeting.take_io() {
-                    part_from(stream).await;
+                if let Some(stream) = hello_reader.take_io() {
+                    lingering_close(stream).await;
                 }
                 return Err(Error::Handshake(error));
             }
         };
-        visitor.server_name = greeted.client_hello().server_name().unwrap_or_default().to_owned();
-        let stream = match greeted.into_stream(config).into_fallible().await {
+        info.server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
+        let stream = match start.into_stream(config).into_fallible().await {
             Ok(stream) => stream,
             Err((error, stream)) => {
-                part_from(stream).await;
+                lingering_close(stream).await;
                 return Err(Error::Handshake(error));
             }
         };
         let certificates = stream.get_ref().1.peer_certificates();
         if let Some(certificate) = certificates.and_then(<[_]>::first).filter(|_| self.checks_addresses)
-            && let Some(address) = visitor.address.as_ref().map(SocketAddr::ip)
+            && let Some(address) = info.address.as_ref().map(SocketAddr::ip)
         {
             san_check::check(certificate, address, &resolver::System).await?;
         }
@@ -140,15 +149,15 @@ impl Acceptor {
     }
 }
 
-fn build(
+fn server_config(
     material: Material,
-    allowed: &Allowed,
+    allowed: &AllowedNames,
     provider: &Arc<CryptoProvider>,
     versions: &[&'static rustls::SupportedProtocolVersion],
 ) -> Result<ServerConfig, Error> {
     let builder = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(versions)
-        .map_err(|error| unusable(&error))?;
+        .map_err(|error| settings_error(&error))?;
     let builder = match material.roots {
         Some(anchors) => {
             builder.with_client_cert_verifier(Arc::new(Verifier::new(anchors, allowed.clone(), material.revoked)))
@@ -157,7 +166,7 @@ fn build(
     };
     let pair = material.pair.expect("an acceptor has a certificate to show");
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
-    config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
+    config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).into();
     // A session taken up again would skip the check of its certificate, which may have been revoked meanwhile.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -166,30 +175,30 @@ fn build(
 
 /// Tells whoever speaks without TLS that it should not. HTTP/1 is told in its own words; gRPC would not understand an
 /// answer.
-async fn refuse_plaintext<S>(mut stream: Begun<S>) -> Result<Begun<S>, Error>
+async fn reject_plaintext<S>(mut stream: SniffedStream<S>) -> Result<SniffedStream<S>, Error>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     if stream.is_tls() {
         return Ok(stream);
     }
-    let mut first = [0; 4];
-    let is_whole = stream.read_exact(&mut first).await.is_ok();
-    if first[0].is_ascii_uppercase() && is_whole && first != *b"PRI " {
-        stream.write_all(PLAINTEXT_ANSWER).await.map_err(Error::Handshake)?;
+    let mut prefix = [0; 4];
+    let has_prefix = stream.read_exact(&mut prefix).await.is_ok();
+    if prefix[0].is_ascii_uppercase() && has_prefix && prefix != *b"PRI " {
+        stream.write_all(PLAINTEXT_RESPONSE).await.map_err(Error::Handshake)?;
     }
-    part_from(stream).await;
+    lingering_close(stream).await;
     Err(Error::Plaintext)
 }
 
 /// Closes a connection so that the other side can still read why: a socket closed over bytes that were not read is
 /// reset, and many a client then reports the reset instead of the reason.
-async fn part_from(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let parting = async {
+async fn lingering_close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let drain = async {
         stream.shutdown().await?;
-        tokio::io::copy(&mut (&mut stream).take(PARTING_BYTES_MAX), &mut tokio::io::sink()).await
+        tokio::io::copy(&mut (&mut stream).take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
     };
-    match tokio::time::timeout(PARTING_TIMEOUT, parting).await {
+    match tokio::time::timeout(LINGER_TIMEOUT, drain).await {
         Ok(Ok(_)) | Err(_) => {}
         Ok(Err(error)) => tracing::trace!(%error, "the other side went first"),
     }

@@ -10,12 +10,12 @@ use super::x509::der::{GENERALIZED_TIME, INTEGER, Reader, SEQUENCE, UTC_TIME, co
 
 /// Revoked serial numbers. As in etcd, the CRL's issuer, signature and dates are not checked.
 #[derive(Debug, Default)]
-pub struct Revoked {
+pub struct RevocationList {
     /// Big-endian, without leading zeros.
     serials: HashSet<Vec<u8>>,
 }
 
-impl Revoked {
+impl RevocationList {
     /// Parses one CRL in DER, as etcd does, or several in PEM.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let invalid = || "is not a certificate revocation list; expected DER, or PEM with BEGIN X509 CRL".to_owned();
@@ -49,7 +49,7 @@ impl Revoked {
     }
 
     /// Returns true if the certificate's serial number is listed.
-    pub fn has(&self, certificate: &Certificate) -> bool {
+    pub fn contains(&self, certificate: &Certificate) -> bool {
         self.serials.contains(&certificate.serial)
     }
 }

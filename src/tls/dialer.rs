@@ -12,16 +12,16 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::files::{self, File, Material, Reloading, Sources};
-use super::provider::{provider, unusable, versions};
-use super::verify::{Allowed, DIALED_HOST, ServerVerifier, Verifier, with_reason};
+use super::files::{self, Material, Reloader, Sources, TlsFile};
+use super::provider::{provider, settings_error, versions};
+use super::verify::{AllowedNames, DIALED_HOST, ServerVerifier, Verifier, with_reason};
 use super::{Error, HANDSHAKE_TIMEOUT, anchors};
 use crate::config::Config;
 use crate::config::tls::Side;
 
 /// Makes encrypted connections of those to other members.
 pub struct Dialer {
-    files: Arc<Reloading<ClientConfig>>,
+    files: Arc<Reloader<ClientConfig>>,
 }
 
 impl Dialer {
@@ -31,32 +31,39 @@ impl Dialer {
     ///
     /// # Errors
     /// When a file is missing or broken, or the settings leave nothing to speak.
-    pub(super) fn new(config: &Config, listening: &Sources) -> Result<Self, Error> {
+    pub(super) fn new(config: &Config, listener_sources: &Sources) -> Result<Self, Error> {
         let tls = &config.peer_tls;
-        let file = |key: &str, path| File::new(Side::Peer, key, path);
-        let own =
+        let file = |key: &str, path| TlsFile::new(Side::Peer, key, path);
+        let client_pair =
             files::pair(file("client-cert-file", &tls.client_cert_file), file("client-key-file", &tls.client_key_file));
-        let sources = Sources { pair: own.or_else(|| listening.pair.clone()), ..listening.clone() };
-        Self::with(config, sources, Allowed::new(tls), tls.makes_certificate())
+        let sources =
+            Sources { pair: client_pair.or_else(|| listener_sources.pair.clone()), ..listener_sources.clone() };
+        Self::from_sources(config, sources, AllowedNames::new(tls), tls.makes_certificate())
     }
 
     /// For a cluster that this process is no part of. `flags` is what the names of the flags begin with, for errors.
     ///
     /// # Errors
     /// When a file is missing or broken, or the settings leave nothing to speak.
-    pub fn for_cluster(config: &Config, flags: &str) -> Result<Self, Error> {
+    pub fn for_cluster(config: &Config, flag_prefix: &str) -> Result<Self, Error> {
         let discovery = &config.discovery;
-        let file =
-            |flag: &str, path: &Option<PathBuf>| path.clone().map(|path| File { flag: format!("{flags}{flag}"), path });
+        let file = |flag: &str, path: &Option<PathBuf>| {
+            path.clone().map(|path| TlsFile { flag: format!("{flag_prefix}{flag}"), path })
+        };
         let sources = Sources {
             pair: files::pair(file("cert", &discovery.cert_file), file("key", &discovery.key_file)),
             ca: file("cacert", &discovery.ca_file),
             crl: None,
         };
-        Self::with(config, sources, Allowed::default(), discovery.insecure_skip_tls_verify)
+        Self::from_sources(config, sources, AllowedNames::default(), discovery.insecure_skip_tls_verify)
     }
 
-    fn with(config: &Config, sources: Sources, allowed: Allowed, skips_verification: bool) -> Result<Self, Error> {
+    fn from_sources(
+        config: &Config,
+        sources: Sources,
+        allowed: AllowedNames,
+        skips_verification: bool,
+    ) -> Result<Self, Error> {
         let (provider, versions) = (provider(config), versions(config));
         let build = {
             let provider = provider.clone();
@@ -68,7 +75,7 @@ impl Dialer {
                 });
                 let builder = ClientConfig::builder_with_provider(provider.clone())
                     .with_protocol_versions(&versions)
-                    .map_err(|error| unusable(&error))?
+                    .map_err(|error| settings_error(&error))?
                     .dangerous()
                     .with_custom_certificate_verifier(verifier);
                 let mut config = match pair {
@@ -83,8 +90,8 @@ impl Dialer {
         // The system's CAs are left alone until somebody is dialed: most members ask nothing of them, and where there
         // are none that is no reason not to start.
         let files = match sources.ca.is_some() || skips_verification {
-            true => Reloading::open(sources, provider, build)?,
-            false => Reloading::check(sources, provider, build)?,
+            true => Reloader::open(sources, provider, build)?,
+            false => Reloader::open_lazy(sources, provider, build)?,
         };
         Ok(Self { files: Arc::new(files) })
     }
@@ -114,7 +121,7 @@ impl Dialer {
     }
 }
 
-fn verifier(material: Material, allowed: &Allowed) -> Result<Verifier, Error> {
+fn verifier(material: Material, allowed: &AllowedNames) -> Result<Verifier, Error> {
     let anchors = material.roots.unwrap_or_else(anchors::system);
     if anchors.is_empty() {
         let reason = "no trusted CA: the system has none; set --peer-trusted-ca-file, --discovery-cacert or --cacert";

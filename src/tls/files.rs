@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
 
-use super::crl::Revoked;
+use super::crl::RevocationList;
 use super::x509::Certificate;
 use super::{Error, anchors, key_file};
 use crate::base::blocking::Pool;
@@ -22,16 +22,16 @@ use crate::config::tls::Side;
 
 /// How often, and how long apart, files are read before a handshake fails because of them: one that is being written
 /// is whole a moment later.
-const READS_MAX: usize = 5;
-const READ_PAUSE: Duration = Duration::from_millis(100);
+const READ_ATTEMPTS_MAX: usize = 5;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Threads that read files for handshakes, and handshakes that wait for them.
-const READERS: usize = 2;
-const READS_WAITING_MAX: usize = 4096;
+const READ_THREADS: usize = 2;
+const QUEUED_READS_MAX: usize = 4096;
 
 /// A file and the flag that names it.
 #[derive(Clone, Debug)]
-pub struct File {
+pub struct TlsFile {
     /// With its dashes.
     pub flag: String,
     /// Where it is.
@@ -40,35 +40,35 @@ pub struct File {
 
 /// Where a certificate with its key comes from.
 #[derive(Clone)]
-pub enum Pair {
+pub enum KeyPairSource {
     /// Two files.
     Files {
         /// The chain.
-        cert: File,
+        cert: TlsFile,
         /// The key.
-        key: File,
+        key: TlsFile,
     },
     /// Made for this process, which keeps nothing on disk.
-    Held(Arc<CertifiedKey>),
+    InMemory(Arc<CertifiedKey>),
 }
 
 /// The files of one side.
 #[derive(Clone)]
 pub struct Sources {
     /// What listeners show.
-    pub pair: Option<Pair>,
+    pub pair: Option<KeyPairSource>,
     /// Who vouches for the other side.
-    pub ca: Option<File>,
+    pub ca: Option<TlsFile>,
     /// Whom nobody may vouch for.
-    pub crl: Option<File>,
+    pub crl: Option<TlsFile>,
 }
 
 impl Sources {
     /// The files that a configuration names; `made` is the certificate made for lack of one.
-    pub fn new(side: Side, tls: &TlsConfig, made: Option<Pair>) -> Self {
-        let file = |key: &str, path: &Option<PathBuf>| File::new(side, key, path);
+    pub fn new(side: Side, tls: &TlsConfig, generated: Option<KeyPairSource>) -> Self {
+        let file = |key: &str, path: &Option<PathBuf>| TlsFile::new(side, key, path);
         Self {
-            pair: pair(file("cert-file", &tls.cert_file), file("key-file", &tls.key_file)).or(made),
+            pair: pair(file("cert-file", &tls.cert_file), file("key-file", &tls.key_file)).or(generated),
             ca: file("trusted-ca-file", &tls.trusted_ca_file),
             crl: file("crl-file", &tls.crl_file),
         }
@@ -76,11 +76,11 @@ impl Sources {
 }
 
 /// Two files, if both are named.
-pub fn pair(cert: Option<File>, key: Option<File>) -> Option<Pair> {
-    cert.zip(key).map(|(cert, key)| Pair::Files { cert, key })
+pub fn pair(cert: Option<TlsFile>, key: Option<TlsFile>) -> Option<KeyPairSource> {
+    cert.zip(key).map(|(cert, key)| KeyPairSource::Files { cert, key })
 }
 
-impl File {
+impl TlsFile {
     /// The file of a key of the configuration's block, if it is named.
     pub fn new(side: Side, key: &str, path: &Option<PathBuf>) -> Option<Self> {
         path.clone().map(|path| Self { flag: side.flag(key), path })
@@ -95,7 +95,7 @@ impl File {
     }
 
     /// The error for a file that does not hold what it should.
-    pub fn broken(&self, reason: impl Into<String>) -> Error {
+    pub fn invalid(&self, reason: impl Into<String>) -> Error {
         Error::Broken { flag: self.flag.clone(), path: self.path.clone(), reason: reason.into() }
     }
 }
@@ -107,7 +107,7 @@ pub struct Material {
     /// The trust anchors.
     pub roots: Option<Vec<Certificate>>,
     /// Whom nobody may vouch for.
-    pub revoked: Revoked,
+    pub revoked: RevocationList,
 }
 
 /// The files' bytes.
@@ -118,25 +118,25 @@ struct Contents {
     crl: Option<Vec<u8>>,
 }
 
-type Build<T> = Box<dyn Fn(Material) -> Result<T, Error> + Send + Sync>;
+type BuildFn<T> = Box<dyn Fn(Material) -> Result<T, Error> + Send + Sync>;
 
 /// What is made of the files as they are now.
-pub struct Reloading<T> {
+pub struct Reloader<T> {
     sources: Sources,
     provider: Arc<CryptoProvider>,
-    build: Build<T>,
-    reads: Pool,
+    build: BuildFn<T>,
+    read_pool: Pool,
     // Guards what was made last. Threads that load block each other for as long as parsing takes, never a task.
-    made: Mutex<Option<Made<T>>>,
+    cached: Mutex<Option<Cached<T>>>,
 }
 
-struct Made<T> {
+struct Cached<T> {
     contents: Contents,
     pair: Option<Arc<CertifiedKey>>,
     value: Arc<T>,
 }
 
-impl<T: Send + Sync + 'static> Reloading<T> {
+impl<T: Send + Sync + 'static> Reloader<T> {
     /// Reads the files for the first time.
     ///
     /// # Errors
@@ -146,16 +146,16 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         provider: Arc<CryptoProvider>,
         build: impl Fn(Material) -> Result<T, Error> + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        let reloading = Self::check(sources, provider, build)?;
-        reloading.load()?;
-        Ok(reloading)
+        let reloader = Self::open_lazy(sources, provider, build)?;
+        reloader.load()?;
+        Ok(reloader)
     }
 
     /// As [`Self::open`], but leaves `build` for when it is first needed.
     ///
     /// # Errors
     /// When a file is missing or broken.
-    pub fn check(
+    pub fn open_lazy(
         sources: Sources,
         provider: Arc<CryptoProvider>,
         build: impl Fn(Material) -> Result<T, Error> + Send + Sync + 'static,
@@ -164,8 +164,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         sources.parse_pair(&contents, &provider)?;
         sources.parse_roots(&contents)?;
         sources.parse_revoked(&contents)?;
-        let reads = Pool::new(READERS, READS_WAITING_MAX);
-        Ok(Self { sources, provider, build: Box::new(build), reads, made: Mutex::new(None) })
+        let read_pool = Pool::new(READ_THREADS, QUEUED_READS_MAX);
+        Ok(Self { sources, provider, build: Box::new(build), read_pool, cached: Mutex::new(None) })
     }
 
     /// What the files make now.
@@ -173,87 +173,89 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     /// # Errors
     /// When one is missing or broken, and stays so.
     pub async fn current(self: &Arc<Self>) -> Result<Arc<T>, Error> {
-        let mut reads = 1;
+        let mut attempts = 1;
         loop {
             let this = self.clone();
-            let loaded = self.reads.run(move || this.load()).await;
+            let loaded = self.read_pool.run(move || this.load()).await;
             match loaded.map_err(|error| Error::Handshake(std::io::Error::other(error)))? {
-                Err(error) if reads < READS_MAX => tracing::debug!(%error, "reading the TLS files again"),
+                Err(error) if attempts < READ_ATTEMPTS_MAX => tracing::debug!(%error, "reading the TLS files again"),
                 loaded => return loaded,
             }
-            reads += 1;
-            tokio::time::sleep(READ_PAUSE).await;
+            attempts += 1;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     fn load(&self) -> Result<Arc<T>, Error> {
         let contents = self.sources.read()?;
-        let mut made = self.made.lock();
-        if let Some(made) = made.as_ref().filter(|made| made.contents == contents) {
-            return Ok(made.value.clone());
+        let mut cached = self.cached.lock();
+        if let Some(cached) = cached.as_ref().filter(|cached| cached.contents == contents) {
+            return Ok(cached.value.clone());
         }
-        let pair = match (self.sources.parse_pair(&contents, &self.provider), &*made) {
-            (Err(error @ Error::Mismatch { .. }), Some(before)) => {
+        let pair = match (self.sources.parse_pair(&contents, &self.provider), &*cached) {
+            (Err(error @ Error::Mismatch { .. }), Some(previous)) => {
                 tracing::warn!(%error, "keeping the certificate and key that were there before");
-                before.pair.clone()
+                previous.pair.clone()
             }
             (parsed, _) => parsed?,
         };
         let roots = self.sources.parse_roots(&contents)?;
         let revoked = self.sources.parse_revoked(&contents)?;
         let value = Arc::new((self.build)(Material { pair: pair.clone(), roots, revoked })?);
-        if made.is_some() {
+        if cached.is_some() {
             tracing::info!("the TLS files changed; new connections use what they hold now");
         }
-        *made = Some(Made { contents, pair, value: value.clone() });
+        *cached = Some(Cached { contents, pair, value: value.clone() });
         Ok(value)
     }
 }
 
 impl Sources {
     fn read(&self) -> Result<Contents, Error> {
-        let read = |file: &Option<File>| file.as_ref().map(File::read).transpose();
+        let read = |file: &Option<TlsFile>| file.as_ref().map(TlsFile::read).transpose();
         let pair = match &self.pair {
-            Some(Pair::Files { cert, key }) => Some((cert.read()?, key.read()?)),
-            Some(Pair::Held(_)) | None => None,
+            Some(KeyPairSource::Files { cert, key }) => Some((cert.read()?, key.read()?)),
+            Some(KeyPairSource::InMemory(_)) | None => None,
         };
         Ok(Contents { pair, ca: read(&self.ca)?, crl: read(&self.crl)? })
     }
 
     fn parse_pair(&self, contents: &Contents, provider: &CryptoProvider) -> Result<Option<Arc<CertifiedKey>>, Error> {
         match (&self.pair, &contents.pair) {
-            (Some(Pair::Files { cert, key }), Some((chain, secret))) => {
-                parse_pair(cert, chain, key, secret, provider).map(Some)
+            (Some(KeyPairSource::Files { cert, key }), Some((chain, key_pem))) => {
+                parse_pair(cert, chain, key, key_pem, provider).map(Some)
             }
-            (Some(Pair::Held(held)), _) => Ok(Some(held.clone())),
-            (Some(Pair::Files { .. }) | None, _) => Ok(None),
+            (Some(KeyPairSource::InMemory(pair)), _) => Ok(Some(pair.clone())),
+            (Some(KeyPairSource::Files { .. }) | None, _) => Ok(None),
         }
     }
 
     fn parse_roots(&self, contents: &Contents) -> Result<Option<Vec<Certificate>>, Error> {
         let Some((file, bytes)) = self.ca.as_ref().zip(contents.ca.as_ref()) else { return Ok(None) };
-        anchors::parse(&file.path, bytes).map(Some).map_err(|reason| file.broken(reason))
+        anchors::parse(&file.path, bytes).map(Some).map_err(|reason| file.invalid(reason))
     }
 
-    fn parse_revoked(&self, contents: &Contents) -> Result<Revoked, Error> {
-        let Some((file, bytes)) = self.crl.as_ref().zip(contents.crl.as_ref()) else { return Ok(Revoked::default()) };
-        Revoked::parse(bytes).map_err(|reason| file.broken(reason))
+    fn parse_revoked(&self, contents: &Contents) -> Result<RevocationList, Error> {
+        let Some((file, bytes)) = self.crl.as_ref().zip(contents.crl.as_ref()) else {
+            return Ok(RevocationList::default());
+        };
+        RevocationList::parse(bytes).map_err(|reason| file.invalid(reason))
     }
 }
 
 /// Parses a certificate and its key, and checks that they belong together.
 pub fn parse_pair(
-    cert: &File,
+    cert: &TlsFile,
     chain: &[u8],
-    key: &File,
-    secret: &[u8],
+    key: &TlsFile,
+    key_pem: &[u8],
     provider: &CryptoProvider,
 ) -> Result<Arc<CertifiedKey>, Error> {
-    let chain = key_file::chain(chain).map_err(|reason| cert.broken(reason))?;
+    let chain = key_file::chain(chain).map_err(|reason| cert.invalid(reason))?;
     let leaf =
-        Certificate::parse(&chain[0]).map_err(|error| cert.broken(format!("has an invalid certificate: {error}")))?;
-    let (signing, public) = key_file::private_key(secret, provider).map_err(|reason| key.broken(reason))?;
-    leaf.key.check_supported().map_err(|key| cert.broken(format!("has {key}")))?;
+        Certificate::parse(&chain[0]).map_err(|error| cert.invalid(format!("has an invalid certificate: {error}")))?;
+    let (signing, public) = key_file::private_key(key_pem, provider).map_err(|reason| key.invalid(reason))?;
+    leaf.key.check_supported().map_err(|key| cert.invalid(format!("has {key}")))?;
     if leaf.key != public {
         return Err(Error::Mismatch {
             cert_flag: cert.flag.clone(),

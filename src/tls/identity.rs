@@ -22,7 +22,7 @@ pub struct ClientIdentity {
 impl ClientIdentity {
     /// Who is at the other end; `None` if it was not asked for a certificate. A certificate that is here was verified,
     /// for the handshake does not end otherwise.
-    pub fn of<S>(stream: &TlsStream<S>) -> Option<Self> {
+    pub fn from_stream<S>(stream: &TlsStream<S>) -> Option<Self> {
         let (_, connection) = stream.get_ref();
         let certificate = connection.peer_certificates()?.first()?;
         Some(Self { common_name: Certificate::parse(certificate).ok()?.common_name.into() })
@@ -33,7 +33,7 @@ impl ClientIdentity {
 ///
 /// # Errors
 /// The file holds no valid certificate.
-pub fn name_shown(pem: &[u8]) -> Result<String, &'static str> {
+pub fn leaf_common_name(pem: &[u8]) -> Result<String, &'static str> {
     let chain = key_file::chain(pem).map_err(|_| "holds no certificate")?;
     Ok(Certificate::parse(&chain[0]).map_err(|_| "holds a malformed certificate")?.common_name)
 }

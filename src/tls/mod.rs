@@ -28,12 +28,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use acceptor::{Acceptor, Visitor};
+pub use acceptor::{Acceptor, HandshakeInfo};
 pub use dialer::Dialer;
-pub use identity::{ClientIdentity, Encrypted, name_shown};
+pub use identity::{ClientIdentity, Encrypted, leaf_common_name};
 pub use provider::provider;
 use rustls::AlertDescription;
-pub use sniff::Begun;
+pub use sniff::SniffedStream;
 pub use tokio_rustls::server::TlsStream;
 
 use crate::base::clock::Clock;
@@ -135,18 +135,18 @@ impl Error {
 
 /// Describes a failed handshake with Go's messages, which operators search for.
 fn describe(error: &io::Error) -> String {
-    let Some(library) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
+    let Some(tls_error) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
         return error.to_string();
     };
-    match library {
-        rustls::Error::AlertReceived(alert) => format!("remote error: tls: {}", name_of(*alert)),
+    match tls_error {
+        rustls::Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_name(*alert)),
         rustls::Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
         other => other.to_string(),
     }
 }
 
 /// What the other side says before it hangs up.
-fn name_of(alert: AlertDescription) -> String {
+fn alert_name(alert: AlertDescription) -> String {
     let name = match alert {
         AlertDescription::HandshakeFailure => "handshake failure",
         AlertDescription::BadCertificate => "bad certificate",
@@ -185,9 +185,9 @@ impl Transports {
         // Whoever embeds a member makes its configuration without the flags' checks. What merely warns was told there.
         let config = &mut config.clone();
         config::tls::check(config).map_err(Error::Settings)?;
-        let made = |side| self_signed::pair(side, config, clock);
-        let client = files::Sources::new(Side::Client, &config.client_tls, made(Side::Client)?);
-        let peer = files::Sources::new(Side::Peer, &config.peer_tls, made(Side::Peer)?);
+        let generated = |side| self_signed::load_or_generate(side, config, clock);
+        let client = files::Sources::new(Side::Client, &config.client_tls, generated(Side::Client)?);
+        let peer = files::Sources::new(Side::Peer, &config.peer_tls, generated(Side::Peer)?);
         Ok(Self {
             dialer: Arc::new(Dialer::new(config, &peer)?),
             client: Acceptor::new(Side::Client, config, client)?.map(Arc::new),

@@ -14,8 +14,10 @@ pub fn provider(config: &Config) -> Arc<CryptoProvider> {
     // The default has X25519MLKEM768 first. Go also offers this hybrid, for clients without X25519.
     provider.kx_groups.push(rustls::crypto::aws_lc_rs::kx_group::SECP256R1MLKEM768);
     if !config.cipher_suites.is_empty() {
-        let is_chosen = |name: &str| config.cipher_suites.contains(&name);
-        provider.cipher_suites.retain(|suite| suite.tls13().is_some() || suite.suite().as_str().is_some_and(is_chosen));
+        let is_enabled = |name: &str| config.cipher_suites.contains(&name);
+        provider
+            .cipher_suites
+            .retain(|suite| suite.tls13().is_some() || suite.suite().as_str().is_some_and(is_enabled));
     }
     Arc::new(provider)
 }
@@ -24,12 +26,12 @@ pub fn provider(config: &Config) -> Arc<CryptoProvider> {
 pub fn versions(config: &Config) -> Vec<&'static SupportedProtocolVersion> {
     let newest = config.tls_max_version.unwrap_or(TlsVersion::Tls13);
     let all = [(TlsVersion::Tls12, &rustls::version::TLS12), (TlsVersion::Tls13, &rustls::version::TLS13)];
-    let spoken = all.into_iter().filter(|(version, _)| (config.tls_min_version..=newest).contains(version));
-    spoken.map(|(_, version)| version).collect()
+    let enabled = all.into_iter().filter(|(version, _)| (config.tls_min_version..=newest).contains(version));
+    enabled.map(|(_, version)| version).collect()
 }
 
 /// What the library says of settings that leave it nothing to speak.
-pub fn unusable(error: &rustls::Error) -> Error {
+pub fn settings_error(error: &rustls::Error) -> Error {
     Error::Settings(format!(
         "no TLS can be spoken with --cipher-suites, --tls-min-version and --tls-max-version as they are: {error}"
     ))
@@ -41,7 +43,7 @@ mod tests {
     use crate::config::tls::CIPHER_SUITES;
 
     #[test]
-    fn the_suites_that_flags_may_name_are_all_that_the_library_has() {
+    fn configurable_suites_match_the_provider() {
         let name =
             |suite: &rustls::SupportedCipherSuite| suite.suite().as_str().unwrap_or_default().replace("TLS13_", "TLS_");
         let mut names: Vec<_> = provider(&Config::default()).cipher_suites.iter().map(name).collect();
@@ -50,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_narrows_tls_12_only() {
+    fn suite_list_restricts_only_tls_12() {
         let config = Config { cipher_suites: vec![CIPHER_SUITES[6]], ..Config::default() };
         assert_eq!(provider(&config).cipher_suites.len(), 4);
     }

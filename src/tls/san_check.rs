@@ -25,14 +25,14 @@ pub async fn check(certificate: &[u8], ip: IpAddr, resolver: &impl Resolver) -> 
         Err(reason) if !alt_names.ips.is_empty() => return Err(Error::Address(reason)),
         _ => return Ok(()),
     }
-    match is_at(ip, names, resolver).await {
+    match matches_any_name(ip, names, resolver).await {
         Ok(true) => Ok(()),
         Ok(false) => Err(Error::Address(format!("tls: \"{ip}\" does not match any of DNSNames {names:?}"))),
         Err(error) => Err(Error::Address(format!("tls: \"{ip}\" does not match any of DNSNames {names:?} ({error})"))),
     }
 }
 
-async fn is_at(ip: IpAddr, names: &[String], resolver: &impl Resolver) -> io::Result<bool> {
+async fn matches_any_name(ip: IpAddr, names: &[String], resolver: &impl Resolver) -> io::Result<bool> {
     let mut outcome = Ok(false);
     // Forward lookups come first, because an unanswered reverse lookup outlasts the peer's timeout.
     for name in names.iter().filter(|name| !name.starts_with("*.")) {
@@ -42,12 +42,12 @@ async fn is_at(ip: IpAddr, names: &[String], resolver: &impl Resolver) -> io::Re
             Err(error) => outcome = Err(error),
         }
     }
-    for found in resolver.names_of(ip).await? {
-        let found = found.strip_suffix('.').unwrap_or(&found);
+    for hostname in resolver.names_of(ip).await? {
+        let hostname = hostname.strip_suffix('.').unwrap_or(&hostname);
         // The suffix includes the dot, so that *.example.com does not match evil-example.com.
         let matches = |name: &String| match name.strip_prefix('*') {
-            Some(suffix) if suffix.starts_with('.') => found.ends_with(suffix),
-            _ => name == found,
+            Some(suffix) if suffix.starts_with('.') => hostname.ends_with(suffix),
+            _ => name == hostname,
         };
         if names.iter().any(matches) {
             return Ok(true);

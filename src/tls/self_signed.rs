@@ -22,7 +22,7 @@ use rustls::crypto::CryptoProvider;
 use time::{Duration, OffsetDateTime};
 
 use super::Error;
-use super::files::{self, File, Pair};
+use super::files::{self, KeyPairSource, TlsFile};
 use super::provider::provider;
 use super::x509::Certificate;
 use crate::base::clock::Clock;
@@ -32,13 +32,13 @@ use crate::config::{Config, Url};
 /// Days in a year of `--self-signed-cert-validity`, as etcd counts.
 const DAYS_PER_YEAR: i64 = 365;
 /// Certificates write years with four digits.
-const END_OF_TIME: OffsetDateTime = time::Date::MAX.midnight().assume_utc();
+const NOT_AFTER_MAX: OffsetDateTime = time::Date::MAX.midnight().assume_utc();
 
 /// The pair of one side, if its certificate is to be made: the one that is there, or a new one.
 ///
 /// # Errors
 /// [`Error::SelfSigned`] when it cannot be made or written.
-pub fn pair(side: Side, config: &Config, clock: &Clock) -> Result<Option<Pair>, Error> {
+pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Option<KeyPairSource>, Error> {
     let (tls, name) = match side {
         Side::Client => (&config.client_tls, "client"),
         Side::Peer => (&config.peer_tls, "peer"),
@@ -52,17 +52,18 @@ pub fn pair(side: Side, config: &Config, clock: &Clock) -> Result<Option<Pair>, 
     let now = now.map_err(|error| Error::Settings(format!("the machine's clock is off: {error}")))?;
     let Some(data_dir) = &config.data_dir else {
         let failed = |reason: String| Error::SelfSigned { flag: flag.clone(), directory: "memory".into(), reason };
-        let (cert, key) = make(side, config, now).map_err(|error| failed(error.to_string()))?;
-        let [cert_file, key_file] = ["cert.pem", "key.pem"].map(|file| File { flag: flag.clone(), path: file.into() });
-        let made = files::parse_pair(&cert_file, cert.as_bytes(), &key_file, key.as_bytes(), &provider)?;
-        return Ok(Some(Pair::Held(made)));
+        let (cert, key) = generate(side, config, now).map_err(|error| failed(error.to_string()))?;
+        let [cert_file, key_file] =
+            ["cert.pem", "key.pem"].map(|file| TlsFile { flag: flag.clone(), path: file.into() });
+        let generated = files::parse_pair(&cert_file, cert.as_bytes(), &key_file, key.as_bytes(), &provider)?;
+        return Ok(Some(KeyPairSource::InMemory(generated)));
     };
     let directory = data_dir.join("fixtures").join(name);
     let [cert_file, key_file] =
-        ["cert.pem", "key.pem"].map(|file| File { flag: flag.clone(), path: directory.join(file) });
+        ["cert.pem", "key.pem"].map(|file| TlsFile { flag: flag.clone(), path: directory.join(file) });
     if !is_usable(&cert_file, &key_file, &provider, now) {
         let failed = |reason: String| Error::SelfSigned { flag: flag.clone(), directory: directory.clone(), reason };
-        let (cert, key) = make(side, config, now).map_err(|error| failed(error.to_string()))?;
+        let (cert, key) = generate(side, config, now).map_err(|error| failed(error.to_string()))?;
         let write = || {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
             write_file(&key_file.path, &key)?;
@@ -71,14 +72,14 @@ pub fn pair(side: Side, config: &Config, clock: &Clock) -> Result<Option<Pair>, 
         write().map_err(|error: io::Error| failed(error.to_string()))?;
         tracing::info!(certificate = %cert_file.path.display(), "made a certificate signed by itself");
     }
-    Ok(Some(Pair::Files { cert: cert_file, key: key_file }))
+    Ok(Some(KeyPairSource::Files { cert: cert_file, key: key_file }))
 }
 
 /// Whether there is a pair that still serves. One that does not is nobody's loss: none but this member can have relied
 /// on it.
-fn is_usable(cert: &File, key: &File, provider: &Arc<CryptoProvider>, now: OffsetDateTime) -> bool {
-    let (Ok(chain), Ok(secret)) = (fs::read(&cert.path), fs::read(&key.path)) else { return false };
-    match files::parse_pair(cert, &chain, key, &secret, provider) {
+fn is_usable(cert: &TlsFile, key: &TlsFile, provider: &Arc<CryptoProvider>, now: OffsetDateTime) -> bool {
+    let (Ok(chain), Ok(key_pem)) = (fs::read(&cert.path), fs::read(&key.path)) else { return false };
+    match files::parse_pair(cert, &chain, key, &key_pem, provider) {
         Ok(pair) => pair.cert.first().is_some_and(|certificate| {
             Certificate::parse(certificate).is_ok_and(|certificate| certificate.not_after > now.unix_timestamp())
         }),
@@ -91,15 +92,15 @@ fn is_usable(cert: &File, key: &File, provider: &Arc<CryptoProvider>, now: Offse
 
 /// A certificate and its key, PEM. What does not change from etcd's: the organization, the usages, and that a peer may
 /// show it when it connects.
-fn make(side: Side, config: &Config, now: OffsetDateTime) -> Result<(String, String), rcgen::Error> {
+fn generate(side: Side, config: &Config, now: OffsetDateTime) -> Result<(String, String), rcgen::Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
-    params.subject_alt_names = alternatives(side, config)?;
+    params.subject_alt_names = subject_alt_names(side, config)?;
     params.not_before = now;
-    let lasts = Duration::days(DAYS_PER_YEAR * i64::from(config.self_signed_cert_validity_years));
-    params.not_after = now.checked_add(lasts).unwrap_or(END_OF_TIME);
+    let validity = Duration::days(DAYS_PER_YEAR * i64::from(config.self_signed_cert_validity_years));
+    params.not_after = now.checked_add(validity).unwrap_or(NOT_AFTER_MAX);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     if side == Side::Peer {
@@ -113,7 +114,7 @@ fn make(side: Side, config: &Config, now: OffsetDateTime) -> Result<(String, Str
 }
 
 /// The hosts that the side listens on.
-fn alternatives(side: Side, config: &Config) -> Result<Vec<SanType>, rcgen::Error> {
+fn subject_alt_names(side: Side, config: &Config) -> Result<Vec<SanType>, rcgen::Error> {
     let urls: Vec<&Url> = match side {
         Side::Client => config.listen_client_urls.iter().chain(&config.listen_client_http_urls).collect(),
         Side::Peer => config.listen_peer_urls.iter().collect(),
@@ -121,19 +122,19 @@ fn alternatives(side: Side, config: &Config) -> Result<Vec<SanType>, rcgen::Erro
     let mut hosts: Vec<_> = urls.iter().filter(|url| url.port().is_some()).map(|url| url.host()).collect();
     hosts.sort_unstable();
     hosts.dedup();
-    let alternative = |host: &str| match host.parse::<IpAddr>() {
+    let to_san = |host: &str| match host.parse::<IpAddr>() {
         Ok(ip) => Ok(SanType::IpAddress(ip)),
         Err(_) => Ok(SanType::DnsName(host.try_into()?)),
     };
-    hosts.into_iter().filter(|host| !host.is_empty()).map(alternative).collect()
+    hosts.into_iter().filter(|host| !host.is_empty()).map(to_san).collect()
 }
 
 /// Writes a file that only its owner reads, in place of whatever is there. A crash leaves the old one, or half of a new
 /// one, which the next start does not take for one.
 fn write_file(path: &Path, text: &str) -> io::Result<()> {
-    let written = path.with_extension("new");
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&written)?;
+    let temp_path = path.with_extension("new");
+    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&written, path)
+    fs::rename(&temp_path, path)
 }

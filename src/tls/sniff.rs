@@ -11,40 +11,40 @@ const HANDSHAKE_RECORD: u8 = 22;
 
 /// The connection as if nothing had been read of it.
 #[derive(Debug)]
-pub struct Begun<S> {
-    first: Option<u8>,
+pub struct SniffedStream<S> {
+    first_byte: Option<u8>,
     stream: S,
 }
 
-impl<S: AsyncRead + Unpin> Begun<S> {
+impl<S: AsyncRead + Unpin> SniffedStream<S> {
     /// Waits for the first byte.
     ///
     /// # Errors
     /// The connection's; its end is [`io::ErrorKind::UnexpectedEof`].
-    pub async fn read(mut stream: S) -> io::Result<Self> {
-        let first = Some(stream.read_u8().await?);
-        Ok(Self { first, stream })
+    pub async fn sniff(mut stream: S) -> io::Result<Self> {
+        let first_byte = Some(stream.read_u8().await?);
+        Ok(Self { first_byte, stream })
     }
 
     /// Whether the other side begins a TLS handshake.
     pub fn is_tls(&self) -> bool {
-        self.first == Some(HANDSHAKE_RECORD)
+        self.first_byte == Some(HANDSHAKE_RECORD)
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Begun<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for SniffedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if buffer.remaining() > 0
-            && let Some(first) = self.first.take()
+            && let Some(first_byte) = self.first_byte.take()
         {
-            buffer.put_slice(&[first]);
+            buffer.put_slice(&[first_byte]);
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Begun<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for SniffedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -75,14 +75,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_byte_is_looked_at_and_not_lost() {
+    async fn sniffed_byte_is_replayed() {
         for (bytes, is_tls) in [(&[22, 3, 1][..], true), (b"GET /", false)] {
-            let mut begun = Begun::read(bytes).await.unwrap();
-            assert_eq!(begun.is_tls(), is_tls);
+            let mut sniffed = SniffedStream::sniff(bytes).await.unwrap();
+            assert_eq!(sniffed.is_tls(), is_tls);
             let mut read = Vec::new();
-            begun.read_to_end(&mut read).await.unwrap();
+            sniffed.read_to_end(&mut read).await.unwrap();
             assert_eq!(read, bytes);
         }
-        assert_eq!(Begun::read(&[][..]).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(SniffedStream::sniff(&[][..]).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
 }

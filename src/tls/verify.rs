@@ -10,7 +10,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
 
 use super::Error;
-use super::crl::Revoked;
+use super::crl::RevocationList;
 use super::x509::{self, Certificate, PathError, RSA_BITS, SignatureAlgorithm, Usage};
 use crate::config::{TlsConfig, TlsVersion};
 
@@ -55,12 +55,12 @@ fn unverified(alert: CertificateError, reason: &str) -> rustls::Error {
 
 /// The allowed common names or host names. Without any, all names are allowed.
 #[derive(Clone, Debug, Default)]
-pub struct Allowed {
+pub struct AllowedNames {
     common_names: Vec<String>,
     host_names: Vec<String>,
 }
 
-impl Allowed {
+impl AllowedNames {
     /// Takes the names of one side's configuration.
     pub fn new(tls: &TlsConfig) -> Self {
         Self { common_names: tls.allowed_cns.clone(), host_names: tls.allowed_hostnames.clone() }
@@ -80,13 +80,13 @@ pub struct Verifier {
     anchors: Vec<Certificate>,
     /// The anchors' subjects, by which a client selects its certificate. Empty means any CA.
     hints: Vec<DistinguishedName>,
-    allowed: Allowed,
-    revoked: Revoked,
+    allowed: AllowedNames,
+    revoked: RevocationList,
 }
 
 impl Verifier {
     /// Creates a verifier that trusts `anchors`.
-    pub fn new(anchors: Vec<Certificate>, allowed: Allowed, revoked: Revoked) -> Self {
+    pub fn new(anchors: Vec<Certificate>, allowed: AllowedNames, revoked: RevocationList) -> Self {
         let hints = match anchors.iter().map(|anchor| anchor.subject.len() + 2).sum() {
             ..=HINT_BYTES_MAX => anchors.iter().map(|anchor| anchor.subject.clone().into()).collect(),
             _ => Vec::new(),
@@ -117,7 +117,9 @@ impl Verifier {
         if let Some(host) = host {
             leaf.extensions.alt_names.verify_host(host).map_err(|reason| unverified(BAD_CERTIFICATE, &reason))?;
         }
-        if let Some(revoked) = intermediates.iter().chain([&leaf]).find(|certificate| self.revoked.has(certificate)) {
+        if let Some(revoked) =
+            intermediates.iter().chain([&leaf]).find(|certificate| self.revoked.contains(certificate))
+        {
             let serial: String = revoked.serial.iter().map(|byte| format!("{byte:02x}")).collect();
             return Err(reject(CertificateError::Revoked, format!("transport: certificate serial {serial} revoked")));
         }

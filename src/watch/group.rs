@@ -41,15 +41,15 @@ pub(super) struct Entry {
 #[derive(Debug)]
 pub(super) struct Inbox {
     /// Whether there may be a request.
-    has_rung: AtomicBool,
+    may_have_request: AtomicBool,
     // Guards a list that is swapped and a waker; held for nanoseconds.
-    news: Mutex<News>,
+    state: Mutex<InboxState>,
 }
 
 impl Default for Inbox {
     fn default() -> Self {
         // Nobody has looked yet.
-        Self { has_rung: AtomicBool::new(true), news: Mutex::default() }
+        Self { may_have_request: AtomicBool::new(true), state: Mutex::default() }
     }
 }
 
@@ -59,79 +59,80 @@ impl Wake for Inbox {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.has_rung.store(true, Ordering::Release);
+        self.may_have_request.store(true, Ordering::Release);
         // Whoever falls asleep has either seen that, or left a waker before.
-        let waker = self.news.lock().waker.take();
+        let waker = self.state.lock().waker.take();
         waker.into_iter().for_each(Waker::wake);
     }
 }
 
 #[derive(Debug, Default)]
-struct News {
+struct InboxState {
     /// The stream's numbers of groups with news, each at most once between two takes. Mostly there is one, for which no other memory
     /// is touched; `others` is empty without it.
-    first: Option<usize>,
-    others: Vec<usize>,
+    first_ready: Option<usize>,
+    other_ready: Vec<usize>,
     /// Set while the stream sleeps; taken by the first news, so that one publish wakes a stream once.
     waker: Option<Waker>,
-    end: Option<Status>,
+    close_status: Option<Status>,
 }
 
 impl Inbox {
     /// Whether there may be a request since the last call.
-    pub fn take_ring(&self) -> bool {
-        self.has_rung.load(Ordering::Relaxed) && self.has_rung.swap(false, Ordering::Acquire)
+    pub fn take_request_signal(&self) -> bool {
+        self.may_have_request.load(Ordering::Relaxed) && self.may_have_request.swap(false, Ordering::Acquire)
     }
 
     /// Says that there may be more requests.
-    pub fn ring(&self) {
-        self.has_rung.store(true, Ordering::Relaxed);
+    pub fn signal_request(&self) {
+        self.may_have_request.store(true, Ordering::Relaxed);
     }
 
-    fn add(&self, number: usize, wakers: &mut Vec<Waker>) {
-        let mut news = self.news.lock();
-        match news.first {
-            None => news.first = Some(number),
-            Some(_) => news.others.push(number),
+    fn mark_ready(&self, group_id: usize, wakers: &mut Vec<Waker>) {
+        let mut state = self.state.lock();
+        match state.first_ready {
+            None => state.first_ready = Some(group_id),
+            Some(_) => state.other_ready.push(group_id),
         }
-        wakers.extend(news.waker.take());
+        wakers.extend(state.waker.take());
     }
 
     /// Makes the stream look again.
-    pub fn nudge(&self, wakers: &mut Vec<Waker>) {
-        wakers.extend(self.news.lock().waker.take());
+    pub fn notify(&self, wakers: &mut Vec<Waker>) {
+        wakers.extend(self.state.lock().waker.take());
     }
 
     /// Ends the stream with a status; the first one counts.
-    pub fn end(&self, status: Status, wakers: &mut Vec<Waker>) {
-        let mut news = self.news.lock();
-        news.end.get_or_insert(status);
-        wakers.extend(news.waker.take());
+    pub fn close(&self, status: Status, wakers: &mut Vec<Waker>) {
+        let mut state = self.state.lock();
+        state.close_status.get_or_insert(status);
+        wakers.extend(state.waker.take());
     }
 
     /// Gives the number of the first group with news, and moves those of the others to `into`.
     ///
     /// # Errors
     /// The status the stream has to end with.
-    pub fn take(&self, into: &mut VecDeque<usize>) -> Result<Option<usize>, Status> {
-        let mut news = self.news.lock();
-        if let Some(status) = &news.end {
+    pub fn take_ready(&self, into: &mut VecDeque<usize>) -> Result<Option<usize>, Status> {
+        let mut state = self.state.lock();
+        if let Some(status) = &state.close_status {
             return Err(status.clone());
         }
-        if !news.others.is_empty() {
-            into.extend(news.others.drain(..));
+        if !state.other_ready.is_empty() {
+            into.extend(state.other_ready.drain(..));
         }
-        Ok(news.first.take())
+        Ok(state.first_ready.take())
     }
 
     /// Asks for `waker` to be woken by the next news or request; false when there are some already.
-    pub fn sleep(&self, waker: &Waker) -> bool {
-        let mut news = self.news.lock();
-        if news.first.is_some() || news.end.is_some() || self.has_rung.load(Ordering::Acquire) {
+    pub fn register_waker(&self, waker: &Waker) -> bool {
+        let mut state = self.state.lock();
+        if state.first_ready.is_some() || state.close_status.is_some() || self.may_have_request.load(Ordering::Acquire)
+        {
             return false;
         }
-        match &mut news.waker {
-            Some(known) => known.clone_from(waker),
+        match &mut state.waker {
+            Some(existing) => existing.clone_from(waker),
             unset => *unset = Some(waker.clone()),
         }
         true
@@ -143,46 +144,46 @@ impl Inbox {
 pub(super) struct Group {
     pub range: KeyRange,
     /// Guards everything below; the writer holds it to append one entry and mark the members, a stream to take entries.
-    state: Mutex<State>,
+    state: Mutex<GroupState>,
 }
 
 const _: () = assert!(size_of::<Group>() == 88, "a group and its count are twelve words");
 
 #[derive(Debug)]
-struct State {
+struct GroupState {
     /// `entries` are all matching batches after this revision.
     base: i64,
     entries: VecDeque<Entry>,
-    members: Members,
+    subscribers: Subscribers,
     /// How many members have yet to take something; at zero nothing needs to be kept.
-    waiting: u32,
+    pending_subscribers: u32,
 }
 
 /// Most groups have one member, for which nothing is allocated: a key that one client watches.
 #[derive(Debug, Default)]
-enum Members {
+enum Subscribers {
     #[default]
-    Nobody,
+    Empty,
     /// Its place is 0.
-    One(Member),
-    Many(Box<Slab<Member>>),
+    One(Subscriber),
+    Many(Box<Slab<Subscriber>>),
 }
 
 /// A stream with watchers in the group.
 #[derive(Debug)]
-struct Member {
+struct Subscriber {
     inbox: Arc<Inbox>,
     /// Whether there are news that the stream was told of and has not taken all of.
-    has_news: bool,
+    has_pending: bool,
     /// From which revision on they are; the stream took everything before.
-    news_from: i64,
+    pending_from: i64,
     /// The stream's own number for this group.
-    number: u32,
+    group_id: u32,
 }
 
 /// What a stream took from a group.
 #[derive(Debug, Default)]
-pub(super) struct Taken {
+pub(super) struct GroupSlice {
     /// All matching batches with `after` < revision ≤ `last`.
     pub entries: Vec<Entry>,
     /// The group kept nothing up to here. Not greater than `after`, which is what the taker has seen already, if more.
@@ -197,61 +198,66 @@ pub(super) struct Taken {
 
 /// How a cursor stands to what a group keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum CursorStatus {
     /// Some that it needs may be gone.
-    Behind,
+    Unsynced,
     /// Nothing is waiting for it.
-    Current,
+    UpToDate,
     /// The group holds batches it needs.
-    HasNews,
+    Pending,
 }
 
 impl Group {
     /// A group that misses nothing after `revision`.
     pub fn new(range: KeyRange, revision: i64) -> Self {
-        let state = State { base: revision, entries: VecDeque::new(), members: Members::Nobody, waiting: 0 };
+        let state = GroupState {
+            base: revision,
+            entries: VecDeque::new(),
+            subscribers: Subscribers::Empty,
+            pending_subscribers: 0,
+        };
         Self { range, state: Mutex::new(state) }
     }
 
     /// Adds a stream; gives back its place.
-    pub fn join(&self, inbox: Arc<Inbox>, number: usize) -> u32 {
-        let member = Member { inbox, has_news: false, news_from: 0, number: number as u32 };
-        self.state.lock().members.insert(member)
+    pub fn join(&self, inbox: Arc<Inbox>, group_id: usize) -> u32 {
+        let subscriber = Subscriber { inbox, has_pending: false, pending_from: 0, group_id: group_id as u32 };
+        self.state.lock().subscribers.insert(subscriber)
     }
 
     /// Removes a stream; true when it was the last.
-    pub fn leave(&self, place: u32, counters: &Counters) -> bool {
+    pub fn leave(&self, slot: u32, counters: &Counters) -> bool {
         let mut state = self.state.lock();
-        if state.members.remove(place).has_news {
-            state.done_waiting(counters);
+        if state.subscribers.remove(slot).has_pending {
+            state.finish_pending(counters);
         }
-        state.members.len() == 0
+        state.subscribers.len() == 0
     }
 
     /// Streams with watchers here.
-    pub fn members(&self) -> usize {
-        self.state.lock().members.len()
+    pub fn subscriber_count(&self) -> usize {
+        self.state.lock().subscribers.len()
     }
 
     /// Adds a batch and tells every stream that does not know of news yet.
     pub fn push(&self, entry: Entry, counters: &Counters, wakers: &mut Vec<Waker>) {
         let mut state = self.state.lock();
         let revision = entry.batch.revision;
-        assert!(revision > state.last(), "batch {revision} published after {}", state.last());
+        assert!(revision > state.last_revision(), "batch {revision} published after {}", state.last_revision());
         if state.entries.capacity() == 0 {
             // Mostly it is taken before the next one comes.
             state.entries.reserve_exact(1);
         }
         state.entries.push_back(entry);
         counters.pending.fetch_add(1, Ordering::Relaxed);
-        state.tell_members(revision, wakers);
+        state.notify_subscribers(revision, wakers);
     }
 
     /// Forgets everything up to the end of `missed`, for these batches never came; everybody has to read history.
     pub fn reset(&self, missed: &RangeInclusive<i64>, counters: &Counters, wakers: &mut Vec<Waker>) {
         let mut state = self.state.lock();
-        state.forget_up_to(*missed.end(), counters);
-        state.tell_members(*missed.start(), wakers);
+        state.clear_up_to(*missed.end(), counters);
+        state.notify_subscribers(*missed.start(), wakers);
     }
 
     /// Drops what is not newer than `revision`, to hold the window's limit.
@@ -267,135 +273,135 @@ impl Group {
     }
 
     /// Takes batches newer than `seen` for the stream at `place`, at most about `bytes_max` bytes and `count_max` batches.
-    pub fn take(&self, place: u32, seen: i64, count_max: usize, bytes_max: usize, counters: &Counters) -> Taken {
+    pub fn take(&self, slot: u32, seen: i64, count_max: usize, bytes_max: usize, counters: &Counters) -> GroupSlice {
         let mut state = self.state.lock();
-        let (base, last) = (state.base, state.last());
-        let member = state.members.at(place);
-        let first = if member.has_news { member.news_from } else { 0 };
-        let mut taken = Taken { base, after: base.max(seen), last, first, ..Taken::default() };
-        let first = state.entries.partition_point(|entry| entry.batch.revision <= seen);
+        let (base, last) = (state.base, state.last_revision());
+        let subscriber = state.subscribers.get_mut(slot);
+        let first = if subscriber.has_pending { subscriber.pending_from } else { 0 };
+        let mut slice = GroupSlice { base, after: base.max(seen), last, first, ..GroupSlice::default() };
+        let start = state.entries.partition_point(|entry| entry.batch.revision <= seen);
         let mut bytes = 0;
-        for entry in state.entries.range(first..) {
-            if taken.entries.len() == count_max || (bytes > 0 && bytes + entry.bytes > bytes_max) {
-                taken.more = true;
-                taken.last = taken.entries.last().map_or(taken.after, |last| last.batch.revision);
-                return taken;
+        for entry in state.entries.range(start..) {
+            if slice.entries.len() == count_max || (bytes > 0 && bytes + entry.bytes > bytes_max) {
+                slice.more = true;
+                slice.last = slice.entries.last().map_or(slice.after, |last| last.batch.revision);
+                return slice;
             }
             bytes += entry.bytes;
-            taken.entries.push(entry.clone());
+            slice.entries.push(entry.clone());
         }
-        if std::mem::take(&mut state.members.at(place).has_news) {
-            state.done_waiting(counters);
+        if std::mem::take(&mut state.subscribers.get_mut(slot).has_pending) {
+            state.finish_pending(counters);
         }
-        taken
+        slice
     }
 
     /// Where a cursor of the stream at `place` stands that needs everything from `next` on. What is here for it stays until the
     /// stream takes it.
-    pub fn standing(&self, place: u32, next: i64) -> Standing {
+    pub fn sync_cursor(&self, slot: u32, next: i64) -> CursorStatus {
         let mut state = self.state.lock();
         let state = &mut *state;
         if next <= state.base {
-            Standing::Behind
-        } else if next <= state.last() {
-            let member = state.members.at(place);
-            if member.has_news {
-                member.news_from = member.news_from.min(next);
+            CursorStatus::Unsynced
+        } else if next <= state.last_revision() {
+            let subscriber = state.subscribers.get_mut(slot);
+            if subscriber.has_pending {
+                subscriber.pending_from = subscriber.pending_from.min(next);
             } else {
-                (member.has_news, member.news_from) = (true, next);
-                state.waiting += 1;
+                (subscriber.has_pending, subscriber.pending_from) = (true, next);
+                state.pending_subscribers += 1;
             }
-            Standing::HasNews
+            CursorStatus::Pending
         } else {
-            Standing::Current
+            CursorStatus::UpToDate
         }
     }
 }
 
-impl State {
+impl GroupState {
     /// The newest revision that was pushed or forgotten.
-    fn last(&self) -> i64 {
+    fn last_revision(&self) -> i64 {
         self.entries.back().map_or(self.base, |entry| entry.batch.revision)
     }
 
     /// Of news from revision `first` on.
-    fn tell_members(&mut self, first: i64, wakers: &mut Vec<Waker>) {
-        let Self { members, waiting, .. } = self;
-        if *waiting as usize == members.len() {
+    fn notify_subscribers(&mut self, first: i64, wakers: &mut Vec<Waker>) {
+        let Self { subscribers, pending_subscribers, .. } = self;
+        if *pending_subscribers as usize == subscribers.len() {
             return;
         }
-        members.for_each(|member| {
-            if !member.has_news {
-                (member.has_news, member.news_from) = (true, first);
-                *waiting += 1;
-                member.inbox.add(member.number as usize, wakers);
+        subscribers.for_each(|subscriber| {
+            if !subscriber.has_pending {
+                (subscriber.has_pending, subscriber.pending_from) = (true, first);
+                *pending_subscribers += 1;
+                subscriber.inbox.mark_ready(subscriber.group_id as usize, wakers);
             }
         });
     }
 
-    fn done_waiting(&mut self, counters: &Counters) {
-        self.waiting -= 1;
-        if self.waiting == 0 {
-            self.forget_up_to(self.last(), counters);
+    fn finish_pending(&mut self, counters: &Counters) {
+        self.pending_subscribers -= 1;
+        if self.pending_subscribers == 0 {
+            self.clear_up_to(self.last_revision(), counters);
         }
     }
 
     /// Drops all entries, none of which is newer than `revision`.
-    fn forget_up_to(&mut self, revision: i64, counters: &Counters) {
+    fn clear_up_to(&mut self, revision: i64, counters: &Counters) {
         counters.pending.fetch_sub(self.entries.len() as i64, Ordering::Relaxed);
         self.entries.clear();
         self.base = revision;
     }
 }
 
-impl Members {
+impl Subscribers {
     fn len(&self) -> usize {
         match self {
-            Self::Nobody => 0,
+            Self::Empty => 0,
             Self::One(_) => 1,
-            Self::Many(members) => members.len(),
+            Self::Many(subscribers) => subscribers.len(),
         }
     }
 
-    fn at(&mut self, place: u32) -> &mut Member {
+    fn get_mut(&mut self, slot: u32) -> &mut Subscriber {
         match self {
-            Self::Nobody => panic!("nobody is at {place}"),
-            Self::One(member) => member,
-            Self::Many(members) => &mut members[place as usize],
+            Self::Empty => panic!("nobody is at {slot}"),
+            Self::One(subscriber) => subscriber,
+            Self::Many(subscribers) => &mut subscribers[slot as usize],
         }
     }
 
-    fn for_each(&mut self, mut visit: impl FnMut(&mut Member)) {
+    fn for_each(&mut self, mut visit: impl FnMut(&mut Subscriber)) {
         match self {
-            Self::Nobody => {}
-            Self::One(member) => visit(member),
-            Self::Many(members) => members.iter_mut().for_each(|(_, member)| visit(member)),
+            Self::Empty => {}
+            Self::One(subscriber) => visit(subscriber),
+            Self::Many(subscribers) => subscribers.iter_mut().for_each(|(_, subscriber)| visit(subscriber)),
         }
     }
 
     /// Gives back the new one's place, which it keeps.
-    fn insert(&mut self, member: Member) -> u32 {
-        let mut members = match std::mem::take(self) {
-            Self::Nobody => {
-                *self = Self::One(member);
+    fn insert(&mut self, subscriber: Subscriber) -> u32 {
+        let mut subscribers = match std::mem::take(self) {
+            Self::Empty => {
+                *self = Self::One(subscriber);
                 return 0;
             }
             Self::One(first) => Box::new(Slab::from_iter([(0, first)])),
-            Self::Many(members) => members,
+            Self::Many(subscribers) => subscribers,
         };
-        let place = members.insert(member);
-        *self = Self::Many(members);
-        place as u32
+        let slot = subscribers.insert(subscriber);
+        *self = Self::Many(subscribers);
+        slot as u32
     }
 
-    fn remove(&mut self, place: u32) -> Member {
+    fn remove(&mut self, slot: u32) -> Subscriber {
         match std::mem::take(self) {
-            Self::Nobody => panic!("nobody is at {place}"),
-            Self::One(member) => member,
-            Self::Many(mut members) => {
-                let member = members.remove(place as usize);
-                *self = Self::Many(members);
-                member
+            Self::Empty => panic!("nobody is at {slot}"),
+            Self::One(subscriber) => subscriber,
+            Self::Many(mut subscribers) => {
+                let subscriber = subscribers.remove(slot as usize);
+                *self = Self::Many(subscribers);
+                subscriber
             }
         }
     }

@@ -23,12 +23,12 @@ use crate::proto::etcdserverpb as pb;
 use crate::state::EventBatch;
 
 /// Makes a response header of a revision.
-type HeaderOf = dyn Fn(i64) -> pb::ResponseHeader + Send + Sync;
+type HeaderFn = dyn Fn(i64) -> pb::ResponseHeader + Send + Sync;
 
 /// How many groups a closing stream leaves before it lets the writer have the registry again.
-const LEAVE_AT_ONCE: usize = 64;
+const UNSUBSCRIBES_PER_LOCK: usize = 64;
 /// Groups that are looked at before the writer may have the registry.
-const VISITED_AT_ONCE: usize = 1024;
+const VISITS_PER_LOCK: usize = 1024;
 
 /// What a request of a stream may change about it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,21 +38,21 @@ pub struct StreamOptions {
 }
 
 /// Decides what the client of one stream may watch.
-pub trait Guard: Send + Sync {
+pub trait AccessPolicy: Send + Sync {
     /// A number that changes whenever an answer of [`Guard::refusal`] may change. Streams look at it with each event.
-    fn changes(&self) -> Arc<AtomicU64>;
+    fn change_counter(&self) -> Arc<AtomicU64>;
 
     /// Why the client may not watch a range, written as in a request, in words for him; `None` if he may.
-    fn refusal(&self, key: &[u8], range_end: &[u8]) -> Option<String>;
+    fn denial_reason(&self, key: &[u8], range_end: &[u8]) -> Option<String>;
 
     /// Returns the reason to cancel an existing watch on a range, or `None` if it may continue.
-    fn revocation(&self, key: &[u8], range_end: &[u8]) -> Option<String>;
+    fn revocation_reason(&self, key: &[u8], range_end: &[u8]) -> Option<String>;
 }
 
 /// All watches of a member. Shared as `Arc<Hub>`; every method may be called from any thread.
 pub struct Hub {
     pub(super) history: Arc<dyn History>,
-    pub(super) header: Box<HeaderOf>,
+    pub(super) header: Box<HeaderFn>,
     pub(super) options: Options,
     pub(super) counters: Arc<Counters>,
     /// Every batch up to here is in the groups. Written under the registry's lock, after the groups and inboxes were,
@@ -64,11 +64,11 @@ pub struct Hub {
 #[derive(Debug, Default)]
 struct Registry {
     index: RangeIndex,
-    groups: Slab<Watched>,
+    groups: Slab<GroupEntry>,
     window: Window,
-    streams: Slab<Registered>,
+    streams: Slab<StreamEntry>,
     /// Streams to nudge when the published revision gets to a number, though no event may come for them.
-    awaiting: BTreeMap<(i64, usize), Arc<Inbox>>,
+    revision_waiters: BTreeMap<(i64, usize), Arc<Inbox>>,
     /// Ends every new stream once the hub is closed.
     closed: Option<Status>,
     leader_lost: bool,
@@ -76,13 +76,13 @@ struct Registry {
 }
 
 #[derive(Debug)]
-struct Registered {
+struct StreamEntry {
     inbox: Arc<Inbox>,
     require_leader: bool,
 }
 
 #[derive(Debug)]
-struct Watched {
+struct GroupEntry {
     /// Nobody needs a weak reference, so that there is no count of them.
     group: triomphe::Arc<Group>,
     /// Its number among the hits of the batch at hand; [`NOT_HIT`] in between.
@@ -96,15 +96,15 @@ const NOT_HIT: u32 = u32::MAX;
 struct Hits {
     groups: Vec<usize>,
     /// For each of these, and for as many as there ever were, the places of its changes.
-    places: Vec<Vec<Range<u32>>>,
+    ranges: Vec<Vec<Range<u32>>>,
 }
 
 impl Hits {
     /// Adds a group that is not there yet; gives back its number.
     fn add(&mut self, group: usize) -> usize {
         self.groups.push(group);
-        if self.places.len() < self.groups.len() {
-            self.places.push(Vec::new());
+        if self.ranges.len() < self.groups.len() {
+            self.ranges.push(Vec::new());
         }
         self.groups.len() - 1
     }
@@ -150,43 +150,43 @@ impl Hub {
     pub fn publish(&self, batches: &[Arc<EventBatch>], revision: i64) {
         let mut wakers = Vec::new();
         let mut registry = self.registry.lock();
-        let mut at = self.published.load(Ordering::Relaxed);
+        let mut published = self.published.load(Ordering::Relaxed);
         if planted(Mutant::PublishedEarly) {
             self.published.store(revision, Ordering::Release);
         }
         for batch in batches {
-            if batch.revision <= at {
+            if batch.revision <= published {
                 continue;
             }
-            if batch.revision > at + 1 {
-                registry.reset(&(at + 1..=batch.revision - 1), &self.counters, &mut wakers);
+            if batch.revision > published + 1 {
+                registry.reset(&(published + 1..=batch.revision - 1), &self.counters, &mut wakers);
             }
             registry.push(batch, &self.options, &self.counters, &mut wakers);
-            at = batch.revision;
+            published = batch.revision;
             // Very many ranges may hold a key; who opens a watch meanwhile waits for one batch.
-            self.published.fetch_max(at, Ordering::Release);
+            self.published.fetch_max(published, Ordering::Release);
             MutexGuard::bump(&mut registry);
         }
-        if revision > at {
-            registry.reset(&(at + 1..=revision), &self.counters, &mut wakers);
-            at = revision + i64::from(planted(Mutant::InstallSkips));
+        if revision > published {
+            registry.reset(&(published + 1..=revision), &self.counters, &mut wakers);
+            published = revision + i64::from(planted(Mutant::InstallSkips));
         }
-        self.published.store(at, Ordering::Release);
-        registry.nudge_awaiting(at, &mut wakers);
+        self.published.store(published, Ordering::Release);
+        registry.notify_revision_waiters(published, &mut wakers);
         drop(registry);
         wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Whether changes of these keys are told to more than `ranges_max` ranges that are watched, a range counting for each.
-    pub fn reaches_more_than<'a>(&self, ranges_max: usize, keys: impl ExactSizeIterator<Item = &'a [u8]>) -> bool {
+    pub fn fan_out_exceeds<'a>(&self, ranges_max: usize, keys: impl ExactSizeIterator<Item = &'a [u8]>) -> bool {
         let registry = self.registry.lock();
         if registry.groups.len().saturating_mul(keys.len()) <= ranges_max {
             return false;
         }
-        let mut reached = 0;
+        let mut matched = 0;
         keys.into_iter().any(|key| {
-            registry.index.matches(key, |_| reached += 1);
-            reached > ranges_max
+            registry.index.for_each_match(key, |_| matched += 1);
+            matched > ranges_max
         })
     }
 
@@ -199,14 +199,14 @@ impl Hub {
         let mut registry = self.registry.lock();
         let mut wakers = Vec::new();
         if let Some(status) = registry.closed.clone() {
-            inbox.end(status, &mut wakers);
+            inbox.close(status, &mut wakers);
         } else if options.require_leader && registry.leader_lost {
-            inbox.end(no_leader(), &mut wakers);
+            inbox.close(no_leader(), &mut wakers);
         }
-        let number =
-            registry.streams.insert(Registered { inbox: inbox.clone(), require_leader: options.require_leader });
+        let stream_id =
+            registry.streams.insert(StreamEntry { inbox: inbox.clone(), require_leader: options.require_leader });
         drop(registry);
-        WatchStream::new(self.clone(), number, inbox, inbound)
+        WatchStream::new(self.clone(), stream_id, inbox, inbound)
     }
 
     /// Ends every stream, and each one made later, with `status`.
@@ -214,7 +214,7 @@ impl Hub {
         let mut wakers = Vec::new();
         let mut registry = self.registry.lock();
         for (_, stream) in &registry.streams {
-            stream.inbox.end(status.clone(), &mut wakers);
+            stream.inbox.close(status.clone(), &mut wakers);
         }
         registry.closed = Some(status);
         drop(registry);
@@ -227,7 +227,7 @@ impl Hub {
         let mut registry = self.registry.lock();
         for (_, stream) in &registry.streams {
             if stream.require_leader {
-                stream.inbox.end(no_leader(), &mut wakers);
+                stream.inbox.close(no_leader(), &mut wakers);
             }
         }
         registry.leader_lost = true;
@@ -239,7 +239,7 @@ impl Hub {
     pub fn permissions_changed(&self) {
         let mut wakers = Vec::new();
         let registry = self.registry.lock();
-        registry.streams.iter().for_each(|(_, stream)| stream.inbox.nudge(&mut wakers));
+        registry.streams.iter().for_each(|(_, stream)| stream.inbox.notify(&mut wakers));
         drop(registry);
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -283,73 +283,73 @@ impl Hub {
     pub fn for_each_range(&self, mut visit: impl FnMut(&[u8], usize)) {
         let mut from = 0;
         loop {
-            let seen: Vec<(triomphe::Arc<Group>, usize)> = {
+            let chunk: Vec<(triomphe::Arc<Group>, usize)> = {
                 let registry = self.registry.lock();
                 if from >= registry.groups.capacity() {
                     return;
                 }
-                let places = from..from + VISITED_AT_ONCE;
-                from = places.end;
-                let groups = places.filter_map(|at| registry.groups.get(at));
-                groups.map(|watched| (watched.group.clone(), watched.group.members())).collect()
+                let keys = from..from + VISITS_PER_LOCK;
+                from = keys.end;
+                let groups = keys.filter_map(|group_key| registry.groups.get(group_key));
+                groups.map(|entry| (entry.group.clone(), entry.group.subscriber_count())).collect()
             };
-            seen.iter().for_each(|(group, members)| visit(group.range.to_request().0, *members));
+            chunk.iter().for_each(|(group, subscribers)| visit(group.range.to_request().0, *subscribers));
         }
     }
 
     /// Enters a stream's first watcher of a range; gives back the group and the stream's place in it.
-    pub(super) fn join(&self, range: &KeyRange, inbox: &Arc<Inbox>, number: usize) -> (triomphe::Arc<Group>, u32) {
+    pub(super) fn join(&self, range: &KeyRange, inbox: &Arc<Inbox>, group_id: usize) -> (triomphe::Arc<Group>, u32) {
         let mut registry = self.registry.lock();
         let group = match registry.index.get(range) {
-            Some(at) => registry.groups[at].group.clone(),
+            Some(group_key) => registry.groups[group_key].group.clone(),
             None => {
                 let published = self.published.load(Ordering::Relaxed);
                 let group = triomphe::Arc::new(Group::new(range.clone(), published));
-                let at = registry.groups.insert(Watched { group: group.clone(), hit: NOT_HIT });
-                registry.index.insert(range, at);
+                let group_key = registry.groups.insert(GroupEntry { group: group.clone(), hit: NOT_HIT });
+                registry.index.insert(range, group_key);
                 group
             }
         };
-        let place = group.join(inbox.clone(), number);
-        (group, place)
+        let slot = group.join(inbox.clone(), group_id);
+        (group, slot)
     }
 
     /// Takes a stream out of groups, given with its places in them; a group that nobody is left in goes.
-    pub(super) fn leave(&self, places: impl IntoIterator<Item = (triomphe::Arc<Group>, u32)>) {
-        let mut places = places.into_iter().peekable();
-        while places.peek().is_some() {
+    pub(super) fn leave(&self, subscriptions: impl IntoIterator<Item = (triomphe::Arc<Group>, u32)>) {
+        let mut subscriptions = subscriptions.into_iter().peekable();
+        while subscriptions.peek().is_some() {
             let mut registry = self.registry.lock();
-            for (group, place) in places.by_ref().take(LEAVE_AT_ONCE) {
-                if group.leave(place, &self.counters)
-                    && let Some(at) = registry.index.get(&group.range)
+            for (group, slot) in subscriptions.by_ref().take(UNSUBSCRIBES_PER_LOCK) {
+                if group.leave(slot, &self.counters)
+                    && let Some(group_key) = registry.index.get(&group.range)
                 {
                     registry.index.remove(&group.range);
-                    registry.groups.remove(at);
+                    registry.groups.remove(group_key);
                 }
             }
         }
     }
 
     /// Forgets a stream that was dropped.
-    pub(super) fn remove_stream(&self, number: usize, awaits: Option<i64>) {
+    pub(super) fn remove_stream(&self, stream_id: usize, awaited: Option<i64>) {
         let mut registry = self.registry.lock();
-        registry.streams.remove(number);
-        if let Some(revision) = awaits {
-            registry.awaiting.remove(&(revision, number));
+        registry.streams.remove(stream_id);
+        if let Some(revision) = awaited {
+            registry.revision_waiters.remove(&(revision, stream_id));
         }
     }
 
     /// Has a stream nudged when `revision` is published, in place of what it awaited before; false when it is already.
-    pub(super) fn await_revision(&self, revision: i64, number: usize, before: Option<i64>) -> bool {
+    pub(super) fn notify_at_revision(&self, revision: i64, stream_id: usize, previous: Option<i64>) -> bool {
         let mut registry = self.registry.lock();
-        if let Some(before) = before {
-            registry.awaiting.remove(&(before, number));
+        if let Some(previous) = previous {
+            registry.revision_waiters.remove(&(previous, stream_id));
         }
         if self.published.load(Ordering::Relaxed) >= revision {
             return false;
         }
-        let inbox = registry.streams[number].inbox.clone();
-        registry.awaiting.insert((revision, number), inbox);
+        let inbox = registry.streams[stream_id].inbox.clone();
+        registry.revision_waiters.insert((revision, stream_id), inbox);
         true
     }
 }
@@ -363,25 +363,25 @@ impl Registry {
         let changes = &batch.changes;
         if changes.len() > groups.len() && changes.is_sorted_by(|a, b| a.record.key() < b.record.key()) {
             // A deletion of many keys, of which each range holds one run.
-            for (at, Watched { group, .. }) in &*groups {
+            for (group_key, GroupEntry { group, .. }) in &*groups {
                 let start = changes.partition_point(|change| change.record.key() < group.range.to_request().0);
                 let len = changes[start..].partition_point(|change| group.range.contains(change.record.key()));
                 if len > 0 {
-                    let hit = hits.add(at);
-                    hits.places[hit].push(start as u32..(start + len) as u32);
+                    let hit = hits.add(group_key);
+                    hits.ranges[hit].push(start as u32..(start + len) as u32);
                 }
             }
         } else {
-            for (place, change) in (0..).zip(changes) {
-                index.matches(change.record.key(), |at| {
-                    let hit = &mut groups[at].hit;
+            for (pos, change) in (0..).zip(changes) {
+                index.for_each_match(change.record.key(), |group_key| {
+                    let hit = &mut groups[group_key].hit;
                     if *hit == NOT_HIT {
-                        *hit = hits.add(at) as u32;
+                        *hit = hits.add(group_key) as u32;
                     }
-                    let places = &mut hits.places[*hit as usize];
-                    match places.last_mut() {
-                        Some(run) if run.end == place => run.end += 1,
-                        _ => places.push(place..place + 1),
+                    let ranges = &mut hits.ranges[*hit as usize];
+                    match ranges.last_mut() {
+                        Some(run) if run.end == pos => run.end += 1,
+                        _ => ranges.push(pos..pos + 1),
                     }
                 });
             }
@@ -389,40 +389,40 @@ impl Registry {
         if hits.groups.is_empty() {
             return;
         }
-        let bytes = bytes_of(batch);
+        let bytes = retained_bytes(batch);
         let mut matched_bytes = 0;
-        for (&at, places) in hits.groups.iter().zip(&mut hits.places) {
-            let Watched { group, hit } = &mut groups[at];
-            let is_whole = places.first().is_some_and(|run| run.len() == batch.changes.len());
-            let matched = (!is_whole).then(|| Arc::from(&places[..]));
-            matched_bytes += size_of::<Entry>() + if matched.is_some() { size_of_val(&places[..]) } else { 0 };
-            places.clear();
+        for (&group_key, ranges) in hits.groups.iter().zip(&mut hits.ranges) {
+            let GroupEntry { group, hit } = &mut groups[group_key];
+            let matches_all = ranges.first().is_some_and(|run| run.len() == batch.changes.len());
+            let matched = (!matches_all).then(|| Arc::from(&ranges[..]));
+            matched_bytes += size_of::<Entry>() + if matched.is_some() { size_of_val(&ranges[..]) } else { 0 };
+            ranges.clear();
             *hit = NOT_HIT;
             group.push(Entry { batch: batch.clone(), matched, bytes }, counters, wakers);
         }
         window.push(batch.revision, bytes + matched_bytes, &hits.groups);
         hits.groups.clear();
         while window.bytes > options.window_bytes_max {
-            window.pop(|at, revision| {
-                if let Some(watched) = groups.get(at) {
-                    watched.group.trim(revision, counters);
+            window.pop(|group_key, revision| {
+                if let Some(entry) = groups.get(group_key) {
+                    entry.group.trim(revision, counters);
                 }
             });
         }
     }
 
     fn reset(&mut self, missed: &RangeInclusive<i64>, counters: &Counters, wakers: &mut Vec<Waker>) {
-        for (_, watched) in &self.groups {
-            watched.group.reset(missed, counters, wakers);
+        for (_, entry) in &self.groups {
+            entry.group.reset(missed, counters, wakers);
         }
         self.window = Window::default();
     }
 
-    fn nudge_awaiting(&mut self, revision: i64, wakers: &mut Vec<Waker>) {
-        while let Some(first) = self.awaiting.first_entry()
+    fn notify_revision_waiters(&mut self, revision: i64, wakers: &mut Vec<Waker>) {
+        while let Some(first) = self.revision_waiters.first_entry()
             && first.key().0 <= revision
         {
-            first.remove().nudge(wakers);
+            first.remove().notify(wakers);
         }
     }
 }
@@ -440,12 +440,12 @@ impl Window {
         self.bytes -= bytes;
         // A group that went meanwhile may have left its number to another, which has to forget that much no more than
         // any: what it drops is read from the history.
-        self.groups.drain(..groups).for_each(|at| trim(at, revision));
+        self.groups.drain(..groups).for_each(|group_key| trim(group_key, revision));
     }
 }
 
 /// What a batch holds in memory, roughly.
-fn bytes_of(batch: &EventBatch) -> usize {
+fn retained_bytes(batch: &EventBatch) -> usize {
     let records = batch.changes.iter().map(|change| {
         let previous = change.previous.as_ref().map_or(0, |record| record.size());
         size_of_val(change) + change.record.size() + previous

@@ -26,7 +26,7 @@ mod watcher;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use hub::{Guard, Hub, StreamOptions};
+pub use hub::{AccessPolicy, Hub, StreamOptions};
 pub use stream::WatchStream;
 
 use crate::state::EventBatch;

@@ -16,25 +16,25 @@ use triomphe::ThinArc;
 
 /// Where a range of keys ends, as a request writes it: before a key, or with one zero byte never, which is the greatest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct End<'a>(&'a [u8]);
+struct RangeEnd<'a>(&'a [u8]);
 
-impl End<'_> {
-    fn is_never(&self) -> bool {
+impl RangeEnd<'_> {
+    fn is_unbounded(&self) -> bool {
         matches!(self.0, [0])
     }
 
-    fn is_behind(&self, key: &[u8]) -> bool {
-        key < self.0 || self.is_never()
+    fn is_after(&self, key: &[u8]) -> bool {
+        key < self.0 || self.is_unbounded()
     }
 }
 
-impl Ord for End<'_> {
+impl Ord for RangeEnd<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.is_never().cmp(&other.is_never()).then_with(|| self.0.cmp(other.0))
+        self.is_unbounded().cmp(&other.is_unbounded()).then_with(|| self.0.cmp(other.0))
     }
 }
 
-impl PartialOrd for End<'_> {
+impl PartialOrd for RangeEnd<'_> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
@@ -61,7 +61,7 @@ impl KeyRange {
     /// [`EmptyRange`] when the end is not behind the key.
     pub fn new(key: &[u8], range_end: &[u8]) -> Result<Self, EmptyRange> {
         let key: &[u8] = if key.is_empty() { &[0] } else { key };
-        if !range_end.is_empty() && !End(range_end).is_behind(key) {
+        if !range_end.is_empty() && !RangeEnd(range_end).is_after(key) {
             return Err(EmptyRange);
         }
         Ok(Self(ThinArc::from_header_and_slice(key.len(), &[key, range_end].concat())))
@@ -76,11 +76,11 @@ impl KeyRange {
     pub fn contains(&self, key: &[u8]) -> bool {
         match self.to_request() {
             (start, []) => key == start,
-            (start, end) => key >= start && End(end).is_behind(key),
+            (start, end) => key >= start && RangeEnd(end).is_after(key),
         }
     }
 
-    fn is_one_key(&self) -> bool {
+    fn is_single_key(&self) -> bool {
         self.to_request().1.is_empty()
     }
 
@@ -88,8 +88,8 @@ impl KeyRange {
         self.to_request().0
     }
 
-    fn end(&self) -> End<'_> {
-        End(self.to_request().1)
+    fn end(&self) -> RangeEnd<'_> {
+        RangeEnd(self.to_request().1)
     }
 }
 
@@ -113,23 +113,23 @@ impl fmt::Debug for KeyRange {
 
 /// A range that is one key, to be found by that.
 #[derive(Debug)]
-struct OneKey(KeyRange);
+struct SingleKey(KeyRange);
 
-impl Borrow<[u8]> for OneKey {
+impl Borrow<[u8]> for SingleKey {
     fn borrow(&self) -> &[u8] {
         self.0.start()
     }
 }
 
-impl PartialEq for OneKey {
+impl PartialEq for SingleKey {
     fn eq(&self, other: &Self) -> bool {
         self.0.start() == other.0.start()
     }
 }
 
-impl Eq for OneKey {}
+impl Eq for SingleKey {}
 
-impl Hash for OneKey {
+impl Hash for SingleKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.0.start().hash(state);
     }
@@ -138,23 +138,23 @@ impl Hash for OneKey {
 /// Maps ranges to numbers below 2³², and finds the numbers of all ranges that hold a key.
 #[derive(Debug, Default)]
 pub struct RangeIndex {
-    keys: HashMap<OneKey, u32>,
+    keys: HashMap<SingleKey, u32>,
     ranges: IntervalTree,
 }
 
 impl RangeIndex {
     /// The number of exactly this range.
     pub fn get(&self, range: &KeyRange) -> Option<usize> {
-        let number = if range.is_one_key() { self.keys.get(range.start()).copied() } else { self.ranges.get(range) };
-        number.map(|number| number as usize)
+        let value = if range.is_single_key() { self.keys.get(range.start()).copied() } else { self.ranges.get(range) };
+        value.map(|value| value as usize)
     }
 
     /// Adds a range that is not there yet.
     pub fn insert(&mut self, range: &KeyRange, value: usize) {
         let value = value as u32;
-        if range.is_one_key() {
-            let before = self.keys.insert(OneKey(range.clone()), value);
-            assert!(before.is_none(), "watched key {range:?} entered twice");
+        if range.is_single_key() {
+            let previous = self.keys.insert(SingleKey(range.clone()), value);
+            assert!(previous.is_none(), "watched key {range:?} entered twice");
         } else {
             self.ranges.insert(range, value);
         }
@@ -162,7 +162,7 @@ impl RangeIndex {
 
     /// Takes a range out; nothing when it is not there.
     pub fn remove(&mut self, range: &KeyRange) {
-        if range.is_one_key() {
+        if range.is_single_key() {
             self.keys.remove(range.start());
         } else {
             self.ranges.remove(range);
@@ -170,13 +170,13 @@ impl RangeIndex {
     }
 
     /// Calls `found` once with the number of each range that holds `key`.
-    pub fn matches(&self, key: &[u8], mut found: impl FnMut(usize)) {
+    pub fn for_each_match(&self, key: &[u8], mut on_match: impl FnMut(usize)) {
         if !self.keys.is_empty()
             && let Some(&value) = self.keys.get(key)
         {
-            found(value as usize);
+            on_match(value as usize);
         }
-        self.ranges.stab(key, &mut found);
+        self.ranges.stab(key, &mut on_match);
     }
 
     /// Whether no range is watched.
@@ -200,7 +200,7 @@ struct IntervalTree {
 struct Node {
     range: KeyRange,
     /// Of the ranges in this node's subtree, itself included, one that ends last.
-    longest: KeyRange,
+    max_end: KeyRange,
     value: u32,
     left: u32,
     right: u32,
@@ -219,25 +219,25 @@ impl Default for IntervalTree {
 impl Index<u32> for IntervalTree {
     type Output = Node;
 
-    fn index(&self, at: u32) -> &Node {
-        &self.nodes[at as usize]
+    fn index(&self, id: u32) -> &Node {
+        &self.nodes[id as usize]
     }
 }
 
 impl IndexMut<u32> for IntervalTree {
-    fn index_mut(&mut self, at: u32) -> &mut Node {
-        &mut self.nodes[at as usize]
+    fn index_mut(&mut self, id: u32) -> &mut Node {
+        &mut self.nodes[id as usize]
     }
 }
 
 impl IntervalTree {
     fn get(&self, range: &KeyRange) -> Option<u32> {
-        let mut at = self.root;
-        while at != NIL {
-            let node = &self[at];
+        let mut id = self.root;
+        while id != NIL {
+            let node = &self[id];
             match range.cmp(&node.range) {
-                Ordering::Less => at = node.left,
-                Ordering::Greater => at = node.right,
+                Ordering::Less => id = node.left,
+                Ordering::Greater => id = node.right,
                 Ordering::Equal => return Some(node.value),
             }
         }
@@ -245,138 +245,138 @@ impl IntervalTree {
     }
 
     fn insert(&mut self, range: &KeyRange, value: u32) {
-        let (range, longest) = (range.clone(), range.clone());
-        let new = self.nodes.insert(Node { range, longest, value, left: NIL, right: NIL, height: 1 });
-        self.root = self.insert_below(self.root, new as u32);
+        let (range, max_end) = (range.clone(), range.clone());
+        let new = self.nodes.insert(Node { range, max_end, value, left: NIL, right: NIL, height: 1 });
+        self.root = self.insert_into(self.root, new as u32);
     }
 
     fn remove(&mut self, range: &KeyRange) {
-        self.root = self.remove_below(self.root, range);
+        self.root = self.remove_from(self.root, range);
     }
 
     /// Visits every range with start ≤ key < end: a subtree that ends at or before the key is not entered.
-    fn stab(&self, key: &[u8], found: &mut impl FnMut(usize)) {
-        self.stab_below(self.root, key, found);
+    fn stab(&self, key: &[u8], on_match: &mut impl FnMut(usize)) {
+        self.stab_subtree(self.root, key, on_match);
     }
 
-    fn stab_below(&self, at: u32, key: &[u8], found: &mut impl FnMut(usize)) {
-        let mut at = at;
-        while at != NIL {
-            let node = &self[at];
-            if !node.longest.end().is_behind(key) {
+    fn stab_subtree(&self, id: u32, key: &[u8], on_match: &mut impl FnMut(usize)) {
+        let mut id = id;
+        while id != NIL {
+            let node = &self[id];
+            if !node.max_end.end().is_after(key) {
                 return;
             }
-            self.stab_below(node.left, key, found);
+            self.stab_subtree(node.left, key, on_match);
             let (start, end) = node.range.to_request();
             if key < start {
                 return;
             }
-            if End(end).is_behind(key) {
-                found(node.value as usize);
+            if RangeEnd(end).is_after(key) {
+                on_match(node.value as usize);
             }
-            at = node.right;
+            id = node.right;
         }
     }
 
-    fn insert_below(&mut self, at: u32, new: u32) -> u32 {
-        if at == NIL {
+    fn insert_into(&mut self, id: u32, new: u32) -> u32 {
+        if id == NIL {
             return new;
         }
-        match self[new].range.cmp(&self[at].range) {
-            Ordering::Less => self[at].left = self.insert_below(self[at].left, new),
-            Ordering::Greater => self[at].right = self.insert_below(self[at].right, new),
+        match self[new].range.cmp(&self[id].range) {
+            Ordering::Less => self[id].left = self.insert_into(self[id].left, new),
+            Ordering::Greater => self[id].right = self.insert_into(self[id].right, new),
             Ordering::Equal => panic!("watched range {:?} entered twice", self[new].range),
         }
-        self.balance(at)
+        self.rebalance(id)
     }
 
-    fn remove_below(&mut self, at: u32, range: &KeyRange) -> u32 {
-        if at == NIL {
+    fn remove_from(&mut self, id: u32, range: &KeyRange) -> u32 {
+        if id == NIL {
             return NIL;
         }
-        match range.cmp(&self[at].range) {
-            Ordering::Less => self[at].left = self.remove_below(self[at].left, range),
-            Ordering::Greater => self[at].right = self.remove_below(self[at].right, range),
+        match range.cmp(&self[id].range) {
+            Ordering::Less => self[id].left = self.remove_from(self[id].left, range),
+            Ordering::Greater => self[id].right = self.remove_from(self[id].right, range),
             Ordering::Equal => {
-                let Node { left, right, .. } = self.nodes.remove(at as usize);
+                let Node { left, right, .. } = self.nodes.remove(id as usize);
                 if right == NIL {
                     return left;
                 }
                 let (rest, successor) = self.remove_first(right);
                 self[successor].left = left;
                 self[successor].right = rest;
-                return self.balance(successor);
+                return self.rebalance(successor);
             }
         }
-        self.balance(at)
+        self.rebalance(id)
     }
 
     /// Takes the leftmost node out of a subtree; gives back what remains, and that node.
-    fn remove_first(&mut self, at: u32) -> (u32, u32) {
-        let left = self[at].left;
+    fn remove_first(&mut self, id: u32) -> (u32, u32) {
+        let left = self[id].left;
         if left == NIL {
-            return (self[at].right, at);
+            return (self[id].right, id);
         }
         let (rest, first) = self.remove_first(left);
-        self[at].left = rest;
-        (self.balance(at), first)
+        self[id].left = rest;
+        (self.rebalance(id), first)
     }
 
     /// Restores height and end of a node whose children changed, and the balance below it; gives back its new top.
-    fn balance(&mut self, at: u32) -> u32 {
-        let Node { left, right, .. } = self[at];
-        let top = if self.height(left) > self.height(right) + 1 {
+    fn rebalance(&mut self, id: u32) -> u32 {
+        let Node { left, right, .. } = self[id];
+        let new_root = if self.height(left) > self.height(right) + 1 {
             if self.height(self[left].left) < self.height(self[left].right) {
-                self[at].left = self.rotate_left(left);
+                self[id].left = self.rotate_left(left);
             }
-            self.rotate_right(at)
+            self.rotate_right(id)
         } else if self.height(right) > self.height(left) + 1 {
             if self.height(self[right].right) < self.height(self[right].left) {
-                self[at].right = self.rotate_right(right);
+                self[id].right = self.rotate_right(right);
             }
-            self.rotate_left(at)
+            self.rotate_left(id)
         } else {
-            at
+            id
         };
-        self.refresh(top);
-        top
+        self.refresh(new_root);
+        new_root
     }
 
-    fn rotate_left(&mut self, at: u32) -> u32 {
-        let top = self[at].right;
-        self[at].right = self[top].left;
-        self[top].left = at;
-        self.refresh(at);
-        self.refresh(top);
-        top
+    fn rotate_left(&mut self, id: u32) -> u32 {
+        let new_root = self[id].right;
+        self[id].right = self[new_root].left;
+        self[new_root].left = id;
+        self.refresh(id);
+        self.refresh(new_root);
+        new_root
     }
 
-    fn rotate_right(&mut self, at: u32) -> u32 {
-        let top = self[at].left;
-        self[at].left = self[top].right;
-        self[top].right = at;
-        self.refresh(at);
-        self.refresh(top);
-        top
+    fn rotate_right(&mut self, id: u32) -> u32 {
+        let new_root = self[id].left;
+        self[id].left = self[new_root].right;
+        self[new_root].right = id;
+        self.refresh(id);
+        self.refresh(new_root);
+        new_root
     }
 
-    fn refresh(&mut self, at: u32) {
-        let node = &self[at];
+    fn refresh(&mut self, id: u32) {
+        let node = &self[id];
         let height = 1 + self.height(node.left).max(self.height(node.right));
-        let mut longest = &node.range;
+        let mut max_end = &node.range;
         for child in [node.left, node.right] {
-            if child != NIL && self[child].longest.end() > longest.end() {
-                longest = &self[child].longest;
+            if child != NIL && self[child].max_end.end() > max_end.end() {
+                max_end = &self[child].max_end;
             }
         }
-        let longest = longest.clone();
-        let node = &mut self[at];
+        let max_end = max_end.clone();
+        let node = &mut self[id];
         node.height = height;
-        node.longest = longest;
+        node.max_end = max_end;
     }
 
-    fn height(&self, at: u32) -> u8 {
-        if at == NIL { 0 } else { self[at].height }
+    fn height(&self, id: u32) -> u8 {
+        if id == NIL { 0 } else { self[id].height }
     }
 }
 
@@ -388,19 +388,19 @@ mod tests {
 
     use super::*;
 
-    fn found(index: &RangeIndex, key: &[u8]) -> Vec<usize> {
-        let mut found = Vec::new();
-        index.matches(key, |value| found.push(value));
-        found.sort_unstable();
-        found
+    fn sorted_matches(index: &RangeIndex, key: &[u8]) -> Vec<usize> {
+        let mut values = Vec::new();
+        index.for_each_match(key, |value| values.push(value));
+        values.sort_unstable();
+        values
     }
 
     /// Checks order, heights and ends of a subtree; gives back its height.
-    fn check(tree: &IntervalTree, at: u32) -> u8 {
-        if at == NIL {
+    fn check(tree: &IntervalTree, id: u32) -> u8 {
+        if id == NIL {
             return 0;
         }
-        let node = &tree[at];
+        let node = &tree[id];
         let (left, right) = (check(tree, node.left), check(tree, node.right));
         assert!(left.abs_diff(right) <= 1, "balanced");
         assert_eq!(node.height, 1 + left.max(right));
@@ -409,15 +409,15 @@ mod tests {
             if child != NIL {
                 let child = &tree[child];
                 assert_eq!(child.range.cmp(&node.range), side);
-                end_max = end_max.max(child.longest.end());
+                end_max = end_max.max(child.max_end.end());
             }
         }
-        assert_eq!(node.longest.end(), end_max);
+        assert_eq!(node.max_end.end(), end_max);
         node.height
     }
 
     #[test]
-    fn request_bounds_are_read_as_etcd_reads_them() {
+    fn request_bounds_follow_etcd_conventions() {
         let range = |key: &[u8], end: &[u8]| KeyRange::new(key, end);
         assert!(range(b"a", b"").unwrap().contains(b"a"));
         assert!(!range(b"a", b"").unwrap().contains(b"aa"));
@@ -432,41 +432,41 @@ mod tests {
     }
 
     #[test]
-    fn ranges_entered_in_order_do_not_make_a_deep_tree() {
+    fn sorted_inserts_keep_the_tree_balanced() {
         let mut index = RangeIndex::default();
         for n in 0..10_000_u32 {
             index.insert(&KeyRange::new(&n.to_be_bytes(), &(n + 1).to_be_bytes()).unwrap(), n as usize);
         }
         assert!(check(&index.ranges, index.ranges.root) <= 18);
-        assert_eq!(found(&index, &77_u32.to_be_bytes()), [77]);
+        assert_eq!(sorted_matches(&index, &77_u32.to_be_bytes()), [77]);
     }
 
     proptest! {
         #[test]
-        fn matches_are_those_of_a_plain_list(
+        fn matches_agree_with_a_linear_scan(
             steps in prop::collection::vec((any::<bool>(), prop::collection::vec(0_u8..4, 0..3), prop::collection::vec(0_u8..4, 0..3)), 1..120),
         ) {
             let mut index = RangeIndex::default();
             let mut list: Vec<(KeyRange, usize)> = Vec::new();
-            for (number, (add, key, end)) in steps.into_iter().enumerate() {
+            for (value, (add, key, end)) in steps.into_iter().enumerate() {
                 let Ok(range) = KeyRange::new(&key, &end) else { continue };
-                let known = list.iter().position(|(other, _)| *other == range);
-                prop_assert_eq!(index.get(&range), known.map(|at| list[at].1));
-                match known {
+                let existing = list.iter().position(|(other, _)| *other == range);
+                prop_assert_eq!(index.get(&range), existing.map(|pos| list[pos].1));
+                match existing {
                     None if add => {
-                        index.insert(&range, number);
-                        list.push((range, number));
+                        index.insert(&range, value);
+                        list.push((range, value));
                     }
-                    Some(at) if !add => {
+                    Some(pos) if !add => {
                         index.remove(&range);
-                        list.remove(at);
+                        list.remove(pos);
                     }
                     _ => index.remove(&KeyRange::new(b"never entered", b"").unwrap()),
                 }
                 check(&index.ranges, index.ranges.root);
                 prop_assert_eq!(index.is_empty(), list.is_empty());
                 let expected: BTreeSet<usize> = list.iter().filter(|(range, _)| range.contains(&key)).map(|(_, n)| *n).collect();
-                prop_assert_eq!(found(&index, &key), expected.into_iter().collect::<Vec<_>>());
+                prop_assert_eq!(sorted_matches(&index, &key), expected.into_iter().collect::<Vec<_>>());
             }
         }
     }

@@ -17,10 +17,10 @@ use tokio::time::Sleep;
 use tonic::Status;
 
 use super::group::Inbox;
-use super::hub::{Guard, Hub};
+use super::hub::{AccessPolicy, Hub};
 use super::range_index::KeyRange;
-use super::synced::{self, Tip};
-use super::unsynced::{self, CatchUp};
+use super::synced::{self, SyncedDispatcher};
+use super::unsynced::{self, UnsyncedQueue};
 use super::watch_set::WatchSet;
 use super::watcher::{Progress, Watcher};
 use crate::base::mutants::{Mutant, planted};
@@ -29,7 +29,7 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::mvccpb::Event;
 
 /// The id in the refusal of a watch, and in the answer to a progress request.
-const NO_WATCH: i64 = -1;
+const INVALID_WATCH_ID: i64 = -1;
 
 /// Steps of delivering between two looks at the client's requests, when there is no end of news.
 const STEPS_BETWEEN_REQUESTS: u32 = 16;
@@ -38,7 +38,7 @@ const STEPS_BETWEEN_REQUESTS: u32 = 16;
 const WORK_PER_POLL: usize = 20_000;
 
 /// Requests are read together while fewer responses wait, so that watches opened together read the history together.
-const READY_MAX: usize = 64;
+const QUEUED_RESPONSES_MAX: usize = 64;
 
 /// Work of a step that looks at no changes, and of taking a request.
 const WORK_PER_STEP: usize = 10;
@@ -53,39 +53,39 @@ pub struct WatchStream<S> {
     /// `None` when the client closed its side.
     inbound: Option<S>,
     /// Rings at the inbox when there is a request.
-    bell: Waker,
-    side: ServerSide,
+    request_waker: Waker,
+    state: StreamState,
 }
 
 /// What a stream's client may watch.
 struct Permissions {
-    guard: Box<dyn Guard>,
-    changes: Arc<AtomicU64>,
+    guard: Box<dyn AccessPolicy>,
+    version: Arc<AtomicU64>,
     /// What `changes` said when all watches were permitted.
-    seen: u64,
+    checked_version: u64,
 }
 
 /// All of a stream but the type of its requests.
-struct ServerSide {
+struct StreamState {
     hub: Arc<Hub>,
     /// The stream's number with the hub.
-    number: usize,
+    stream_id: usize,
     inbox: Arc<Inbox>,
     set: WatchSet,
-    tip: Tip,
-    catch_up: CatchUp,
+    synced: SyncedDispatcher,
+    unsynced: UnsyncedQueue,
     /// Whose turn it is when both have work.
-    catch_up_next: bool,
+    unsynced_next: bool,
     /// Made and not asked for yet: what one request or one batch of fragments came to.
-    ready: Ready,
+    ready: ResponseQueue,
     /// The greatest revision in a header so far; progress is not told below it.
-    header_max: i64,
-    asked: Option<ProgressAsked>,
+    header_revision_max: i64,
+    pending_progress: Option<PendingProgress>,
     /// What the hub was asked to nudge this stream at.
-    awaits: Option<i64>,
+    wake_revision: Option<i64>,
     ticker: Option<Pin<Box<Sleep>>>,
     /// Watchers to be told of progress since the last tick.
-    ticked: VecDeque<i64>,
+    progress_due: VecDeque<i64>,
     steps: u32,
     finished: bool,
     /// Counted here first, for the hub's counter is shared by all threads.
@@ -96,97 +96,97 @@ struct ServerSide {
 
 /// Responses in their order. Mostly there is one, for which no other memory is touched.
 #[derive(Default)]
-struct Ready {
+struct ResponseQueue {
     first: Option<pb::WatchResponse>,
     /// Has room only until the stream sleeps.
-    others: VecDeque<pb::WatchResponse>,
+    overflow: VecDeque<pb::WatchResponse>,
 }
 
-impl Ready {
+impl ResponseQueue {
     fn len(&self) -> usize {
-        usize::from(self.first.is_some()) + self.others.len()
+        usize::from(self.first.is_some()) + self.overflow.len()
     }
 
     fn push_back(&mut self, response: pb::WatchResponse) {
         match self.len() {
             0 => self.first = Some(response),
-            _ => self.others.push_back(response),
+            _ => self.overflow.push_back(response),
         }
     }
 
     fn pop_front(&mut self) -> Option<pb::WatchResponse> {
-        self.first.take().or_else(|| self.others.pop_front())
+        self.first.take().or_else(|| self.overflow.pop_front())
     }
 }
 
 /// Progress requests without an answer.
 #[derive(Clone, Copy, Debug)]
-struct ProgressAsked {
+struct PendingProgress {
     requests: u32,
     /// The state's revision when the last one came; the answer is at least that.
-    at_least: i64,
+    revision_min: i64,
 }
 
 impl<S> fmt::Debug for WatchStream<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WatchStream").field("number", &self.side.number).finish_non_exhaustive()
+        f.debug_struct("WatchStream").field("number", &self.state.stream_id).finish_non_exhaustive()
     }
 }
 
 impl<S> WatchStream<S> {
-    pub(super) fn new(hub: Arc<Hub>, number: usize, inbox: Arc<Inbox>, inbound: S) -> Self {
-        let side = ServerSide {
+    pub(super) fn new(hub: Arc<Hub>, stream_id: usize, inbox: Arc<Inbox>, inbound: S) -> Self {
+        let state = StreamState {
             set: WatchSet::new(hub.clone()),
             hub,
-            number,
+            stream_id,
             inbox,
-            tip: Tip::default(),
-            catch_up: CatchUp::default(),
-            catch_up_next: false,
-            ready: Ready::default(),
-            header_max: 0,
-            asked: None,
-            awaits: None,
+            synced: SyncedDispatcher::default(),
+            unsynced: UnsyncedQueue::default(),
+            unsynced_next: false,
+            ready: ResponseQueue::default(),
+            header_revision_max: 0,
+            pending_progress: None,
+            wake_revision: None,
             ticker: None,
-            ticked: VecDeque::new(),
+            progress_due: VecDeque::new(),
             steps: 0,
             finished: false,
             events_sent: 0,
             permissions: None,
         };
-        Self { inbound: Some(inbound), bell: side.inbox.clone().into(), side }
+        Self { inbound: Some(inbound), request_waker: state.inbox.clone().into(), state }
     }
 
     /// The same stream, for a client who may not watch everything.
     #[must_use]
-    pub fn guarded(mut self, guard: Box<dyn Guard>) -> Self {
-        let changes = guard.changes();
-        self.side.permissions = Some(Permissions { seen: changes.load(Ordering::Acquire), changes, guard });
+    pub fn with_guard(mut self, guard: Box<dyn AccessPolicy>) -> Self {
+        let version = guard.change_counter();
+        self.state.permissions = Some(Permissions { checked_version: version.load(Ordering::Acquire), version, guard });
         self
     }
 
     /// Does what the end of a progress interval does.
     #[cfg(test)]
     pub(super) fn tick(&mut self) {
-        self.side.tick();
+        self.state.tick();
     }
 
     /// Decides whose turn it is, as no order of turns may matter to what a client is told.
     #[cfg(test)]
-    pub(super) fn set_turn(&mut self, catch_up_next: bool) {
-        self.side.catch_up_next = catch_up_next;
+    pub(super) fn set_unsynced_next(&mut self, unsynced_next: bool) {
+        self.state.unsynced_next = unsynced_next;
     }
 
     /// Responses for which there is room.
     #[cfg(test)]
-    pub(super) fn room(&self) -> usize {
-        1 + self.side.ready.others.capacity()
+    pub(super) fn response_capacity(&self) -> usize {
+        1 + self.state.ready.overflow.capacity()
     }
 
     /// Watchers in line for the history, stale ones too.
     #[cfg(test)]
-    pub(super) fn catching_up(&self) -> usize {
-        self.side.catch_up.len()
+    pub(super) fn unsynced_queue_len(&self) -> usize {
+        self.state.unsynced.len()
     }
 }
 
@@ -197,35 +197,36 @@ where
     type Item = Result<pb::WatchResponse, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { inbound, bell, side } = self.get_mut();
-        if side.finished {
+        let Self { inbound, request_waker, state } = self.get_mut();
+        if state.finished {
             return Poll::Ready(None);
         }
         let mut work = 0;
         loop {
-            if let Some(response) = side.ready.pop_front() {
+            if let Some(response) = state.ready.pop_front() {
                 return Poll::Ready(Some(Ok(response)));
             }
             if work >= WORK_PER_POLL {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            let cost = match side.deliver() {
+            let cost = match state.deliver() {
                 Ok(cost) => cost,
-                Err(status) => return side.finish(status),
+                Err(status) => return state.finish(status),
             };
             work += cost;
             let mut idle = cost == 0;
-            side.steps += 1;
-            if !idle && side.steps < STEPS_BETWEEN_REQUESTS {
+            state.steps += 1;
+            if !idle && state.steps < STEPS_BETWEEN_REQUESTS {
                 continue;
             }
-            side.steps = 0;
-            while side.ready.len() < READY_MAX && work < WORK_PER_POLL && side.inbox.take_ring() {
+            state.steps = 0;
+            while state.ready.len() < QUEUED_RESPONSES_MAX && work < WORK_PER_POLL && state.inbox.take_request_signal()
+            {
                 let Some(requests) = inbound else { break };
-                match Pin::new(requests).poll_next(&mut Context::from_waker(bell)) {
-                    Poll::Ready(Some(Ok(request))) => side.handle(request),
-                    Poll::Ready(Some(Err(status))) => return side.finish(status),
+                match Pin::new(requests).poll_next(&mut Context::from_waker(request_waker)) {
+                    Poll::Ready(Some(Ok(request))) => state.handle(request),
+                    Poll::Ready(Some(Err(status))) => return state.finish(status),
                     Poll::Ready(None) => *inbound = None,
                     Poll::Pending => {
                         // They may have rung at once, to be asked in their next turn: that must not last for ever here.
@@ -233,19 +234,19 @@ where
                         break;
                     }
                 }
-                side.inbox.ring();
+                state.inbox.signal_request();
                 idle = false;
                 work += WORK_PER_STEP;
             }
-            let ticked = side.poll_ticker(cx);
-            if idle && !ticked && side.sleep(cx) {
+            let ticked = state.poll_ticker(cx);
+            if idle && !ticked && state.try_park(cx) {
                 return Poll::Pending;
             }
         }
     }
 }
 
-impl ServerSide {
+impl StreamState {
     fn finish<T>(&mut self, status: Status) -> Poll<Option<Result<T, Status>>> {
         self.finished = true;
         Poll::Ready(Some(Err(status)))
@@ -257,59 +258,59 @@ impl ServerSide {
     /// The status the stream has to end with.
     fn deliver(&mut self) -> Result<usize, Status> {
         if self.permissions_changed() {
-            self.look_at_permissions();
+            self.recheck_permissions();
             return Ok(WORK_PER_STEP);
         }
-        if std::mem::take(&mut self.catch_up_next) {
-            let cost = self.step_catch_up();
+        if std::mem::take(&mut self.unsynced_next) {
+            let cost = self.step_unsynced();
             if cost > 0 {
                 return Ok(cost);
             }
         }
-        self.catch_up_next = !self.set.is_synced();
-        match self.tip.step(&self.hub, &self.inbox, &mut self.set, &mut self.catch_up)? {
-            synced::Step::Idle(covered) => {
-                if self.tell_progress(covered) {
+        self.unsynced_next = !self.set.is_synced();
+        match self.synced.step(&self.hub, &self.inbox, &mut self.set, &mut self.unsynced)? {
+            synced::Step::Idle(delivered_revision) => {
+                if self.send_progress(delivered_revision) {
                     return Ok(WORK_PER_STEP);
                 }
-                self.catch_up_next = false;
-                Ok(self.step_catch_up())
+                self.unsynced_next = false;
+                Ok(self.step_unsynced())
             }
-            synced::Step::Moved => Ok(WORK_PER_STEP),
-            synced::Step::Events { at, events, revision } => {
-                self.send(at, events, revision);
+            synced::Step::Advanced => Ok(WORK_PER_STEP),
+            synced::Step::Events { position, events, revision } => {
+                self.send(position, events, revision);
                 Ok(WORK_PER_STEP)
             }
         }
     }
 
-    fn step_catch_up(&mut self) -> usize {
-        match self.catch_up.step(&self.hub, &mut self.set, &mut self.tip.todo) {
+    fn step_unsynced(&mut self) -> usize {
+        match self.unsynced.step(&self.hub, &mut self.set, &mut self.synced.pending) {
             unsynced::Step::Idle => 0,
-            unsynced::Step::Moved(changes) => WORK_PER_STEP + changes,
-            unsynced::Step::Events { at, events, revision, changes } => {
-                self.send(at, events, revision);
+            unsynced::Step::Advanced(changes) => WORK_PER_STEP + changes,
+            unsynced::Step::Events { position, events, revision, changes } => {
+                self.send(position, events, revision);
                 WORK_PER_STEP + changes
             }
             unsynced::Step::Compacted { id, compacted } => {
-                self.set.end(id);
-                self.ready.push_back(self.compacted(id, compacted.0));
+                self.set.terminate(id);
+                self.ready.push_back(self.compacted_response(id, compacted.0));
                 WORK_PER_STEP
             }
         }
     }
 
-    fn send(&mut self, (mut number, mut place): (usize, usize), events: Vec<Event>, revision: i64) {
+    fn send(&mut self, (mut subscription_id, mut index): (usize, usize), events: Vec<Event>, revision: i64) {
         // What was written after a permission was taken is not for this client.
         if self.permissions_changed() {
-            let id = self.set.subscriptions[number].watchers[place].id;
-            self.look_at_permissions();
-            let Some(left) = self.set.place(id) else { return };
-            (number, place) = left;
+            let id = self.set.subscriptions[subscription_id].watchers[index].id;
+            self.recheck_permissions();
+            let Some(position) = self.set.position(id) else { return };
+            (subscription_id, index) = position;
         }
         let header = self.header(revision);
         self.events_sent += events.len();
-        let watcher = &mut self.set.subscriptions[number].watchers[place];
+        let watcher = &mut self.set.subscriptions[subscription_id].watchers[index];
         if watcher.progress == Progress::Due {
             watcher.progress = Progress::Skipped;
         }
@@ -321,15 +322,15 @@ impl ServerSide {
 
     /// The header of a response. Revisions in a stream's headers never go back: `revision`, or one named before.
     fn header(&mut self, revision: i64) -> pb::ResponseHeader {
-        self.header_max = self.header_max.max(revision);
-        (self.hub.header)(self.header_max)
+        self.header_revision_max = self.header_revision_max.max(revision);
+        (self.hub.header)(self.header_revision_max)
     }
 
     fn handle(&mut self, request: pb::WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.create(&request),
             Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
-            Some(RequestUnion::ProgressRequest(_)) => self.ask_progress(),
+            Some(RequestUnion::ProgressRequest(_)) => self.request_progress(),
             // Something a later version of the API may know.
             None => {}
         }
@@ -337,28 +338,29 @@ impl ServerSide {
 
     fn create(&mut self, request: &pb::WatchCreateRequest) {
         if request.start_revision < 0 {
-            return self.refuse("etcdserver: mvcc: required revision has been compacted");
+            return self.reject("etcdserver: mvcc: required revision has been compacted");
         }
         let key = if request.key.is_empty() { &[0] } else { &request.key[..] };
-        let refusal = self.permissions.as_ref().and_then(|to| to.guard.refusal(key, &request.range_end));
-        if let Some(reason) = refusal {
-            return self.refuse(&reason);
+        let rejection =
+            self.permissions.as_ref().and_then(|permissions| permissions.guard.denial_reason(key, &request.range_end));
+        if let Some(reason) = rejection {
+            return self.reject(&reason);
         }
         let Ok(range) = KeyRange::new(&request.key, &request.range_end) else {
-            return self.refuse("mvcc: watcher range is empty");
+            return self.reject("mvcc: watcher range is empty");
         };
-        if self.set.ids() >= self.hub.options.watchers_per_stream_max {
-            return self.refuse("etcdserver: too many watchers on the stream");
+        if self.set.id_count() >= self.hub.options.watchers_per_stream_max {
+            return self.reject("etcdserver: too many watchers on the stream");
         }
-        let Ok(id) = self.set.choose_id(request.watch_id) else {
-            return self.refuse("mvcc: duplicate watch ID provided on the WatchStream");
+        let Ok(id) = self.set.allocate_id(request.watch_id) else {
+            return self.reject("mvcc: duplicate watch ID provided on the WatchStream");
         };
         let compacted = self.hub.history.compact_revision();
         if request.start_revision != 0 && request.start_revision < compacted {
-            self.set.end(id);
-            let header = self.header_now();
-            self.ready.push_back(created(header, id));
-            self.ready.push_back(self.compacted(id, compacted));
+            self.set.terminate(id);
+            let header = self.current_header();
+            self.ready.push_back(created_response(header, id));
+            self.ready.push_back(self.compacted_response(id, compacted));
             return;
         }
         let history = self.hub.history.clone();
@@ -368,58 +370,65 @@ impl ServerSide {
             Watcher::new(request, id, serial, revision)
         });
         if !watcher.synced {
-            self.catch_up.push(id, watcher.serial);
-            self.catch_up.shed(&self.set);
+            self.unsynced.push(id, watcher.serial);
+            self.unsynced.prune(&self.set);
         }
         if request.progress_notify && self.ticker.is_none() {
             self.ticker = Some(self.next_tick());
         }
         let header = self.header(revision);
-        self.ready.push_back(created(header, id));
+        self.ready.push_back(created_response(header, id));
     }
 
     fn permissions_changed(&self) -> bool {
-        self.permissions.as_ref().is_some_and(|to| to.changes.load(Ordering::Acquire) != to.seen)
+        self.permissions
+            .as_ref()
+            .is_some_and(|permissions| permissions.version.load(Ordering::Acquire) != permissions.checked_version)
     }
 
     /// Ends the watches that their client may not have any more.
-    fn look_at_permissions(&mut self) {
-        let Some(Permissions { guard, changes, seen }) = &mut self.permissions else { return };
-        *seen = changes.load(Ordering::Acquire);
-        let refused = self.set.subscriptions.iter().filter_map(|(_, subscription)| {
+    fn recheck_permissions(&mut self) {
+        let Some(Permissions { guard, version, checked_version }) = &mut self.permissions else { return };
+        *checked_version = version.load(Ordering::Acquire);
+        let revoked = self.set.subscriptions.iter().filter_map(|(_, subscription)| {
             let (key, range_end) = subscription.group.range.to_request();
-            let reason = guard.revocation(key, range_end)?;
+            let reason = guard.revocation_reason(key, range_end)?;
             Some(subscription.watchers.iter().map(|watcher| (watcher.id, reason.clone())).collect::<Vec<_>>())
         });
-        let refused: Vec<_> = refused.flatten().collect();
-        for (id, cancel_reason) in refused {
-            self.set.end(id);
-            let header = Some(self.header_now());
-            let ended = pb::WatchResponse { header, watch_id: id, canceled: true, cancel_reason, ..Default::default() };
-            self.ready.push_back(ended);
+        let revoked: Vec<_> = revoked.flatten().collect();
+        for (id, cancel_reason) in revoked {
+            self.set.terminate(id);
+            let header = Some(self.current_header());
+            let response =
+                pb::WatchResponse { header, watch_id: id, canceled: true, cancel_reason, ..Default::default() };
+            self.ready.push_back(response);
         }
     }
 
     fn cancel(&mut self, id: i64) {
         if self.set.cancel(id) {
-            let header = Some(self.header_now());
+            let header = Some(self.current_header());
             self.ready.push_back(pb::WatchResponse { header, watch_id: id, canceled: true, ..Default::default() });
         }
     }
 
     /// Refuses a watch, in the shape that etcd gives all refusals.
-    fn refuse(&mut self, reason: &str) {
-        let header = self.header_now();
+    fn reject(&mut self, reason: &str) {
+        let header = self.current_header();
         let cancel_reason = reason.to_owned();
-        self.ready.push_back(pb::WatchResponse { canceled: true, cancel_reason, ..created(header, NO_WATCH) });
+        self.ready.push_back(pb::WatchResponse {
+            canceled: true,
+            cancel_reason,
+            ..created_response(header, INVALID_WATCH_ID)
+        });
     }
 
-    fn header_now(&mut self) -> pb::ResponseHeader {
+    fn current_header(&mut self) -> pb::ResponseHeader {
         self.header(self.hub.history.revision())
     }
 
     /// Tells of a watch whose history is gone; etcd leaves the header's revision 0 and gives no reason.
-    fn compacted(&self, id: i64, compacted: i64) -> pb::WatchResponse {
+    fn compacted_response(&self, id: i64, compacted: i64) -> pb::WatchResponse {
         pb::WatchResponse {
             header: Some((self.hub.header)(0)),
             watch_id: id,
@@ -429,53 +438,54 @@ impl ServerSide {
         }
     }
 
-    fn ask_progress(&mut self) {
+    fn request_progress(&mut self) {
         if self.set.is_empty() {
             return;
         }
-        let requests = self.asked.map_or(0, |asked| asked.requests);
-        let at_least = self.hub.history.revision();
-        self.asked = Some(ProgressAsked { requests: (requests + 1).min(PROGRESS_REQUESTS_MAX), at_least });
+        let requests = self.pending_progress.map_or(0, |pending| pending.requests);
+        let revision_min = self.hub.history.revision();
+        self.pending_progress =
+            Some(PendingProgress { requests: (requests + 1).min(PROGRESS_REQUESTS_MAX), revision_min });
     }
 
     /// Tells of progress that was asked for or is due, when every synced watcher has all up to `covered`. True when a
     /// response was made, or something was given up.
-    fn tell_progress(&mut self, covered: i64) -> bool {
-        if covered < self.header_max {
+    fn send_progress(&mut self, delivered_revision: i64) -> bool {
+        if delivered_revision < self.header_revision_max {
             return false;
         }
-        while let Some(id) = self.ticked.pop_front() {
-            let told = |watcher: &&Watcher| {
-                watcher.progress == Progress::Due && watcher.synced && watcher.progress_from <= covered
+        while let Some(id) = self.progress_due.pop_front() {
+            let is_due = |watcher: &&Watcher| {
+                watcher.progress == Progress::Due && watcher.synced && watcher.progress_from <= delivered_revision
             };
-            if self.set.get(id).is_some_and(|watcher| told(&watcher)) {
-                self.push_progress(id, covered);
+            if self.set.get(id).is_some_and(|watcher| is_due(&watcher)) {
+                self.push_progress(id, delivered_revision);
                 return true;
             }
         }
-        let Some(asked) = &mut self.asked else { return false };
+        let Some(pending) = &mut self.pending_progress else { return false };
         if self.set.is_empty() {
-            self.asked = None;
+            self.pending_progress = None;
             return true;
         }
-        let answerable = (self.set.is_synced() || planted(Mutant::EarlyProgress))
-            && covered >= asked.at_least
-            && self.set.progress_from() <= covered;
-        if !answerable {
+        let can_respond = (self.set.is_synced() || planted(Mutant::EarlyProgress))
+            && delivered_revision >= pending.revision_min
+            && self.set.progress_from() <= delivered_revision;
+        if !can_respond {
             // Those who ask again while they wait are content with one answer.
-            asked.requests = 1;
+            pending.requests = 1;
             return false;
         }
-        asked.requests -= 1;
-        if asked.requests == 0 {
-            self.asked = None;
+        pending.requests -= 1;
+        if pending.requests == 0 {
+            self.pending_progress = None;
         }
-        self.push_progress(NO_WATCH, covered);
+        self.push_progress(INVALID_WATCH_ID, delivered_revision);
         true
     }
 
-    fn push_progress(&mut self, watch_id: i64, covered: i64) {
-        let header = Some(self.header(covered));
+    fn push_progress(&mut self, watch_id: i64, delivered_revision: i64) {
+        let header = Some(self.header(delivered_revision));
         self.ready.push_back(pb::WatchResponse { header, watch_id, ..Default::default() });
     }
 
@@ -492,11 +502,11 @@ impl ServerSide {
 
     /// One progress interval is over.
     fn tick(&mut self) {
-        self.ticked.clear();
+        self.progress_due.clear();
         for watcher in self.set.iter_mut() {
             match watcher.progress {
                 Progress::Never => {}
-                Progress::Due => self.ticked.push_back(watcher.id),
+                Progress::Due => self.progress_due.push_back(watcher.id),
                 Progress::Skipped => watcher.progress = Progress::Due,
             }
         }
@@ -505,51 +515,51 @@ impl ServerSide {
     /// The end of the next progress interval. Streams are spread over a tenth of it, by their numbers.
     fn next_tick(&self) -> Pin<Box<Sleep>> {
         let interval = self.hub.options.progress_interval;
-        let spread = (self.number as u32).wrapping_mul(0x9e37_79b9) >> 16;
-        let extra = Duration::from_nanos((interval / 10).as_nanos() as u64 / (1 << 16) * u64::from(spread));
-        Box::pin(tokio::time::sleep(interval + extra))
+        let spread = (self.stream_id as u32).wrapping_mul(0x9e37_79b9) >> 16;
+        let jitter = Duration::from_nanos((interval / 10).as_nanos() as u64 / (1 << 16) * u64::from(spread));
+        Box::pin(tokio::time::sleep(interval + jitter))
     }
 
     /// Arranges to be polled when there is news; false when there is some already.
-    fn sleep(&mut self, cx: &mut Context<'_>) -> bool {
+    fn try_park(&mut self, cx: &mut Context<'_>) -> bool {
         let events_sent = std::mem::take(&mut self.events_sent);
         if events_sent > 0 {
             self.hub.counters.events_sent.fetch_add(events_sent, Ordering::Relaxed);
         }
-        self.ready.others.shrink_to_fit();
+        self.ready.overflow.shrink_to_fit();
         // Looked at behind the sleep, for a change wakes only who sleeps.
-        if !self.inbox.sleep(cx.waker()) || self.permissions_changed() {
+        if !self.inbox.register_waker(cx.waker()) || self.permissions_changed() {
             return false;
         }
         // Progress that is due may wait for a revision that brings no events to this stream.
-        let awaited = self.awaited();
-        if awaited != self.awaits
+        let awaited = self.awaited_revision();
+        if awaited != self.wake_revision
             && let Some(revision) = awaited
         {
-            let before = self.awaits.replace(revision);
-            return self.hub.await_revision(revision, self.number, before);
+            let previous = self.wake_revision.replace(revision);
+            return self.hub.notify_at_revision(revision, self.stream_id, previous);
         }
         true
     }
 
-    fn awaited(&self) -> Option<i64> {
-        if self.ticked.is_empty() && self.asked.is_none() {
+    fn awaited_revision(&self) -> Option<i64> {
+        if self.progress_due.is_empty() && self.pending_progress.is_none() {
             return None;
         }
-        let asked = self.asked.map(|asked| self.set.progress_from().max(asked.at_least));
-        let ticked = (!self.ticked.is_empty()).then_some(self.header_max);
-        let awaited = asked.into_iter().chain(ticked).max()?.max(self.header_max);
+        let requested = self.pending_progress.map(|pending| self.set.progress_from().max(pending.revision_min));
+        let periodic = (!self.progress_due.is_empty()).then_some(self.header_revision_max);
+        let awaited = requested.into_iter().chain(periodic).max()?.max(self.header_revision_max);
         (awaited > self.hub.published()).then_some(awaited)
     }
 }
 
-impl Drop for ServerSide {
+impl Drop for StreamState {
     fn drop(&mut self) {
         self.hub.counters.events_sent.fetch_add(self.events_sent, Ordering::Relaxed);
-        self.hub.remove_stream(self.number, self.awaits);
+        self.hub.remove_stream(self.stream_id, self.wake_revision);
     }
 }
 
-fn created(header: pb::ResponseHeader, watch_id: i64) -> pb::WatchResponse {
+fn created_response(header: pb::ResponseHeader, watch_id: i64) -> pb::WatchResponse {
     pb::WatchResponse { header: Some(header), watch_id, created: true, ..Default::default() }
 }

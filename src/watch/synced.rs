@@ -8,40 +8,40 @@ use std::collections::VecDeque;
 use tonic::Status;
 
 use super::SLICE_REVISIONS_MAX;
-use super::group::{Inbox, Taken};
+use super::group::{GroupSlice, Inbox};
 use super::hub::Hub;
-use super::unsynced::CatchUp;
+use super::unsynced::UnsyncedQueue;
 use super::watch_set::WatchSet;
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::mvccpb::Event;
 
 /// Revisions that a planted bug sends again.
-const REPLAYED: i64 = 20;
+const MUTANT_REPLAY_REVISIONS: i64 = 20;
 /// Watchers looked at in one step when none has anything to send.
 const WATCHERS_PER_STEP: usize = 64;
 
 /// The walk through a stream's groups with news.
 #[derive(Debug, Default)]
-pub(super) struct Tip {
+pub(super) struct SyncedDispatcher {
     /// Subscriptions to visit; a number may be stale or come twice, then a visit finds nothing.
-    pub todo: VecDeque<usize>,
-    visit: Option<Visit>,
+    pub pending: VecDeque<usize>,
+    delivery: Option<Delivery>,
     /// What was published when `todo` was last filled from the inbox.
-    round: i64,
+    published_revision: i64,
     /// Every synced watcher was sent all its events up to this revision.
-    covered: i64,
+    delivered_revision: i64,
 }
 
 /// Entries taken from one group, on their way to its watchers.
 #[derive(Debug)]
-struct Visit {
-    number: usize,
+struct Delivery {
+    subscription_id: usize,
     /// The subscription's.
     serial: u32,
-    taken: Taken,
+    slice: GroupSlice,
     /// Watchers with a place below this one have not been served. Counted downwards, so that one that is removed, and
     /// replaced by the last, hides nobody.
-    left: usize,
+    remaining: usize,
 }
 
 /// What one step came to.
@@ -50,12 +50,12 @@ pub(super) enum Step {
     /// No group has news; every synced watcher has all up to this revision.
     Idle(i64),
     /// It moved on.
-    Moved,
+    Advanced,
     /// These events go to the watcher at this place; `revision` is one that the state shows, not before theirs.
-    Events { at: (usize, usize), events: Vec<Event>, revision: i64 },
+    Events { position: (usize, usize), events: Vec<Event>, revision: i64 },
 }
 
-impl Tip {
+impl SyncedDispatcher {
     /// Serves the next watcher.
     ///
     /// # Errors
@@ -65,77 +65,80 @@ impl Tip {
         hub: &Hub,
         inbox: &Inbox,
         set: &mut WatchSet,
-        catch_up: &mut CatchUp,
+        unsynced: &mut UnsyncedQueue,
     ) -> Result<Step, Status> {
-        if self.visit.is_none() {
-            let mut next = self.todo.pop_front();
+        if self.delivery.is_none() {
+            let mut next = self.pending.pop_front();
             if next.is_none() {
                 // In this order: what was published before the inbox was found empty has been sent.
-                self.round = hub.published();
-                next = inbox.take(&mut self.todo)?;
+                self.published_revision = hub.published();
+                next = inbox.take_ready(&mut self.pending)?;
             }
-            let Some(number) = next else {
-                self.covered = self.round;
-                return Ok(Step::Idle(self.covered));
+            let Some(subscription_id) = next else {
+                self.delivered_revision = self.published_revision;
+                return Ok(Step::Idle(self.delivered_revision));
             };
-            self.visit = Self::open(number, hub, set);
+            self.delivery = Self::begin_delivery(subscription_id, hub, set);
         }
-        Ok(self.serve(set, catch_up))
+        Ok(self.serve(set, unsynced))
     }
 
-    fn open(number: usize, hub: &Hub, set: &mut WatchSet) -> Option<Visit> {
-        let subscription = set.subscriptions.get_mut(number)?;
-        let (place, seen, bytes_max) = (subscription.place, subscription.seen, hub.options.slice_bytes_max);
-        let taken = subscription.group.take(place, seen, SLICE_REVISIONS_MAX, bytes_max, &hub.counters);
-        subscription.seen = taken.last;
-        Some(Visit { number, serial: subscription.serial, taken, left: subscription.watchers.len() })
+    fn begin_delivery(subscription_id: usize, hub: &Hub, set: &mut WatchSet) -> Option<Delivery> {
+        let subscription = set.subscriptions.get_mut(subscription_id)?;
+        let (slot, taken_revision, bytes_max) =
+            (subscription.slot, subscription.taken_revision, hub.options.slice_bytes_max);
+        let slice = subscription.group.take(slot, taken_revision, SLICE_REVISIONS_MAX, bytes_max, &hub.counters);
+        subscription.taken_revision = slice.last;
+        Some(Delivery { subscription_id, serial: subscription.serial, slice, remaining: subscription.watchers.len() })
     }
 
-    fn serve(&mut self, set: &mut WatchSet, catch_up: &mut CatchUp) -> Step {
-        let Some(visit) = &mut self.visit else { return Step::Moved };
-        let Some(subscription) = set.subscriptions.get_mut(visit.number).filter(|is| is.serial == visit.serial) else {
-            self.visit = None;
-            return Step::Moved;
+    fn serve(&mut self, set: &mut WatchSet, unsynced: &mut UnsyncedQueue) -> Step {
+        let Some(delivery) = &mut self.delivery else { return Step::Advanced };
+        let Some(subscription) =
+            set.subscriptions.get_mut(delivery.subscription_id).filter(|current| current.serial == delivery.serial)
+        else {
+            self.delivery = None;
+            return Step::Advanced;
         };
-        visit.left = visit.left.min(subscription.watchers.len());
-        let mut fallen = 0;
-        let mut step = Step::Moved;
-        for _ in 0..WATCHERS_PER_STEP.min(visit.left) {
-            visit.left -= 1;
-            let watcher = &mut subscription.watchers[visit.left];
+        delivery.remaining = delivery.remaining.min(subscription.watchers.len());
+        let mut newly_unsynced = 0;
+        let mut step = Step::Advanced;
+        for _ in 0..WATCHERS_PER_STEP.min(delivery.remaining) {
+            delivery.remaining -= 1;
+            let watcher = &mut subscription.watchers[delivery.remaining];
             if !watcher.synced {
                 continue;
             }
-            if watcher.next <= visit.taken.base {
+            if watcher.next_revision <= delivery.slice.base {
                 watcher.synced = false;
                 // What lies before has nothing for it, and may have been compacted.
-                watcher.next = watcher.next.max(visit.taken.first);
+                watcher.next_revision = watcher.next_revision.max(delivery.slice.first);
                 if planted(Mutant::InstallReplays) {
-                    watcher.next = (watcher.next - REPLAYED).max(1);
+                    watcher.next_revision = (watcher.next_revision - MUTANT_REPLAY_REVISIONS).max(1);
                 }
-                catch_up.push(watcher.id, watcher.serial);
-                fallen += 1;
+                unsynced.push(watcher.id, watcher.serial);
+                newly_unsynced += 1;
                 continue;
             }
-            if watcher.next <= visit.taken.after {
+            if watcher.next_revision <= delivery.slice.after {
                 // It caught up since these were taken and needs older ones, too: the visit it asked for brings both.
                 continue;
             }
-            let events = watcher.advance(&visit.taken.entries, visit.taken.last);
+            let events = watcher.advance(&delivery.slice.entries, delivery.slice.last);
             if !events.is_empty() {
-                let revision = self.round.max(visit.taken.last);
-                step = Step::Events { at: (visit.number, visit.left), events, revision };
+                let revision = self.published_revision.max(delivery.slice.last);
+                step = Step::Events { position: (delivery.subscription_id, delivery.remaining), events, revision };
                 break;
             }
         }
-        if fallen > 0 {
-            set.count_unsynced(fallen);
+        if newly_unsynced > 0 {
+            set.record_unsynced(newly_unsynced);
         }
-        if visit.left == 0 {
-            if visit.taken.more {
-                self.todo.push_back(visit.number);
+        if delivery.remaining == 0 {
+            if delivery.slice.more {
+                self.pending.push_back(delivery.subscription_id);
             }
-            self.visit = None;
+            self.delivery = None;
         }
         step
     }

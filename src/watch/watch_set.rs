@@ -17,17 +17,17 @@ pub(super) struct Subscription {
     /// Tells it from an earlier one with the same number.
     pub serial: u32,
     /// The stream's place in the group.
-    pub place: u32,
+    pub slot: u32,
     pub group: triomphe::Arc<Group>,
     /// Entries up to this revision were taken from the group already.
-    pub seen: i64,
+    pub taken_revision: i64,
     pub watchers: Watchers,
 }
 
 const _: () = assert!(size_of::<Subscription>() == 56, "a subscription is seven words, its watcher among them");
 
 /// Groups that a stream which ends leaves in one turn.
-const LEFT_AT_ONCE: usize = 4096;
+const LEAVE_BATCH_SIZE: usize = 4096;
 
 /// Why a watch id cannot be given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,11 +38,11 @@ pub(super) struct DuplicateId;
 pub(super) struct WatchSet {
     hub: Arc<Hub>,
     pub subscriptions: Slab<Subscription>,
-    numbers: HashMap<KeyRange, u32>,
+    subscription_ids: HashMap<KeyRange, u32>,
     /// From id to (subscription, place among its watchers).
-    places: HashMap<i64, (u32, u32)>,
+    positions: HashMap<i64, (u32, u32)>,
     /// Ids of watchers that compaction ended and their client has not cancelled: still in use, as in etcd.
-    ended: HashSet<i64>,
+    terminated: HashSet<i64>,
     /// The smallest id never chosen by this side.
     next_id: i64,
     next_serial: u32,
@@ -57,9 +57,9 @@ impl WatchSet {
         Self {
             hub,
             subscriptions: Slab::new(),
-            numbers: HashMap::new(),
-            places: HashMap::new(),
-            ended: HashSet::new(),
+            subscription_ids: HashMap::new(),
+            positions: HashMap::new(),
+            terminated: HashSet::new(),
             next_id: 0,
             next_serial: 0,
             unsynced: 0,
@@ -68,16 +68,16 @@ impl WatchSet {
     }
 
     /// Ids in use.
-    pub fn ids(&self) -> usize {
-        self.places.len() + self.ended.len()
+    pub fn id_count(&self) -> usize {
+        self.positions.len() + self.terminated.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.positions.is_empty()
     }
 
     /// Watchers that read history.
-    pub fn unsynced(&self) -> usize {
+    pub fn unsynced_count(&self) -> usize {
         self.unsynced
     }
 
@@ -100,20 +100,20 @@ impl WatchSet {
     }
 
     pub fn get(&self, id: i64) -> Option<&Watcher> {
-        let (number, place) = self.place(id)?;
-        Some(&self.subscriptions[number].watchers[place])
+        let (subscription_id, index) = self.position(id)?;
+        Some(&self.subscriptions[subscription_id].watchers[index])
     }
 
     /// Where a watcher is: its subscription and its place there.
-    pub fn place(&self, id: i64) -> Option<(usize, usize)> {
-        self.places.get(&id).map(|&(number, place)| (number as usize, place as usize))
+    pub fn position(&self, id: i64) -> Option<(usize, usize)> {
+        self.positions.get(&id).map(|&(subscription_id, index)| (subscription_id as usize, index as usize))
     }
 
     /// Gives the id asked for; for 0 the next one that was never given by itself and is not in use, as etcd counts.
-    pub fn choose_id(&mut self, asked: i64) -> Result<i64, DuplicateId> {
-        let in_use = |id| self.places.contains_key(&id) || self.ended.contains(&id);
-        if asked != 0 {
-            return if in_use(asked) { Err(DuplicateId) } else { Ok(asked) };
+    pub fn allocate_id(&mut self, requested: i64) -> Result<i64, DuplicateId> {
+        let in_use = |id| self.positions.contains_key(&id) || self.terminated.contains(&id);
+        if requested != 0 {
+            return if in_use(requested) { Err(DuplicateId) } else { Ok(requested) };
         }
         while in_use(self.next_id) {
             self.next_id += 1;
@@ -127,55 +127,55 @@ impl WatchSet {
     pub fn insert(&mut self, range: &KeyRange, inbox: &Arc<Inbox>, make: impl FnOnce(u32) -> Watcher) -> &Watcher {
         self.next_serial = self.next_serial.wrapping_add(1);
         let serial = self.next_serial;
-        let number = match self.numbers.get(range) {
-            Some(&number) => number as usize,
+        let subscription_id = match self.subscription_ids.get(range) {
+            Some(&subscription_id) => subscription_id as usize,
             None => {
                 let entry = self.subscriptions.vacant_entry();
-                let number = entry.key();
-                let (group, place) = self.hub.join(range, inbox, number);
+                let subscription_id = entry.key();
+                let (group, slot) = self.hub.join(range, inbox, subscription_id);
                 // All streams share the bytes of the group's range.
-                self.numbers.insert(group.range.clone(), number as u32);
-                entry.insert(Subscription { serial, place, group, seen: 0, watchers: Watchers::default() });
-                number
+                self.subscription_ids.insert(group.range.clone(), subscription_id as u32);
+                entry.insert(Subscription { serial, slot, group, taken_revision: 0, watchers: Watchers::default() });
+                subscription_id
             }
         };
         let watcher = make(serial);
-        let watchers = &mut self.subscriptions[number].watchers;
-        let before = self.places.insert(watcher.id, (number as u32, watchers.len() as u32));
-        assert!(before.is_none(), "watch id {} given twice", watcher.id);
+        let watchers = &mut self.subscriptions[subscription_id].watchers;
+        let previous = self.positions.insert(watcher.id, (subscription_id as u32, watchers.len() as u32));
+        assert!(previous.is_none(), "watch id {} given twice", watcher.id);
         self.hub.counters.watchers.fetch_add(1, Ordering::Relaxed);
         if !watcher.synced {
-            self.count_unsynced(1);
+            self.record_unsynced(1);
         }
         *self.progress_from.entry(watcher.progress_from).or_default() += 1;
-        let watchers = &mut self.subscriptions[number].watchers;
+        let watchers = &mut self.subscriptions[subscription_id].watchers;
         watchers.push(watcher);
         &watchers[watchers.len() - 1]
     }
 
     /// Takes a watcher out, if it was ever in, and keeps its id in use until the client cancels it.
-    pub fn end(&mut self, id: i64) {
+    pub fn terminate(&mut self, id: i64) {
         self.remove(id);
-        self.ended.insert(id);
+        self.terminated.insert(id);
     }
 
     /// Frees an id for the client, who cancelled it; false when it is not in use.
     pub fn cancel(&mut self, id: i64) -> bool {
-        self.ended.remove(&id) || self.remove(id)
+        self.terminated.remove(&id) || self.remove(id)
     }
 
     /// Takes a watcher out; false when there is none of this id.
     fn remove(&mut self, id: i64) -> bool {
-        let Some((number, place)) = self.places.remove(&id) else { return false };
-        let subscription = &mut self.subscriptions[number as usize];
-        let watcher = subscription.watchers.swap_remove(place as usize);
-        if let Some(moved) = subscription.watchers.get(place as usize) {
-            self.places.insert(moved.id, (number, place));
+        let Some((subscription_id, index)) = self.positions.remove(&id) else { return false };
+        let subscription = &mut self.subscriptions[subscription_id as usize];
+        let watcher = subscription.watchers.swap_remove(index as usize);
+        if let Some(moved) = subscription.watchers.get(index as usize) {
+            self.positions.insert(moved.id, (subscription_id, index));
         }
         if subscription.watchers.is_empty() {
-            let Subscription { group, place, .. } = self.subscriptions.remove(number as usize);
-            self.numbers.remove(&group.range);
-            self.hub.leave([(group, place)]);
+            let Subscription { group, slot, .. } = self.subscriptions.remove(subscription_id as usize);
+            self.subscription_ids.remove(&group.range);
+            self.hub.leave([(group, slot)]);
         }
         self.hub.counters.watchers.fetch_sub(1, Ordering::Relaxed);
         if let Some(count) = self.progress_from.get_mut(&watcher.progress_from) {
@@ -185,19 +185,19 @@ impl WatchSet {
             }
         }
         if !watcher.synced {
-            self.count_synced(1);
+            self.record_synced(1);
         }
         true
     }
 
     /// Notes that a watcher fell behind what its group keeps.
-    pub fn count_unsynced(&mut self, watchers: usize) {
+    pub fn record_unsynced(&mut self, watchers: usize) {
         self.unsynced += watchers;
         self.hub.counters.unsynced.fetch_add(watchers, Ordering::Relaxed);
     }
 
     /// Notes that a watcher needs no history any more.
-    pub fn count_synced(&mut self, watchers: usize) {
+    pub fn record_synced(&mut self, watchers: usize) {
         self.unsynced -= watchers;
         self.hub.counters.unsynced.fetch_sub(watchers, Ordering::Relaxed);
     }
@@ -205,25 +205,25 @@ impl WatchSet {
 
 impl Drop for WatchSet {
     fn drop(&mut self) {
-        self.hub.counters.watchers.fetch_sub(self.places.len(), Ordering::Relaxed);
-        self.count_synced(self.unsynced);
+        self.hub.counters.watchers.fetch_sub(self.positions.len(), Ordering::Relaxed);
+        self.record_synced(self.unsynced);
         let subscriptions = std::mem::take(&mut self.subscriptions);
         let hub = self.hub.clone();
         let count = subscriptions.len();
-        let mut left = subscriptions.into_iter().map(|(_, left)| (left.group, left.place));
+        let mut remaining = subscriptions.into_iter().map(|(_, remaining)| (remaining.group, remaining.slot));
         match tokio::runtime::Handle::try_current() {
-            Ok(runtime) if count > LEFT_AT_ONCE => drop(runtime.spawn(async move {
+            Ok(runtime) if count > LEAVE_BATCH_SIZE => drop(runtime.spawn(async move {
                 loop {
-                    let some: Vec<_> = left.by_ref().take(LEFT_AT_ONCE).collect();
-                    if some.is_empty() {
+                    let batch: Vec<_> = remaining.by_ref().take(LEAVE_BATCH_SIZE).collect();
+                    if batch.is_empty() {
                         break;
                     }
-                    hub.leave(some);
+                    hub.leave(batch);
                     // Others have their turns between.
                     tokio::task::yield_now().await;
                 }
             })),
-            Ok(_) | Err(_) => hub.leave(left),
+            Ok(_) | Err(_) => hub.leave(remaining),
         }
     }
 }

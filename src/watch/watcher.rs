@@ -21,14 +21,14 @@ pub(super) struct Watcher {
     /// Tells this watcher from an earlier one with the same id. Begins again after four billion, when nobody remembers that one.
     pub serial: u32,
     /// Every event of its range before this revision was sent or is not wanted; none from it on was sent.
-    pub next: i64,
+    pub next_revision: i64,
     /// The group keeps, or will be given, all from `next` on. Otherwise the watcher stands in the stream's catch-up.
     pub synced: bool,
     /// No progress below this revision is told to it: the start asked for, or what the created response said.
     pub progress_from: i64,
     pub progress: Progress,
     /// What its client asked for: [`PREV_KV`], [`FRAGMENT`], [`NO_PUT`], [`NO_DELETE`].
-    asked: u8,
+    flags: u8,
 }
 
 const PREV_KV: u8 = 1;
@@ -58,12 +58,12 @@ pub(super) enum Progress {
 
 impl Watcher {
     pub fn new(request: &pb::WatchCreateRequest, id: i64, serial: u32, revision: i64) -> Self {
-        let (next, progress_from) = match request.start_revision {
+        let (next_revision, progress_from) = match request.start_revision {
             0 => (revision + 1, revision),
             start => (start, start),
         };
         let filtered = |filter: FilterType| request.filters.contains(&i32::from(filter));
-        let asked = [
+        let flags = [
             (request.prev_kv, PREV_KV),
             (request.fragment, FRAGMENT),
             (filtered(FilterType::Noput), NO_PUT),
@@ -72,25 +72,25 @@ impl Watcher {
         Self {
             id,
             serial,
-            next,
-            synced: next > revision,
+            next_revision,
+            synced: next_revision > revision,
             progress_from,
             progress: if request.progress_notify { Progress::Due } else { Progress::Never },
-            asked: asked.into_iter().map(|(is_asked, what)| if is_asked { what } else { 0 }).sum(),
+            flags: flags.into_iter().map(|(is_set, flag)| if is_set { flag } else { 0 }).sum(),
         }
     }
 
-    fn has_asked(&self, what: u8) -> bool {
-        self.asked & what != 0
+    fn has_flag(&self, flag: u8) -> bool {
+        self.flags & flag != 0
     }
 
     /// The events of a group's entries from `next` on; moves the cursor behind `last`, up to which they are complete.
     pub fn advance(&mut self, entries: &[Entry], last: i64) -> Vec<Event> {
         let mut events = Vec::new();
-        let first = entries.partition_point(|entry| entry.batch.revision < self.next);
+        let first = entries.partition_point(|entry| entry.batch.revision < self.next_revision);
         for Entry { batch, matched, .. } in &entries[first..] {
-            let mut before = Before::default();
-            let mut event = |change| self.event(batch, change, true, &mut before);
+            let mut prev_kvs = PrevKvCache::default();
+            let mut event = |change| self.build_event(batch, change, true, &mut prev_kvs);
             match matched {
                 None => events.extend(batch.changes.iter().filter_map(&mut event)),
                 Some(runs) => {
@@ -99,33 +99,41 @@ impl Watcher {
                 }
             }
         }
-        self.next = self.next.max(last + 1);
+        self.next_revision = self.next_revision.max(last + 1);
         events
     }
 
     /// The events among a batch of the history that `wanted` picks. At the compacted revision there are no previous values,
     /// as in etcd, where they would have to be read one revision earlier.
-    pub fn pick(&self, batch: &EventBatch, compacted: i64, wanted: impl Fn(&[u8]) -> bool, events: &mut Vec<Event>) {
-        let changes = batch.changes.iter().filter(|change| wanted(change.record.key()));
-        let mut before = Before::default();
-        events.extend(changes.filter_map(|change| self.event(batch, change, batch.revision > compacted, &mut before)));
+    pub fn collect_events(
+        &self,
+        batch: &EventBatch,
+        compacted: i64,
+        matches_key: impl Fn(&[u8]) -> bool,
+        events: &mut Vec<Event>,
+    ) {
+        let changes = batch.changes.iter().filter(|change| matches_key(change.record.key()));
+        let mut prev_kvs = PrevKvCache::default();
+        events.extend(
+            changes.filter_map(|change| self.build_event(batch, change, batch.revision > compacted, &mut prev_kvs)),
+        );
     }
 
-    fn event<'a>(
+    fn build_event<'a>(
         &self,
         batch: &'a EventBatch,
         change: &'a Change,
-        previous_kept: bool,
-        before: &mut Before<'a>,
+        prev_kv_available: bool,
+        prev_kvs: &mut PrevKvCache<'a>,
     ) -> Option<Event> {
         let kind = match change.kind {
-            ChangeKind::Put if self.has_asked(NO_PUT) && !planted(Mutant::FilterForgotten) => return None,
-            ChangeKind::Delete if self.has_asked(NO_DELETE) && !planted(Mutant::FilterForgotten) => return None,
+            ChangeKind::Put if self.has_flag(NO_PUT) && !planted(Mutant::FilterForgotten) => return None,
+            ChangeKind::Delete if self.has_flag(NO_DELETE) && !planted(Mutant::FilterForgotten) => return None,
             ChangeKind::Put => EventType::Put,
             ChangeKind::Delete => EventType::Delete,
         };
-        let previous = change.previous.as_ref().filter(|_| self.has_asked(PREV_KV) && previous_kept);
-        let previous = previous.and_then(|previous| before.of(batch, previous));
+        let previous = change.previous.as_ref().filter(|_| self.has_flag(PREV_KV) && prev_kv_available);
+        let previous = previous.and_then(|previous| prev_kvs.resolve(batch, previous));
         let prev_kv =
             previous.map(|previous| if planted(Mutant::WrongPrev) { &change.record } else { previous }).cloned();
         Some(Event { r#type: kind.into(), kv: Some(change.record.clone()), prev_kv })
@@ -138,24 +146,24 @@ impl Watcher {
         header: pb::ResponseHeader,
         events: Vec<Event>,
         fragment_bytes: usize,
-        mut before: impl FnMut(pb::WatchResponse),
+        mut emit: impl FnMut(pb::WatchResponse),
     ) -> pb::WatchResponse {
         let mut response =
             pb::WatchResponse { header: Some(header), watch_id: self.id, events, ..pb::WatchResponse::default() };
-        if !self.has_asked(FRAGMENT) || response.events.len() < 2 || response.encoded_len() < fragment_bytes {
+        if !self.has_flag(FRAGMENT) || response.events.len() < 2 || response.encoded_len() < fragment_bytes {
             return response;
         }
         let events = std::mem::take(&mut response.events);
         response.fragment = true;
-        let envelope = response.encoded_len();
-        let mut bytes = envelope;
+        let envelope_bytes = response.encoded_len();
+        let mut bytes = envelope_bytes;
         for event in events {
-            let event_bytes = prost::encoding::message::encoded_len(EVENTS, &event);
+            let event_bytes = prost::encoding::message::encoded_len(EVENTS_TAG, &event);
             if !response.events.is_empty() && bytes + event_bytes >= fragment_bytes {
                 let rest =
                     pb::WatchResponse { header: Some(header), watch_id: self.id, fragment: true, ..Default::default() };
-                before(std::mem::replace(&mut response, rest));
-                bytes = envelope;
+                emit(std::mem::replace(&mut response, rest));
+                bytes = envelope_bytes;
             }
             bytes += event_bytes;
             response.events.push(event);
@@ -196,7 +204,7 @@ impl Watchers {
     pub fn push(&mut self, watcher: Watcher) {
         *self = match std::mem::take(self) {
             Self::One(first) => Self::Many(vec![first, watcher]),
-            Self::Many(none) if none.is_empty() => Self::One(watcher),
+            Self::Many(empty) if empty.is_empty() => Self::One(watcher),
             Self::Many(mut watchers) => {
                 watchers.push(watcher);
                 Self::Many(watchers)
@@ -205,11 +213,11 @@ impl Watchers {
     }
 
     /// Takes one out, whose place the last one takes.
-    pub fn swap_remove(&mut self, place: usize) -> Watcher {
+    pub fn swap_remove(&mut self, index: usize) -> Watcher {
         match std::mem::take(self) {
             Self::One(watcher) => watcher,
             Self::Many(mut watchers) => {
-                let watcher = watchers.swap_remove(place);
+                let watcher = watchers.swap_remove(index);
                 *self = Self::Many(watchers);
                 watcher
             }
@@ -218,16 +226,16 @@ impl Watchers {
 }
 
 /// The field number of `WatchResponse.events`.
-const EVENTS: u32 = 11;
+const EVENTS_TAG: u32 = 11;
 
 /// What the keys of one batch had before it: a transaction may have written a key twice, and etcd looks one revision earlier
 /// for each change. Filled when it is first needed, which is seldom.
 #[derive(Default)]
-struct Before<'a>(BTreeMap<&'a [u8], Option<&'a Record>>);
+struct PrevKvCache<'a>(BTreeMap<&'a [u8], Option<&'a Record>>);
 
-impl<'a> Before<'a> {
+impl<'a> PrevKvCache<'a> {
     /// For a change that found `previous`.
-    fn of(&mut self, batch: &'a EventBatch, previous: &'a Record) -> Option<&'a Record> {
+    fn resolve(&mut self, batch: &'a EventBatch, previous: &'a Record) -> Option<&'a Record> {
         if previous.mod_revision() < batch.revision {
             return Some(previous);
         }

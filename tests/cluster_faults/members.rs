@@ -246,7 +246,7 @@ async fn a_member_that_joins_is_told_when_the_list_may_be_old() {
     let update = pb::MemberUpdateRequest { id: one.id, peer_ur_ls };
     membership(&cluster, leader).member_update(update).await.unwrap();
     let told = async |by: usize, linearizable| {
-        let answer = cluster.member(by).server().node().members_for_peer(linearizable).await;
+        let answer = cluster.member(by).server().node().handle_members(linearizable).await;
         (answer.confirmed, answer.members.iter().any(|member| member.peer_ur_ls.contains(&url.to_owned())))
     };
     assert_eq!(told(cut_off, true).await, (false, false));

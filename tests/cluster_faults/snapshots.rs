@@ -9,7 +9,7 @@ async fn cluster() -> Cluster {
 }
 
 fn log_entries(cluster: &Cluster, member: usize) -> u64 {
-    cluster.member(member).server().node().log().sizes().entries
+    cluster.member(member).server().node().wal().sizes().entries
 }
 
 /// Makes the members purge their logs; `behind` is one that is out of reach.

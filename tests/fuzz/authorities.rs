@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures_util::FutureExt;
-use kelson::internal::net::authority_filter::Lenient;
+use kelson::internal::net::authority_filter::AuthorityFilter;
 use tokio::io::AsyncReadExt;
 
 use super::engine::{Target, Verdict};
@@ -15,7 +15,7 @@ pub struct Authorities;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 fn read(bytes: &[u8], piece: usize) -> std::io::Result<Vec<u8>> {
-    let mut socket = Lenient::new(bytes, Arc::<AtomicBool>::default());
+    let mut socket = AuthorityFilter::new(bytes, Arc::<AtomicBool>::default());
     let (mut all, mut buffer) = (Vec::new(), vec![0; piece]);
     loop {
         let count = socket.read(&mut buffer).now_or_never().expect("it is all there")?;

@@ -81,8 +81,8 @@ pub fn every_kind() -> Vec<Command> {
         Command::Auth(Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })),
         Command::Auth(Change::Enable(pb::AuthEnableRequest {})),
         Command::Login(Login { user: "root".into(), token: "t".into(), revision: 4 }),
-        Command::For(Box::new((Caller::user("root".into(), 4).unwrap(), Command::Put(put("d", "5", 0))))),
-        Command::For(Box::new((Caller::Cluster, Command::Put(put("e", "6", 0))))),
+        Command::WithCaller(Box::new((Caller::user("root".into(), 4).unwrap(), Command::Put(put("d", "5", 0))))),
+        Command::WithCaller(Box::new((Caller::Cluster, Command::Put(put("e", "6", 0))))),
     ]
 }
 

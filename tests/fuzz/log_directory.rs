@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kelson::internal::base::clock::Clock;
-use kelson::internal::storage::fs::{self, Disk, Open, PAGE_BYTES, SimDisk};
+use kelson::internal::storage::fs::{self, Disk, OpenMode, PAGE_BYTES, SimDisk};
 use kelson::internal::storage::wal::format::{
     Kind, Position, Record, SEGMENT_HEADER_BYTES, SegmentHeader, StreamState,
 };
-use kelson::internal::storage::wal::{Done, Log, LogEntry, LogOptions, Recovered};
+use kelson::internal::storage::wal::{Completion, LogEntry, Wal, WalOptions, WalState};
 
 use super::engine::{Target, Verdict};
 use super::log_records::mend_record;
@@ -31,14 +31,14 @@ pub struct LogDirectory;
 
 type Files = BTreeMap<String, Vec<u8>>;
 
-fn options() -> LogOptions {
-    LogOptions {
+fn options() -> WalOptions {
+    WalOptions {
         segment_bytes: SEGMENT_BYTES,
         spares_max: 1,
-        tail_bytes_max: 4096,
+        cache_bytes_max: 4096,
         // Whether the log was idle in between must not depend on how busy the machine is.
-        idle_pause: Duration::from_secs(3600),
-        ..LogOptions::in_memory(Clock::system())
+        idle_delay: Duration::from_secs(3600),
+        ..WalOptions::in_memory(Clock::system())
     }
 }
 
@@ -95,7 +95,7 @@ impl Target for LogDirectory {
         }
         write_files(&*disk, &original, &files);
         let at_least = stated_durable(&original, &files);
-        let log = match Log::open(disk.clone(), Path::new(DIR), LogOptions { must_exist: true, ..options() }) {
+        let log = match Wal::open(disk.clone(), Path::new(DIR), WalOptions { must_exist: true, ..options() }) {
             Ok((log, _)) => log,
             Err(error) => return Verdict::Refused(error.to_string()),
         };
@@ -114,17 +114,17 @@ impl Target for LogDirectory {
 }
 
 /// What is opened can be written, and what is written is there when it is opened again.
-fn goes_on(log: Log, disk: Arc<SimDisk>, found: State) {
+fn goes_on(log: Wal, disk: Arc<SimDisk>, found: State) {
     let next = found.recovered.last.map_or(found.recovered.first_index, |(index, _)| index + 1);
     let entry = LogEntry { index: next, term: 1 << 40, kind: 1, payload: Bytes::from_static(b"behind") };
     wait(|done| log.append(vec![entry.clone()], done));
     drop(log);
-    let (log, recovered) = Log::open(disk, Path::new(DIR), options()).unwrap();
+    let (log, recovered) = Wal::open(disk, Path::new(DIR), options()).unwrap();
     assert_eq!(recovered.last, Some((next, entry.term)), "{recovered:?}");
     assert_eq!(seen(&log).entries.last(), Some(&entry));
 }
 
-fn wait(start: impl FnOnce(Done)) {
+fn wait(start: impl FnOnce(Completion)) {
     let (done, outcome) = sync_channel(1);
     start(Box::new(move |result| done.send(result).unwrap()));
     outcome.recv().unwrap().unwrap();
@@ -133,11 +133,11 @@ fn wait(start: impl FnOnce(Done)) {
 /// What a log is to its owner.
 #[derive(Clone, Debug, PartialEq)]
 struct State {
-    recovered: Recovered,
+    recovered: WalState,
     entries: Vec<LogEntry>,
 }
 
-fn seen(log: &Log) -> State {
+fn seen(log: &Wal) -> State {
     let recovered = log.state();
     let entries = log.read(recovered.first_index, u64::MAX, usize::MAX).unwrap();
     State { recovered, entries }
@@ -145,7 +145,7 @@ fn seen(log: &Log) -> State {
 
 /// Makes a log, step by step.
 struct Builder {
-    log: Log,
+    log: Wal,
     disk: Arc<SimDisk>,
     next: u64,
     term: u64,
@@ -155,7 +155,7 @@ struct Builder {
 
 impl Builder {
     fn new(disk: Arc<SimDisk>) -> Self {
-        let (log, _) = Log::open(disk.clone(), Path::new(DIR), options()).unwrap();
+        let (log, _) = Wal::open(disk.clone(), Path::new(DIR), options()).unwrap();
         Self { log, disk, next: 0, term: 1, early: Files::new() }
     }
 
@@ -201,9 +201,9 @@ impl Builder {
         }
         if self.next > 0 && script.0.first() == Some(&0xee) {
             // Closed and opened again in between.
-            let (log, _) = Log::open(Arc::new(SimDisk::new()), Path::new("/"), options()).unwrap();
+            let (log, _) = Wal::open(Arc::new(SimDisk::new()), Path::new("/"), options()).unwrap();
             drop(std::mem::replace(&mut self.log, log));
-            self.log = Log::open(self.disk.clone(), Path::new(DIR), options()).unwrap().0;
+            self.log = Wal::open(self.disk.clone(), Path::new(DIR), options()).unwrap().0;
         }
     }
 }
@@ -222,7 +222,7 @@ fn write_files(disk: &dyn Disk, original: &Files, files: &Files) {
         disk.remove(&Path::new(DIR).join(name)).unwrap();
     }
     for (name, bytes) in files.iter().filter(|(name, bytes)| original.get(*name) != Some(*bytes)) {
-        let file = disk.open(&Path::new(DIR).join(name), Open::Create).unwrap();
+        let file = disk.open(&Path::new(DIR).join(name), OpenMode::Create).unwrap();
         file.write_at(0, bytes).unwrap();
         file.set_len(bytes.len() as u64).unwrap();
         file.sync_all().unwrap();
@@ -296,7 +296,7 @@ type Place = (usize, usize);
 fn records(file: &[u8]) -> Option<(SegmentHeader, Vec<Place>, Vec<u8>)> {
     let header = SegmentHeader::decode(file).ok()?;
     let mut whole = file.to_vec();
-    header.place_stubs(&mut whole);
+    header.apply_tail_pages(&mut whole);
     whole.truncate(header.records_end() as usize);
     let mut records = Vec::new();
     let mut at = SEGMENT_HEADER_BYTES;
@@ -314,7 +314,7 @@ fn segments(files: &Files) -> impl Iterator<Item = (&String, &Vec<u8>)> {
 /// What the log was after each number of records, from the first on: an independent reading of the stream.
 fn replay(files: &Files) -> Vec<State> {
     let mut states = Vec::new();
-    let mut recovered = Recovered::default();
+    let mut recovered = WalState::default();
     let mut entries: VecDeque<LogEntry> = VecDeque::new();
     for (_, bytes) in segments(files) {
         let Some((header, places, bytes)) = records(bytes) else { continue };
@@ -329,7 +329,7 @@ fn replay(files: &Files) -> Vec<State> {
                     recovered.purged = start.purged.map(|(_, id)| id);
                     (recovered.vote, recovered.committed) = (start.vote, start.committed);
                 }
-                Kind::Start | Kind::Durable | Kind::Stub => {}
+                Kind::Start | Kind::Durable | Kind::TailPage => {}
                 Kind::Entry => {
                     let (index, term, kind) = (record.index, record.term, record.tag);
                     entries.push_back(LogEntry { index, term, kind, payload: payload() });

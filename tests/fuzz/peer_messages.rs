@@ -190,23 +190,25 @@ async fn send(node: &Node, kind: Kind, message: &[u8], envelope: peer::Envelope,
             let request: peer::AppendRequest = decode(message)?;
             let request = peer::AppendRequest { envelope, vote: request.vote.and(old), ..request };
             admit(&request.envelope)?;
-            let mut answers = node.follow(futures_util::stream::iter([request]));
+            let mut answers = node.handle_append_stream(futures_util::stream::iter([request]));
             let answer = answers.next().await.ok_or("the stream ends")?;
             answer.map(drop).map_err(|error| error.to_string())
         }
         Kind::Heartbeat => {
             let request: peer::AppendRequest = decode(message)?;
             let request = peer::AppendRequest { envelope, vote: request.vote.and(old), ..request };
-            unanswered(node.heartbeat(request).await)
+            unanswered(node.handle_heartbeat(request).await)
         }
         Kind::Vote => {
             let request: peer::VoteRequest = decode(message)?;
-            unanswered(node.vote(peer::VoteRequest { envelope, vote: request.vote.and(old), ..request }).await)
+            unanswered(node.handle_vote(peer::VoteRequest { envelope, vote: request.vote.and(old), ..request }).await)
         }
         Kind::Transfer => {
             let request: peer::TransferLeaderRequest = decode(message)?;
             let from_leader = request.from_leader.and(old);
-            unanswered(node.hear_of_transfer(peer::TransferLeaderRequest { envelope, from_leader, ..request }).await)
+            unanswered(
+                node.handle_transfer_leader(peer::TransferLeaderRequest { envelope, from_leader, ..request }).await,
+            )
         }
         Kind::Snapshot => {
             let peer::SnapshotRequest { head, chunk } = decode(message)?;
@@ -214,7 +216,7 @@ async fn send(node: &Node, kind: Kind, message: &[u8], envelope: peer::Envelope,
             let head = peer::SnapshotHead { envelope, vote: head.vote.and(old), ..head };
             let chunks = futures_util::stream::iter([chunk.slice(..chunk.len() / 2), chunk.slice(chunk.len() / 2..)]);
             let is_huge = head.bytes > 1 << 50;
-            let answered = unanswered(node.install(head, Box::pin(chunks)).await);
+            let answered = unanswered(node.handle_snapshot(head, Box::pin(chunks)).await);
             let is_well_refused =
                 answered.as_ref().is_err_and(|error| error.contains("room") || error.contains("malformed"));
             assert!(!is_huge || is_well_refused, "a head that announces {} bytes: {answered:?}", head.bytes);
@@ -224,7 +226,7 @@ async fn send(node: &Node, kind: Kind, message: &[u8], envelope: peer::Envelope,
             let request: peer::ProposeRequest = decode(message)?;
             admit(&request.envelope.or(envelope))?;
             let proposal = newer(request.proposal, inputs);
-            unanswered(node.propose_for_peer(peer::ProposeRequest { envelope, proposal }).await)
+            unanswered(node.handle_propose(peer::ProposeRequest { envelope, proposal }).await)
         }
         Kind::Change => {
             let request: peer::ChangeRequest = decode(message)?;
@@ -232,21 +234,21 @@ async fn send(node: &Node, kind: Kind, message: &[u8], envelope: peer::Envelope,
             if matches!(&request.change, Some(peer::change_request::Change::Remove(remove)) if Some(remove.id) == me) {
                 return Err("not itself".to_owned());
             }
-            unanswered(node.change_for_peer(request).await)
+            unanswered(node.handle_change(request).await)
         }
         Kind::Members => {
             let request: peer::MembersRequest = decode(message)?;
-            drop(node.members_for_peer(request.linearizable).await);
+            drop(node.handle_members(request.linearizable).await);
             admit(&request.envelope)
         }
         Kind::Appended => {
-            let answer = codec::to_appended(decode(message)?).map_err(|error| error.to_string())?;
-            assert_eq!(codec::to_appended(codec::appended(answer.clone(), true)), Ok(answer));
+            let answer = codec::decode_append_response(decode(message)?).map_err(|error| error.to_string())?;
+            assert_eq!(codec::decode_append_response(codec::encode_append_response(answer.clone(), true)), Ok(answer));
             Ok(())
         }
         Kind::Voted => {
-            let answer = codec::to_vote_response(decode(message)?).map_err(|error| error.to_string())?;
-            assert_eq!(codec::to_vote_response(codec::vote_response(&answer)), Ok(answer));
+            let answer = codec::decode_vote_response(decode(message)?).map_err(|error| error.to_string())?;
+            assert_eq!(codec::decode_vote_response(codec::encode_vote_response(&answer)), Ok(answer));
             Ok(())
         }
         Kind::HashKv => {
@@ -283,7 +285,7 @@ fn newer(proposal: Bytes, inputs: u64) -> Bytes {
 pub async fn check(node: &Node, inputs: u64) {
     if node.store().auth().is_enabled() {
         let disable = Command::Auth(Change::Disable(pb::AuthDisableRequest {}));
-        node.propose(Command::For(Box::new((Caller::Cluster, disable)))).await.unwrap().response.unwrap();
+        node.propose(Command::WithCaller(Box::new((Caller::Cluster, disable)))).await.unwrap().response.unwrap();
     }
     for alarm in node.store().alarms() {
         let pb::AlarmMember { member_id, alarm } = alarm;

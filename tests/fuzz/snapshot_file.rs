@@ -118,7 +118,7 @@ impl Target for SnapshotFile {
         }
         fs::write(self.path(), &file).unwrap();
         let read = read_all(&self.path());
-        let loaded = snapshot::load(&RealDisk, &self.path(), flush_policy::keep_on(None));
+        let loaded = snapshot::load(&RealDisk, &self.path(), flush_policy::blob_sink(None));
         if let Ok(loaded) = &loaded {
             exercise(&loaded.store);
         }

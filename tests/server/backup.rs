@@ -14,10 +14,10 @@ use std::{fs, io};
 use kelson::Server;
 use kelson::config::{Backup, DiskReserve, Encryption};
 use kelson::internal::backup;
-use kelson::internal::backup::catalog::{At, Base, Catalogue, Segment};
-use kelson::internal::backup::restore::rewind;
+use kelson::internal::backup::catalog::{BaseBackup, Catalog, RestorePoint, Segment};
+use kelson::internal::backup::restore::restore_to;
 use kelson::internal::backup::segment::{self, Record};
-use kelson::internal::backup::store::{Depot, Directory, Item, Local};
+use kelson::internal::backup::store::{BackupStore, DirectoryStore, LocalFile, ObjectInfo};
 use kelson::internal::backup::verify::verify;
 use kelson::internal::state::meta::Meta;
 use kelson::internal::state::{HashKv, Store};
@@ -86,14 +86,15 @@ async fn end(server: Server) {
 /// Waits until everything up to a revision is kept.
 async fn kept(server: &Server, revision: i64) {
     let metrics = &server.node().meter().metrics.backup;
-    until("all to be kept", async || metrics.base_time.get() > 0 && metrics.kept_revision.get() >= revision).await;
+    until("all to be kept", async || metrics.snapshot_time.get() > 0 && metrics.backed_up_revision.get() >= revision)
+        .await;
 }
 
 /// As [`kept`], by whoever leads: on a busy machine that may be another one by now.
 async fn kept_by_any(cluster: &Cluster, revision: i64) {
     let has_kept = |number| {
         let metrics = &cluster.member(number).server().node().meter().metrics.backup;
-        metrics.base_time.get() > 0 && metrics.kept_revision.get() >= revision
+        metrics.snapshot_time.get() > 0 && metrics.backed_up_revision.get() >= revision
     };
     until("all to be kept", async || cluster.running().into_iter().any(has_kept)).await;
 }
@@ -142,11 +143,11 @@ async fn live_for(steps: std::ops::Range<u64>, channel: &Channel, store: &Store)
     moments
 }
 
-fn made_again(from: &Path, at: At) -> Result<Seen, String> {
+fn made_again(from: &Path, at: RestorePoint) -> Result<Seen, String> {
     let (depot, catalogue) = backup::open(from.to_str().unwrap(), &Encryption::default())?;
-    let rewound = rewind(&*depot, &catalogue, at)?;
-    assert_eq!(rewound.damage, Vec::<String>::new());
-    Ok(see(rewound.past.store()))
+    let rewound = restore_to(&*depot, &catalogue, at)?;
+    assert_eq!(rewound.corruptions, Vec::<String>::new());
+    Ok(see(rewound.state.store()))
 }
 
 /// What `verify` finds.
@@ -155,7 +156,7 @@ fn findings(from: &Path) -> Vec<String> {
     verify(&*depot, &catalogue).findings
 }
 
-fn catalogue(from: &Path) -> Catalogue {
+fn catalogue(from: &Path) -> Catalog {
     backup::open(from.to_str().unwrap(), &Encryption::default()).unwrap().1
 }
 
@@ -187,11 +188,15 @@ async fn every_revision_and_every_time_is_made_again_as_it_was() {
     let newest = see(store);
     assert!(newest.1.compact_revision > 50 && newest.1.leases.len() > 5 && newest.1.auth.is_some(), "{newest:?}");
     for (revision, seen) in &moments {
-        assert_eq!(made_again(backups.path(), At::Revision(*revision)).as_ref(), Ok(seen), "revision {revision}");
+        assert_eq!(
+            made_again(backups.path(), RestorePoint::Revision(*revision)).as_ref(),
+            Ok(seen),
+            "revision {revision}"
+        );
     }
-    assert_eq!(made_again(backups.path(), At::Time(time)), Ok(halfway));
-    assert_eq!(made_again(backups.path(), At::Newest), Ok(newest.clone()));
-    let beyond = made_again(backups.path(), At::Revision(newest.0.revision + 1)).unwrap_err();
+    assert_eq!(made_again(backups.path(), RestorePoint::Time(time)), Ok(halfway));
+    assert_eq!(made_again(backups.path(), RestorePoint::Newest), Ok(newest.clone()));
+    let beyond = made_again(backups.path(), RestorePoint::Revision(newest.0.revision + 1)).unwrap_err();
     assert!(beyond.contains(&format!("to {}", newest.0.revision)), "{beyond}");
     assert_eq!(findings(backups.path()), Vec::<String>::new());
     cluster.shutdown().await;
@@ -220,7 +225,11 @@ async fn whoever_leads_goes_on_where_the_last_leader_ended() {
     assert_eq!(findings(backups.path()), Vec::<String>::new());
     let begins = timeline.bases[0].revision;
     for (revision, seen) in moments.iter().filter(|(revision, _)| **revision > begins) {
-        assert_eq!(made_again(backups.path(), At::Revision(*revision)).as_ref(), Ok(seen), "revision {revision}");
+        assert_eq!(
+            made_again(backups.path(), RestorePoint::Revision(*revision)).as_ref(),
+            Ok(seen),
+            "revision {revision}"
+        );
     }
     cluster.shutdown().await;
 }
@@ -242,8 +251,8 @@ async fn what_is_too_old_goes_and_the_newest_stays() {
     kept(server, store.revision()).await;
     let newest = see(store);
     shutdown(cluster).await;
-    assert_eq!(made_again(backups.path(), At::Newest), Ok(newest));
-    assert!(made_again(backups.path(), At::Revision(first.revision)).is_err());
+    assert_eq!(made_again(backups.path(), RestorePoint::Newest), Ok(newest));
+    assert!(made_again(backups.path(), RestorePoint::Revision(first.revision)).is_err());
     let timeline = &catalogue(backups.path()).timelines[0];
     assert!(timeline.bases.len() <= 3, "{timeline:#?}");
 }
@@ -270,7 +279,7 @@ async fn a_place_that_takes_nothing_is_told_and_made_up_for_when_it_is_back() {
     assert_eq!(readyz(&cluster, "/backup").await, 503);
     assert_eq!(readyz(&cluster, "").await, 200, "clients need not care");
     cluster.snapshot(0).await;
-    until("the log to forget what was not kept", async || server.node().log().first_index() > kept_index + 1).await;
+    until("the log to forget what was not kept", async || server.node().wal().first_index() > kept_index + 1).await;
     let lost = store.revision();
     fs::remove_file(&backups).unwrap();
     fs::rename(&away, &backups).unwrap();
@@ -283,9 +292,9 @@ async fn a_place_that_takes_nothing_is_told_and_made_up_for_when_it_is_back() {
     assert!(findings(&backups).iter().any(|finding| finding.contains("missing")), "{:?}", findings(&backups));
     let begins = catalogue(&backups).timelines[0].bases[0].revision;
     for (revision, seen) in moments.iter().filter(|(revision, _)| **revision > begins) {
-        assert_eq!(made_again(&backups, At::Revision(*revision)).as_ref(), Ok(seen), "revision {revision}");
+        assert_eq!(made_again(&backups, RestorePoint::Revision(*revision)).as_ref(), Ok(seen), "revision {revision}");
     }
-    let refusal = made_again(&backups, At::Revision(lost - 1)).unwrap_err();
+    let refusal = made_again(&backups, RestorePoint::Revision(lost - 1)).unwrap_err();
     assert!(refusal.contains("missing") && refusal.contains(&format!("--at {before}")), "{refusal}");
 }
 
@@ -304,7 +313,7 @@ async fn a_place_that_was_emptied_has_a_snapshot_again_with_the_next_write() {
     })
     .await;
     shutdown(cluster).await;
-    assert_eq!(made_again(backups.path(), At::Newest), Ok(newest));
+    assert_eq!(made_again(backups.path(), RestorePoint::Newest), Ok(newest));
 }
 
 /// The status of a page below `/readyz`.
@@ -355,9 +364,9 @@ async fn damage_anywhere_is_found_and_gone_round_where_that_can_be() {
     let good = fs::read(&last).unwrap();
     fs::write(&last, &good[..good.len() / 2]).unwrap();
     let (depot, catalogue) = backup::open(backups.path().to_str().unwrap(), &Encryption::default()).unwrap();
-    let rewound = rewind(&*depot, &catalogue, At::Newest).unwrap();
-    assert_eq!(see(rewound.past.store()), newest);
-    assert_eq!(rewound.damage.len(), 1);
+    let rewound = restore_to(&*depot, &catalogue, RestorePoint::Newest).unwrap();
+    assert_eq!(see(rewound.state.store()), newest);
+    assert_eq!(rewound.corruptions.len(), 1);
 }
 
 /// A state that takes a while to write.
@@ -392,7 +401,9 @@ async fn a_member_killed_in_the_middle_leaves_nothing_half_written_that_counts()
         let catalogue = catalogue(&backups);
         let listed: usize = catalogue.timelines.iter().map(|line| line.bases.len() + line.segments.len()).sum();
         assert_eq!(listed + unfinished, objects(&backups).len());
-        let Ok(_) = made_again(&backups, At::Newest) else { panic!("round {round}: nothing can be restored") };
+        let Ok(_) = made_again(&backups, RestorePoint::Newest) else {
+            panic!("round {round}: nothing can be restored")
+        };
         member.restart();
         member.ready().await;
     }
@@ -404,8 +415,8 @@ async fn a_member_killed_in_the_middle_leaves_nothing_half_written_that_counts()
     member.stop().await;
     assert_eq!(catalogue(&backups).timelines.len(), 1, "the cluster is the same");
     let (depot, catalogue) = backup::open(backups.to_str().unwrap(), &Encryption::default()).unwrap();
-    let rewound = rewind(&*depot, &catalogue, At::Newest).unwrap();
-    assert_eq!(rewound.past.store().sizes().keys, FILLED_KEYS as u64 + KILLS + 1);
+    let rewound = restore_to(&*depot, &catalogue, RestorePoint::Newest).unwrap();
+    assert_eq!(rewound.state.store().sizes().keys, FILLED_KEYS as u64 + KILLS + 1);
 }
 
 fn is_unfinished(path: &Path) -> bool {
@@ -513,11 +524,15 @@ async fn a_restored_cluster_begins_a_timeline_and_the_old_one_stays() {
 
     let lines = catalogue(&backups).timelines;
     assert_eq!(lines.len(), 2, "{lines:#?}");
-    assert_eq!(made_again(&backups, At::Newest), Ok(new.clone()));
-    assert_eq!(made_again(&backups, At::Revision(new.0.revision)), Ok(new));
+    assert_eq!(made_again(&backups, RestorePoint::Newest), Ok(new.clone()));
+    assert_eq!(made_again(&backups, RestorePoint::Revision(new.0.revision)), Ok(new));
     let (last, seen) = old.last_key_value().unwrap();
-    assert_eq!(made_again(&backups, At::Revision(*last)).as_ref(), Ok(seen), "the newer timeline does not have it");
-    assert_eq!(made_again(&backups.join(&lines[0].name), At::Newest).as_ref(), Ok(seen));
+    assert_eq!(
+        made_again(&backups, RestorePoint::Revision(*last)).as_ref(),
+        Ok(seen),
+        "the newer timeline does not have it"
+    );
+    assert_eq!(made_again(&backups.join(&lines[0].name), RestorePoint::Newest).as_ref(), Ok(seen));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -545,7 +560,7 @@ async fn a_timeline_that_began_when_a_clock_was_ahead_does_not_stay_the_newest()
     kept(&server, new.0.revision).await;
     server.shutdown().await;
     assert_eq!(catalogue(&backups).timelines[0].name, ahead);
-    assert_eq!(made_again(&backups, At::Newest), Ok(new));
+    assert_eq!(made_again(&backups, RestorePoint::Newest), Ok(new));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -564,7 +579,7 @@ async fn after_a_long_pause_as_many_snapshots_stay_as_without_one() {
     let timeline = catalogue(&backups).timelines.remove(0);
     let last = &timeline.bases[0];
     for hours in 6..12 {
-        let name = Base::name(&timeline.name, last.unix_millis - hours * 3_600_000, last.revision, last.index);
+        let name = BaseBackup::name(&timeline.name, last.unix_millis - hours * 3_600_000, last.revision, last.index);
         fs::copy(backups.join(&last.name), backups.join(name)).unwrap();
     }
     fs::remove_file(backups.join(&last.name)).unwrap();
@@ -602,14 +617,14 @@ async fn what_was_written_while_the_clock_was_behind_is_no_part_of_what_was_befo
     write(&server, "behind").await;
     end(server).await;
 
-    let depot = Directory::new(&backups, DiskReserve::Off);
+    let depot = DirectoryStore::new(&backups, DiskReserve::Off);
     let timeline = catalogue(&backups).timelines.remove(0);
     let behind: Vec<&Segment> = timeline.segments.iter().filter(|segment| segment.last > index).collect();
     assert!(!behind.is_empty() && behind.len() < timeline.segments.len() / 2, "{timeline:#?}");
     for Segment { name, first, last, revision, .. } in behind {
         let mut records = segment::decode(depot.get(name).unwrap()).unwrap();
         for record in &mut records {
-            if let Record::Instant(instant) = record {
+            if let Record::TimeMark(instant) = record {
                 instant.unix_millis = 1000;
             }
         }
@@ -622,30 +637,30 @@ async fn what_was_written_while_the_clock_was_behind_is_no_part_of_what_was_befo
     let newest = hash(&server);
     end(server).await;
     assert_eq!(catalogue(&backups).timelines.len(), 1);
-    assert_eq!(made_again(&backups, At::Time(time)).map(|seen| seen.0), Ok(before));
-    assert_eq!(made_again(&backups, At::Newest).map(|seen| seen.0), Ok(newest));
+    assert_eq!(made_again(&backups, RestorePoint::Time(time)).map(|seen| seen.0), Ok(before));
+    assert_eq!(made_again(&backups, RestorePoint::Newest).map(|seen| seen.0), Ok(newest));
 }
 
 /// A place that takes nothing while it is held.
 struct Slow {
-    place: Directory,
+    place: DirectoryStore,
     is_held: AtomicBool,
 }
 
-impl Depot for Slow {
-    fn list(&self) -> io::Result<Vec<Item>> {
+impl BackupStore for Slow {
+    fn list(&self) -> io::Result<Vec<ObjectInfo>> {
         self.place.list()
     }
 
-    fn has(&self, name: &str) -> io::Result<bool> {
-        self.place.has(name)
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        self.place.exists(name)
     }
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         self.place.get(name)
     }
 
-    fn fetch(&self, name: &str) -> io::Result<Local> {
+    fn fetch(&self, name: &str) -> io::Result<LocalFile> {
         self.place.fetch(name)
     }
 
@@ -656,12 +671,12 @@ impl Depot for Slow {
         self.place.put(name, bytes)
     }
 
-    fn begin(&self, name: &str, bytes: u64) -> io::Result<Local> {
-        self.place.begin(name, bytes)
+    fn stage(&self, name: &str, bytes: u64) -> io::Result<LocalFile> {
+        self.place.stage(name, bytes)
     }
 
-    fn keep(&self, name: &str, file: Local) -> io::Result<()> {
-        self.place.keep(name, file)
+    fn commit(&self, name: &str, file: LocalFile) -> io::Result<()> {
+        self.place.commit(name, file)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -678,9 +693,9 @@ async fn times_are_told_apart_also_while_the_place_is_slow() {
     let backups = tempfile::tempdir().unwrap();
     let cluster = start(1, Backup::default()).await;
     let (server, client) = (cluster.member(0).server(), cluster.client());
-    let place = Directory::new(backups.path(), DiskReserve::Off);
+    let place = DirectoryStore::new(backups.path(), DiskReserve::Off);
     let depot = Arc::new(Slow { place, is_held: AtomicBool::new(false) });
-    let (options, status) = (quick(backups.path(), NEVER_AGAIN), Arc::new(backup::Status::new(NEVER_AGAIN)));
+    let (options, status) = (quick(backups.path(), NEVER_AGAIN), Arc::new(backup::BackupStatus::new(NEVER_AGAIN)));
     let keeping = tokio::spawn(backup::run(server.node().clone(), depot.clone(), options, status));
     kept(server, server.node().store().revision()).await;
 
@@ -696,7 +711,7 @@ async fn times_are_told_apart_also_while_the_place_is_slow() {
     keeping.abort();
     cluster.shutdown().await;
     let revisions: BTreeSet<_> =
-        times.iter().map(|time| made_again(backups.path(), At::Time(*time)).unwrap().0.revision).collect();
+        times.iter().map(|time| made_again(backups.path(), RestorePoint::Time(*time)).unwrap().0.revision).collect();
     // All but some on a busy machine.
     assert!(revisions.len() > 5, "{revisions:?}");
 }
@@ -798,7 +813,8 @@ async fn a_store_that_fails_and_tears_loses_nothing_and_holds_nothing_torn() {
         let at = revision.to_string();
         let (code, said) = ask(&["backup", "save", file.to_str().unwrap(), "--from", from, "--at", &at]);
         assert_eq!(code, 0, "{said}");
-        let found = kelson::internal::backup::source::Past::open(&RealDisk, &file).unwrap().store().hash_kv(0).unwrap();
+        let found =
+            kelson::internal::backup::source::ReplayState::open(&RealDisk, &file).unwrap().store().hash_kv(0).unwrap();
         assert_eq!((found.revision, found.hash), (revision, hash));
     }
     let damaged = store.paths().pop().unwrap();

@@ -13,7 +13,7 @@ use kelson::internal::raft::log_store;
 use kelson::internal::storage::backend::RevisionKey;
 use kelson::internal::storage::etcd_snapshot::{Bucket, Meta, SnapshotWriter};
 use kelson::internal::storage::fs::RealDisk;
-use kelson::internal::storage::wal::{Log, LogOptions};
+use kelson::internal::storage::wal::{Wal, WalOptions};
 use kelson::proto::{Put, Record};
 use kelson::{Config, Server};
 
@@ -153,7 +153,7 @@ async fn a_former_leader_that_returns_rolled_back_learns_it_from_a_follower() {
     let led = servers.iter().position(|server| server.node().is_leader()).unwrap_or(0);
     let former = servers.remove(led);
     let (id, witness) = (former.node().status().member_id, servers[0].node().clone());
-    let is_known = async || witness.peers().acks().of(id).matching.is_some_and(|last| last.index >= written);
+    let is_known = async || witness.peers().acks().get(id).matching.is_some_and(|last| last.index >= written);
     until("a follower knows the leader's position", is_known).await;
     servers.remove(1).kill();
     former.kill();
@@ -174,7 +174,7 @@ async fn a_leader_steps_down_rather_than_count_a_lost_acknowledgement() {
     let (node, client) = (servers[0].node().clone(), servers[0].client());
     let (id, before) = (follower.node().status().member_id, node.status());
     let put = tokio::spawn(async move { client.put("k", "v").await });
-    let acknowledged = || node.peers().acks().of(id).matching.map_or(0, |last| last.index);
+    let acknowledged = || node.peers().acks().get(id).matching.map_or(0, |last| last.index);
     until("two of four have the write", async || acknowledged() > before.committed_index).await;
     follower.kill();
     put_back(&copy, &data);
@@ -188,10 +188,10 @@ async fn a_leader_steps_down_rather_than_count_a_lost_acknowledgement() {
 fn snapshot(root: &Path, value: &str, index: u64) -> PathBuf {
     let path = root.join(format!("{value}-{index}.db"));
     let mut writer = SnapshotWriter::create(&path).unwrap();
-    writer.start(Bucket::Key).unwrap();
+    writer.start_bucket(Bucket::Key).unwrap();
     let put = Put { key: b"k", value: value.as_bytes(), create_revision: 2, mod_revision: 2, version: 1, lease: 0 };
-    writer.record(RevisionKey { main: 2, sub: 0, tombstone: false }, Record::put(put).as_bytes()).unwrap();
-    writer.meta(&Meta { consistent_index: index, term: 2, ..Meta::default() }).unwrap();
+    writer.put_record(RevisionKey { main: 2, sub: 0, tombstone: false }, Record::put(put).as_bytes()).unwrap();
+    writer.write_meta(&Meta { consistent_index: index, term: 2, ..Meta::default() }).unwrap();
     writer.finish().unwrap();
     path
 }
@@ -288,7 +288,7 @@ async fn a_fetched_snapshot_replaces_an_uncommitted_tail_of_an_older_term() {
 
     // The tail of a leader that was cut off from its followers.
     let wal = members[2].data.join("member/log");
-    let (log, recovered) = Log::open(Arc::new(RealDisk), &wal, LogOptions::new(Clock::system())).unwrap();
+    let (log, recovered) = Wal::open(Arc::new(RealDisk), &wal, WalOptions::new(Clock::system())).unwrap();
     let log = Arc::new(log);
     let last = log_store::LogStore::new(log.clone(), &recovered).unwrap().last().unwrap();
     let blank = |more| Entry { log_id: log_id(last.leader_id.term, last.index + more), payload: Payload::Blank };

@@ -224,7 +224,7 @@ async fn a_member_whose_state_is_damaged_gets_it_from_another() {
     let damaged = servers.pop().unwrap();
     until("it has everything", || async { damaged.node().store().revision() == 21 }).await;
     damaged.node().snapshot_now().await.unwrap();
-    until("its log is purged", || async { damaged.node().log().state().first_index > 10 }).await;
+    until("its log is purged", || async { damaged.node().wal().state().first_index > 10 }).await;
     damaged.shutdown().await;
     let state = dir.path().join(&configs[2].name).join("member/state");
     std::fs::remove_dir_all(state.join("checkpoint")).unwrap();

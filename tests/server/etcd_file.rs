@@ -67,9 +67,9 @@ fn records() -> Vec<(RevisionKey, Record)> {
 
 fn write_ours(path: &Path) {
     let mut writer = SnapshotWriter::create(path).unwrap();
-    writer.start(Bucket::Key).unwrap();
+    writer.start_bucket(Bucket::Key).unwrap();
     for (revision, record) in records() {
-        writer.record(revision, record.as_bytes()).unwrap();
+        writer.put_record(revision, record.as_bytes()).unwrap();
     }
     let conf_state = ConfState { voters: vec![1], ..ConfState::default() };
     let meta = Meta {
@@ -79,10 +79,10 @@ fn write_ours(path: &Path) {
         storage_version: STORAGE_VERSION.to_owned(),
         ..Meta::default()
     };
-    writer.meta(&meta).unwrap();
-    writer.leases([Lease { id: LEASE, ttl: LEASE_TTL, remaining_ttl: 0 }]).unwrap();
-    writer.cluster("3.7.0", None).unwrap();
-    writer.start(Bucket::Kelson).unwrap();
+    writer.write_meta(&meta).unwrap();
+    writer.write_leases([Lease { id: LEASE, ttl: LEASE_TTL, remaining_ttl: 0 }]).unwrap();
+    writer.write_cluster("3.7.0", None).unwrap();
+    writer.start_bucket(Bucket::Kelson).unwrap();
     writer.put(b"format", b"1").unwrap();
     writer.finish().unwrap();
 }

@@ -4,12 +4,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kelson::internal::persist::applied_state::{AppliedState, Durable};
-use kelson::internal::persist::index_image::{self, Backend, FORMAT, Verify};
-use kelson::internal::state::{Command, Packing, Revision, Store};
-use kelson::internal::storage::blob_store::{IMAGE, Shelf};
+use kelson::internal::persist::applied_state::{AppliedState, DurablePosition};
+use kelson::internal::persist::index_image::{self, BackendState, FORMAT, VerifyMode};
+use kelson::internal::state::{BlobBuilder, Command, Revision, Store};
+use kelson::internal::storage::blob_store::{BlobStore, IMAGE};
 use kelson::internal::storage::fs::compressed;
-use kelson::internal::storage::fs::{Disk, Faults, Open, RealDisk, SimDisk};
+use kelson::internal::storage::fs::{Disk, Faults, OpenMode, RealDisk, SimDisk};
 use kelson::proto::etcdserverpb as pb;
 
 use crate::common::{delete, put, put_op, then, until};
@@ -100,9 +100,9 @@ async fn the_images_of_816d222_serve_the_first_start_after_an_upgrade() {
         let mut member = Member::new(dir.path(), "a");
         member.data = dir.path().join("a");
         assert!(records(&member).join(file).exists());
-        let shelf = Shelf::open(Arc::new(RealDisk), records(&member)).unwrap();
+        let shelf = BlobStore::open(Arc::new(RealDisk), records(&member)).unwrap();
         let header = index_image::read_header(&shelf).unwrap().unwrap();
-        assert_eq!((header.format, header.backend.removals), (6, 1), "a compacted checkpoint is rebuilt once");
+        assert_eq!((header.format, header.backend_state.removals), (6, 1), "a compacted checkpoint is rebuilt once");
         for _ in 0..2 {
             member.restart();
             until("the state is read", || async { member.log().contains("from_image") }).await;
@@ -142,7 +142,7 @@ fn sample_store() -> Store {
         let key = format!("/a/long/common/prefix/{}", if number % 5 == 0 { 0 } else { number * 7 % 400 });
         apply(Command::Put(pb::PutRequest { lease: if number % 50 == 1 { 7 } else { 0 }, ..put(&key, "v") }));
         if number == 400 {
-            assert!(store.put_all_away(8 << 10, &mut |packing| Some(packing.in_memory())));
+            assert!(store.flush_all(8 << 10, &mut |packing| Some(packing.finish_in_memory())));
         }
     }
     apply(Command::DeleteRange(delete("/a/long/common/prefix/30", "/a/long/common/prefix/32")));
@@ -151,22 +151,27 @@ fn sample_store() -> Store {
     store
 }
 
-fn sample_backend() -> Backend {
+fn sample_backend() -> BackendState {
     let dropped = vec![(Revision { main: 9, sub: 1 }, true), (Revision { main: 3, sub: 0 }, false)];
-    Backend { durable: Durable { index: 5, revision: 600, compacted: 100 }, dropped, removals: 3, ahead_max: Some(8) }
+    BackendState {
+        durable: DurablePosition { index: 5, revision: 600, compacted: 100 },
+        dropped,
+        removals: 3,
+        ahead_max: Some(8),
+    }
 }
 
 const SAMPLE_DIR: &str = "/records";
 
-fn open(disk: &SimDisk) -> Shelf {
-    Shelf::open(Arc::new(disk.clone()), SAMPLE_DIR.into()).unwrap()
+fn open(disk: &SimDisk) -> BlobStore {
+    BlobStore::open(Arc::new(disk.clone()), SAMPLE_DIR.into()).unwrap()
 }
 
 fn sample_image() -> SimDisk {
     let (disk, store) = (SimDisk::new(), sample_store());
     let (shelf, mut image) = (open(&disk), store.image());
-    let mut flush = |packing: Packing| shelf.put(packing.as_bytes()).map(|bytes| packing.at(bytes));
-    image.gather(&store, std::iter::empty(), 8 << 10, &mut flush).unwrap();
+    let mut flush = |packing: BlobBuilder| shelf.put(packing.as_bytes()).map(|bytes| packing.finish_mapped(bytes));
+    image.flush_heap_records(&store, std::iter::empty(), 8 << 10, &mut flush).unwrap();
     index_image::write(&shelf, &image, &AppliedState::default(), &sample_backend(), &|| true).unwrap();
     disk
 }
@@ -174,7 +179,7 @@ fn sample_image() -> SimDisk {
 /// The files of a directory, decompressed, so that the version of zstd does not matter.
 fn contents(disk: &dyn Disk, dir: &Path) -> Vec<(String, Vec<u8>)> {
     let read = |name: String| {
-        let file = compressed::read(disk.open(&dir.join(&name), Open::Read).unwrap()).unwrap();
+        let file = compressed::reader(disk.open(&dir.join(&name), OpenMode::Read).unwrap()).unwrap();
         let mut bytes = vec![0; file.len().unwrap() as usize];
         file.read_at(0, &mut bytes).unwrap();
         (name, bytes)
@@ -208,13 +213,14 @@ fn the_encoding_does_not_change_without_the_format_number() {
 #[test]
 fn the_fixture_of_every_format_since_7_is_read() {
     for format in 7..=FORMAT {
-        let shelf = Shelf::open(Arc::new(RealDisk), fixture(format)).unwrap();
+        let shelf = BlobStore::open(Arc::new(RealDisk), fixture(format)).unwrap();
         let header = index_image::read_header(&shelf).unwrap().unwrap();
-        assert_eq!((header.format, header.backend), (format, sample_backend()));
-        let (store, expected) = (index_image::read(&shelf, Verify::All).unwrap().unwrap().loaded.store, sample_store());
+        assert_eq!((header.format, header.backend_state), (format, sample_backend()));
+        let (store, expected) =
+            (index_image::read(&shelf, VerifyMode::All).unwrap().unwrap().loaded.store, sample_store());
         assert!(store.meta() == expected.meta() && store.view().records() == expected.view().records());
-        assert_eq!(store.attached_keys(), expected.attached_keys());
-        assert!(store.attached_keys() > 0);
+        assert_eq!(store.attached_key_count(), expected.attached_key_count());
+        assert!(store.attached_key_count() > 0);
     }
 }
 
@@ -222,14 +228,14 @@ fn the_fixture_of_every_format_since_7_is_read() {
 #[test]
 fn a_crash_loop_ends_in_a_start_that_verifies_every_blob_file() {
     let disk = sample_image();
-    disk.open(&Path::new(SAMPLE_DIR).join("0"), Open::Write).unwrap().write_at(100, b"corrupt").unwrap();
+    disk.open(&Path::new(SAMPLE_DIR).join("0"), OpenMode::Write).unwrap().write_at(100, b"corrupt").unwrap();
     disk.set_faults(Faults { read_only: true, ..Faults::default() });
-    assert!(index_image::read(&open(&disk), Verify::All).is_err());
-    assert!(index_image::read(&open(&disk), Verify::AsNeeded).unwrap().is_some());
+    assert!(index_image::read(&open(&disk), VerifyMode::All).is_err());
+    assert!(index_image::read(&open(&disk), VerifyMode::AsNeeded).unwrap().is_some());
     disk.set_faults(Faults::default());
     let start = |_: &u32| {
         let shelf = open(&disk);
-        let Ok(image) = index_image::read(&shelf, Verify::AsNeeded) else { return false };
+        let Ok(image) = index_image::read(&shelf, VerifyMode::AsNeeded) else { return false };
         image.unwrap().adopt(&shelf).unwrap();
         shelf.sweep().unwrap();
         true

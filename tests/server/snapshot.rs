@@ -206,7 +206,7 @@ const ENDLESS: i64 = LEASE + 1;
 /// A file of three keys at revisions 2 to 4, the last one without a key, as etcdutl raises revisions.
 fn write(path: &str, change: impl FnOnce(&mut SnapshotWriter)) {
     let mut writer = SnapshotWriter::create(Path::new(path)).unwrap();
-    writer.start(Bucket::Key).unwrap();
+    writer.start_bucket(Bucket::Key).unwrap();
     for (main, key) in [(2, "a"), (3, "b")] {
         let put = Put {
             key: key.as_bytes(),
@@ -216,12 +216,12 @@ fn write(path: &str, change: impl FnOnce(&mut SnapshotWriter)) {
             version: 1,
             lease: LEASE,
         };
-        writer.record(RevisionKey { main, sub: 0, tombstone: false }, Record::put(put).as_bytes()).unwrap();
+        writer.put_record(RevisionKey { main, sub: 0, tombstone: false }, Record::put(put).as_bytes()).unwrap();
     }
-    writer.record(RevisionKey { main: 4, sub: 0, tombstone: false }, &[]).unwrap();
-    writer.meta(&Meta { consistent_index: 9000, term: 30, ..Meta::default() }).unwrap();
+    writer.put_record(RevisionKey { main: 4, sub: 0, tombstone: false }, &[]).unwrap();
+    writer.write_meta(&Meta { consistent_index: 9000, term: 30, ..Meta::default() }).unwrap();
     let endless = Lease { id: ENDLESS, ttl: i64::MAX, remaining_ttl: i64::MAX };
-    writer.leases([Lease { id: LEASE, ttl: LEASE_TTL, remaining_ttl: 0 }, endless]).unwrap();
+    writer.write_leases([Lease { id: LEASE, ttl: LEASE_TTL, remaining_ttl: 0 }, endless]).unwrap();
     change(&mut writer);
     writer.finish().unwrap();
 }

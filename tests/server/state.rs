@@ -176,8 +176,8 @@ fn bytes_per_superseded_version(keys: u64, again: u64) -> u64 {
             let request = pb::PutRequest { value: vec![0; 300].into(), ..put(account(number), 0) };
             store.apply(&Command::Put(request)).0.response.unwrap();
         }
-        assert!(store.put_all_away(4 << 20, &mut |packing| Some(packing.in_memory())));
-        store.footprint().index_bytes
+        assert!(store.flush_all(4 << 20, &mut |packing| Some(packing.finish_in_memory())));
+        store.memory_usage().index_bytes
     };
     let before = index_bytes(1);
     let bytes = (index_bytes(again) - before).div_ceil(keys * again);

@@ -159,7 +159,7 @@ impl Cluster {
             let slot = &self.slots[number];
             if let Some(node) = &*slot.node.lock() {
                 let role = node.role();
-                if role.leads {
+                if role.is_leader {
                     self.world.witness.leads(role.term, node.status().member_id);
                 }
                 if !node.store().alarms().is_empty() {
@@ -307,7 +307,11 @@ impl Cluster {
     /// What goes wrong on a disk from now on.
     pub fn set_faults(&self, slot: usize, faults: kelson::internal::storage::fs::Faults) {
         let lying_sync = self.world.plan.mutant == Some(Mutant::LyingSync);
-        self.slots[slot].disk.lock().inner.set_faults(kelson::internal::storage::fs::Faults { lying_sync, ..faults });
+        self.slots[slot]
+            .disk
+            .lock()
+            .inner
+            .set_faults(kelson::internal::storage::fs::Faults { fake_sync: lying_sync, ..faults });
     }
 
     /// Moves a wall clock.

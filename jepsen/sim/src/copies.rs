@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
 use jepsen::rng::Rng;
-use kelson::internal::api::grpc::peer::Peer;
+use kelson::internal::api::grpc::peer::PeerService;
 use kelson::proto::peer::ProposeRequest;
 use kelson::proto::peer::peer_server::PeerServer;
 use parking_lot::Mutex;
@@ -124,7 +124,7 @@ impl Copies {
     }
 
     /// Gives the service what is due, for as long as the process runs.
-    pub async fn run(self: Arc<Self>, service: PeerServer<Peer>) -> Infallible {
+    pub async fn run(self: Arc<Self>, service: PeerServer<PeerService>) -> Infallible {
         loop {
             let now = self.trace.now();
             let next = self.inner.lock().waiting.first_key_value().map(|((due, _), _)| *due);
@@ -140,7 +140,7 @@ impl Copies {
         }
     }
 
-    fn handle_first(self: &Arc<Self>, mut service: PeerServer<Peer>) {
+    fn handle_first(self: &Arc<Self>, mut service: PeerServer<PeerService>) {
         let Some(((_, number), copy)) = self.inner.lock().waiting.pop_first() else { return };
         let Waiting { window, uri, headers, body } = copy;
         let path = uri.path().to_owned();

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kelson::internal::storage::backend::memory::MemoryEngine;
-use kelson::internal::storage::backend::{Engine, Error, Visitor, WriteBatch};
-use kelson::internal::storage::fs::{Disk, File, Kind, Lock, Map, Open, SimDisk};
+use kelson::internal::storage::backend::memory::MemoryBackend;
+use kelson::internal::storage::backend::{Backend, Error, Visitor, WriteBatch};
+use kelson::internal::storage::fs::{Disk, File, Kind, Lock, Mapping, OpenMode, SimDisk};
 use parking_lot::Mutex;
 
 use crate::trace::Trace;
@@ -94,9 +94,9 @@ impl TracedDisk {
 }
 
 impl Disk for TracedDisk {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Arc<dyn File>> {
         let file = self.inner.open(path, how);
-        if how != Open::Read {
+        if how != OpenMode::Read {
             self.note("open", path, &file);
         }
         Ok(Arc::new(TracedFile { inner: file?, disk: self.clone(), is_log: is_of_log(path) }))
@@ -140,8 +140,8 @@ impl Disk for TracedDisk {
         result
     }
 
-    fn life(&self) -> Option<String> {
-        self.inner.life()
+    fn boot_id(&self) -> Option<String> {
+        self.inner.boot_id()
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
@@ -204,7 +204,7 @@ impl File for TracedFile {
         self.sync_data()
     }
 
-    fn map(&self) -> io::Result<Arc<dyn Map>> {
+    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
         self.inner.map()
     }
 
@@ -216,7 +216,7 @@ impl File for TracedFile {
 /// The checkpoint's store, which outlives the member; clones are the same. sled has threads and files of its own and
 /// cannot be simulated; what it must do is this engine's contract.
 #[derive(Clone, Default)]
-pub struct SharedEngine(Arc<Mutex<MemoryEngine>>);
+pub struct SharedEngine(Arc<Mutex<MemoryBackend>>);
 
 impl SharedEngine {
     /// Forgets what was not flushed.
@@ -225,7 +225,7 @@ impl SharedEngine {
     }
 }
 
-impl Engine for SharedEngine {
+impl Backend for SharedEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         self.0.lock().get(key)
     }
@@ -258,7 +258,7 @@ mod tests {
         let disk = TracedDisk::new(0, Arc::new(Trace::new(false)));
         disk.create_dir(Path::new("log")).unwrap();
         disk.inner.set_faults(Faults { capacity_bytes: Some(0), ..Faults::default() });
-        let write = |path: &str| disk.open(Path::new(path), Open::Create).unwrap().write_at(0, b"x").is_err();
+        let write = |path: &str| disk.open(Path::new(path), OpenMode::Create).unwrap().write_at(0, b"x").is_err();
         assert!(write("snapshot"));
         assert_eq!((disk.shortages(), disk.log_shortages()), (1, 0));
         assert!(write("log/1"));

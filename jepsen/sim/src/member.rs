@@ -8,22 +8,22 @@ use std::time::Duration;
 
 use kelson::Config;
 use kelson::internal::api::grpc::Limits;
-use kelson::internal::api::grpc::authn::Access;
+use kelson::internal::api::grpc::authn::Authenticator;
 use kelson::internal::api::grpc::authn::token::Tokens;
 use kelson::internal::api::grpc::kv::Kv;
 use kelson::internal::api::grpc::lease::Lease;
 use kelson::internal::api::grpc::limits::quota::Quota;
-use kelson::internal::api::grpc::limits::response_budget::Untaken;
-use kelson::internal::api::grpc::peer::Peer;
+use kelson::internal::api::grpc::limits::response_budget::ResponseBudget;
+use kelson::internal::api::grpc::peer::PeerService;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::lease::{Lessor, ttl_seconds_min};
 use kelson::internal::metrics::Metrics;
 use kelson::internal::persist::raft_types::MemberInfo;
 use kelson::internal::raft::membership::Change;
-use kelson::internal::raft::{Identity, Node, Options, Parts};
+use kelson::internal::raft::{Identity, Node, NodeParts, Options};
 use kelson::internal::state::Command;
 use kelson::internal::storage::fs::Disk;
-use kelson::internal::storage::wal::LogOptions;
+use kelson::internal::storage::wal::WalOptions;
 use kelson::internal::watch::{self, Hub};
 use kelson::proto::etcdserverpb as pb;
 use parking_lot::Mutex;
@@ -232,15 +232,15 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
     let metrics = Arc::new(Metrics::new(&config(plan)));
     let disk: Arc<dyn Disk> = Arc::new(slot.disk.lock().clone());
     let latency = slot.clone();
-    let options_log = LogOptions {
+    let options_log = WalOptions {
         segment_bytes: SEGMENT_BYTES,
-        tail_bytes_max: SEGMENT_BYTES as usize,
+        cache_bytes_max: SEGMENT_BYTES as usize,
         spares_max: 1,
         // Every other member starts by the outlines of its segments.
-        long_bytes: node_number.is_multiple_of(2).then_some(0),
+        indexed_scan_min_bytes: node_number.is_multiple_of(2).then_some(0),
         unsafe_no_fsync: plan.mutant == Some(Mutant::NoSync),
         sync_latency: Some(Arc::new(move || latency.sync_latency())),
-        ..LogOptions::in_memory(slot.clock.clone())
+        ..WalOptions::in_memory(slot.clock.clone())
     };
     let engine = slot.engine.lock().clone();
     let opened = kelson::internal::bootstrap::recover::open_simulated(
@@ -258,16 +258,16 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
         Arc::new(Hub::new(opened.store.clone(), move |revision| identity.header(revision), options))
     };
     let lessor = Arc::new(Lessor::new(slot.clock.clone(), ttl_seconds_min(&config(plan))));
-    let parts = Parts {
+    let parts = NodeParts {
         identity,
-        log: opened.log,
+        wal: opened.wal,
         recovered: opened.recovered,
         store: opened.store,
         applied_state: opened.applied_state,
         hub: hub.clone(),
         checkpoint: opened.checkpoint,
         snapshots: opened.snapshots,
-        room: opened.room,
+        disk_space: opened.disk_space,
         dial: Arc::new(SimDial { slot: slot.number, wires: world.wires.clone(), trace: witness.trace.clone() }),
         links: None,
         on_lease: {
@@ -282,8 +282,8 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
     let node = Node::start(options(plan, &seat), origin, parts).await?;
     *slot.node.lock() = Some(node.clone());
     let _data_dir = opened.data_dir;
-    let serving = serve(Peer::new(node.clone(), lessor.clone()), slot.copies.clone());
-    let grace = node.leader_deadline();
+    let serving = serve(PeerService::new(node.clone(), lessor.clone()), slot.copies.clone());
+    let grace = node.election_timeout();
     let working = work(world.clone(), slot.clone(), node.clone(), hub, lessor.clone(), acknowledged);
     let reason = tokio::select! {
         served = serving => match served { Err(error) => error.to_string(), Ok(never) => match never {} },
@@ -316,8 +316,8 @@ async fn work(
     let quota = Arc::new(Quota::new(node.clone(), None));
     let config = config(&world.plan);
     let tokens = Tokens::open(&config, node.meter().clock.clone()).expect("they need no key");
-    let access = Arc::new(Access::new(node.clone(), tokens, &config));
-    let kv = Arc::new(Kv::new(access.clone(), quota.clone(), Limits::from(&config), Untaken::new(usize::MAX)));
+    let access = Arc::new(Authenticator::new(node.clone(), tokens, &config));
+    let kv = Arc::new(Kv::new(access.clone(), quota.clone(), Limits::from(&config), ResponseBudget::new(usize::MAX)));
     let lease = Arc::new(Lease::new(access, lessor, quota));
     let live = Live { node: node.clone(), kv, lease, hub };
     *slot.live.lock() = Some(live.clone());
@@ -346,7 +346,7 @@ async fn answer(world: &World, slot: &Slot, live: &Live, ask: Ask) -> Result<Opt
     world.witness.trace.note(format_args!("{} is asked for {ask:?}", slot.number));
     match ask {
         Ask::Change(change) => {
-            let changed = live.node.change(change).await.map_err(|error| error.to_string())?;
+            let changed = live.node.change_membership(change).await.map_err(|error| error.to_string())?;
             Ok(changed.added.map(|member| member.id))
         }
         Ask::Snapshot => live.node.snapshot_now().await.map(|()| None).map_err(|error| error.to_string()),

@@ -16,8 +16,8 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kelson::config::Url;
-use kelson::internal::api::grpc::peer::Peer;
-use kelson::internal::raft::transport::{Dial, Dialled, Io, MESSAGE_BYTES_MAX};
+use kelson::internal::api::grpc::peer::PeerService;
+use kelson::internal::raft::transport::{Dial, DialFuture, Io, MESSAGE_BYTES_MAX};
 use kelson::proto::peer::peer_server::PeerServer;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -103,7 +103,7 @@ pub struct SimDial {
 }
 
 impl Dial for SimDial {
-    fn dial<'a>(&'a self, url: &'a Url) -> Dialled<'a> {
+    fn dial<'a>(&'a self, url: &'a Url) -> DialFuture<'a> {
         Box::pin(async move {
             let to = slot_of(url.host());
             let dialled = TcpStream::connect((url.host(), url.port().unwrap_or(PORT))).await;
@@ -172,7 +172,7 @@ impl AsyncWrite for Wire {
 ///
 /// # Errors
 /// The port is taken.
-pub async fn serve(peer: Peer, copies: Arc<Copies>) -> io::Result<Infallible> {
+pub async fn serve(peer: PeerService, copies: Arc<Copies>) -> io::Result<Infallible> {
     let service =
         PeerServer::new(peer).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
@@ -183,7 +183,11 @@ pub async fn serve(peer: Peer, copies: Arc<Copies>) -> io::Result<Infallible> {
     }
 }
 
-async fn accept(listener: &TcpListener, service: &PeerServer<Peer>, copies: &Arc<Copies>) -> io::Result<Infallible> {
+async fn accept(
+    listener: &TcpListener,
+    service: &PeerServer<PeerService>,
+    copies: &Arc<Copies>,
+) -> io::Result<Infallible> {
     loop {
         let (stream, _) = listener.accept().await?;
         let mut builder = http2::Builder::new(TokioExecutor::new());

@@ -8,18 +8,18 @@ use std::sync::Arc;
 use http::{Request, Response, StatusCode};
 use tonic::body::Body;
 
-use crate::api::grpc::limits::request_budget::Intake;
+use crate::api::grpc::limits::request_budget::RequestBudget;
 pub use errors::plain;
 
 /// Whoever answers gRPC calls.
-pub trait Services: Send + Sync + 'static {
+pub trait GrpcHandler: Send + Sync + 'static {
     /// The answer to a call, as gRPC has it on HTTP/2.
     #[expect(dead_code, reason = "nobody calls")]
     fn call(&self, request: Request<Body>) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
     /// Takes note of a call that is none.
     #[expect(dead_code, reason = "nobody calls")]
-    fn refused(&self, call: Request<()>, refusal: &tonic::Status);
+    fn record_rejection(&self, call: Request<()>, status: &tonic::Status);
 }
 
 /// Refuses.
@@ -27,7 +27,7 @@ pub struct Gateway;
 
 impl Gateway {
     /// Asks no services.
-    pub fn new(_: Arc<dyn Services>, _: usize, _: Intake) -> Self {
+    pub fn new(_: Arc<dyn GrpcHandler>, _: usize, _: RequestBudget) -> Self {
         Self
     }
 
@@ -43,9 +43,9 @@ pub mod websocket {
 
     /// Nothing goes on when HTTP has left a connection.
     #[derive(Clone, Default)]
-    pub struct Afterwards {}
+    pub struct UpgradeSlot {}
 
-    impl Afterwards {
+    impl UpgradeSlot {
         /// Nothing.
         pub fn take(&self) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
             None

@@ -11,9 +11,9 @@ use prost::DecodeError;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use tonic::Status;
 
-use super::nested_txn::{self, skip};
+use super::nested_txn::{self, skip_next_field};
 use super::paths::PATHS;
-use crate::proto::redact::POOL;
+use crate::proto::redact::DESCRIPTOR_POOL;
 
 /// One gRPC method as the gateway knows it.
 #[derive(Clone, Debug)]
@@ -32,10 +32,10 @@ pub struct Method {
 
 /// The methods by their paths below `/v3/`.
 pub fn methods() -> HashMap<&'static str, Method> {
-    let known = |path: &'static str| {
+    let describe = |path: &'static str| {
         let (service, method) = path[1..].split_once('/').expect("a service and its method");
-        let service = POOL.get_service_by_name(service).expect("a service of the protocol");
-        let method = service.methods().find(|known| known.name() == method).expect("a method of the service");
+        let service = DESCRIPTOR_POOL.get_service_by_name(service).expect("a service of the protocol");
+        let method = service.methods().find(|candidate| candidate.name() == method).expect("a method of the service");
         Method {
             path,
             input: method.input(),
@@ -44,14 +44,14 @@ pub fn methods() -> HashMap<&'static str, Method> {
             server_streams: method.is_server_streaming(),
         }
     };
-    PATHS.into_iter().map(|(json, grpc)| (json, known(grpc))).collect()
+    PATHS.into_iter().map(|(json, grpc)| (json, describe(grpc))).collect()
 }
 
 /// Encodes a request. What follows the first value is not looked at, and nothing is an empty request, as for Go's decoder.
 ///
 /// # Errors
 /// What is wrong with it, for the client.
-pub fn request(input: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
+pub fn encode_request(input: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
     if json.trim_ascii_start().is_empty() {
         return Ok(Vec::new());
     }
@@ -60,7 +60,7 @@ pub fn request(input: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String
 
 /// Cuts an error of [`request`] off after its position, for the audit log. The rest quotes the
 /// request, which may hold values and passwords.
-pub fn without_input(error: &Status) -> Status {
+pub fn redact_error(error: &Status) -> Status {
     match error.message().split_once("): ") {
         Some((position, _)) => Status::new(error.code(), format!("{position}): invalid JSON request")),
         None => error.clone(),
@@ -69,14 +69,14 @@ pub fn without_input(error: &Status) -> Status {
 
 /// Writes one answer as a JSON object, from parts of its encoding.
 #[derive(Debug)]
-pub struct Object {
+pub struct ObjectWriter {
     output: MessageDescriptor,
     options: SerializeOptions,
     /// The last field that was written, and whether it is a list, whose end is not written yet.
     last: Option<(u32, bool)>,
 }
 
-impl Object {
+impl ObjectWriter {
     /// An object of which nothing is written.
     pub fn new(output: MessageDescriptor) -> Self {
         let options = SerializeOptions::new()
@@ -91,34 +91,34 @@ impl Object {
     /// # Errors
     /// When they are no such message.
     pub fn write(&mut self, fields: Bytes, json: &mut Vec<u8>) -> Result<(), DecodeError> {
-        let Some((first, last)) = ends(&fields)? else { return Ok(()) };
-        let begin = json.len();
+        let Some((first, last)) = first_and_last_field(&fields)? else { return Ok(()) };
+        let start = json.len();
         match DynamicMessage::decode(self.output.clone(), fields.clone()) {
             Ok(message) => message
                 .serialize_with_options(&mut serde_json::Serializer::new(&mut *json), &self.options)
                 .expect("a vector takes all that is written, and every name is text"),
             // To transactions in transactions, of which this reads 50.
             Err(error) if error.to_string().ends_with("recursion limit reached") => {
-                nested_txn::show(&self.output, &fields, &self.options, json)?;
+                nested_txn::write_message(&self.output, &fields, &self.options, json)?;
             }
             Err(error) => return Err(error),
         }
         // `{…}` loses its end, and its beginning unless it is the first part.
         json.pop();
-        let name = |number| self.output.get_field(number).filter(|field| field.is_list());
-        let joint = match self.last {
+        let list_field = |number| self.output.get_field(number).filter(|field| field.is_list());
+        let separator = match self.last {
             None => None,
-            Some((before, true)) if before == first => {
-                let name = name(first).map_or(0, |field| field.name().len());
-                Some((r#"{"":["#.len() + name, ","))
+            Some((previous, true)) if previous == first => {
+                let name_len = list_field(first).map_or(0, |field| field.name().len());
+                Some((r#"{"":["#.len() + name_len, ","))
             }
             Some((_, true)) => Some((1, "],")),
             Some((_, false)) => Some((1, ",")),
         };
-        if let Some((cut, joint)) = joint {
-            json.splice(begin..begin + cut, joint.bytes());
+        if let Some((prefix_len, separator)) = separator {
+            json.splice(start..start + prefix_len, separator.bytes());
         }
-        let is_list = name(last).is_some();
+        let is_list = list_field(last).is_some();
         if is_list {
             json.pop();
         }
@@ -127,7 +127,7 @@ impl Object {
     }
 
     /// Writes the end.
-    pub fn end(self, json: &mut Vec<u8>) {
+    pub fn finish(self, json: &mut Vec<u8>) {
         json.extend_from_slice(match self.last {
             None => b"{}",
             Some((_, true)) => b"]}",
@@ -137,10 +137,10 @@ impl Object {
 }
 
 /// The numbers of the first and the last field.
-fn ends(fields: &[u8]) -> Result<Option<(u32, u32)>, DecodeError> {
+fn first_and_last_field(fields: &[u8]) -> Result<Option<(u32, u32)>, DecodeError> {
     let (mut rest, mut ends) = (fields, None);
     while !rest.is_empty() {
-        let number = skip(&mut rest)?;
+        let number = skip_next_field(&mut rest)?;
         ends = Some((ends.map_or(number, |(first, _)| first), number));
     }
     Ok(ends)
@@ -148,16 +148,16 @@ fn ends(fields: &[u8]) -> Result<Option<(u32, u32)>, DecodeError> {
 
 /// How many of these bytes are whole fields, `bytes_max` at most unless the first one has more; `None` if not even the first
 /// is whole.
-pub fn whole_fields(bytes: &[u8], bytes_max: usize) -> Option<usize> {
-    let (mut rest, mut whole) = (bytes, None);
-    while !rest.is_empty() && skip(&mut rest).is_ok() {
+pub fn complete_fields_len(bytes: &[u8], bytes_max: usize) -> Option<usize> {
+    let (mut rest, mut complete_len) = (bytes, None);
+    while !rest.is_empty() && skip_next_field(&mut rest).is_ok() {
         let end = bytes.len() - rest.len();
-        if end > bytes_max && whole.is_some() {
+        if end > bytes_max && complete_len.is_some() {
             break;
         }
-        whole = Some(end);
+        complete_len = Some(end);
     }
-    whole
+    complete_len
 }
 
 #[cfg(test)]
@@ -170,44 +170,44 @@ mod tests {
     use crate::proto::{Put, Record, etcdserverpb as pb};
     use pb::request_op::Request;
 
-    fn of(path: &str) -> Method {
+    fn method_at(path: &str) -> Method {
         methods().remove(path).unwrap()
     }
 
     /// The request that a text stands for.
-    fn ask<T: Message + Default>(path: &str, json: &str) -> Result<T, String> {
-        Ok(T::decode(&*request(&of(path).input, json.as_bytes())?).unwrap())
+    fn parse<T: Message + Default>(path: &str, json: &str) -> Result<T, String> {
+        Ok(T::decode(&*encode_request(&method_at(path).input, json.as_bytes())?).unwrap())
     }
 
     /// An answer in parts of at most so many bytes.
-    fn json(path: &str, answer: &impl Message, bytes_max: usize) -> String {
-        let (mut rest, mut json) = (Bytes::from(answer.encode_to_vec()), Vec::new());
-        let mut object = Object::new(of(path).output);
+    fn to_json(path: &str, response: &impl Message, bytes_max: usize) -> String {
+        let (mut rest, mut json) = (Bytes::from(response.encode_to_vec()), Vec::new());
+        let mut writer = ObjectWriter::new(method_at(path).output);
         while !rest.is_empty() {
-            let part = rest.split_to(whole_fields(&rest, bytes_max).unwrap());
-            object.write(part, &mut json).unwrap();
+            let part = rest.split_to(complete_fields_len(&rest, bytes_max).unwrap());
+            writer.write(part, &mut json).unwrap();
         }
-        object.end(&mut json);
+        writer.finish(&mut json);
         String::from_utf8(json).unwrap()
     }
 
     #[test]
-    fn requests_are_read_as_people_write_them() {
+    fn request_accepts_alternative_json_spellings() {
         let expected = pb::RangeRequest { key: "~~~".into(), revision: 7, serializable: true, ..Default::default() };
         for text in [
             r#"{"key":"fn5+","revision":"7","serializable":true}"#,
             r#"{"key":"fn5-","revision":7,"serializable":true,"unknown":[1]}"#,
             r#" {"revision":7.0,"key":"fn5+","limit":null,"serializable":true} trailing"#,
         ] {
-            assert_eq!(ask("kv/range", text), Ok(expected.clone()), "{text}");
+            assert_eq!(parse("kv/range", text), Ok(expected.clone()), "{text}");
         }
         let sorted = pb::RangeRequest { key: "a".into(), sort_order: 2, sort_target: 9, ..Default::default() };
         let text = r#"{"key":"YQ","sortOrder":"DESCEND","sort_target":9}"#;
-        assert_eq!(ask("kv/range", text), Ok(sorted));
-        assert_eq!(ask("lease/leases", ""), Ok(pb::LeaseLeasesRequest {}));
-        assert_eq!(ask("lease/grant", r#"{"TTL":"5","ID":-1}"#), Ok(pb::LeaseGrantRequest { ttl: 5, id: -1 }));
-        assert!(ask::<pb::RangeRequest>("kv/range", r#"{"key":5}"#).is_err());
-        assert!(ask::<pb::RangeRequest>("kv/range", "garbage").is_err());
+        assert_eq!(parse("kv/range", text), Ok(sorted));
+        assert_eq!(parse("lease/leases", ""), Ok(pb::LeaseLeasesRequest {}));
+        assert_eq!(parse("lease/grant", r#"{"TTL":"5","ID":-1}"#), Ok(pb::LeaseGrantRequest { ttl: 5, id: -1 }));
+        assert!(parse::<pb::RangeRequest>("kv/range", r#"{"key":5}"#).is_err());
+        assert!(parse::<pb::RangeRequest>("kv/range", "garbage").is_err());
     }
 
     /// A JSON object that sets one field, and recursively the first field of nested messages.
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn every_request_field_is_encoded_as_prost_reflect_encodes_it() {
+    fn request_encoding_matches_prost_reflect() {
         let mut pending: Vec<_> = methods().into_values().map(|method| method.input).collect();
         let mut seen = std::collections::HashSet::new();
         while let Some(message) = pending.pop() {
@@ -231,7 +231,7 @@ mod tests {
                 let text = sample(&field);
                 let expected =
                     DynamicMessage::deserialize(message.clone(), &mut serde_json::Deserializer::from_str(&text));
-                let encoded = request(&message, text.as_bytes()).unwrap();
+                let encoded = encode_request(&message, text.as_bytes()).unwrap();
                 assert_eq!(DynamicMessage::decode(message.clone(), &*encoded).unwrap(), expected.unwrap(), "{text}");
             }
         }
@@ -239,17 +239,17 @@ mod tests {
     }
 
     #[test]
-    fn a_mutated_request_is_rejected_or_encoded_to_valid_protobuf() {
-        let input = of("kv/txn").input;
+    fn mutated_request_is_rejected_or_valid_protobuf() {
+        let input = method_at("kv/txn").input;
         let valid =
             br#"{"x":[{"\"":"\\"},-1e3],"compare":[{"key":"YQ","version":1.0,"target":"MOD"},{}],"failure":null}"#;
-        assert!(request(&input, valid).is_ok());
-        for at in 1..valid.len() {
-            assert!(request(&input, &valid[..at]).is_err());
+        assert!(encode_request(&input, valid).is_ok());
+        for index in 1..valid.len() {
+            assert!(encode_request(&input, &valid[..index]).is_err());
             for byte in 0..=u8::MAX {
                 let mut mutated = *valid;
-                mutated[at - 1] = byte;
-                if let Ok(encoded) = request(&input, &mutated) {
+                mutated[index - 1] = byte;
+                if let Ok(encoded) = encode_request(&input, &mutated) {
                     pb::TxnRequest::decode(&*encoded).unwrap();
                 }
             }
@@ -257,55 +257,55 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_given_twice_is_refused_in_gos_words() {
-        let range = |text| ask::<pb::RangeRequest>("kv/range", text);
-        let refused = |place, name| format!(r#"proto: (line {place}): duplicate field "{name}""#);
-        assert_eq!(range(r#"{"key":"YQ==","key":"Yg=="}"#), Err(refused("1:15", "key")));
-        assert_eq!(range("\n {\"range_end\":\"\",\n  \"rangeEnd\" : null}"), Err(refused("2:3", "rangeEnd")));
+    fn duplicate_field_is_rejected_with_go_message() {
+        let range = |text| parse::<pb::RangeRequest>("kv/range", text);
+        let duplicate_error = |position, name| format!(r#"proto: (line {position}): duplicate field "{name}""#);
+        assert_eq!(range(r#"{"key":"YQ==","key":"Yg=="}"#), Err(duplicate_error("1:15", "key")));
+        assert_eq!(range("\n {\"range_end\":\"\",\n  \"rangeEnd\" : null}"), Err(duplicate_error("2:3", "rangeEnd")));
         let txn = r#"{"success":[{"request_put":{"any":"}\""}},{"request_put":{"value":"YQ==","x":[{}],"value":""}}]}"#;
-        assert_eq!(ask::<pb::TxnRequest>("kv/txn", txn), Err(refused("1:83", "value")));
+        assert_eq!(parse::<pb::TxnRequest>("kv/txn", txn), Err(duplicate_error("1:83", "value")));
         // Of a field that nobody knows nothing is looked at.
         assert!(range(r#"{"x":{"key":1,"key":-2.5e3},"key":"YQ==","x":[[true, "]"]]}"#).is_ok());
-        let endless = r#"{"success":[{"request_txn":"#.repeat(50_000);
-        for broken in ["{", r#"{"key""#, r#"{"key":"#, r#"{"key":"\"#, r#"{"key" 1}"#, endless.as_str()] {
-            assert!(ask::<pb::TxnRequest>("kv/txn", broken).is_err(), "{}", &broken[..broken.len().min(20)]);
+        let unterminated = r#"{"success":[{"request_txn":"#.repeat(50_000);
+        for broken in ["{", r#"{"key""#, r#"{"key":"#, r#"{"key":"\"#, r#"{"key" 1}"#, unterminated.as_str()] {
+            assert!(parse::<pb::TxnRequest>("kv/txn", broken).is_err(), "{}", &broken[..broken.len().min(20)]);
         }
     }
 
     #[test]
-    fn a_transaction_that_is_nested_too_deeply_is_refused_in_etcds_words() {
+    fn overly_nested_txn_is_rejected_with_etcd_message() {
         let nested =
             |levels| format!("{}{{}}{}", r#"{"success":[{"request_txn":"#.repeat(levels), "}]}".repeat(levels));
         // As many as gRPC takes: the innermost is one, too.
         for levels in [40, 50, 128] {
-            let mut txn = ask::<pb::TxnRequest>("kv/txn", &nested(levels)).unwrap();
-            let mut found = 0;
-            while let Some(pb::RequestOp { request: Some(Request::RequestTxn(within)) }) = txn.success.pop() {
-                (txn, found) = (within, found + 1);
+            let mut txn = parse::<pb::TxnRequest>("kv/txn", &nested(levels)).unwrap();
+            let mut depth = 0;
+            while let Some(pb::RequestOp { request: Some(Request::RequestTxn(inner)) }) = txn.success.pop() {
+                (txn, depth) = (inner, depth + 1);
             }
-            assert_eq!(found, levels);
+            assert_eq!(depth, levels);
         }
         for levels in [200, 50_000] {
-            assert_eq!(ask::<pb::TxnRequest>("kv/txn", &nested(levels)), Err(TOO_DEEP.to_owned()));
+            assert_eq!(parse::<pb::TxnRequest>("kv/txn", &nested(levels)), Err(TOO_DEEP.to_owned()));
         }
         let twice = nested(60).replace("{}", r#"{"compare":[],"compare":[]}"#);
-        assert!(ask::<pb::TxnRequest>("kv/txn", &twice).unwrap_err().contains("duplicate field"));
+        assert!(parse::<pb::TxnRequest>("kv/txn", &twice).unwrap_err().contains("duplicate field"));
     }
 
     /// The transaction was done, and whoever had asked for it was told that it had failed.
     #[test]
-    fn answers_are_as_deep_as_requests() {
-        let answer = (0..128).fold(pb::TxnResponse { succeeded: true, ..Default::default() }, |within, _| {
-            let within = pb::ResponseOp { response: Some(pb::response_op::Response::ResponseTxn(within)) };
-            pb::TxnResponse { responses: vec![within], ..Default::default() }
+    fn response_can_nest_as_deeply_as_request() {
+        let response = (0..128).fold(pb::TxnResponse { succeeded: true, ..Default::default() }, |inner, _| {
+            let inner = pb::ResponseOp { response: Some(pb::response_op::Response::ResponseTxn(inner)) };
+            pb::TxnResponse { responses: vec![inner], ..Default::default() }
         });
         let expected =
             format!(r#"{}{{"succeeded":true}}{}"#, r#"{"responses":[{"response_txn":"#.repeat(128), "}]}".repeat(128));
-        assert_eq!(json("kv/txn", &answer, 1000), expected);
+        assert_eq!(to_json("kv/txn", &response, 1000), expected);
     }
 
     #[test]
-    fn an_answer_is_the_same_in_parts_of_any_size() {
+    fn response_is_independent_of_part_size() {
         let record = |key: &str| {
             let put =
                 Put { key: key.as_bytes(), value: b"v", create_revision: 1, mod_revision: 2, version: 1, lease: 0 };
@@ -327,10 +327,13 @@ mod tests {
             kv("Yw==")
         );
         for bytes_max in [1, 40, 60, 1000] {
-            assert_eq!(json("kv/range", &range, bytes_max), expected);
+            assert_eq!(to_json("kv/range", &range, bytes_max), expected);
         }
         let bare = pb::RangeResponse { header: None, more: false, count: 0, ..range };
-        assert_eq!(json("kv/range", &bare, 1), format!(r#"{{"kvs":[{},{},{}]}}"#, kv("YQ=="), kv("Yg=="), kv("Yw==")));
-        assert_eq!(json("kv/range", &pb::RangeResponse::default(), 1), "{}");
+        assert_eq!(
+            to_json("kv/range", &bare, 1),
+            format!(r#"{{"kvs":[{},{},{}]}}"#, kv("YQ=="), kv("Yg=="), kv("Yw=="))
+        );
+        assert_eq!(to_json("kv/range", &pb::RangeResponse::default(), 1), "{}");
     }
 }

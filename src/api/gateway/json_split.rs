@@ -5,17 +5,17 @@ use bytes::{Bytes, BytesMut};
 
 /// Bytes that are not taken yet. Each is looked at once.
 #[derive(Debug, Default)]
-pub struct Documents {
+pub struct JsonSplitter {
     bytes: BytesMut,
     /// How many of them were looked at.
-    seen: usize,
+    scanned: usize,
     /// Braces and brackets that are open.
     depth: usize,
     in_string: bool,
     is_escaped: bool,
 }
 
-impl Documents {
+impl JsonSplitter {
     /// Adds what came.
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
@@ -27,7 +27,7 @@ impl Documents {
     }
 
     /// What is left when nothing more comes, if it is anything.
-    pub fn rest(&mut self) -> Option<Bytes> {
+    pub fn take_remainder(&mut self) -> Option<Bytes> {
         (!self.bytes.trim_ascii().is_empty()).then(|| self.take(self.bytes.len()))
     }
 
@@ -36,18 +36,18 @@ impl Documents {
         loop {
             if self.in_string && !self.is_escaped {
                 // Values are long, and this is quick.
-                let rest = &self.bytes[self.seen..];
-                self.seen += rest.iter().position(|byte| matches!(byte, b'"' | b'\\')).unwrap_or(rest.len());
+                let rest = &self.bytes[self.scanned..];
+                self.scanned += rest.iter().position(|byte| matches!(byte, b'"' | b'\\')).unwrap_or(rest.len());
             }
-            let Some(&byte) = self.bytes.get(self.seen) else {
+            let Some(&byte) = self.bytes.get(self.scanned) else {
                 if self.depth == 0 {
                     // White space, which is part of nothing.
                     self.bytes.clear();
-                    self.seen = 0;
+                    self.scanned = 0;
                 }
                 return None;
             };
-            self.seen += 1;
+            self.scanned += 1;
             if self.in_string {
                 self.in_string = self.is_escaped || byte != b'"';
                 self.is_escaped = !self.is_escaped && byte == b'\\';
@@ -56,7 +56,7 @@ impl Documents {
             match byte {
                 b'{' | b'[' => self.depth += 1,
                 b'}' | b']' if self.depth > 1 => self.depth -= 1,
-                b'}' | b']' => return Some(self.take(self.seen)),
+                b'}' | b']' => return Some(self.take(self.scanned)),
                 b'"' if self.depth > 0 => self.in_string = true,
                 _ if self.depth > 0 => {}
                 b' ' | b'\t' | b'\r' | b'\n' => {}
@@ -77,19 +77,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_told_apart_however_they_come() {
+    fn splitting_is_independent_of_chunking() {
         let text = r#" {"a":"}\"{","b":[{}]}{"c":1}
             {} ["x"] x {"#;
         let expected = [r#" {"a":"}\"{","b":[{}]}"#, r#"{"c":1}"#, "{}", r#"["x"]"#];
         for size in [1, 3, text.len()] {
-            let (mut documents, mut found) = (Documents::default(), Vec::new());
+            let (mut splitter, mut values) = (JsonSplitter::default(), Vec::new());
             for part in text.as_bytes().chunks(size) {
-                documents.push(part);
-                while let Some(document) = documents.next() {
-                    found.push(String::from_utf8(document.to_vec()).unwrap());
+                splitter.push(part);
+                while let Some(document) = splitter.next() {
+                    values.push(String::from_utf8(document.to_vec()).unwrap());
                 }
             }
-            let trimmed: Vec<_> = found.iter().map(|found| found.trim_start()).collect();
+            let trimmed: Vec<_> = values.iter().map(|values| values.trim_start()).collect();
             assert_eq!(trimmed[..4], expected.map(str::trim_start), "in pieces of {size}");
             assert!(trimmed[4].starts_with('x'));
         }

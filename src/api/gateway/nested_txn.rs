@@ -9,7 +9,7 @@ use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
 ///
 /// # Errors
 /// When it is none.
-pub fn skip(rest: &mut &[u8]) -> Result<u32, DecodeError> {
+pub fn skip_next_field(rest: &mut &[u8]) -> Result<u32, DecodeError> {
     let (number, wire_type) = decode_key(rest)?;
     skip_field(wire_type, number, rest, DecodeContext::default())?;
     Ok(number)
@@ -19,41 +19,42 @@ pub fn skip(rest: &mut &[u8]) -> Result<u32, DecodeError> {
 ///
 /// # Errors
 /// When it is no such message.
-pub fn show(
+pub fn write_message(
     message: &MessageDescriptor,
     fields: &[u8],
     options: &SerializeOptions,
     json: &mut Vec<u8>,
 ) -> Result<(), DecodeError> {
     // Fields that are no messages, and the list that is not ended yet.
-    let (mut rest, mut plain, mut open) = (fields, Vec::new(), None);
+    let (mut rest, mut scalars, mut open_list) = (fields, Vec::new(), None);
     json.push(b'{');
     while !rest.is_empty() {
         let before = rest;
-        let number = skip(&mut rest)?;
+        let number = skip_next_field(&mut rest)?;
         let mut field = &before[..before.len() - rest.len()];
-        let known = message.get_field(number);
-        let Some((Kind::Message(within), known)) = known.map(|known| (known.kind(), known)) else {
-            plain.extend_from_slice(field);
+        let descriptor = message.get_field(number);
+        let Some((Kind::Message(inner), descriptor)) = descriptor.map(|descriptor| (descriptor.kind(), descriptor))
+        else {
+            scalars.extend_from_slice(field);
             continue;
         };
-        show_plain(message, &mut plain, options, &mut open, json)?;
-        if open == Some(number) {
+        flush_scalars(message, &mut scalars, options, &mut open_list, json)?;
+        if open_list == Some(number) {
             json.push(b',');
         } else {
-            begin_member(&mut open, json);
-            json.extend_from_slice(format!("\"{}\":", known.name()).as_bytes());
-            if known.is_list() {
+            begin_member(&mut open_list, json);
+            json.extend_from_slice(format!("\"{}\":", descriptor.name()).as_bytes());
+            if descriptor.is_list() {
                 json.push(b'[');
-                open = Some(number);
+                open_list = Some(number);
             }
         }
         decode_key(&mut field)?;
         decode_varint(&mut field)?;
-        show(&within, field, options, json)?;
+        write_message(&inner, field, options, json)?;
     }
-    show_plain(message, &mut plain, options, &mut open, json)?;
-    if open.is_some() {
+    flush_scalars(message, &mut scalars, options, &mut open_list, json)?;
+    if open_list.is_some() {
         json.push(b']');
     }
     json.push(b'}');
@@ -61,34 +62,34 @@ pub fn show(
 }
 
 /// Writes fields that are no messages, and forgets them.
-fn show_plain(
+fn flush_scalars(
     message: &MessageDescriptor,
-    plain: &mut Vec<u8>,
+    scalars: &mut Vec<u8>,
     options: &SerializeOptions,
-    open: &mut Option<u32>,
+    open_list: &mut Option<u32>,
     json: &mut Vec<u8>,
 ) -> Result<(), DecodeError> {
-    if plain.is_empty() {
+    if scalars.is_empty() {
         return Ok(());
     }
-    let shown = DynamicMessage::decode(message.clone(), &plain[..])?;
-    plain.clear();
+    let decoded = DynamicMessage::decode(message.clone(), &scalars[..])?;
+    scalars.clear();
     let mut object = Vec::new();
-    shown
+    decoded
         .serialize_with_options(&mut serde_json::Serializer::new(&mut object), options)
         .expect("a vector takes all that is written, and every name is text");
     if let [b'{', members @ .., b'}'] = &object[..]
         && !members.is_empty()
     {
-        begin_member(open, json);
+        begin_member(open_list, json);
         json.extend_from_slice(members);
     }
     Ok(())
 }
 
 /// Ends the list that is open, and separates what comes from what is there.
-fn begin_member(open: &mut Option<u32>, json: &mut Vec<u8>) {
-    if open.take().is_some() {
+fn begin_member(open_list: &mut Option<u32>, json: &mut Vec<u8>) {
+    if open_list.take().is_some() {
         json.push(b']');
     }
     if json.last() != Some(&b'{') {
@@ -110,29 +111,29 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_the_same_whichever_way_they_are_written() {
+    fn output_matches_prost_reflect() {
         use pb::response_op::Response;
         let op = |response| pb::ResponseOp { response: Some(response) };
         let record = Record::put(Put { key: b"k", value: b"v", mod_revision: 2, ..Put::default() });
         let range = pb::RangeResponse { kvs: vec![record.clone(), record], count: 2, ..Default::default() };
-        let within =
+        let inner =
             pb::TxnResponse { succeeded: true, responses: vec![op(Response::ResponseRange(range))], header: None };
         let put = pb::PutResponse { header: Some(pb::ResponseHeader::default()), prev_kv: None };
-        let answer = pb::TxnResponse {
+        let response = pb::TxnResponse {
             header: Some(pb::ResponseHeader { revision: 7, ..Default::default() }),
             succeeded: true,
             responses: vec![
-                op(Response::ResponseTxn(within)),
+                op(Response::ResponseTxn(inner)),
                 op(Response::ResponsePut(put)),
                 pb::ResponseOp::default(),
             ],
         };
         let options = SerializeOptions::new().use_proto_field_name(true).skip_default_fields(true);
-        let (txn, bytes) = (message("TxnResponse"), answer.encode_to_vec());
-        let (mut usual, mut shown) = (Vec::new(), Vec::new());
-        let whole = DynamicMessage::decode(txn.clone(), &*bytes).unwrap();
-        whole.serialize_with_options(&mut serde_json::Serializer::new(&mut usual), &options).unwrap();
-        show(&txn, &bytes, &options, &mut shown).unwrap();
-        assert_eq!(String::from_utf8(shown), String::from_utf8(usual));
+        let (txn, bytes) = (message("TxnResponse"), response.encode_to_vec());
+        let (mut expected, mut actual) = (Vec::new(), Vec::new());
+        let decoded = DynamicMessage::decode(txn.clone(), &*bytes).unwrap();
+        decoded.serialize_with_options(&mut serde_json::Serializer::new(&mut expected), &options).unwrap();
+        write_message(&txn, &bytes, &options, &mut actual).unwrap();
+        assert_eq!(String::from_utf8(actual), String::from_utf8(expected));
     }
 }

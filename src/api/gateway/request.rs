@@ -65,11 +65,11 @@ impl<'a> Encoder<'a> {
         self.end = match json[self.start] {
             b'{' | b'}' | b'[' | b']' => self.start + 1,
             b'"' => {
-                let mut at = self.start + 1;
-                while json[at] != b'"' {
-                    at += if json[at] == b'\\' { 2 } else { 1 };
+                let mut index = self.start + 1;
+                while json[index] != b'"' {
+                    index += if json[index] == b'\\' { 2 } else { 1 };
                 }
-                at + 1
+                index + 1
             }
             _ => find(self.start, |byte| byte.is_ascii_whitespace() || b",]}".contains(byte)),
         };

@@ -11,7 +11,7 @@ use serde::Serialize;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::json::{Method, Object, whole_fields};
+use super::json::{Method, ObjectWriter, complete_fields_len};
 
 /// How much of a message is turned into JSON at once, so that others have their turns.
 const PART_BYTES: usize = 8 << 10;
@@ -19,7 +19,7 @@ const PART_BYTES: usize = 8 << 10;
 /// many times its bytes.
 const FIELD_BYTES_MAX: usize = 16 << 20;
 /// Before each message: whether it is compressed, which those of our own calls are not, and its length.
-const HEAD_BYTES: usize = 5;
+const PREFIX_BYTES: usize = 5;
 /// Go's gateway passes on the call's own headers, of which there is one.
 const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 
@@ -27,45 +27,45 @@ const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-con
 ///
 /// # Errors
 /// The call's own.
-pub async fn of(answer: Response<Body>, method: &Method) -> Result<Response<Body>, Status> {
-    let (head, body) = answer.into_parts();
-    if let Some(status) = Status::from_header_map(&head.headers).filter(|status| status.code() != Code::Ok) {
-        return if method.server_streams { Ok(refused_stream(&status)) } else { Err(status) };
+pub async fn from_grpc(grpc_response: Response<Body>, method: &Method) -> Result<Response<Body>, Status> {
+    let (grpc_parts, body) = grpc_response.into_parts();
+    if let Some(status) = Status::from_header_map(&grpc_parts.headers).filter(|status| status.code() != Code::Ok) {
+        return if method.server_streams { Ok(stream_error_response(&status)) } else { Err(status) };
     }
-    let messages = Messages { body, bytes: BytesMut::new() };
-    let mut answer = if method.server_streams {
+    let messages = MessageReader { body, bytes: BytesMut::new() };
+    let mut response = if method.server_streams {
         // As etcd's, the head waits for the first message.
-        match line(messages, method.output.clone()).await {
-            Ok(Some((first, messages))) => streamed(Some(Ok(first)), lines(messages, method.output.clone())),
-            Ok(None) => streamed(None, stream::empty()),
-            Err(status) => return Ok(refused_stream(&status)),
+        match next_line(messages, method.output.clone()).await {
+            Ok(Some((first, messages))) => streaming_response(Some(Ok(first)), lines(messages, method.output.clone())),
+            Ok(None) => streaming_response(None, stream::empty()),
+            Err(status) => return Ok(stream_error_response(&status)),
         }
     } else {
-        let mut parts = Box::pin(parts(messages, method.output.clone()));
+        let mut parts = Box::pin(unary_parts(messages, method.output.clone()));
         let first = parts.next().await.unwrap_or_else(|| Ok(Bytes::new()))?;
         match parts.next().await {
-            None => json(StatusCode::OK, Body::new(Full::new(first))),
-            second => streamed(Some(Ok(first)), stream::iter(second).chain(parts)),
+            None => json_response(StatusCode::OK, Body::new(Full::new(first))),
+            second => streaming_response(Some(Ok(first)), stream::iter(second).chain(parts)),
         }
     };
-    answer.headers_mut().insert(GRPC_CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-    Ok(answer)
+    response.headers_mut().insert(GRPC_CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+    Ok(response)
 }
 
 /// A refusal.
-pub fn refusal(status: &Status) -> Response<Body> {
-    let text = serde_json::to_vec(&ErrorBody::of(status)).expect("a number and a text");
-    json(http_status(status.code()), Body::new(Full::new(Bytes::from(text))))
+pub fn error_response(status: &Status) -> Response<Body> {
+    let text = serde_json::to_vec(&ErrorBody::new(status)).expect("a number and a text");
+    json_response(http_status(status.code()), Body::new(Full::new(Bytes::from(text))))
 }
 
 /// A refusal of a call that answers line by line.
-fn refused_stream(status: &Status) -> Response<Body> {
-    json(http_status(status.code()), Body::new(Full::new(last_line(status))))
+fn stream_error_response(status: &Status) -> Response<Body> {
+    json_response(http_status(status.code()), Body::new(Full::new(error_line(status))))
 }
 
-fn last_line(status: &Status) -> Bytes {
-    let refusal = serde_json::to_string(&ErrorBody::of(status)).expect("a number and a text");
-    format!("{{\"error\":{refusal}}}\n").into()
+fn error_line(status: &Status) -> Bytes {
+    let error = serde_json::to_string(&ErrorBody::new(status)).expect("a number and a text");
+    format!("{{\"error\":{error}}}\n").into()
 }
 
 #[derive(Serialize)]
@@ -75,7 +75,7 @@ struct ErrorBody<'a> {
 }
 
 impl<'a> ErrorBody<'a> {
-    fn of(status: &'a Status) -> Self {
+    fn new(status: &'a Status) -> Self {
         Self { code: status.code() as i32, message: status.message() }
     }
 }
@@ -98,56 +98,60 @@ fn http_status(code: Code) -> StatusCode {
     }
 }
 
-fn json(status: StatusCode, body: Body) -> Response<Body> {
+fn json_response(status: StatusCode, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
-fn streamed(
+fn streaming_response(
     first: Option<Result<Bytes, Status>>,
     rest: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
 ) -> Response<Body> {
     let frames = stream::iter(first).chain(rest).map(|part| part.map(Frame::data));
-    json(StatusCode::OK, Body::new(StreamBody::new(frames)))
+    json_response(StatusCode::OK, Body::new(StreamBody::new(frames)))
 }
 
 /// The messages of a gRPC body, read as far as they are wanted.
-struct Messages {
+struct MessageReader {
     body: Body,
     bytes: BytesMut,
 }
 
-impl Messages {
+impl MessageReader {
     /// The length of the next message; `None` when the call has ended well.
-    async fn next(&mut self) -> Result<Option<usize>, Status> {
-        while self.bytes.len() < HEAD_BYTES {
+    async fn next_len(&mut self) -> Result<Option<usize>, Status> {
+        while self.bytes.len() < PREFIX_BYTES {
             if !self.read().await? {
                 return Ok(None);
             }
         }
-        let head = self.bytes.split_to(HEAD_BYTES);
-        let len = head[1..].iter().fold(0, |len, &byte| len << 8 | usize::from(byte));
+        let prefix = self.bytes.split_to(PREFIX_BYTES);
+        let len = prefix[1..].iter().fold(0, |len, &byte| len << 8 | usize::from(byte));
         Ok(Some(len))
     }
 
     /// Some whole fields of a message of which `left` bytes are not taken yet.
-    async fn fields(&mut self, left: usize) -> Result<Bytes, Status> {
+    async fn next_fields(&mut self, remaining: usize) -> Result<Bytes, Status> {
         loop {
-            let here = self.bytes.len().min(left);
-            let whole = whole_fields(&self.bytes[..here], PART_BYTES);
+            let available = self.bytes.len().min(remaining);
+            let complete_len = complete_fields_len(&self.bytes[..available], PART_BYTES);
             // A short part cannot grow if the next field is complete and did not fit into it.
-            let is_full =
-                |whole| whole >= PART_BYTES / 2 || whole_fields(&self.bytes[whole..here], PART_BYTES).is_some();
-            if let Some(whole) = whole.filter(|&whole| here == left || is_full(whole)) {
-                return Ok(self.bytes.split_to(whole).freeze());
+            let is_full = |complete_len| {
+                complete_len >= PART_BYTES / 2
+                    || complete_fields_len(&self.bytes[complete_len..available], PART_BYTES).is_some()
+            };
+            if let Some(complete_len) =
+                complete_len.filter(|&complete_len| available == remaining || is_full(complete_len))
+            {
+                return Ok(self.bytes.split_to(complete_len).freeze());
             }
-            if here > FIELD_BYTES_MAX {
+            if available > FIELD_BYTES_MAX {
                 let text = "etcdserver: the answer to one operation is too large for JSON, ask for fewer keys";
                 return Err(Status::resource_exhausted(text));
             }
-            if here == left || !self.read().await? {
+            if available == remaining || !self.read().await? {
                 return Err(Status::internal("an answer that is no message"));
             }
         }
@@ -170,71 +174,74 @@ impl Messages {
 }
 
 /// One message that is being turned into JSON.
-struct Turning {
-    messages: Messages,
-    object: Object,
-    left: usize,
+struct Conversion {
+    messages: MessageReader,
+    writer: ObjectWriter,
+    remaining: usize,
 }
 
-impl Turning {
+impl Conversion {
     /// Writes the next part; `false` when it was the last.
     async fn write(&mut self, json: &mut Vec<u8>) -> Result<bool, Status> {
-        if self.left > 0 {
-            let fields = self.messages.fields(self.left).await?;
-            self.left -= fields.len();
-            self.object.write(fields, json).map_err(|error| Status::internal(error.to_string()))?;
+        if self.remaining > 0 {
+            let fields = self.messages.next_fields(self.remaining).await?;
+            self.remaining -= fields.len();
+            self.writer.write(fields, json).map_err(|error| Status::internal(error.to_string()))?;
         }
-        Ok(self.left > 0)
+        Ok(self.remaining > 0)
     }
 }
 
 /// The only message of an answer, in parts.
-fn parts(messages: Messages, output: MessageDescriptor) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+fn unary_parts(messages: MessageReader, output: MessageDescriptor) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     enum State {
-        Begin(Messages, MessageDescriptor),
-        Within(Turning),
+        Start(MessageReader, MessageDescriptor),
+        Converting(Conversion),
     }
-    stream::try_unfold(Some(State::Begin(messages, output)), |state| async {
-        let mut turning = match state {
+    stream::try_unfold(Some(State::Start(messages, output)), |state| async {
+        let mut conversion = match state {
             None => return Ok(None),
-            Some(State::Within(turning)) => turning,
-            Some(State::Begin(mut messages, output)) => {
-                let left = messages.next().await?.ok_or_else(|| Status::internal("no answer"))?;
-                Turning { messages, object: Object::new(output), left }
+            Some(State::Converting(conversion)) => conversion,
+            Some(State::Start(mut messages, output)) => {
+                let remaining = messages.next_len().await?.ok_or_else(|| Status::internal("no answer"))?;
+                Conversion { messages, writer: ObjectWriter::new(output), remaining }
             }
         };
         let mut json = Vec::new();
-        let goes_on = turning.write(&mut json).await?;
-        if goes_on {
-            return Ok(Some((json.into(), Some(State::Within(turning)))));
+        let has_more = conversion.write(&mut json).await?;
+        if has_more {
+            return Ok(Some((json.into(), Some(State::Converting(conversion)))));
         }
-        turning.object.end(&mut json);
+        conversion.writer.finish(&mut json);
         Ok(Some((json.into(), None)))
     })
 }
 
 /// A line for each message, and one for an error at the end.
-fn lines(messages: Messages, output: MessageDescriptor) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+fn lines(messages: MessageReader, output: MessageDescriptor) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     stream::unfold(Some(messages), move |messages| {
         let output = output.clone();
         async move {
-            match line(messages?, output).await {
+            match next_line(messages?, output).await {
                 Ok(Some((line, messages))) => Some((Ok(line), Some(messages))),
                 Ok(None) => None,
-                Err(status) => Some((Ok(last_line(&status)), None)),
+                Err(status) => Some((Ok(error_line(&status)), None)),
             }
         }
     })
 }
 
-async fn line(mut messages: Messages, output: MessageDescriptor) -> Result<Option<(Bytes, Messages)>, Status> {
-    let Some(left) = messages.next().await? else { return Ok(None) };
+async fn next_line(
+    mut messages: MessageReader,
+    output: MessageDescriptor,
+) -> Result<Option<(Bytes, MessageReader)>, Status> {
+    let Some(remaining) = messages.next_len().await? else { return Ok(None) };
     let mut json = br#"{"result":"#.to_vec();
-    let mut turning = Turning { messages, object: Object::new(output), left };
-    while turning.write(&mut json).await? {
+    let mut conversion = Conversion { messages, writer: ObjectWriter::new(output), remaining };
+    while conversion.write(&mut json).await? {
         tokio::task::yield_now().await;
     }
-    turning.object.end(&mut json);
+    conversion.writer.finish(&mut json);
     json.extend_from_slice(b"}\n");
-    Ok(Some((json.into(), turning.messages)))
+    Ok(Some((json.into(), conversion.messages)))
 }

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use super::authn::password::Passwords;
-use super::authn::{Access, Credentials};
+use super::authn::password::PasswordHasher;
+use super::authn::{Authenticator, Credentials};
 use super::{Error, Limits, header, validate};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::Node;
 use crate::state::auth::{self, Caller, Change};
-use crate::state::{self, Applied, Command};
+use crate::state::{self, ApplyResult, Command};
 
 /// How often a login is tried that the user's change has overtaken.
-const ATTEMPTS: usize = 5;
+const LOGIN_ATTEMPTS: usize = 5;
 /// Of a name that failed to log in, so much stands in the log.
 const LOGGED_CHARS_MAX: usize = 128;
 
@@ -23,8 +23,8 @@ const LOGGED_CHARS_MAX: usize = 128;
 #[derive(Clone)]
 pub struct Auth {
     node: Arc<Node>,
-    access: Arc<Access>,
-    passwords: Passwords,
+    authn: Arc<Authenticator>,
+    passwords: PasswordHasher,
     limits: Limits,
 }
 
@@ -32,47 +32,48 @@ type Header = Option<pb::ResponseHeader>;
 
 impl Auth {
     /// Serves the node's users and roles; passwords are hashed at this cost.
-    pub fn new(access: Arc<Access>, bcrypt_cost: u32, limits: Limits) -> Self {
-        Self { node: access.node().clone(), access, passwords: Passwords::new(bcrypt_cost), limits }
+    pub fn new(authn: Arc<Authenticator>, bcrypt_cost: u32, limits: Limits) -> Self {
+        Self { node: authn.node().clone(), authn, passwords: PasswordHasher::new(bcrypt_cost), limits }
     }
 
     /// Changes users and roles for a client.
-    async fn change<Q: Message>(
+    async fn propose_change<Q: Message>(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         request: Q,
         change: impl FnOnce(Q) -> Change,
     ) -> Result<Header, Error> {
         validate::size(&request, &self.limits)?;
-        let Applied { revision, response } = self.access.propose(who, Command::Auth(change(request))).await?;
+        let ApplyResult { revision, response } =
+            self.authn.propose(credentials, Command::Auth(change(request))).await?;
         response?;
         Ok(header::at(&self.node, revision))
     }
 
-    async fn add_user(&self, who: &Credentials, mut request: pb::AuthUserAddRequest) -> Result<Header, Error> {
+    async fn add_user(&self, credentials: &Credentials, mut request: pb::AuthUserAddRequest) -> Result<Header, Error> {
         validate::name(&request.name)?;
         let password = std::mem::take(&mut request.password);
         if !request.options.is_some_and(|options| options.no_password) {
-            Passwords::look_at(&password)?;
+            PasswordHasher::check_length(&password)?;
             // Nobody else makes this member hash.
-            self.access.root(who).await?;
+            self.authn.require_root(credentials).await?;
             request.hashed_password = self.passwords.hash(password).await?;
         }
-        self.change(who, request, Change::UserAdd).await
+        self.propose_change(credentials, request, Change::UserAdd).await
     }
 
     async fn change_password(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         mut request: pb::AuthUserChangePasswordRequest,
     ) -> Result<Header, Error> {
         let password = std::mem::take(&mut request.password);
         if !password.is_empty() {
-            Passwords::look_at(&password)?;
-            self.access.root(who).await?;
+            PasswordHasher::check_length(&password)?;
+            self.authn.require_root(credentials).await?;
             request.hashed_password = self.passwords.hash(password).await?;
         }
-        self.change(who, request, Change::UserChangePassword).await
+        self.propose_change(credentials, request, Change::UserChangePassword).await
     }
 
     /// Checks a password and gives a token for it.
@@ -81,18 +82,20 @@ impl Auth {
         self.node.read_barrier().await?;
         let mut attempt = 1;
         loop {
-            let checked = self.passwords.check(self.node.store(), &name, password.clone()).await;
+            let checked = self.passwords.verify(self.node.store(), &name, password.clone()).await;
             let revision = checked.inspect_err(|error| {
                 if !matches!(error, Error::State(state::Error::Auth(auth::Error::NotEnabled))) {
                     // Anybody may ask, with any name.
                     let user: String = name.chars().take(LOGGED_CHARS_MAX).collect();
-                    tracing::warn!(user, error = %error.text(), "invalid authentication was requested");
+                    tracing::warn!(user, error = %error.message(), "invalid authentication was requested");
                 }
             })?;
-            match self.access.log_in(&name, revision).await {
-                Err(Error::State(state::Error::Auth(auth::Error::OldRevision))) if attempt < ATTEMPTS => attempt += 1,
-                answer => {
-                    let (revision, token) = answer?;
+            match self.authn.log_in(&name, revision).await {
+                Err(Error::State(state::Error::Auth(auth::Error::OldRevision))) if attempt < LOGIN_ATTEMPTS => {
+                    attempt += 1
+                }
+                result => {
+                    let (revision, token) = result?;
                     return Ok(pb::AuthenticateResponse { header: header::at(&self.node, revision), token });
                 }
             }
@@ -102,13 +105,13 @@ impl Auth {
     /// Users and roles as they are now, if the caller may see what he asks for.
     async fn read<T>(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         read: impl FnOnce(&auth::Auth, Option<&Caller>) -> Result<T, auth::Error>,
     ) -> Result<(Header, T), Error> {
         self.node.read_barrier().await?;
-        let caller = self.access.identify(who)?;
-        let found = read(&self.node.store().auth().load(), caller.as_ref())?;
-        Ok((header::now(&self.node), found))
+        let caller = self.authn.identify(credentials)?;
+        let value = read(&self.node.store().auth().load(), caller.as_ref())?;
+        Ok((header::current(&self.node), value))
     }
 }
 
@@ -118,8 +121,8 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthEnableRequest>,
     ) -> Result<Response<pb::AuthEnableResponse>, Status> {
-        let who = Credentials::from(&request);
-        let header = self.change(&who, request.into_inner(), Change::Enable).await?;
+        let credentials = Credentials::from(&request);
+        let header = self.propose_change(&credentials, request.into_inner(), Change::Enable).await?;
         Ok(Response::new(pb::AuthEnableResponse { header }))
     }
 
@@ -127,8 +130,8 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthDisableRequest>,
     ) -> Result<Response<pb::AuthDisableResponse>, Status> {
-        let who = Credentials::from(&request);
-        let header = self.change(&who, request.into_inner(), Change::Disable).await?;
+        let credentials = Credentials::from(&request);
+        let header = self.propose_change(&credentials, request.into_inner(), Change::Disable).await?;
         Ok(Response::new(pb::AuthDisableResponse { header }))
     }
 
@@ -136,8 +139,8 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthUserDeleteRequest>,
     ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
-        let who = Credentials::from(&request);
-        let header = self.change(&who, request.into_inner(), Change::UserDelete).await?;
+        let credentials = Credentials::from(&request);
+        let header = self.propose_change(&credentials, request.into_inner(), Change::UserDelete).await?;
         Ok(Response::new(pb::AuthUserDeleteResponse { header }))
     }
 
@@ -145,8 +148,8 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthUserGrantRoleRequest>,
     ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
-        let who = Credentials::from(&request);
-        let header = self.change(&who, request.into_inner(), Change::UserGrantRole).await?;
+        let credentials = Credentials::from(&request);
+        let header = self.propose_change(&credentials, request.into_inner(), Change::UserGrantRole).await?;
         Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
     }
 
@@ -154,8 +157,8 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthUserRevokeRoleRequest>,
     ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
-        let who = Credentials::from(&request);
-        let header = self.change(&who, request.into_inner(), Change::UserRevokeRole).await?;
+        let credentials = Credentials::from(&request);
+        let header = self.propose_change(&credentials, request.into_inner(), Change::UserRevokeRole).await?;
         Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
     }
 
@@ -163,10 +166,10 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthRoleAddRequest>,
     ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
-        let who = Credentials::from(&request);
+        let credentials = Credentials::from(&request);
         let request = request.into_inner();
         validate::name(&request.name).map_err(Error::from)?;
-        let header = self.change(&who, request, Change::RoleAdd).await?;
+        let header = self.propose_change(&credentials, request, Change::RoleAdd).await?;
         Ok(Response::new(pb::AuthRoleAddResponse { header }))
     }
 
@@ -174,8 +177,8 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthRoleDeleteRequest>,
     ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
-        let who = Credentials::from(&request);
-        let header = self.change(&who, request.into_inner(), Change::RoleDelete).await?;
+        let credentials = Credentials::from(&request);
+        let header = self.propose_change(&credentials, request.into_inner(), Change::RoleDelete).await?;
         Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
     }
 
@@ -183,8 +186,8 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
-        let who = Credentials::from(&request);
-        let header = self.change(&who, request.into_inner(), Change::RoleGrantPermission).await?;
+        let credentials = Credentials::from(&request);
+        let header = self.propose_change(&credentials, request.into_inner(), Change::RoleGrantPermission).await?;
         Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
     }
 
@@ -192,8 +195,8 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
-        let who = Credentials::from(&request);
-        let header = self.change(&who, request.into_inner(), Change::RoleRevokePermission).await?;
+        let credentials = Credentials::from(&request);
+        let header = self.propose_change(&credentials, request.into_inner(), Change::RoleRevokePermission).await?;
         Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
     }
 
@@ -201,8 +204,8 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthUserAddRequest>,
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
-        let who = Credentials::from(&request);
-        let header = self.add_user(&who, request.into_inner()).await?;
+        let credentials = Credentials::from(&request);
+        let header = self.add_user(&credentials, request.into_inner()).await?;
         Ok(Response::new(pb::AuthUserAddResponse { header }))
     }
 
@@ -210,8 +213,8 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
-        let who = Credentials::from(&request);
-        let header = self.change_password(&who, request.into_inner()).await?;
+        let credentials = Credentials::from(&request);
+        let header = self.change_password(&credentials, request.into_inner()).await?;
         Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
     }
 
@@ -257,7 +260,7 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthUserGetRequest>,
     ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
-        let (who, name) = (Credentials::from(&request), request.into_inner().name);
+        let (credentials, name) = (Credentials::from(&request), request.into_inner().name);
         let read = |auth: &auth::Auth, caller: Option<&Caller>| {
             // Everybody may see himself, and nobody has no name.
             if caller.map_or("", Caller::name) != name {
@@ -265,7 +268,7 @@ impl pb::auth_server::Auth for Auth {
             }
             auth.user(&name).map(|user| user.roles().to_vec()).ok_or(auth::Error::UserNotFound)
         };
-        let (header, roles) = self.read(&who, read).await?;
+        let (header, roles) = self.read(&credentials, read).await?;
         Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
     }
 
@@ -273,7 +276,7 @@ impl pb::auth_server::Auth for Auth {
         &self,
         request: Request<pb::AuthRoleGetRequest>,
     ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
-        let (who, role) = (Credentials::from(&request), request.into_inner().role);
+        let (credentials, role) = (Credentials::from(&request), request.into_inner().role);
         let read = |auth: &auth::Auth, caller: Option<&Caller>| {
             // And what he may.
             let user = caller.and_then(|caller| auth.user(caller.name()));
@@ -282,7 +285,7 @@ impl pb::auth_server::Auth for Auth {
             }
             auth.role(&role).ok_or(auth::Error::RoleNotFound)
         };
-        let (header, perm) = self.read(&who, read).await?;
+        let (header, perm) = self.read(&credentials, read).await?;
         Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
     }
 }

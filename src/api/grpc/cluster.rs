@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
-use super::authn::{Access, Credentials};
+use super::authn::{Authenticator, Credentials};
 use super::{Error, header, validate};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::Node;
@@ -14,12 +14,12 @@ use crate::raft::membership::Change;
 #[derive(Clone)]
 pub struct Cluster {
     node: Arc<Node>,
-    access: Arc<Access>,
+    access: Arc<Authenticator>,
 }
 
 impl Cluster {
     /// Serves the node's membership.
-    pub fn new(access: Arc<Access>) -> Self {
+    pub fn new(access: Arc<Authenticator>) -> Self {
         Self { node: access.node().clone(), access }
     }
 
@@ -27,10 +27,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Bad peer URLs; a refusal by the rules of membership; the change's fate.
-    pub async fn add(&self, who: &Credentials, request: pb::MemberAddRequest) -> Result<pb::MemberAddResponse, Error> {
+    pub async fn add(
+        &self,
+        credentials: &Credentials,
+        request: pb::MemberAddRequest,
+    ) -> Result<pb::MemberAddResponse, Error> {
         let peer_urls = validate::peer_urls(&request.peer_ur_ls)?;
-        self.access.root(who).await?;
-        let changed = self.node.change(Change::Add { peer_urls, is_learner: request.is_learner }).await?;
+        self.access.require_root(credentials).await?;
+        let changed = self.node.change_membership(Change::Add { peer_urls, is_learner: request.is_learner }).await?;
         let header = header::without_revision(&self.node);
         Ok(pb::MemberAddResponse { header, member: changed.added, members: self.node.members() })
     }
@@ -41,11 +45,11 @@ impl Cluster {
     /// A refusal by the rules of membership; the change's fate.
     pub async fn remove(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         request: pb::MemberRemoveRequest,
     ) -> Result<pb::MemberRemoveResponse, Error> {
-        self.access.root(who).await?;
-        self.node.change(Change::Remove(request.id)).await?;
+        self.access.require_root(credentials).await?;
+        self.node.change_membership(Change::Remove(request.id)).await?;
         // This member may be the one, and then its own list still has it.
         let mut members = self.node.members();
         members.retain(|member| member.id != request.id);
@@ -58,12 +62,12 @@ impl Cluster {
     /// Bad peer URLs; a refusal by the rules of membership; the change's fate.
     pub async fn update(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         request: pb::MemberUpdateRequest,
     ) -> Result<pb::MemberUpdateResponse, Error> {
         let peer_urls = validate::peer_urls(&request.peer_ur_ls)?;
-        self.access.root(who).await?;
-        self.node.change(Change::Update { id: request.id, peer_urls }).await?;
+        self.access.require_root(credentials).await?;
+        self.node.change_membership(Change::Update { id: request.id, peer_urls }).await?;
         Ok(pb::MemberUpdateResponse { header: header::without_revision(&self.node), members: self.node.members() })
     }
 
@@ -73,13 +77,13 @@ impl Cluster {
     /// No leader in time.
     pub async fn list(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         request: pb::MemberListRequest,
     ) -> Result<pb::MemberListResponse, Error> {
         if request.linearizable {
             self.node.read_barrier().await?;
         }
-        self.access.anybody(who).await?;
+        self.access.require_user(credentials).await?;
         let members = self.node.members();
         Ok(pb::MemberListResponse { header: header::without_revision(&self.node), members })
     }
@@ -90,11 +94,11 @@ impl Cluster {
     /// A refusal by the rules of membership; the change's fate.
     pub async fn promote(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         request: pb::MemberPromoteRequest,
     ) -> Result<pb::MemberPromoteResponse, Error> {
-        self.access.root(who).await?;
-        self.node.change(Change::Promote(request.id)).await?;
+        self.access.require_root(credentials).await?;
+        self.node.change_membership(Change::Promote(request.id)).await?;
         Ok(pb::MemberPromoteResponse { header: header::without_revision(&self.node), members: self.node.members() })
     }
 }
@@ -105,39 +109,39 @@ impl pb::cluster_server::Cluster for Cluster {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(self.add(&who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(self.add(&credentials, request.into_inner()).await?))
     }
 
     async fn member_remove(
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(self.remove(&who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(self.remove(&credentials, request.into_inner()).await?))
     }
 
     async fn member_update(
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(self.update(&who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(self.update(&credentials, request.into_inner()).await?))
     }
 
     async fn member_list(
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(self.list(&who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(self.list(&credentials, request.into_inner()).await?))
     }
 
     async fn member_promote(
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(self.promote(&who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(self.promote(&credentials, request.into_inner()).await?))
     }
 }

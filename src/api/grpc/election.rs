@@ -7,8 +7,8 @@ use tokio_stream::Stream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
-use super::authn::Until;
-use super::concurrency::{self, Caller, Events, Sessions};
+use super::authn::ValidUntil;
+use super::concurrency::{self, ConnectionHandle, EventStream, Sessions};
 use super::{Error, SessionError};
 use crate::proto::etcdserverpb::{self, DeleteRangeRequest, WatchCreateRequest};
 use crate::proto::mvccpb::event::EventType;
@@ -23,7 +23,7 @@ pub struct Election {
 }
 
 /// Whoever leads, and what he says, for as long as the client listens.
-pub type Leaders = Pin<Box<dyn Stream<Item = Result<pb::LeaderResponse, Status>> + Send>>;
+pub type LeaderStream = Pin<Box<dyn Stream<Item = Result<pb::LeaderResponse, Status>> + Send>>;
 
 impl Election {
     /// Over these sessions.
@@ -35,89 +35,89 @@ impl Election {
     async fn campaign(
         &self,
         request: pb::CampaignRequest,
-        caller: Option<Caller>,
+        connection: Option<ConnectionHandle>,
     ) -> Result<pb::CampaignResponse, SessionError> {
         let pb::CampaignRequest { name, lease, value } = request;
-        let mut place = self.sessions.enter(&name, lease, value.clone(), caller).await?;
-        let (key, rev) = (place.key.clone(), place.created);
-        if place.found.as_ref().is_some_and(|found| *found != value) {
-            self.proclaim(key.clone(), rev, place.lease, value).await?;
+        let mut waiter = self.sessions.enqueue(&name, lease, value.clone(), connection).await?;
+        let (key, rev) = (waiter.key.clone(), waiter.create_revision);
+        if waiter.existing_value.as_ref().is_some_and(|existing| *existing != value) {
+            self.proclaim(key.clone(), rev, waiter.lease, value).await?;
         }
-        if !place.is_first() {
-            self.sessions.await_turn(&name, &place).await?;
+        if !waiter.is_first() {
+            self.sessions.wait_for_predecessors(&name, &waiter).await?;
             // etcd's campaign is won by a candidate whose lease has ended, too.
-            if self.sessions.look(&place).await?.kvs.is_empty() {
+            if self.sessions.read_key(&waiter).await?.kvs.is_empty() {
                 return Err(SessionError::NotLeader);
             }
         }
-        place.keep();
-        let leader = pb::LeaderKey { name, key, rev, lease: place.lease };
-        Ok(pb::CampaignResponse { header: place.header.take(), leader: Some(leader) })
+        waiter.disarm();
+        let leader = pb::LeaderKey { name, key, rev, lease: waiter.lease };
+        Ok(pb::CampaignResponse { header: waiter.header.take(), leader: Some(leader) })
     }
 
     async fn proclaim(
         &self,
         key: Bytes,
-        created: i64,
+        create_revision: i64,
         lease: i64,
         value: Bytes,
     ) -> Result<etcdserverpb::ResponseHeader, SessionError> {
-        self.sessions.write(key, created, lease, value).await?.ok_or(SessionError::NotLeader)
+        self.sessions.put_if_held(key, create_revision, lease, value).await?.ok_or(SessionError::NotLeader)
     }
 
     async fn leader(&self, request: pb::LeaderRequest) -> Result<pb::LeaderResponse, SessionError> {
-        let first = self.sessions.first(&request.name).await?;
-        let kv = first.kvs.into_iter().next().ok_or(SessionError::NoLeader)?;
-        Ok(pb::LeaderResponse { header: first.header, kv: Some(kv) })
+        let owner = self.sessions.owner(&request.name).await?;
+        let kv = owner.kvs.into_iter().next().ok_or(SessionError::NoLeader)?;
+        Ok(pb::LeaderResponse { header: owner.header, kv: Some(kv) })
     }
 
     /// Gives up what the caller leads; no error if he does not.
     async fn resign(&self, leader: pb::LeaderKey) -> Result<pb::ResignResponse, SessionError> {
         let delete = DeleteRangeRequest { key: leader.key.clone(), ..Default::default() };
-        let answer = self.sessions.if_held(leader.key, leader.rev, Op::RequestDeleteRange(delete)).await?;
-        Ok(pb::ResignResponse { header: answer.header })
+        let response = self.sessions.run_if_held(leader.key, leader.rev, Op::RequestDeleteRange(delete)).await?;
+        Ok(pb::ResignResponse { header: response.header })
     }
 }
 
 /// What an observer waits for.
-enum Observing {
+enum ObserverState {
     /// The answer to who leads.
-    Leader,
+    Initial,
     /// The first candidate.
-    Candidates(Events),
+    AwaitingCandidate(EventStream),
     /// What this leader says, and his end.
-    Followed(Events),
+    WatchingLeader(EventStream),
 }
 
 /// Who listens to an election.
 struct Observer {
     election: Election,
     name: Bytes,
-    observing: Observing,
+    state: ObserverState,
 }
 
 impl Observer {
     /// The next leader, or the next thing that he says.
     async fn next(&mut self) -> Result<pb::LeaderResponse, SessionError> {
         loop {
-            let next = match &mut self.observing {
-                Observing::Leader => self.look().await?,
-                Observing::Candidates(events) => match events.next().await? {
+            let next = match &mut self.state {
+                ObserverState::Initial => self.refresh_leader().await?,
+                ObserverState::AwaitingCandidate(events) => match events.next().await? {
                     Some((header, event)) if event.r#type() == EventType::Put => {
                         let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision());
                         let header = header.map(|header| etcdserverpb::ResponseHeader { revision, ..header });
                         let next = pb::LeaderResponse { header, kv: event.kv };
-                        self.follow(&next);
+                        self.watch_leader(&next);
                         Some(next)
                     }
                     Some(_) => None,
-                    None => self.look().await?,
+                    None => self.refresh_leader().await?,
                 },
-                Observing::Followed(events) => match events.next().await? {
+                ObserverState::WatchingLeader(events) => match events.next().await? {
                     Some((header, event)) if event.r#type() == EventType::Put => {
                         Some(pb::LeaderResponse { header, kv: event.kv })
                     }
-                    Some(_) | None => self.look().await?,
+                    Some(_) | None => self.refresh_leader().await?,
                 },
             };
             if let Some(next) = next {
@@ -127,70 +127,72 @@ impl Observer {
     }
 
     /// Asks who leads, and listens to him, or for the first who comes.
-    async fn look(&mut self) -> Result<Option<pb::LeaderResponse>, SessionError> {
+    async fn refresh_leader(&mut self) -> Result<Option<pb::LeaderResponse>, SessionError> {
         // Apart: who does not read his answer is not polled, and would keep the thread that reads for him.
         let (sessions, name) = (self.election.sessions.clone(), self.name.clone());
-        let first = AbortOnDropHandle::new(tokio::spawn(async move { sessions.first(&name).await }));
-        let first = first.await.map_err(|_| Error::from(raft::Error::Stopped))??;
-        let Some(kv) = first.kvs.into_iter().next() else {
-            let start_revision = first.header.map_or(0, |header| header.revision) + 1;
-            let (key, range_end) = concurrency::below(&self.name);
+        let owner = AbortOnDropHandle::new(tokio::spawn(async move { sessions.owner(&name).await }));
+        let owner = owner.await.map_err(|_| Error::from(raft::Error::Stopped))??;
+        let Some(kv) = owner.kvs.into_iter().next() else {
+            let start_revision = owner.header.map_or(0, |header| header.revision) + 1;
+            let (key, range_end) = concurrency::queue_range(&self.name);
             let request = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
-            self.observing = Observing::Candidates(self.election.sessions.watch(request));
+            self.state = ObserverState::AwaitingCandidate(self.election.sessions.watch(request));
             return Ok(None);
         };
-        let next = pb::LeaderResponse { header: first.header, kv: Some(kv) };
-        self.follow(&next);
+        let next = pb::LeaderResponse { header: owner.header, kv: Some(kv) };
+        self.watch_leader(&next);
         Ok(Some(next))
     }
 
-    fn follow(&mut self, leader: &pb::LeaderResponse) {
+    fn watch_leader(&mut self, leader: &pb::LeaderResponse) {
         let key = leader.kv.as_ref().map_or_else(Bytes::new, |kv| Bytes::copy_from_slice(kv.key()));
         let start_revision = leader.header.as_ref().map_or(0, |header| header.revision) + 1;
         let request = WatchCreateRequest { key, start_revision, ..Default::default() };
-        self.observing = Observing::Followed(self.election.sessions.watch(request));
+        self.state = ObserverState::WatchingLeader(self.election.sessions.watch(request));
     }
 }
 
 #[tonic::async_trait]
 impl pb::election_server::Election for Election {
-    type ObserveStream = Leaders;
+    type ObserveStream = LeaderStream;
 
     async fn campaign(&self, request: Request<pb::CampaignRequest>) -> Result<Response<pb::CampaignResponse>, Status> {
-        let caller = request.extensions().get().cloned();
-        let election = Self::new(self.sessions.by(&request).lasting(Until::PasswordChange).await);
-        Ok(Response::new(Self::campaign(&election, request.into_inner(), caller).await?))
+        let connection = request.extensions().get().cloned();
+        let election =
+            Self::new(self.sessions.for_request(&request).with_verified_login(ValidUntil::PasswordChange).await);
+        Ok(Response::new(Self::campaign(&election, request.into_inner(), connection).await?))
     }
 
     async fn proclaim(&self, request: Request<pb::ProclaimRequest>) -> Result<Response<pb::ProclaimResponse>, Status> {
-        let election = Self::new(self.sessions.by(&request));
+        let election = Self::new(self.sessions.for_request(&request));
         let pb::ProclaimRequest { leader, value } = request.into_inner();
-        let leader = leader.ok_or(SessionError::LeaderField)?;
+        let leader = leader.ok_or(SessionError::MissingLeaderField)?;
         let header = Self::proclaim(&election, leader.key, leader.rev, leader.lease, value).await?;
         Ok(Response::new(pb::ProclaimResponse { header: Some(header) }))
     }
 
     async fn leader(&self, request: Request<pb::LeaderRequest>) -> Result<Response<pb::LeaderResponse>, Status> {
-        let election = Self::new(self.sessions.by(&request));
+        let election = Self::new(self.sessions.for_request(&request));
         Ok(Response::new(Self::leader(&election, request.into_inner()).await?))
     }
 
-    async fn observe(&self, request: Request<pb::LeaderRequest>) -> Result<Response<Leaders>, Status> {
-        let election = Self::new(self.sessions.by(&request).lasting(Until::UserDeletion).await);
+    async fn observe(&self, request: Request<pb::LeaderRequest>) -> Result<Response<LeaderStream>, Status> {
+        let election =
+            Self::new(self.sessions.for_request(&request).with_verified_login(ValidUntil::UserDeletion).await);
         let name = request.into_inner().name;
-        let observer = Observer { election, name, observing: Observing::Leader };
+        let observer = Observer { election, name, state: ObserverState::Initial };
         let leaders = futures_util::stream::unfold(Some(observer), |observer| async {
             let mut observer = observer?;
             let next = observer.next().await.map_err(Status::from);
-            let goes_on = next.is_ok();
-            Some((next, goes_on.then_some(observer)))
+            let is_ok = next.is_ok();
+            Some((next, is_ok.then_some(observer)))
         });
         Ok(Response::new(Box::pin(leaders)))
     }
 
     async fn resign(&self, request: Request<pb::ResignRequest>) -> Result<Response<pb::ResignResponse>, Status> {
-        let election = Self::new(self.sessions.by(&request));
-        let leader = request.into_inner().leader.ok_or(SessionError::LeaderField)?;
+        let election = Self::new(self.sessions.for_request(&request));
+        let leader = request.into_inner().leader.ok_or(SessionError::MissingLeaderField)?;
         Ok(Response::new(Self::resign(&election, leader).await?))
     }
 }

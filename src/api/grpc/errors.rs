@@ -19,7 +19,7 @@ const PREFIX: &str = "etcdserver: ";
 pub enum Error {
     /// No store would accept the request.
     #[error(transparent)]
-    Check(#[from] validate::Error),
+    Validation(#[from] validate::Error),
     /// The store refused it.
     #[error(transparent)]
     State(#[from] state::Error),
@@ -31,10 +31,10 @@ pub enum Error {
     Membership(#[from] membership::Error),
     /// An alarm action that the API does not have; etcd 3.7.3 crashes here.
     #[error("unknown alarm action")]
-    AlarmAction,
+    UnknownAlarmAction,
     /// A downgrade action that the API does not have.
     #[error("unknown method")]
-    DowngradeAction,
+    UnknownDowngradeAction,
     /// Not `major.minor` or `major.minor.patch`.
     #[error("wrong downgrade target version format")]
     DowngradeFormat,
@@ -68,35 +68,35 @@ impl Error {
     /// The gRPC code, as etcd's answer has it on the wire.
     pub fn code(&self) -> Code {
         match self {
-            Self::Check(error) => check_code(*error),
+            Self::Validation(error) => validation_code(*error),
             Self::State(error) => state_code(*error),
             Self::Raft(error) => raft_code(error),
             Self::Membership(error) => membership_code(*error),
             Self::Learner | Self::DowngradeInProgress => Code::FailedPrecondition,
             // etcd maps this to an error of its client, which gRPC does not know.
-            Self::DowngradeAction | Self::PasswordTooLong | Self::VerifyOnly | Self::Bcrypt(_) => Code::Unknown,
+            Self::UnknownDowngradeAction | Self::PasswordTooLong | Self::VerifyOnly | Self::Bcrypt(_) => Code::Unknown,
             Self::InvalidToken => Code::Unauthenticated,
-            Self::AlarmAction | Self::DowngradeFormat | Self::DowngradeTarget => Code::InvalidArgument,
+            Self::UnknownAlarmAction | Self::DowngradeFormat | Self::DowngradeTarget => Code::InvalidArgument,
             Self::Snapshot(_) => Code::Internal,
         }
     }
 
     /// The text, byte for byte.
-    pub fn text(&self) -> Cow<'static, str> {
+    pub fn message(&self) -> Cow<'static, str> {
         match self {
-            Self::Check(validate::Error::StreamSort) => {
+            Self::Validation(validate::Error::StreamSort) => {
                 Cow::Borrowed("RangeStream does not support custom sort orders")
             }
-            Self::Check(validate::Error::StreamFilter) => {
+            Self::Validation(validate::Error::StreamFilter) => {
                 Cow::Borrowed("RangeStream does not support revision filters")
             }
-            Self::Check(error) => Cow::Owned(format!("{PREFIX}{error}")),
-            Self::State(error) => state_text(*error),
+            Self::Validation(error) => Cow::Owned(format!("{PREFIX}{error}")),
+            Self::State(error) => state_message(*error),
             Self::PasswordTooLong | Self::VerifyOnly | Self::Bcrypt(_) => Cow::Owned(self.to_string()),
-            Self::Raft(error) => raft_text(error),
+            Self::Raft(error) => raft_message(error),
             Self::Membership(_)
-            | Self::AlarmAction
-            | Self::DowngradeAction
+            | Self::UnknownAlarmAction
+            | Self::UnknownDowngradeAction
             | Self::DowngradeFormat
             | Self::DowngradeTarget
             | Self::DowngradeInProgress
@@ -108,14 +108,14 @@ impl Error {
 
     /// Whether the same request may succeed when it is sent again, here or to another member. For a write whose
     /// outcome is unknown this says nothing about whether it was done.
-    pub fn may_retry(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         match self {
             Self::Raft(_) | Self::Snapshot(_) => true,
-            Self::Check(_)
+            Self::Validation(_)
             | Self::State(_)
             | Self::Membership(_)
-            | Self::AlarmAction
-            | Self::DowngradeAction
+            | Self::UnknownAlarmAction
+            | Self::UnknownDowngradeAction
             | Self::DowngradeFormat
             | Self::DowngradeTarget
             | Self::DowngradeInProgress
@@ -128,14 +128,14 @@ impl Error {
     }
 
     /// Whether every member would answer the same at the same applied index.
-    pub fn is_same_everywhere(&self) -> bool {
+    pub fn is_deterministic(&self) -> bool {
         match self {
             Self::Raft(_) | Self::Snapshot(_) | Self::InvalidToken | Self::Bcrypt(_) => false,
-            Self::Check(_)
+            Self::Validation(_)
             | Self::State(_)
             | Self::Membership(_)
-            | Self::AlarmAction
-            | Self::DowngradeAction
+            | Self::UnknownAlarmAction
+            | Self::UnknownDowngradeAction
             | Self::DowngradeFormat
             | Self::DowngradeTarget
             | Self::DowngradeInProgress
@@ -146,7 +146,7 @@ impl Error {
     }
 
     /// Whether the process cannot go on.
-    pub fn must_stop(&self) -> bool {
+    pub fn is_fatal(&self) -> bool {
         match self {
             Self::Raft(error) => match error {
                 raft::Error::Fatal(_) => true,
@@ -158,11 +158,11 @@ impl Error {
                 | raft::Error::Unreadable(_)
                 | raft::Error::Stopped => false,
             },
-            Self::Check(_)
+            Self::Validation(_)
             | Self::State(_)
             | Self::Membership(_)
-            | Self::AlarmAction
-            | Self::DowngradeAction
+            | Self::UnknownAlarmAction
+            | Self::UnknownDowngradeAction
             | Self::DowngradeFormat
             | Self::DowngradeTarget
             | Self::DowngradeInProgress
@@ -181,8 +181,8 @@ impl Error {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
     /// What the session did was refused.
-    #[error("{}", .0.text())]
-    Refused(#[from] Error),
+    #[error("{}", .0.message())]
+    Rpc(#[from] Error),
     /// The lease ended while its holder waited for a lock.
     #[error("mutex: session is expired")]
     Expired,
@@ -194,7 +194,7 @@ pub enum SessionError {
     NoLeader,
     /// The request does not say by what the caller leads.
     #[error("\"leader\" field must be provided")]
-    LeaderField,
+    MissingLeaderField,
 }
 
 impl From<SessionError> for Status {
@@ -204,9 +204,9 @@ impl From<SessionError> for Status {
 }
 
 impl From<membership::ChangeError> for Error {
-    fn from(fate: membership::ChangeError) -> Self {
-        match fate {
-            membership::ChangeError::Refused(refused) => refused.into(),
+    fn from(error: membership::ChangeError) -> Self {
+        match error {
+            membership::ChangeError::Refused(error) => error.into(),
             membership::ChangeError::Raft(error) => error.into(),
         }
     }
@@ -219,21 +219,21 @@ impl From<auth::Error> for Error {
 }
 
 impl From<PoolError> for Error {
-    fn from(refused: PoolError) -> Self {
-        Self::Raft(match refused {
+    fn from(error: PoolError) -> Self {
+        Self::Raft(match error {
             PoolError::Full => raft::Error::TooManyRequests,
-            PoolError::Ended => raft::Error::Stopped,
+            PoolError::ShuttingDown => raft::Error::Stopped,
         })
     }
 }
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
-        Self::new(error.code(), error.text())
+        Self::new(error.code(), error.message())
     }
 }
 
-fn check_code(error: validate::Error) -> Code {
+fn validation_code(error: validate::Error) -> Code {
     match error {
         validate::Error::EmptyKey
         | validate::Error::EmptyOperation
@@ -270,13 +270,13 @@ fn state_code(error: state::Error) -> Code {
         state::Error::KeyNotFound => Code::InvalidArgument,
         state::Error::LeaseNotFound => Code::NotFound,
         state::Error::LeaseExists => Code::FailedPrecondition,
-        state::Error::NoSpace | state::Error::AnswerTooLong => Code::ResourceExhausted,
+        state::Error::NoSpace | state::Error::ResponseTooLarge => Code::ResourceExhausted,
         state::Error::Corrupt => Code::DataLoss,
         state::Error::Auth(error) => auth_code(error),
     }
 }
 
-fn state_text(error: state::Error) -> Cow<'static, str> {
+fn state_message(error: state::Error) -> Cow<'static, str> {
     Cow::Borrowed(match error {
         state::Error::Compacted => "etcdserver: mvcc: required revision has been compacted",
         state::Error::FutureRevision => "etcdserver: mvcc: required revision is a future revision",
@@ -285,7 +285,7 @@ fn state_text(error: state::Error) -> Cow<'static, str> {
         state::Error::LeaseExists => "etcdserver: lease already exists",
         state::Error::NoSpace => "etcdserver: mvcc: database space exceeded",
         state::Error::Corrupt => "etcdserver: corrupt cluster",
-        state::Error::AnswerTooLong => return Cow::Owned(format!("{PREFIX}{error}")),
+        state::Error::ResponseTooLarge => return Cow::Owned(format!("{PREFIX}{error}")),
         // The one that etcd's table lacks.
         state::Error::Auth(error @ auth::Error::NoPasswordUser) => return Cow::Owned(format!("auth: {error}")),
         state::Error::Auth(error) => return Cow::Owned(format!("{PREFIX}{error}")),
@@ -326,7 +326,7 @@ fn raft_code(error: &raft::Error) -> Code {
     }
 }
 
-fn raft_text(error: &raft::Error) -> Cow<'static, str> {
+fn raft_message(error: &raft::Error) -> Cow<'static, str> {
     Cow::Borrowed(match error {
         raft::Error::NoLeader => "etcdserver: no leader",
         raft::Error::NotLeader => "etcdserver: not leader",
@@ -345,7 +345,7 @@ mod tests {
 
     /// etcd's `rpctypes` table, as far as this layer can produce its rows; codes as they are on the wire.
     #[test]
-    fn every_refusal_has_the_code_and_the_text_that_etcd_gives_it() {
+    fn codes_and_messages_match_etcd() {
         use crate::api::grpc::validate::Error as C;
         use crate::raft::Error as R;
         use crate::raft::membership::Error as M;
@@ -396,8 +396,8 @@ mod tests {
             (M::TooManyLearners.into(), Code::FailedPrecondition, "etcdserver: too many learner members in cluster"),
             (M::BadTransferee.into(), Code::FailedPrecondition, "etcdserver: bad leader transferee"),
             (Error::Learner, Code::FailedPrecondition, "etcdserver: rpc not supported for learner"),
-            (Error::AlarmAction, Code::InvalidArgument, "etcdserver: unknown alarm action"),
-            (Error::DowngradeAction, Code::Unknown, "etcdserver: unknown method"),
+            (Error::UnknownAlarmAction, Code::InvalidArgument, "etcdserver: unknown alarm action"),
+            (Error::UnknownDowngradeAction, Code::Unknown, "etcdserver: unknown method"),
             (Error::DowngradeFormat, Code::InvalidArgument, "etcdserver: wrong downgrade target version format"),
             (Error::DowngradeTarget, Code::InvalidArgument, "etcdserver: invalid downgrade target version"),
             (
@@ -442,14 +442,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_fatal_error_stops_the_process_and_only_passing_troubles_are_retried() {
+    fn errors_are_classified_as_fatal_retryable_or_deterministic() {
         let fatal = Error::from(raft::Error::Fatal("log: fdatasync failed".into()));
-        assert!(fatal.must_stop() && fatal.may_retry() && !fatal.is_same_everywhere());
+        assert!(fatal.is_fatal() && fatal.is_retryable() && !fatal.is_deterministic());
         let timeout = Error::from(raft::Error::Timeout);
-        assert!(!timeout.must_stop() && timeout.may_retry() && !timeout.is_same_everywhere());
+        assert!(!timeout.is_fatal() && timeout.is_retryable() && !timeout.is_deterministic());
         let compacted = Error::from(state::Error::Compacted);
-        assert!(!compacted.must_stop() && !compacted.may_retry() && compacted.is_same_everywhere());
+        assert!(!compacted.is_fatal() && !compacted.is_retryable() && compacted.is_deterministic());
         let too_large = Error::from(validate::Error::TooLarge);
-        assert!(!too_large.must_stop() && !too_large.may_retry());
+        assert!(!too_large.is_fatal() && !too_large.is_retryable());
     }
 }

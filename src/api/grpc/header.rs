@@ -10,7 +10,7 @@ pub fn at(node: &Node, revision: i64) -> Option<pb::ResponseHeader> {
 }
 
 /// A header with the store's revision of now.
-pub fn now(node: &Node) -> Option<pb::ResponseHeader> {
+pub fn current(node: &Node) -> Option<pb::ResponseHeader> {
     at(node, node.store().revision())
 }
 

@@ -20,7 +20,7 @@ use crate::raft;
 const UNKNOWN_SERVICE: &str = "unknown service";
 
 /// The path of `List`, which is younger than the generated service.
-pub const LIST: &str = "/grpc.health.v1.Health/List";
+pub const LIST_PATH: &str = "/grpc.health.v1.Health/List";
 
 /// `grpc.health.v1.HealthListRequest`.
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -50,7 +50,7 @@ impl Health {
     pub async fn list(self, request: http::Request<Body>) -> http::Response<Body> {
         let serving = *self.serving.borrow();
         let list = tower::service_fn(move |_: Request<ListRequest>| {
-            let statuses = BTreeMap::from([(String::new(), answer(serving))]);
+            let statuses = BTreeMap::from([(String::new(), health_response(serving))]);
             std::future::ready(Ok::<_, Status>(Response::new(ListResponse { statuses })))
         });
         let mut grpc = tonic::server::Grpc::new(Codec::<ListResponse, ListRequest>::default());
@@ -58,7 +58,7 @@ impl Health {
     }
 }
 
-fn answer(serving: bool) -> HealthCheckResponse {
+fn health_response(serving: bool) -> HealthCheckResponse {
     let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
     let status: health_check_response::ServingStatus = status.into();
     HealthCheckResponse { status: status.into() }
@@ -70,7 +70,7 @@ impl health_server::Health for Health {
 
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
         if request.get_ref().service.is_empty() {
-            Ok(Response::new(answer(*self.serving.borrow())))
+            Ok(Response::new(health_response(*self.serving.borrow())))
         } else {
             Err(Status::not_found(UNKNOWN_SERVICE))
         }
@@ -80,7 +80,7 @@ impl health_server::Health for Health {
         let mut serving = self.serving.clone();
         let is_serving = *serving.borrow_and_update();
         let (first, last) = if request.get_ref().service.is_empty() {
-            (answer(is_serving), is_serving.then(|| answer(false)))
+            (health_response(is_serving), is_serving.then(|| health_response(false)))
         } else {
             // The protocol keeps such a stream open, in case the name becomes known; here it never does.
             let unknown = health_check_response::ServingStatus::ServiceUnknown;
@@ -110,34 +110,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_list_has_the_whole_server() {
-        let (_set, serving) = watch::channel(true);
+    async fn list_contains_only_the_empty_service_name() {
+        let (_sender, serving) = watch::channel(true);
         // A message of no bytes, behind its head.
         let request = http::Request::new(Body::new(Full::new(Bytes::from_static(&[0; 5]))));
-        let answered = Health::new(serving).list(request).await.into_body().collect().await.unwrap().to_bytes();
-        let list = ListResponse::decode(&answered[5..]).unwrap();
-        assert_eq!(list.statuses, BTreeMap::from([(String::new(), answer(true))]));
+        let body = Health::new(serving).list(request).await.into_body().collect().await.unwrap().to_bytes();
+        let list = ListResponse::decode(&body[5..]).unwrap();
+        assert_eq!(list.statuses, BTreeMap::from([(String::new(), health_response(true))]));
     }
 
     #[tokio::test]
-    async fn only_the_whole_server_has_a_status_and_it_follows_the_server() {
-        let (set, serving) = watch::channel(true);
+    async fn check_and_watch_follow_the_serving_state() {
+        let (sender, serving) = watch::channel(true);
         let health = Health::new(serving);
-        assert_eq!(health.check(request("")).await.unwrap().get_ref(), &answer(true));
+        assert_eq!(health.check(request("")).await.unwrap().get_ref(), &health_response(true));
         let unknown = health.check(request("etcdserverpb.KV")).await.unwrap_err();
         assert_eq!((unknown.code(), unknown.message()), (tonic::Code::NotFound, "unknown service"));
 
         let mut changes = health.watch(request("")).await.unwrap().into_inner();
-        assert_eq!(changes.next().await.unwrap().unwrap(), answer(true));
-        set.send(false).unwrap();
-        assert_eq!(changes.next().await.unwrap().unwrap(), answer(false));
+        assert_eq!(changes.next().await.unwrap().unwrap(), health_response(true));
+        sender.send(false).unwrap();
+        assert_eq!(changes.next().await.unwrap().unwrap(), health_response(false));
         let mut unknown = health.watch(request("x")).await.unwrap().into_inner();
         assert_eq!(unknown.next().await.unwrap().unwrap().status, 3);
         // They kept a member that stopped waiting for as long as their clients liked.
-        for mut ended in [changes, unknown] {
-            let refusal = ended.next().await.unwrap().unwrap_err();
-            assert_eq!((refusal.code(), refusal.message()), (tonic::Code::Unavailable, "etcdserver: server stopped"));
-            assert!(ended.next().await.is_none());
+        for mut stream in [changes, unknown] {
+            let status = stream.next().await.unwrap().unwrap_err();
+            assert_eq!((status.code(), status.message()), (tonic::Code::Unavailable, "etcdserver: server stopped"));
+            assert!(stream.next().await.is_none());
         }
     }
 }

@@ -9,8 +9,8 @@ use tokio::sync::watch;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::authn::{Access, Credentials};
-use super::keepalive_batch::Renewals;
+use super::authn::{Authenticator, Credentials};
+use super::keepalive_batch::KeepAliveBatcher;
 use super::limits::quota::{self, Quota};
 use super::limits::request_size;
 use super::{Error, header, validate};
@@ -21,47 +21,47 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::peer;
 use crate::raft::{self, Node};
 use crate::state::auth;
-use crate::state::{self, Applied, Command, Response as Answer};
+use crate::state::{self, ApplyResult, Command, Response as StateResponse};
 
 /// Pause before a leader is looked for again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How many election timeouts a renewal waits for a leader.
-const ELECTIONS_WAITED: u32 = 3;
+const LEADER_WAIT_ELECTIONS: u32 = 3;
 
 /// Lists of all leases that wait for the one being made.
-const LISTS_WAITING_MAX: usize = 256;
+const QUEUED_LISTS_MAX: usize = 256;
 
 /// etcd's `Lease` service.
 #[derive(Clone)]
 pub struct Lease {
     node: Arc<Node>,
-    access: Arc<Access>,
+    access: Arc<Authenticator>,
     lessor: Arc<Lessor>,
     quota: Arc<Quota>,
-    renewals: Arc<Renewals>,
+    batcher: Arc<KeepAliveBatcher>,
     /// Lists all leases, which may be a million.
-    lists: Pool,
+    list_pool: Pool,
     /// Whether the member serves; false once it stops.
     serving: Arc<watch::Receiver<bool>>,
 }
 
 impl Lease {
     /// Serves the node's leases with the lessor's clocks.
-    pub fn new(access: Arc<Access>, lessor: Arc<Lessor>, quota: Arc<Quota>) -> Self {
+    pub fn new(access: Arc<Authenticator>, lessor: Arc<Lessor>, quota: Arc<Quota>) -> Self {
         Self {
             node: access.node().clone(),
             access,
             lessor,
             quota,
-            renewals: Arc::default(),
-            lists: Pool::new(1, LISTS_WAITING_MAX),
+            batcher: Arc::default(),
+            list_pool: Pool::new(1, QUEUED_LISTS_MAX),
             serving: Arc::new(watch::channel(true).1),
         }
     }
 
     /// The same, for a member that says when it stops.
     #[must_use]
-    pub fn while_serving(self, serving: watch::Receiver<bool>) -> Self {
+    pub fn with_shutdown_signal(self, serving: watch::Receiver<bool>) -> Self {
         Self { serving: Arc::new(serving), ..self }
     }
 
@@ -71,24 +71,24 @@ impl Lease {
     /// A TTL beyond the limit; an id in use; the quota; the proposal's fate.
     pub async fn grant(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         mut request: pb::LeaseGrantRequest,
     ) -> Result<pb::LeaseGrantResponse, Error> {
         self.quota.admit(quota::lease_cost()).await?;
-        self.access.anybody(who).await?;
-        validate::lease_ttl(request.ttl).map_err(|error| self.alarm().map_or(error.into(), Error::from))?;
+        self.access.require_user(credentials).await?;
+        validate::lease_ttl(request.ttl).map_err(|error| self.alarm_error().map_or(error.into(), Error::from))?;
         request.ttl = self.lessor.effective_ttl(request.ttl);
         if request.id == 0 {
             request.id = random_id();
         }
-        let Applied { revision, response } = self.node.propose(Command::LeaseGrant(request)).await?;
-        let Answer::LeaseGrant(mut response) = response? else { unreachable!("a grant is answered as a grant") };
+        let ApplyResult { revision, response } = self.node.propose(Command::LeaseGrant(request)).await?;
+        let StateResponse::LeaseGrant(mut response) = response? else { unreachable!("a grant is answered as a grant") };
         response.header = header::at(&self.node, revision);
         Ok(response)
     }
 
     /// What an alarm makes of every grant; etcd looks at alarms before it looks at the TTL.
-    fn alarm(&self) -> Option<state::Error> {
+    fn alarm_error(&self) -> Option<state::Error> {
         let alarms = self.node.store().alarms();
         let is_raised = |kind| alarms.iter().any(|alarm| alarm.alarm() == kind);
         if is_raised(pb::AlarmType::Corrupt) {
@@ -106,10 +106,11 @@ impl Lease {
     /// No such lease; the proposal's fate.
     pub async fn revoke(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         request: pb::LeaseRevokeRequest,
     ) -> Result<pb::LeaseRevokeResponse, Error> {
-        let Applied { revision, response } = self.access.propose(who, Command::LeaseRevoke(request)).await?;
+        let ApplyResult { revision, response } =
+            self.access.propose(credentials, Command::LeaseRevoke(request)).await?;
         response?;
         Ok(pb::LeaseRevokeResponse { header: header::at(&self.node, revision) })
     }
@@ -121,11 +122,11 @@ impl Lease {
     /// No leader to renew it.
     pub async fn keep_alive(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<pb::LeaseKeepAliveResponse, Error> {
-        let header = header::now(&self.node);
-        self.access.reader(who, |guard| guard.lease(auth::Access::Write, request.id)).await?;
+        let header = header::current(&self.node);
+        self.access.require_read(credentials, |guard| guard.check_lease(auth::Access::Write, request.id)).await?;
         Ok(pb::LeaseKeepAliveResponse { header, id: request.id, ttl: self.renew(request.id).await? })
     }
 
@@ -134,10 +135,10 @@ impl Lease {
     /// # Errors
     /// No leader to renew it.
     pub async fn renew(&self, lease: i64) -> Result<i64, Error> {
-        let ttl = match self.renew_here(lease).await {
+        let ttl = match self.renew_locally(lease).await {
             Some(ttl) if ttl > 0 => ttl,
             // Boxed, as each renewal's future is moved several times, and this is most of it.
-            _ => Box::pin(self.renew_or_miss(lease)).await?,
+            _ => Box::pin(self.renew_with_retry(lease)).await?,
         };
         if ttl > 0 {
             self.node.meter().metrics.lease.renewed.inc();
@@ -151,25 +152,25 @@ impl Lease {
     /// No leader to ask.
     pub async fn time_to_live(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         request: pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         self.node.read_barrier().await?;
         if request.keys {
-            self.access.reader(who, |guard| guard.lease(auth::Access::Read, request.id)).await?;
+            self.access.require_read(credentials, |guard| guard.check_lease(auth::Access::Read, request.id)).await?;
         } else {
-            self.access.anybody(who).await?;
+            self.access.require_user(credentials).await?;
         }
-        let (header, store) = (header::now(&self.node), self.node.store());
-        let found = if request.keys {
+        let (header, store) = (header::current(&self.node), self.node.store());
+        let ttl_and_keys = if request.keys {
             store.lease(request.id).map(|lease| (lease.ttl, lease.keys))
         } else {
             store.lease_ttl(request.id).map(|ttl| (ttl, Vec::new()))
         };
-        let Some((granted_ttl, keys)) = found else {
+        let Some((granted_ttl, keys)) = ttl_and_keys else {
             return Ok(pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
         };
-        let remaining = self.until_led(|| self.remaining_once(request.id)).await?;
+        let remaining = self.retry_on_leader(|| self.remaining_once(request.id)).await?;
         if remaining.is_none() {
             // It has just been revoked; or granted, and has no clock yet.
             self.node.read_barrier().await?;
@@ -192,30 +193,30 @@ impl Lease {
     }
 
     /// A renewal may be repeated as often as need be, so it is, until somebody leads.
-    async fn renew_or_miss(&self, lease: i64) -> Result<i64, Error> {
-        self.until_led(|| self.renew_once(lease)).await
+    async fn renew_with_retry(&self, lease: i64) -> Result<i64, Error> {
+        self.retry_on_leader(|| self.renew_once(lease)).await
     }
 
     /// By this member's clocks, if it leads; 0 = no such lease there.
-    async fn renew_here(&self, lease: i64) -> Option<i64> {
-        let began = self.node.prove_leadership().await?;
+    async fn renew_locally(&self, lease: i64) -> Option<i64> {
+        let started = self.node.confirm_leadership().await?;
         let ttl = self.lessor.renew(lease).ok()?.unwrap_or(0);
-        self.is_in_time(began).then_some(ttl)
+        self.is_confirmation_fresh(started).then_some(ttl)
     }
 
     async fn renew_at_leader(&self, lease: i64) -> Option<i64> {
-        let (ttl, began) = self.renewals.renew(&self.node, lease).await?;
-        self.is_in_time(began).then_some(ttl)
+        let (ttl, started) = self.batcher.renew(&self.node, lease).await?;
+        self.is_confirmation_fresh(started).then_some(ttl)
     }
 
     /// Whether a renewal may still be answered that a leader made who had shown to be one after `began`; see
     /// [`Node::prove_leadership`].
-    fn is_in_time(&self, began: Duration) -> bool {
-        self.node.meter().since(began) < self.node.leader_deadline()
+    fn is_confirmation_fresh(&self, started: Duration) -> bool {
+        self.node.meter().since(started) < self.node.election_timeout()
     }
 
     async fn renew_once(&self, lease: i64) -> Option<i64> {
-        let ttl = match self.renew_here(lease).await {
+        let ttl = match self.renew_locally(lease).await {
             Some(ttl) => ttl,
             None => self.renew_at_leader(lease).await?,
         };
@@ -229,80 +230,84 @@ impl Lease {
     }
 
     async fn remaining_once(&self, lease: i64) -> Option<Option<Duration>> {
-        if self.node.prove_leadership().await.is_some()
+        if self.node.confirm_leadership().await.is_some()
             && let Ok(remaining) = self.lessor.remaining(lease)
         {
             return Some(remaining);
         }
         let peer = self.node.leader_peer()?;
         let request = peer::RemainingRequest { envelope: peer.envelope(), lease };
-        let answer = self.node.while_led_by(peer.id, peer.control(peer.answer_deadline, &request)).await?.ok();
-        let answer = answer.filter(|answer| answer.leading)?;
-        Some(answer.found.then_some(Duration::from_millis(answer.remaining_ms)))
+        let response = self.node.while_led_by(peer.id, peer.call_control(peer.response_timeout, &request)).await?.ok();
+        let response = response.filter(|response| response.leading)?;
+        Some(response.found.then_some(Duration::from_millis(response.remaining_ms)))
     }
 
     /// Asks until a leader answers, or for as long as an election may take.
-    async fn until_led<T, F: Future<Output = Option<T>>>(&self, ask: impl Fn() -> F) -> Result<T, Error> {
-        let asking = async {
+    async fn retry_on_leader<T, F: Future<Output = Option<T>>>(&self, attempt: impl Fn() -> F) -> Result<T, Error> {
+        let retries = async {
             loop {
-                if let Some(answer) = ask().await {
-                    return answer;
+                if let Some(response) = attempt().await {
+                    return response;
                 }
-                self.node.await_change(RETRY_INTERVAL).await;
+                self.node.await_leader_change(RETRY_INTERVAL).await;
             }
         };
-        let deadline = self.node.leader_deadline() * ELECTIONS_WAITED;
-        tokio::time::timeout(deadline, asking).await.map_err(|_| raft::Error::NoLeader.into())
+        let deadline = self.node.election_timeout() * LEADER_WAIT_ELECTIONS;
+        tokio::time::timeout(deadline, retries).await.map_err(|_| raft::Error::NoLeader.into())
     }
 
     /// The leases there are, the first to expire first, as this member knows them.
     ///
     /// # Errors
     /// Too many requests; the member stops.
-    pub async fn leases(&self, who: &Credentials) -> Result<pb::LeaseLeasesResponse, Error> {
-        self.access.anybody(who).await?;
-        let caller = self.access.identify(who)?;
+    pub async fn leases(&self, credentials: &Credentials) -> Result<pb::LeaseLeasesResponse, Error> {
+        self.access.require_user(credentials).await?;
+        let caller = self.access.identify(credentials)?;
         let (node, lessor) = (self.node.clone(), self.lessor.clone());
         let list = move || {
-            node.store().permit(caller.as_ref(), |guard| guard.all_leases())?;
+            node.store().authorize_with(caller.as_ref(), |guard| guard.check_all_leases())?;
             let mut ids: Vec<i64> = node.store().leases().into_iter().map(|(id, _)| id).collect();
             lessor.sort_by_expiry(&mut ids);
             Ok::<_, state::Error>(ids.into_iter().map(|id| pb::LeaseStatus { id }).collect())
         };
-        let leases = self.lists.run(list).await??;
-        Ok(pb::LeaseLeasesResponse { header: header::now(&self.node), leases })
+        let leases = self.list_pool.run(list).await??;
+        Ok(pb::LeaseLeasesResponse { header: header::current(&self.node), leases })
     }
 }
 
 /// Renewals of one stream that are under way at once.
-const RENEWALS_AT_ONCE: usize = 1024;
+const CONCURRENT_RENEWALS_MAX: usize = 1024;
 
 /// A client's renewals, answered in their order; an error is the last message.
-pub type KeepAlives = Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
+pub type KeepAliveStream = Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
 
 /// Renews for as long as the client asks. Clients seldom end such a stream, and a member that stops does not wait for that: it answers what
 /// has come, and refuses the rest.
-fn keep_alives(who: Credentials, requests: Streaming<pb::LeaseKeepAliveRequest>, lease: Lease) -> KeepAlives {
+fn serve_keep_alives(
+    credentials: Credentials,
+    requests: Streaming<pb::LeaseKeepAliveRequest>,
+    lease: Lease,
+) -> KeepAliveStream {
     let serving = lease.serving.clone();
     // The service has ten references to what all threads share: each renewal takes one, of the stream's own.
-    let service = Arc::new((who, lease));
-    let answers = requests.take_until(until_stopped((*serving).clone())).map(move |request| {
+    let service = Arc::new((credentials, lease));
+    let responses = requests.take_until(until_stopped((*serving).clone())).map(move |request| {
         let service = service.clone();
         async move {
-            let (who, lease) = &*service;
-            lease.keep_alive(who, request.map_err(request_size::reword)?).await.map_err(Status::from)
+            let (credentials, lease) = &*service;
+            lease.keep_alive(credentials, request.map_err(request_size::translate_status)?).await.map_err(Status::from)
         }
     });
     // Those that wait together share a call to the leader; one after the other they would pile up, and their leases end.
-    let answers = Box::pin(answers.buffered(RENEWALS_AT_ONCE));
-    Box::pin(futures_util::stream::unfold(Some((answers, serving)), |state| async {
-        let (mut answers, serving) = state?;
-        let Some(answer) = answers.next().await else {
-            let is_refused = !*serving.borrow();
-            return is_refused.then(|| (Err(Status::from(Error::from(raft::Error::Stopped))), None));
+    let responses = Box::pin(responses.buffered(CONCURRENT_RENEWALS_MAX));
+    Box::pin(futures_util::stream::unfold(Some((responses, serving)), |state| async {
+        let (mut responses, serving) = state?;
+        let Some(response) = responses.next().await else {
+            let is_stopping = !*serving.borrow();
+            return is_stopping.then(|| (Err(Status::from(Error::from(raft::Error::Stopped))), None));
         };
-        let goes_on = answer.is_ok();
-        Some((answer, goes_on.then_some((answers, serving))))
+        let is_ok = response.is_ok();
+        Some((response, is_ok.then_some((responses, serving))))
     }))
 }
 
@@ -327,37 +332,37 @@ fn whole_seconds(duration: &Duration) -> i64 {
 
 #[tonic::async_trait]
 impl pb::lease_server::Lease for Lease {
-    type LeaseKeepAliveStream = KeepAlives;
+    type LeaseKeepAliveStream = KeepAliveStream;
 
     async fn lease_grant(
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(self.grant(&who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(self.grant(&credentials, request.into_inner()).await?))
     }
 
     async fn lease_revoke(
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(self.revoke(&who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(self.revoke(&credentials, request.into_inner()).await?))
     }
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
-    ) -> Result<Response<KeepAlives>, Status> {
-        Ok(Response::new(keep_alives(Credentials::from(&request), request.into_inner(), self.clone())))
+    ) -> Result<Response<KeepAliveStream>, Status> {
+        Ok(Response::new(serve_keep_alives(Credentials::from(&request), request.into_inner(), self.clone())))
     }
 
     async fn lease_time_to_live(
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(self.time_to_live(&who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(self.time_to_live(&credentials, request.into_inner()).await?))
     }
 
     async fn lease_leases(
@@ -371,7 +376,7 @@ impl pb::lease_server::Lease for Lease {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_chosen_id_is_positive() {
+    fn generated_ids_are_positive() {
         for _ in 0..1000 {
             assert!(super::random_id() > 0);
         }

@@ -3,8 +3,8 @@
 use tonic::{Request, Response, Status};
 
 use super::SessionError;
-use super::authn::Until;
-use super::concurrency::{Caller, Sessions};
+use super::authn::ValidUntil;
+use super::concurrency::{ConnectionHandle, Sessions};
 use crate::proto::v3lockpb as pb;
 
 /// Serves locks.
@@ -21,31 +21,35 @@ impl Lock {
 
     /// Waits until the caller has the lock. It is his until he gives it back or his lease ends; a lease made here lasts as
     /// long as he is connected.
-    async fn lock(&self, request: pb::LockRequest, caller: Option<Caller>) -> Result<pb::LockResponse, SessionError> {
-        let mut place = self.sessions.enter(&request.name, request.lease, "".into(), caller).await?;
-        if !place.is_first() {
-            self.sessions.await_turn(&request.name, &place).await?;
-            let now = self.sessions.look(&place).await?;
-            if now.kvs.is_empty() {
+    async fn lock(
+        &self,
+        request: pb::LockRequest,
+        connection: Option<ConnectionHandle>,
+    ) -> Result<pb::LockResponse, SessionError> {
+        let mut waiter = self.sessions.enqueue(&request.name, request.lease, "".into(), connection).await?;
+        if !waiter.is_first() {
+            self.sessions.wait_for_predecessors(&request.name, &waiter).await?;
+            let current = self.sessions.read_key(&waiter).await?;
+            if current.kvs.is_empty() {
                 return Err(SessionError::Expired);
             }
-            place.header = now.header;
+            waiter.header = current.header;
         }
-        place.keep();
-        Ok(pb::LockResponse { header: place.header.take(), key: place.key.clone() })
+        waiter.disarm();
+        Ok(pb::LockResponse { header: waiter.header.take(), key: waiter.key.clone() })
     }
 }
 
 #[tonic::async_trait]
 impl pb::lock_server::Lock for Lock {
     async fn lock(&self, request: Request<pb::LockRequest>) -> Result<Response<pb::LockResponse>, Status> {
-        let caller = request.extensions().get().cloned();
-        let lock = Self::new(self.sessions.by(&request).lasting(Until::PasswordChange).await);
-        Ok(Response::new(Self::lock(&lock, request.into_inner(), caller).await?))
+        let connection = request.extensions().get().cloned();
+        let lock = Self::new(self.sessions.for_request(&request).with_verified_login(ValidUntil::PasswordChange).await);
+        Ok(Response::new(Self::lock(&lock, request.into_inner(), connection).await?))
     }
 
     async fn unlock(&self, request: Request<pb::UnlockRequest>) -> Result<Response<pb::UnlockResponse>, Status> {
-        let header = self.sessions.by(&request).remove(request.into_inner().key).await?;
+        let header = self.sessions.for_request(&request).remove(request.into_inner().key).await?;
         Ok(Response::new(pb::UnlockResponse { header }))
     }
 }

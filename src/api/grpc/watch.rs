@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status, Streaming};
 
-use super::authn::{Access, Credentials};
+use super::authn::{Authenticator, Credentials};
 use super::validate;
 use crate::proto::etcdserverpb as pb;
 use crate::watch::{Hub, StreamOptions, WatchStream};
@@ -14,12 +14,12 @@ use crate::watch::{Hub, StreamOptions, WatchStream};
 pub struct WatchService {
     hub: Arc<Hub>,
     /// `None`: everybody may watch everything.
-    access: Option<Arc<Access>>,
+    access: Option<Arc<Authenticator>>,
 }
 
 impl WatchService {
     /// A service over `hub`, for those whom `access` lets in.
-    pub fn new(hub: Arc<Hub>, access: Option<Arc<Access>>) -> Self {
+    pub fn new(hub: Arc<Hub>, access: Option<Arc<Authenticator>>) -> Self {
         Self { hub, access }
     }
 }
@@ -33,12 +33,12 @@ impl pb::watch_server::Watch for WatchService {
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let options = StreamOptions { require_leader: validate::requires_leader(request.metadata().as_ref()) };
-        let who = Credentials::from(&request);
+        let credentials = Credentials::from(&request);
         let stream = self.hub.stream(request.into_inner(), options);
         let Some(access) = &self.access else { return Ok(Response::new(stream)) };
         // This member may be the last to hear of the client's login. What he may watch is asked with each watch.
-        drop(access.anybody(&who).await);
-        Ok(Response::new(stream.guarded(Box::new(access.watching(who)))))
+        drop(access.require_user(&credentials).await);
+        Ok(Response::new(stream.with_guard(Box::new(access.watch_authorizer(credentials)))))
     }
 }
 
@@ -64,9 +64,9 @@ mod tests {
 
     /// Every batch there was; the first has revision 2.
     #[derive(Default)]
-    struct Batches(Mutex<Vec<Arc<EventBatch>>>);
+    struct FakeHistory(Mutex<Vec<Arc<EventBatch>>>);
 
-    impl History for Batches {
+    impl History for FakeHistory {
         fn revision(&self) -> i64 {
             self.0.lock().len() as i64 + 1
         }
@@ -76,12 +76,12 @@ mod tests {
         }
 
         fn history(&self, after: i64, up_to: i64, max: usize, _: usize) -> Result<Vec<Arc<EventBatch>>, CompactedAt> {
-            let wanted = |batch: &&Arc<EventBatch>| (after + 1..=up_to).contains(&batch.revision);
-            Ok(self.0.lock().iter().filter(wanted).take(max.min(100)).cloned().collect())
+            let in_range = |batch: &&Arc<EventBatch>| (after + 1..=up_to).contains(&batch.revision);
+            Ok(self.0.lock().iter().filter(in_range).take(max.min(100)).cloned().collect())
         }
     }
 
-    fn put(batches: &Batches, hub: &Hub, value: &[u8]) {
+    fn put(batches: &FakeHistory, hub: &Hub, value: &[u8]) {
         let mod_revision = batches.revision() + 1;
         let put = Put { key: b"a", value, create_revision: 2, mod_revision, version: mod_revision - 1, lease: 0 };
         let change = Change { kind: ChangeKind::Put, record: Record::put(put), previous: None };
@@ -91,8 +91,11 @@ mod tests {
     }
 
     /// A server on a port of its own, and a client whose stream may have `window` bytes on their way.
-    async fn serve(options: Options, window: u32) -> (Arc<Batches>, Arc<Hub>, WatchClient<tonic::transport::Channel>) {
-        let batches = Arc::new(Batches::default());
+    async fn serve(
+        options: Options,
+        window: u32,
+    ) -> (Arc<FakeHistory>, Arc<Hub>, WatchClient<tonic::transport::Channel>) {
+        let batches = Arc::new(FakeHistory::default());
         let header = |revision| pb::ResponseHeader { cluster_id: 7, member_id: 8, revision, raft_term: 2 };
         let hub = Arc::new(Hub::new(batches.clone(), header, options));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -114,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_half_closed_stream_is_served_until_the_client_goes() {
+    async fn half_closed_stream_is_served_until_disconnect() {
         let (batches, hub, mut client) = serve(Options::default(), 65_535).await;
         let mut responses = client.watch(stream::iter([watch("a")])).await.unwrap().into_inner();
         assert!(responses.message().await.unwrap().unwrap().created);
@@ -132,7 +135,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_does_not_read_holds_little_and_misses_nothing() {
+    async fn stalled_client_uses_bounded_memory_and_loses_no_events() {
         const WRITES: usize = 3000;
         let options = Options { window_bytes_max: 200_000, slice_bytes_max: 50_000, ..Options::default() };
         let (batches, hub, mut client) = serve(options, 65_535).await;
@@ -155,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_with_hasleader_ends_without_a_leader() {
+    async fn hasleader_stream_fails_when_the_leader_is_lost() {
         let (_, hub, mut client) = serve(Options::default(), 65_535).await;
         let mut open = async |hasleader: bool| {
             let mut request = Request::new(stream::iter([watch("a")]).chain(stream::pending()));

@@ -2,13 +2,13 @@
 
 use http::StatusCode;
 
-use super::response::{self, Page, Query};
-use super::{Pages, Probe};
+use super::response::{self, HttpResponse, Query};
+use super::{HttpEndpoints, Probe};
 use crate::proto::etcdserverpb as pb;
 
 /// One check of `/livez` or `/readyz`. Their order is the order of the verbose answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CheckName {
+enum HealthCheck {
     DataCorruption,
     SerializableRead,
     LinearizableRead,
@@ -16,45 +16,49 @@ enum CheckName {
     Backup,
 }
 
-const LIVEZ: &[CheckName] = &[CheckName::SerializableRead];
-const READYZ: &[CheckName] =
-    &[CheckName::DataCorruption, CheckName::SerializableRead, CheckName::LinearizableRead, CheckName::NonLearner];
+const LIVEZ: &[HealthCheck] = &[HealthCheck::SerializableRead];
+const READYZ: &[HealthCheck] = &[
+    HealthCheck::DataCorruption,
+    HealthCheck::SerializableRead,
+    HealthCheck::LinearizableRead,
+    HealthCheck::NonLearner,
+];
 
 /// What can be asked by name alone, for a member is ready without it: who is told otherwise sends its clients elsewhere.
-const BY_NAME: &[CheckName] = &[CheckName::Backup];
+const OPT_IN: &[HealthCheck] = &[HealthCheck::Backup];
 
 /// A path under `/livez` or `/readyz`, and the checks that it stands for.
-pub struct Endpoint {
+pub struct HealthEndpoint {
     /// `livez` or `readyz`.
     kind: &'static str,
-    checks: Vec<CheckName>,
+    checks: Vec<HealthCheck>,
 }
 
-impl Endpoint {
+impl HealthEndpoint {
     /// The endpoint at a path, if there is one.
-    pub fn of(path: &str) -> Option<Self> {
+    pub fn from_path(path: &str) -> Option<Self> {
         for (kind, checks) in [("livez", LIVEZ), ("readyz", READYZ)] {
             let Some(rest) = path.strip_prefix('/').and_then(|path| path.strip_prefix(kind)) else { continue };
             if rest.is_empty() {
                 return Some(Self { kind, checks: checks.to_vec() });
             }
-            let by_name = if kind == "readyz" { BY_NAME } else { &[] };
-            let mut known = checks.iter().chain(by_name);
-            let one = rest.strip_prefix('/').and_then(|name| known.find(|check| check.name() == name));
-            return one.map(|check| Self { kind, checks: vec![*check] });
+            let opt_in = if kind == "readyz" { OPT_IN } else { &[] };
+            let mut known = checks.iter().chain(opt_in);
+            let selected = rest.strip_prefix('/').and_then(|name| known.find(|check| check.name() == name));
+            return selected.map(|check| Self { kind, checks: vec![*check] });
         }
         None
     }
 
     /// Runs the checks. A failure always shows all of them, a success only if `verbose` is asked for.
-    pub async fn answer(&self, pages: &Pages, query: &Query) -> Page {
+    pub async fn handle(&self, endpoints: &HttpEndpoints, query: &Query) -> HttpResponse {
         let mut lines = String::new();
         let mut failed = Vec::new();
         for check in self.checks.iter().filter(|check| !query.values("exclude").any(|name| name == check.name())) {
-            let result = check.run(pages.probe.as_ref()).await;
-            self.count(pages, *check, result.is_ok());
+            let result = check.run(endpoints.probe.as_ref()).await;
+            self.record_metrics(endpoints, *check, result.is_ok());
             match result {
-                Ok(said) => lines += &format!("[+]{} ok{said}\n", check.name()),
+                Ok(detail) => lines += &format!("[+]{} ok{detail}\n", check.name()),
                 Err(error) => {
                     lines += &format!("[-]{} failed: {error}\n", check.name());
                     failed.push(check.name());
@@ -63,7 +67,7 @@ impl Endpoint {
         }
         if !failed.is_empty() {
             // Who keeps no backups knows it, and is asked for them by `kelson explain`.
-            if failed != [CheckName::Backup.name()] || pages.probe.keeps_backups() {
+            if failed != [HealthCheck::Backup.name()] || endpoints.probe.has_backups_enabled() {
                 let path = format!("/{}", self.kind);
                 tracing::warn!(path, reason = lines, "status-code" = 503, "Health check error");
             }
@@ -72,15 +76,15 @@ impl Endpoint {
         response::no_sniff(response::text(if query.has("verbose") { lines + "ok\n" } else { "ok\n".into() }))
     }
 
-    fn count(&self, pages: &Pages, check: CheckName, is_well: bool) {
-        let health = &pages.metrics.health;
-        let status = if is_well { "success" } else { "error" };
-        health.check.with_label_values(&[self.kind, check.name()]).set(f64::from(u8::from(is_well)));
+    fn record_metrics(&self, endpoints: &HttpEndpoints, check: HealthCheck, passed: bool) {
+        let health = &endpoints.metrics.health;
+        let status = if passed { "success" } else { "error" };
+        health.check.with_label_values(&[self.kind, check.name()]).set(f64::from(u8::from(passed)));
         health.checks.with_label_values(&[self.kind, check.name(), status]).inc();
     }
 }
 
-impl CheckName {
+impl HealthCheck {
     fn name(self) -> &'static str {
         match self {
             Self::DataCorruption => "data_corruption",
@@ -93,7 +97,7 @@ impl CheckName {
 
     /// What is wrong; else what there is to say behind `ok`, which for etcd's own checks is nothing.
     async fn run(self, probe: &dyn Probe) -> Result<String, String> {
-        let well = match self {
+        let result = match self {
             Self::DataCorruption => match probe.alarms().iter().find(|alarm| alarm.alarm() == pb::AlarmType::Corrupt) {
                 Some(_) => Err("alarm activated: CORRUPT".into()),
                 None => Ok(()),
@@ -102,30 +106,30 @@ impl CheckName {
             Self::LinearizableRead => probe.linearizable_read().await,
             Self::NonLearner if probe.is_learner() => Err("not supported for learner".into()),
             Self::NonLearner => Ok(()),
-            Self::Backup => return probe.backup().map(|age| format!(": {age}")),
+            Self::Backup => return probe.backup_status().map(|age| format!(": {age}")),
         };
-        well.map(|()| String::new())
+        result.map(|()| String::new())
     }
 }
 
 /// `/health`: no alarm, a leader, a read. With `serializable=true` this member alone is asked; alarms named by
 /// `exclude` are passed over.
-pub async fn health(pages: &Pages, query: &Query) -> Page {
+pub async fn health(endpoints: &HttpEndpoints, query: &Query) -> HttpResponse {
     let serializable = query.values("serializable").next() == Some("true");
     let excluded: Vec<_> = query.values("exclude").collect();
-    let reason = find_reason(pages.probe.as_ref(), serializable, &excluded).await;
+    let reason = unhealthy_reason(endpoints.probe.as_ref(), serializable, &excluded).await;
     let body = |health: bool, reason: &str| {
         let reason = serde_json::Value::from(reason);
         format!(r#"{{"health":"{health}","reason":{reason}}}"#)
     };
     match reason {
         None => {
-            pages.metrics.health.success.inc();
+            endpoints.metrics.health.success.inc();
             // etcd's reason is empty here; a member that serves although something is wrong says what.
-            response::text(body(true, &pages.probe.warnings().join("; ")))
+            response::text(body(true, &endpoints.probe.warnings().join("; ")))
         }
         Some(reason) => {
-            pages.metrics.health.failures.inc();
+            endpoints.metrics.health.failures.inc();
             let output = body(false, &reason);
             tracing::warn!(output, "status-code" = 503, "/health error");
             response::error(StatusCode::SERVICE_UNAVAILABLE, &output)
@@ -134,7 +138,7 @@ pub async fn health(pages: &Pages, query: &Query) -> Page {
 }
 
 /// The first reason not to be well.
-async fn find_reason(probe: &dyn Probe, serializable: bool, excluded: &[&str]) -> Option<String> {
+async fn unhealthy_reason(probe: &dyn Probe, serializable: bool, excluded: &[&str]) -> Option<String> {
     let alarms = probe.alarms();
     let mut names = alarms.iter().map(|alarm| alarm.alarm().as_str_name());
     if let Some(name) = names.find(|name| !excluded.contains(name)) {

@@ -1,7 +1,7 @@
 //! Decides which listeners may show key names: only those whose clients could also connect to a
 //! listener that serves the keys. Used by the member and by the gRPC proxy.
 
-use super::origin_check::unless_any;
+use super::origin_check::allowlist;
 use crate::config::{Address, Config, Url};
 
 /// Request extension: the response may contain key names, subject to the user's permissions.
@@ -12,7 +12,7 @@ pub struct Visible;
 pub fn are_visible_at(listener: &Url, config: &Config) -> bool {
     // Metrics listeners do not enforce `--host-whitelist`.
     let is_metrics = config.listen_metrics_urls.contains(listener);
-    if is_metrics && !listener.is_tls() && unless_any(&config.host_whitelist).is_some() {
+    if is_metrics && !listener.is_tls() && allowlist(&config.host_whitelist).is_some() {
         return false;
     }
     let gateways = config.listen_client_http_urls.iter().filter(|_| config.enable_grpc_gateway);

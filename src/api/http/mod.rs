@@ -27,14 +27,14 @@ use serde_json::json;
 use crate::config::{Config, ETCD_VERSION, without_passwords};
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb as pb;
-use origin_check::Access;
+use origin_check::OriginPolicy;
 pub use ui::Ui;
 
 /// A check under way: `Err` says what is wrong.
-pub type Check<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
+pub type CheckFuture<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
 
 /// A hash being computed.
-pub type Hashing<'a> = Pin<Box<dyn Future<Output = Result<pb::HashKvResponse, String>> + Send + 'a>>;
+pub type HashFuture<'a> = Pin<Box<dyn Future<Output = Result<pb::HashKvResponse, String>> + Send + 'a>>;
 
 /// What the pages ask of a member. Every answer is of now; nothing may block.
 pub trait Probe: Send + Sync {
@@ -51,24 +51,24 @@ pub trait Probe: Send + Sync {
     /// What is wrong though the member serves.
     fn warnings(&self) -> Vec<String>;
     /// How old the last good backup is, or what is wrong with them.
-    fn backup(&self) -> Result<String, String>;
+    fn backup_status(&self) -> Result<String, String>;
     /// Whether there are to be any.
-    fn keeps_backups(&self) -> bool {
+    fn has_backups_enabled(&self) -> bool {
         true
     }
     /// Reads as a client would that must see the newest state. It has a deadline of its own; the error is the text
     /// that the client would get.
-    fn linearizable_read(&self) -> Check<'_>;
+    fn linearizable_read(&self) -> CheckFuture<'_>;
     /// Reads this member's state, however old.
-    fn serializable_read(&self) -> Check<'_>;
+    fn serializable_read(&self) -> CheckFuture<'_>;
     /// Where the member's Raft stands.
-    fn raft(&self) -> RaftStatus;
+    fn raft_status(&self) -> RaftStatus;
     /// The cluster's id.
     fn cluster_id(&self) -> u64;
     /// Who is in the cluster.
     fn members(&self) -> Vec<pb::Member>;
     /// The hash of everything at a revision, 0 = the newest; the error is the text that a client would get.
-    fn hash_kv(&self, revision: i64) -> Hashing<'_>;
+    fn hash_kv(&self, revision: i64) -> HashFuture<'_>;
 }
 
 /// What `/debug/vars` says of Raft.
@@ -87,92 +87,98 @@ pub struct RaftStatus {
 }
 
 /// The pages of one member on one kind of port.
-pub struct Pages {
+pub struct HttpEndpoints {
     probe: Arc<dyn Probe>,
     metrics: Arc<Metrics>,
-    port: Port,
-    has_profiles: bool,
+    listener: ListenerKind,
+    has_pprof: bool,
     /// Where the last hour is kept for it.
     ui: Option<Ui>,
 }
 
 /// Whom the pages are for.
-enum Port {
-    Clients(Access),
+enum ListenerKind {
+    Clients(OriginPolicy),
     /// Anybody may ask, and there are fewer pages.
     Metrics,
     /// Other members need no page; scripts look for the version there, and who is in the cluster.
     Peers,
 }
 
-impl Pages {
+impl HttpEndpoints {
     /// All pages, for the clients' port.
     pub fn for_clients(config: &Config, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
         let ui = config.enable_ui.then(|| Ui::new(config.control_url.as_deref()));
-        Self { probe, metrics, port: Port::Clients(Access::new(config)), has_profiles: config.enable_pprof, ui }
+        Self {
+            probe,
+            metrics,
+            listener: ListenerKind::Clients(OriginPolicy::new(config)),
+            has_pprof: config.enable_pprof,
+            ui,
+        }
     }
 
     /// Metrics and health only, for `--listen-metrics-urls`.
     pub fn for_metrics(probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
         let ui = metrics.history.as_ref().map(|_| Ui::new(None));
-        Self { probe, metrics, port: Port::Metrics, has_profiles: false, ui }
+        Self { probe, metrics, listener: ListenerKind::Metrics, has_pprof: false, ui }
     }
 
     /// `/version` and what etcd's members ask each other, for `--listen-peer-urls`.
     pub fn for_peers(probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
-        Self { probe, metrics, port: Port::Peers, has_profiles: false, ui: None }
+        Self { probe, metrics, listener: ListenerKind::Peers, has_pprof: false, ui: None }
     }
 
     /// Answers one request. Few pages look at its body, of which the beginning will do.
     pub async fn handle(&self, request: Request<Bytes>) -> Response<Full<Bytes>> {
         let (request, body) = request.into_parts();
-        if let Some(answer) = self.first_answer(&request) {
-            return answer;
+        if let Some(response) = self.intercept(&request) {
+            return response;
         }
-        if matches!(self.port, Port::Peers) && request.uri.path() != "/version" {
-            return peer::answer(self, &Request::from_parts(request, body)).await;
+        if matches!(self.listener, ListenerKind::Peers) && request.uri.path() != "/version" {
+            return peer::handle(self, &Request::from_parts(request, body)).await;
         }
-        let mut response = self.answer(&request).await;
-        response.headers_mut().extend(self.cors(&request));
+        let mut response = self.route(&request).await;
+        response.headers_mut().extend(self.cors_headers(&request));
         response
     }
 
     /// The answer to a request that no page need see: it may not ask, asks only whether it may, or asks in the wrong place.
     /// Also for the JSON gateway.
-    pub fn first_answer(&self, request: &http::request::Parts) -> Option<Response<Full<Bytes>>> {
-        let mut response = match &self.port {
-            Port::Clients(access) => match access.refusal(request, &*self.probe) {
-                Some(refusal) => return Some(refusal),
+    pub fn intercept(&self, request: &http::request::Parts) -> Option<Response<Full<Bytes>>> {
+        let mut response = match &self.listener {
+            ListenerKind::Clients(access) => match access.rejection(request, &*self.probe) {
+                Some(rejection) => return Some(rejection),
                 None if request.method == Method::OPTIONS => response::empty(),
-                None => response::moved(path::location(&request.uri)?),
+                None => response::redirect(path::redirect_location(&request.uri)?),
             },
-            Port::Metrics | Port::Peers => response::moved(path::location(&request.uri)?),
+            ListenerKind::Metrics | ListenerKind::Peers => response::redirect(path::redirect_location(&request.uri)?),
         };
-        response.headers_mut().extend(self.cors(request));
+        response.headers_mut().extend(self.cors_headers(request));
         Some(response)
     }
 
     /// The headers that let pages of allowed origins read an answer.
-    pub fn cors(&self, request: &http::request::Parts) -> HeaderMap {
-        match &self.port {
-            Port::Clients(access) => access.cors(request, &*self.probe),
-            Port::Metrics | Port::Peers => HeaderMap::new(),
+    pub fn cors_headers(&self, request: &http::request::Parts) -> HeaderMap {
+        match &self.listener {
+            ListenerKind::Clients(access) => access.cors_headers(request, &*self.probe),
+            ListenerKind::Metrics | ListenerKind::Peers => HeaderMap::new(),
         }
     }
 
-    async fn answer(&self, request: &http::request::Parts) -> Response<Full<Bytes>> {
+    async fn route(&self, request: &http::request::Parts) -> Response<Full<Bytes>> {
         let path = request.uri.path();
         let is_get = request.method == Method::GET;
         match path {
             "/metrics" => self.scrape(request).await,
-            "/health" if is_get => health::health(self, &response::Query::of(request)).await,
-            "/health" => response::only_get(),
-            _ if ui::has(path) => match self.ui.as_ref().zip(self.metrics.history.as_ref()) {
-                Some((ui, history)) if is_get => ui.answer(path, &response::Query::of(request), history),
-                Some(_) => response::only_get(),
+            "/health" if is_get => health::health(self, &response::Query::parse(request)).await,
+            "/health" => response::method_not_allowed(),
+            _ if ui::is_ui_path(path) => match self.ui.as_ref().zip(self.metrics.history.as_ref()) {
+                Some((ui, history)) if is_get => ui.handle(path, &response::Query::parse(request), history),
+                Some(_) => response::method_not_allowed(),
                 None => response::not_found(),
             },
-            "/version" | "/debug/vars" if matches!(self.port, Port::Metrics) => response::not_found(),
+            "/version" | "/debug/vars" if matches!(self.listener, ListenerKind::Metrics) => response::not_found(),
             "/version" if is_get => response::json(
                 {
                     let cluster = self.probe.cluster_version();
@@ -180,30 +186,32 @@ impl Pages {
                 },
                 "application/json",
             ),
-            "/version" => response::only_get(),
-            _ if self.has_profiles && (path == pprof::PATH || path.starts_with("/debug/pprof/")) => {
-                pprof::answer(path, &response::Query::of(request)).await
+            "/version" => response::method_not_allowed(),
+            _ if self.has_pprof && (path == pprof::PATH || path.starts_with("/debug/pprof/")) => {
+                pprof::handle(path, &response::Query::parse(request)).await
             }
-            "/debug/memory" if is_get => response::json(self.metrics.memory().await, "application/json; charset=utf-8"),
-            "/debug/memory" => response::only_get(),
-            "/debug/vars" => response::json(self.variables(), "application/json; charset=utf-8"),
-            _ => match health::Endpoint::of(path) {
-                Some(endpoint) if is_get => endpoint.answer(self, &response::Query::of(request)).await,
-                Some(_) => response::only_get(),
+            "/debug/memory" if is_get => {
+                response::json(self.metrics.memory_report().await, "application/json; charset=utf-8")
+            }
+            "/debug/memory" => response::method_not_allowed(),
+            "/debug/vars" => response::json(self.debug_vars(), "application/json; charset=utf-8"),
+            _ => match health::HealthEndpoint::from_path(path) {
+                Some(endpoint) if is_get => endpoint.handle(self, &response::Query::parse(request)).await,
+                Some(_) => response::method_not_allowed(),
                 None => response::not_found(),
             },
         }
     }
 
-    async fn scrape(&self, request: &http::request::Parts) -> response::Page {
-        let is_compressed = response::takes_gzip(request);
+    async fn scrape(&self, request: &http::request::Parts) -> response::HttpResponse {
+        let is_compressed = response::accepts_gzip(request);
         let has_key_names = request.extensions.get::<key_names::Visible>().is_some();
         let scrapes = &self.metrics.scrapes;
         let in_flight = InFlight::begin(&scrapes.in_flight);
         let body = if is_compressed {
-            self.metrics.compressed_page(has_key_names).await
+            self.metrics.scrape_gzip(has_key_names).await
         } else {
-            self.metrics.page(has_key_names).await
+            self.metrics.scrape(has_key_names).await
         };
         drop(in_flight);
         scrapes.successes.inc();
@@ -211,8 +219,8 @@ impl Pages {
     }
 
     /// Go's `expvar` page, without what only a Go program has.
-    fn variables(&self) -> String {
-        let raft = self.probe.raft();
+    fn debug_vars(&self) -> String {
+        let raft = self.probe.raft_status();
         let state = match raft.leader {
             0 => "StateCandidate",
             leader if leader == raft.id => "StateLeader",
@@ -239,9 +247,9 @@ impl Pages {
 struct InFlight(prometheus::IntGauge);
 
 impl InFlight {
-    fn begin(count: &prometheus::IntGauge) -> Self {
-        count.inc();
-        Self(count.clone())
+    fn begin(gauge: &prometheus::IntGauge) -> Self {
+        gauge.inc();
+        Self(gauge.clone())
     }
 }
 

@@ -10,7 +10,7 @@ use http::header::{
 use http::{StatusCode, request::Parts};
 
 use super::Probe;
-use super::response::{self, Page};
+use super::response::{self, HttpResponse};
 use crate::base::escape;
 use crate::config::{Config, Url};
 use crate::tls::Encrypted;
@@ -20,7 +20,7 @@ const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, aut
 const ANY: HeaderValue = HeaderValue::from_static("*");
 
 /// Which hosts and origins are allowed.
-pub struct Access {
+pub struct OriginPolicy {
     /// `None` allows all.
     hosts: Option<BTreeSet<String>>,
     /// `None` allows all.
@@ -29,22 +29,22 @@ pub struct Access {
     dev_urls: Option<Vec<String>>,
 }
 
-impl Access {
+impl OriginPolicy {
     /// The rules of a configuration.
     pub fn new(config: &Config) -> Self {
         let metrics_urls = config.listen_metrics_urls.iter().map(ToString::to_string);
         let dev_urls = config.control_url.clone().map(|control| metrics_urls.chain([control]).collect());
-        Self { hosts: unless_any(&config.host_whitelist), origins: unless_any(&config.cors), dev_urls }
+        Self { hosts: allowlist(&config.host_whitelist), origins: allowlist(&config.cors), dev_urls }
     }
 
     /// Returns the error response for a request whose host or origin is not allowed.
-    pub fn refusal(&self, request: &Parts, probe: &dyn Probe) -> Option<Page> {
-        self.host_refusal(request).or_else(|| self.origin_refusal(request, probe))
+    pub fn rejection(&self, request: &Parts, probe: &dyn Probe) -> Option<HttpResponse> {
+        self.host_rejection(request).or_else(|| self.origin_rejection(request, probe))
     }
 
     /// Omitting the CORS headers is not enough, because a browser sends a simple POST and opens a
     /// WebSocket without a preflight request.
-    fn origin_refusal(&self, request: &Parts, probe: &dyn Probe) -> Option<Page> {
+    fn origin_rejection(&self, request: &Parts, probe: &dyn Probe) -> Option<HttpResponse> {
         let origin = request.headers.get(ORIGIN)?;
         let is_guarded = self.dev_urls.is_some() || !request.method.is_safe() || request.headers.contains_key(UPGRADE);
         if !is_guarded || self.allows(origin, probe) || self.is_same_origin(origin, request) {
@@ -91,7 +91,7 @@ impl Access {
 
     /// The refusal of a request for a host name that is not ours: a page of another site may have bent a name to our
     /// address. Over TLS the name was in the certificate, and is not looked at again.
-    fn host_refusal(&self, request: &Parts) -> Option<Page> {
+    fn host_rejection(&self, request: &Parts) -> Option<HttpResponse> {
         if request.extensions.get::<Encrypted>().is_some() {
             return None;
         }
@@ -110,7 +110,7 @@ impl Access {
     }
 
     /// Lets pages of allowed origins read the answer.
-    pub fn cors(&self, request: &Parts, probe: &dyn Probe) -> HeaderMap {
+    pub fn cors_headers(&self, request: &Parts, probe: &dyn Probe) -> HeaderMap {
         let mut headers = HeaderMap::new();
         let allowed = match &self.origins {
             None => ANY,
@@ -133,7 +133,7 @@ fn authority(request: &Parts) -> &str {
 }
 
 /// The names of a list; `None` if it is empty or holds `*`.
-pub(super) fn unless_any(names: &[String]) -> Option<BTreeSet<String>> {
+pub(super) fn allowlist(names: &[String]) -> Option<BTreeSet<String>> {
     let any = names.is_empty() || names.iter().any(|name| name == "*");
     (!any).then(|| names.iter().cloned().collect())
 }

@@ -6,7 +6,7 @@ use http::{HeaderValue, Request, Uri};
 
 /// The request with letters, digits and `-._~` in its path as they are. Nothing else occurs in a page's name, and by RFC 3986
 /// only these mean the same either way.
-pub fn decoded<B>(mut request: Request<B>) -> Request<B> {
+pub fn decode_unreserved<B>(mut request: Request<B>) -> Request<B> {
     if request.uri().path().contains('%')
         && let Some(uri) = with_path(request.uri(), decode(request.uri().path()))
     {
@@ -16,7 +16,7 @@ pub fn decoded<B>(mut request: Request<B>) -> Request<B> {
 }
 
 /// Where to ask instead, if the path is not clean.
-pub fn location(uri: &Uri) -> Option<HeaderValue> {
+pub fn redirect_location(uri: &Uri) -> Option<HeaderValue> {
     let clean = clean(uri.path())?;
     HeaderValue::try_from(with_query(clean, uri)).ok()
 }
@@ -56,8 +56,8 @@ fn decode(path: &str) -> String {
 
 /// The path without empty parts, `.` and `..`, as `cleanPath` of Go's `net/http` has it; `None` if that is the same.
 fn clean(path: &str) -> Option<String> {
-    let is_suspect = path.as_bytes().windows(2).any(|pair| pair == b"//" || pair == b"/.");
-    if !is_suspect {
+    let may_need_cleaning = path.as_bytes().windows(2).any(|pair| pair == b"//" || pair == b"/.");
+    if !may_need_cleaning {
         return None;
     }
     let mut parts = Vec::new();
@@ -81,8 +81,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unclean_path_leads_to_the_clean_one() {
-        for (asked, expected) in [
+    fn non_canonical_paths_are_redirected() {
+        for (input, expected) in [
             ("//v3/kv/range", Some("/v3/kv/range")),
             ("/v3//kv/range?a=//b", Some("/v3/kv/range?a=//b")),
             ("/v3/./kv/../kv/range/", Some("/v3/kv/range/")),
@@ -96,21 +96,21 @@ mod tests {
             ("/health?a=//b", None),
             ("*", None),
         ] {
-            let location = location(&asked.parse().unwrap());
-            assert_eq!(location.as_ref().map(|location| location.to_str().unwrap()), expected, "{asked}");
+            let location = redirect_location(&input.parse().unwrap());
+            assert_eq!(location.as_ref().map(|location| location.to_str().unwrap()), expected, "{input}");
         }
     }
 
     #[test]
-    fn only_what_means_the_same_is_decoded() {
-        for (asked, expected) in [
+    fn only_unreserved_characters_are_decoded() {
+        for (input, expected) in [
             ("/v3/kv/%72ange?a=%72", "/v3/kv/range?a=%72"),
             ("/%68%65alth", "/health"),
             ("/a%2Fb%3Fc%2572%zz%6", "/a%2Fb%3Fc%2572%zz%6"),
             ("/%c3%a4", "/%c3%a4"),
         ] {
-            let request = Request::builder().uri(asked).body(()).unwrap();
-            assert_eq!(decoded(request).uri(), expected, "{asked}");
+            let request = Request::builder().uri(input).body(()).unwrap();
+            assert_eq!(decode_unreserved(request).uri(), expected, "{input}");
         }
     }
 }

@@ -6,8 +6,8 @@ use http::{Method, Request, StatusCode};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::Pages;
-use super::response::{self, Page};
+use super::HttpEndpoints;
+use super::response::{self, HttpResponse};
 use bytes::Bytes;
 
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
@@ -20,28 +20,28 @@ struct HashRequest {
 }
 
 /// The answer to a request for any page but `/version`.
-pub async fn answer(pages: &Pages, request: &Request<Bytes>) -> Page {
-    let cluster_id = format!("{:x}", pages.probe.cluster_id());
+pub async fn handle(endpoints: &HttpEndpoints, request: &Request<Bytes>) -> HttpResponse {
+    let cluster_id = format!("{:x}", endpoints.probe.cluster_id());
     let (path, is_get) = (request.uri().path(), request.method() == Method::GET);
-    let mut page = match path {
-        "/members" | "/members/hashkv" | "/downgrade/enabled" if !is_get => return response::only_get(),
-        "/members" => response::json(members(pages), "application/json"),
+    let mut response = match path {
+        "/members" | "/members/hashkv" | "/downgrade/enabled" if !is_get => return response::method_not_allowed(),
+        "/members" => response::json(members(endpoints), "application/json"),
         "/downgrade/enabled" => {
-            response::typed(if pages.probe.is_downgrading() { "true" } else { "false" }, "text/plain")
+            response::typed(if endpoints.probe.is_downgrading() { "true" } else { "false" }, "text/plain")
         }
-        "/members/hashkv" => match hash(pages, request, &cluster_id).await {
-            Ok(page) => page,
-            Err(refusal) => return refusal,
+        "/members/hashkv" => match hash(endpoints, request, &cluster_id).await {
+            Ok(response) => response,
+            Err(rejection) => return rejection,
         },
         _ => return response::not_found(),
     };
-    page.headers_mut().insert(CLUSTER_ID, HeaderValue::from_str(&cluster_id).expect("digits are a header's value"));
-    page
+    response.headers_mut().insert(CLUSTER_ID, HeaderValue::from_str(&cluster_id).expect("digits are a header's value"));
+    response
 }
 
 /// As Go encodes etcd's `membership.Member`: what is empty is left out.
-fn members(pages: &Pages) -> String {
-    let members = pages.probe.members().into_iter().map(|member| {
+fn members(endpoints: &HttpEndpoints) -> String {
+    let members = endpoints.probe.members().into_iter().map(|member| {
         let mut fields =
             Map::from_iter([("id".to_owned(), json!(member.id)), ("peerURLs".to_owned(), json!(member.peer_ur_ls))]);
         if member.is_learner {
@@ -58,20 +58,24 @@ fn members(pages: &Pages) -> String {
     format!("{}\n", members.collect::<Value>())
 }
 
-async fn hash(pages: &Pages, request: &Request<Bytes>, cluster_id: &str) -> Result<Page, Page> {
-    let refuse = |text: &str| response::error(StatusCode::BAD_REQUEST, text);
-    let asked = request.headers().get(CLUSTER_ID);
-    if asked.is_some_and(|asked| !asked.is_empty() && asked != cluster_id) {
+async fn hash(
+    endpoints: &HttpEndpoints,
+    request: &Request<Bytes>,
+    cluster_id: &str,
+) -> Result<HttpResponse, HttpResponse> {
+    let bad_request = |text: &str| response::error(StatusCode::BAD_REQUEST, text);
+    let requested_id = request.headers().get(CLUSTER_ID);
+    if requested_id.is_some_and(|requested_id| !requested_id.is_empty() && requested_id != cluster_id) {
         return Err(response::error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch"));
     }
     let HashRequest { revision } =
-        serde_json::from_slice(request.body()).map_err(|_| refuse("error unmarshalling request"))?;
-    let hash = pages.probe.hash_kv(revision).await.map_err(|error| refuse(&error))?;
-    let answer = json!({
+        serde_json::from_slice(request.body()).map_err(|_| bad_request("error unmarshalling request"))?;
+    let hash = endpoints.probe.hash_kv(revision).await.map_err(|error| bad_request(&error))?;
+    let body = json!({
         "header": { "revision": hash.header.map_or(0, |header| header.revision) },
         "hash": hash.hash,
         "compact_revision": hash.compact_revision,
         "hash_revision": hash.hash_revision,
     });
-    Ok(response::json(answer.to_string(), "application/json"))
+    Ok(response::json(body.to_string(), "application/json"))
 }

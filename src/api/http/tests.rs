@@ -2,7 +2,7 @@
 //! without `Date`; there the order of checks is random.
 
 use super::*;
-use crate::logging::logged;
+use crate::logging::capture_logs;
 use futures_util::FutureExt;
 use http::header::{HOST, ORIGIN};
 use http_body_util::BodyExt;
@@ -10,17 +10,17 @@ use parking_lot::Mutex;
 
 /// A member whose answers a test can turn.
 #[derive(Default)]
-struct Member {
+struct FakeMember {
     alarms: Mutex<Vec<pb::AlarmMember>>,
     leaderless: bool,
     learner: bool,
     linearizable_error: Option<&'static str>,
     warnings: Vec<String>,
-    backup_trouble: Option<&'static str>,
+    backup_error: Option<&'static str>,
     is_downgrading: bool,
 }
 
-impl Probe for Member {
+impl Probe for FakeMember {
     fn cluster_version(&self) -> String {
         if self.is_downgrading { "3.6.0" } else { "3.7.0" }.to_owned()
     }
@@ -33,8 +33,8 @@ impl Probe for Member {
         self.warnings.clone()
     }
 
-    fn backup(&self) -> Result<String, String> {
-        self.backup_trouble.map_or_else(|| Ok("4 s old".to_owned()), |trouble| Err(trouble.to_owned()))
+    fn backup_status(&self) -> Result<String, String> {
+        self.backup_error.map_or_else(|| Ok("4 s old".to_owned()), |error| Err(error.to_owned()))
     }
 
     fn has_leader(&self) -> bool {
@@ -46,14 +46,14 @@ impl Probe for Member {
     fn alarms(&self) -> Vec<pb::AlarmMember> {
         self.alarms.lock().clone()
     }
-    fn linearizable_read(&self) -> Check<'_> {
+    fn linearizable_read(&self) -> CheckFuture<'_> {
         let result = self.linearizable_error.map_or(Ok(()), |error| Err(error.to_owned()));
         Box::pin(std::future::ready(result))
     }
-    fn serializable_read(&self) -> Check<'_> {
+    fn serializable_read(&self) -> CheckFuture<'_> {
         Box::pin(std::future::ready(Ok(())))
     }
-    fn raft(&self) -> RaftStatus {
+    fn raft_status(&self) -> RaftStatus {
         RaftStatus { id: 10, term: 2, leader: 10, committed_index: 4, applied_index: 4 }
     }
     fn cluster_id(&self) -> u64 {
@@ -64,26 +64,26 @@ impl Probe for Member {
         let started = pb::Member { id: 7, name: "a".into(), peer_ur_ls: url(), client_ur_ls: url(), is_learner: false };
         vec![started, pb::Member { id: 8, peer_ur_ls: url(), is_learner: true, ..Default::default() }]
     }
-    fn hash_kv(&self, revision: i64) -> Hashing<'_> {
+    fn hash_kv(&self, revision: i64) -> HashFuture<'_> {
         let hash = pb::HashKvResponse { header: None, hash: 5, compact_revision: -1, hash_revision: revision };
         let result = if revision > 4 { Err("mvcc: required revision is a future revision".into()) } else { Ok(hash) };
         Box::pin(std::future::ready(result))
     }
 }
 
-fn alarmed(kinds: &[pb::AlarmType]) -> Member {
+fn member_with_alarms(kinds: &[pb::AlarmType]) -> FakeMember {
     let alarms = kinds.iter().map(|kind| pb::AlarmMember { member_id: 5, alarm: *kind as i32 }).collect();
-    Member { alarms: Mutex::new(alarms), ..Member::default() }
+    FakeMember { alarms: Mutex::new(alarms), ..FakeMember::default() }
 }
 
-fn pages(member: Member) -> Pages {
+fn endpoints(member: FakeMember) -> HttpEndpoints {
     let config = Config::for_test();
-    Pages::for_clients(&config, Arc::new(member), Arc::new(Metrics::new(&config)))
+    HttpEndpoints::for_clients(&config, Arc::new(member), Arc::new(Metrics::new(&config)))
 }
 
 /// Status, headers by name, blank line, body.
-async fn exchange(pages: &Pages, request: Request<()>) -> String {
-    let response = pages.handle(request.map(|()| Bytes::new())).await;
+async fn round_trip(endpoints: &HttpEndpoints, request: Request<()>) -> String {
+    let response = endpoints.handle(request.map(|()| Bytes::new())).await;
     let mut lines = vec![response.status().as_u16().to_string()];
     let mut headers: Vec<_> =
         response.headers().iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();
@@ -98,26 +98,26 @@ fn request(method: &str, uri: &str) -> Request<()> {
 }
 
 /// What `GET uri` answers, without the headers for CORS, which all answers have.
-async fn get(pages: &Pages, uri: &str) -> String {
-    without_cors(&exchange(pages, request("GET", uri)).await)
+async fn get(endpoints: &HttpEndpoints, uri: &str) -> String {
+    without_cors(&round_trip(endpoints, request("GET", uri)).await)
 }
 
-fn without_cors(answer: &str) -> String {
+fn without_cors(response: &str) -> String {
     const CORS: &str = "access-control-allow-headers: accept, content-type, authorization\n\
          access-control-allow-methods: POST, GET, OPTIONS, PUT, DELETE\naccess-control-allow-origin: *\n";
-    assert!(answer.contains(CORS), "{answer}");
-    answer.replace(CORS, "")
+    assert!(response.contains(CORS), "{response}");
+    response.replace(CORS, "")
 }
 
 const TEXT: &str = "content-type: text/plain; charset=utf-8";
 const NO_SNIFF: &str = "x-content-type-options: nosniff";
 
 #[tokio::test]
-async fn a_well_member_says_so_everywhere() {
-    let pages = pages(Member::default());
-    let well = format!("200\n{TEXT}\n\n{{\"health\":\"true\",\"reason\":\"\"}}");
+async fn healthy_member_passes_all_checks() {
+    let endpoints = endpoints(FakeMember::default());
+    let healthy = format!("200\n{TEXT}\n\n{{\"health\":\"true\",\"reason\":\"\"}}");
     for uri in ["/health", "/health?serializable=true", "/health?exclude=NOSPACE", "/health?exclude="] {
-        assert_eq!(get(&pages, uri).await, well, "{uri}");
+        assert_eq!(get(&endpoints, uri).await, healthy, "{uri}");
     }
     let ok = |lines: &str| format!("200\n{TEXT}\n{NO_SNIFF}\n\n{lines}ok\n");
     for (uri, lines) in [
@@ -136,37 +136,37 @@ async fn a_well_member_says_so_everywhere() {
             "[+]data_corruption ok\n[+]serializable_read ok\n[+]non_learner ok\n",
         ),
     ] {
-        assert_eq!(get(&pages, uri).await, ok(lines), "{uri}");
+        assert_eq!(get(&endpoints, uri).await, ok(lines), "{uri}");
     }
     let version = r#"{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}"#;
-    assert_eq!(get(&pages, "/version").await, format!("200\ncontent-type: application/json\n\n{version}"));
+    assert_eq!(get(&endpoints, "/version").await, format!("200\ncontent-type: application/json\n\n{version}"));
 }
 
 #[tokio::test]
-async fn unknown_pages_and_methods_are_refused_as_go_does() {
-    let pages = pages(Member::default());
+async fn unknown_paths_and_methods_match_go_errors() {
+    let endpoints = endpoints(FakeMember::default());
     let missing = format!("404\n{TEXT}\n{NO_SNIFF}\n\n404 page not found\n");
     for uri in ["/", "/nope", "/health/", "/livez/", "/livez/linearizable_read", "/readyz/nope", "/livezz", "/v2/keys"]
     {
-        assert_eq!(get(&pages, uri).await, missing, "{uri}");
+        assert_eq!(get(&endpoints, uri).await, missing, "{uri}");
     }
-    let refused = format!("405\nallow: GET\n{TEXT}\n{NO_SNIFF}\n\nMethod Not Allowed\n");
+    let not_allowed = format!("405\nallow: GET\n{TEXT}\n{NO_SNIFF}\n\nMethod Not Allowed\n");
     for (method, uri) in [("POST", "/health"), ("HEAD", "/health"), ("POST", "/livez"), ("PUT", "/version")] {
-        assert_eq!(without_cors(&exchange(&pages, request(method, uri)).await), refused, "{method} {uri}");
+        assert_eq!(without_cors(&round_trip(&endpoints, request(method, uri)).await), not_allowed, "{method} {uri}");
     }
 }
 
 #[tokio::test]
-async fn alarms_make_a_member_unwell_unless_excluded() {
-    let full = pages(alarmed(&[pb::AlarmType::Nospace]));
-    let unwell =
+async fn alarms_fail_health_checks_unless_excluded() {
+    let full = endpoints(member_with_alarms(&[pb::AlarmType::Nospace]));
+    let unhealthy =
         |reason: &str| format!("503\n{TEXT}\n{NO_SNIFF}\n\n{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n");
-    assert_eq!(get(&full, "/health").await, unwell("ALARM NOSPACE"));
+    assert_eq!(get(&full, "/health").await, unhealthy("ALARM NOSPACE"));
     assert!(get(&full, "/health?exclude=NOSPACE").await.starts_with("200"));
     assert!(get(&full, "/readyz").await.starts_with("200"), "a full store is ready for reads");
 
-    let corrupt = pages(alarmed(&[pb::AlarmType::Nospace, pb::AlarmType::Corrupt]));
-    assert_eq!(get(&corrupt, "/health?exclude=NOSPACE").await, unwell("ALARM CORRUPT"));
+    let corrupt = endpoints(member_with_alarms(&[pb::AlarmType::Nospace, pb::AlarmType::Corrupt]));
+    assert_eq!(get(&corrupt, "/health?exclude=NOSPACE").await, unhealthy("ALARM CORRUPT"));
     assert!(get(&corrupt, "/health?exclude=NOSPACE&exclude=CORRUPT").await.starts_with("200"));
     assert_eq!(
         get(&corrupt, "/readyz/data_corruption").await,
@@ -177,9 +177,9 @@ async fn alarms_make_a_member_unwell_unless_excluded() {
 }
 
 #[tokio::test]
-async fn without_a_quorum_a_member_lives_but_is_not_ready() {
+async fn member_without_quorum_is_live_but_not_ready() {
     let error = Some("etcdserver: request timed out");
-    let lost = pages(Member { leaderless: true, linearizable_error: error, ..Member::default() });
+    let lost = endpoints(FakeMember { leaderless: true, linearizable_error: error, ..FakeMember::default() });
     assert!(get(&lost, "/health").await.ends_with("{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n"));
     assert!(get(&lost, "/health?serializable=true").await.starts_with("200"));
     assert!(get(&lost, "/livez").await.starts_with("200"));
@@ -187,35 +187,37 @@ async fn without_a_quorum_a_member_lives_but_is_not_ready() {
                  timed out\n[+]non_learner ok\n";
     assert_eq!(get(&lost, "/readyz").await, format!("503\n{TEXT}\n{NO_SNIFF}\n\n{lines}\n"));
 
-    let late = pages(Member { linearizable_error: Some("context deadline exceeded"), ..Member::default() });
+    let late = endpoints(FakeMember { linearizable_error: Some("context deadline exceeded"), ..FakeMember::default() });
     assert!(get(&late, "/health").await.ends_with("\"reason\":\"RANGE ERROR:context deadline exceeded\"}\n"));
-    let unkept = pages(Member { backup_trouble: Some("disk full"), ..Member::default() });
-    assert!(get(&unkept, "/readyz/backup").await.ends_with("[-]backup failed: disk full\n\n"));
-    assert!(get(&unkept, "/readyz").await.starts_with("200"), "clients need no backup");
-    let learner = pages(Member { learner: true, ..Member::default() });
+    let failing_backup = endpoints(FakeMember { backup_error: Some("disk full"), ..FakeMember::default() });
+    assert!(get(&failing_backup, "/readyz/backup").await.ends_with("[-]backup failed: disk full\n\n"));
+    assert!(get(&failing_backup, "/readyz").await.starts_with("200"), "clients need no backup");
+    let learner = endpoints(FakeMember { learner: true, ..FakeMember::default() });
     assert!(get(&learner, "/readyz").await.contains("[-]non_learner failed: not supported for learner\n"));
 }
 
 #[test]
-fn a_member_that_is_unwell_says_so_in_etcds_words() {
-    let corrupt = pages(alarmed(&[pb::AlarmType::Corrupt]));
-    let said = |uri: &str| {
+fn failed_checks_log_etcd_messages() {
+    let corrupt = endpoints(member_with_alarms(&[pb::AlarmType::Corrupt]));
+    let log_of = |uri: &str| {
         let request = request("GET", uri).map(|()| Bytes::new());
-        logged(|| drop(corrupt.handle(request).now_or_never().expect("nothing takes long")))
+        capture_logs(|| drop(corrupt.handle(request).now_or_never().expect("nothing takes long")))
     };
-    assert!(said("/health").contains("/health error"));
-    assert!(said("/readyz").contains("Health check error"));
-    assert_eq!(said("/livez"), "");
+    assert!(log_of("/health").contains("/health error"));
+    assert!(log_of("/readyz").contains("Health check error"));
+    assert_eq!(log_of("/livez"), "");
 }
 
 #[tokio::test]
 async fn checks_are_counted() {
-    let pages = pages(alarmed(&[pb::AlarmType::Corrupt]));
+    let endpoints = endpoints(member_with_alarms(&[pb::AlarmType::Corrupt]));
     for uri in ["/readyz", "/livez", "/health", "/health?exclude=CORRUPT"] {
-        get(&pages, uri).await;
+        get(&endpoints, uri).await;
     }
-    let answer = get(&pages, "/metrics").await;
-    assert!(answer.starts_with("200\ncontent-type: text/plain; version=0.0.4; charset=utf-8; escaping=underscores\n"));
+    let response = get(&endpoints, "/metrics").await;
+    assert!(
+        response.starts_with("200\ncontent-type: text/plain; version=0.0.4; charset=utf-8; escaping=underscores\n")
+    );
     for line in [
         "etcd_server_healthcheck{name=\"data_corruption\",type=\"readyz\"} 0",
         "etcd_server_healthcheck{name=\"serializable_read\",type=\"livez\"} 1",
@@ -223,64 +225,67 @@ async fn checks_are_counted() {
         "etcd_server_health_success 1",
         "etcd_server_health_failures 1",
     ] {
-        assert!(answer.lines().any(|known| known == line), "missing {line}");
+        assert!(response.lines().any(|actual| actual == line), "missing {line}");
     }
 }
 
 #[tokio::test]
-async fn metrics_are_compressed_for_those_who_take_it() {
-    let pages = pages(Member::default());
-    let ask = async |accepted: &str| {
+async fn metrics_are_gzipped_when_accepted() {
+    let endpoints = endpoints(FakeMember::default());
+    let scrape = async |accepted: &str| {
         let mut request = request("GET", "/metrics").map(|()| Bytes::new());
         request.headers_mut().insert("accept-encoding", accepted.parse().unwrap());
-        let answer = pages.handle(request).await;
-        let is_compressed = answer.headers().contains_key("content-encoding");
-        (is_compressed, answer.into_body().collect().await.unwrap().to_bytes())
+        let response = endpoints.handle(request).await;
+        let is_compressed = response.headers().contains_key("content-encoding");
+        (is_compressed, response.into_body().collect().await.unwrap().to_bytes())
     };
-    let (is_compressed, page) = ask("deflate, gzip;q=0.5").await;
+    let (is_compressed, body) = scrape("deflate, gzip;q=0.5").await;
     let mut text = String::new();
-    std::io::Read::read_to_string(&mut flate2::read::GzDecoder::new(&page[..]), &mut text).unwrap();
+    std::io::Read::read_to_string(&mut flate2::read::GzDecoder::new(&body[..]), &mut text).unwrap();
     assert!(is_compressed && text.contains("\npromhttp_metric_handler_requests_in_flight 1\n"));
-    let (is_compressed, page) = ask("gzip;q=0").await;
-    let text = std::str::from_utf8(&page).unwrap();
+    let (is_compressed, body) = scrape("gzip;q=0").await;
+    let text = std::str::from_utf8(&body).unwrap();
     assert!(!is_compressed && text.contains("\npromhttp_metric_handler_requests_total{code=\"200\"} 1\n"), "{text}");
 }
 
 #[tokio::test]
-async fn origins_and_hosts_are_checked_on_the_clients_port() {
+async fn client_listener_checks_origin_and_host() {
     let config = Config {
         cors: vec!["http://good:80".into()],
         host_whitelist: vec!["127.0.0.1".into(), "foo.com".into()],
         ..Config::for_test()
     };
     let metrics = Arc::new(Metrics::new(&config));
-    let pages = Pages::for_clients(&config, Arc::new(Member::default()), metrics.clone());
-    let ask = |method: &str, host: &str, origin: &str| {
+    let endpoints = HttpEndpoints::for_clients(&config, Arc::new(FakeMember::default()), metrics.clone());
+    let request_from = |method: &str, host: &str, origin: &str| {
         let mut request = request(method, "/version");
         request.headers_mut().insert(HOST, host.parse().unwrap());
         request.headers_mut().insert(ORIGIN, origin.parse().unwrap());
         request
     };
-    let allowed = exchange(&pages, ask("GET", "foo.com:99", "http://good:80")).await;
+    let allowed = round_trip(&endpoints, request_from("GET", "foo.com:99", "http://good:80")).await;
     assert!(allowed.starts_with("200\n") && allowed.contains("\naccess-control-allow-origin: http://good:80\n"));
-    let stranger = exchange(&pages, ask("GET", "127.0.0.1:2379", "http://bad")).await;
-    assert!(stranger.starts_with("200\n") && !stranger.contains("access-control"));
+    let foreign = round_trip(&endpoints, request_from("GET", "127.0.0.1:2379", "http://bad")).await;
+    assert!(foreign.starts_with("200\n") && !foreign.contains("access-control"));
     for method in ["GET", "OPTIONS"] {
-        let misdirected = exchange(&pages, ask(method, "bar.com", "http://good:80")).await;
+        let misdirected = round_trip(&endpoints, request_from(method, "bar.com", "http://good:80")).await;
         assert!(misdirected.starts_with(&format!("421\n{TEXT}\n{NO_SNIFF}\n\nthe host \"bar.com\"")), "{misdirected}");
     }
-    let options = exchange(&pages, ask("OPTIONS", "foo.com", "http://good:80")).await;
+    let options = round_trip(&endpoints, request_from("OPTIONS", "foo.com", "http://good:80")).await;
     assert!(options.starts_with("200\naccess-control-allow-headers") && options.ends_with("\n\n"));
-    let open = Pages::for_metrics(Arc::new(Member::default()), metrics);
-    assert!(exchange(&open, ask("GET", "bar.com", "http://bad")).await.starts_with("404\n"), "no version page there");
-    let health = exchange(&open, request("GET", "/health")).await;
+    let open = HttpEndpoints::for_metrics(Arc::new(FakeMember::default()), metrics);
+    assert!(
+        round_trip(&open, request_from("GET", "bar.com", "http://bad")).await.starts_with("404\n"),
+        "no version page there"
+    );
+    let health = round_trip(&open, request("GET", "/health")).await;
     assert_eq!(health, format!("200\n{TEXT}\n\n{{\"health\":\"true\",\"reason\":\"\"}}"));
 }
 
 #[tokio::test]
-async fn debug_variables_tell_where_raft_stands() {
-    let answer = get(&pages(Member::default()), "/debug/vars").await;
-    let (head, body) = answer.split_once("\n\n").unwrap();
+async fn debug_vars_reports_raft_status() {
+    let response = get(&endpoints(FakeMember::default()), "/debug/vars").await;
+    let (head, body) = response.split_once("\n\n").unwrap();
     assert_eq!(head, "200\ncontent-type: application/json; charset=utf-8");
     let variables: serde_json::Value = serde_json::from_str(body).unwrap();
     assert_eq!(
@@ -291,10 +296,10 @@ async fn debug_variables_tell_where_raft_stands() {
 }
 
 #[tokio::test]
-async fn the_peers_port_tells_what_etcds_members_ask_there() {
+async fn peer_listener_serves_etcd_peer_endpoints() {
     let metrics = Arc::new(Metrics::new(&Config::for_test()));
-    let pages = Pages::for_peers(Arc::new(Member::default()), metrics);
-    let version = exchange(&pages, request("GET", "/version")).await;
+    let endpoints = HttpEndpoints::for_peers(Arc::new(FakeMember::default()), metrics);
+    let version = round_trip(&endpoints, request("GET", "/version")).await;
     assert!(version.ends_with(r#"{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}"#), "{version}");
     let id = "x-etcd-cluster-id: a7ef944b95711739";
     let members = concat!(
@@ -302,26 +307,26 @@ async fn the_peers_port_tells_what_etcds_members_ask_there() {
         r#"{"id":8,"isLearner":true,"peerURLs":["http://127.0.0.1:1"]}]"#
     );
     let json = format!("200\ncontent-type: application/json\n{id}\n\n");
-    assert_eq!(exchange(&pages, request("GET", "/members")).await, format!("{json}{members}\n"));
-    let downgrade = exchange(&pages, request("GET", "/downgrade/enabled")).await;
+    assert_eq!(round_trip(&endpoints, request("GET", "/members")).await, format!("{json}{members}\n"));
+    let downgrade = round_trip(&endpoints, request("GET", "/downgrade/enabled")).await;
     assert_eq!(downgrade, format!("200\ncontent-type: text/plain\n{id}\n\nfalse"));
-    let member = Member { is_downgrading: true, ..Member::default() };
-    let older = Pages::for_peers(Arc::new(member), Arc::new(Metrics::new(&Config::for_test())));
-    assert!(exchange(&older, request("GET", "/downgrade/enabled")).await.ends_with("\ntrue"));
-    let version = exchange(&older, request("GET", "/version")).await;
+    let member = FakeMember { is_downgrading: true, ..FakeMember::default() };
+    let older = HttpEndpoints::for_peers(Arc::new(member), Arc::new(Metrics::new(&Config::for_test())));
+    assert!(round_trip(&older, request("GET", "/downgrade/enabled")).await.ends_with("\ntrue"));
+    let version = round_trip(&older, request("GET", "/version")).await;
     assert!(version.ends_with(r#"{"etcdserver":"3.7.3","etcdcluster":"3.6.0","storage":"3.6.0"}"#), "{version}");
     let hash = async |body: &'static str| {
         let request = request("GET", "/members/hashkv").map(|()| Bytes::from_static(body.as_bytes()));
-        let answer = pages.handle(request).await;
-        let status = answer.status().as_u16();
-        (status, String::from_utf8(answer.into_body().collect().await.unwrap().to_bytes().to_vec()).unwrap())
+        let response = endpoints.handle(request).await;
+        let status = response.status().as_u16();
+        (status, String::from_utf8(response.into_body().collect().await.unwrap().to_bytes().to_vec()).unwrap())
     };
-    let answer = r#"{"compact_revision":-1,"hash":5,"hash_revision":3,"header":{"revision":0}}"#;
-    assert_eq!(hash(r#"{"revision":3}"#).await, (200, answer.to_owned()));
+    let response = r#"{"compact_revision":-1,"hash":5,"hash_revision":3,"header":{"revision":0}}"#;
+    assert_eq!(hash(r#"{"revision":3}"#).await, (200, response.to_owned()));
     assert_eq!(hash("").await, (400, "error unmarshalling request\n".to_owned()));
     assert_eq!(hash(r#"{"revision":9}"#).await, (400, "mvcc: required revision is a future revision\n".to_owned()));
-    assert!(exchange(&pages, request("POST", "/members")).await.starts_with("405\n"));
+    assert!(round_trip(&endpoints, request("POST", "/members")).await.starts_with("405\n"));
     for path in ["/", "/health", "/readyz", "/metrics", "/debug/vars", "/debug/memory"] {
-        assert!(exchange(&pages, request("GET", path)).await.starts_with("404\n"), "{path}");
+        assert!(round_trip(&endpoints, request("GET", path)).await.starts_with("404\n"), "{path}");
     }
 }

@@ -16,45 +16,45 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::StdError;
 
-use super::response_body::HEAD_BYTES;
+use super::response_body::PREFIX_BYTES;
 use super::watch_body::trailers;
-use crate::raft::transport::connection::framed;
+use crate::raft::transport::connection::encode_frame;
 
 /// The messages of a request. None may be compressed, for members do not do that.
-pub struct Messages<Q, B> {
+pub struct RequestStream<Q, B> {
     body: B,
     bytes_max: usize,
     /// What has come and was not read yet.
-    waiting: BytesMut,
+    buffer: BytesMut,
     message: PhantomData<fn() -> Q>,
 }
 
-impl<Q: Message + Default, B> Messages<Q, B> {
+impl<Q: Message + Default, B> RequestStream<Q, B> {
     /// Of this body, each of at most `bytes_max` bytes.
     pub fn new(body: B, bytes_max: usize) -> Self {
-        Self { body, bytes_max, waiting: BytesMut::new(), message: PhantomData }
+        Self { body, bytes_max, buffer: BytesMut::new(), message: PhantomData }
     }
 
     /// The next message, if all of it has come.
     fn take_message(&mut self) -> Result<Option<Q>, Status> {
-        let Some((head, rest)) = self.waiting.split_first_chunk::<HEAD_BYTES>() else { return Ok(None) };
-        let [compressed, len @ ..] = *head;
-        let (len, come) = (u32::from_be_bytes(len) as usize, rest.len());
+        let Some((prefix, rest)) = self.buffer.split_first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+        let [compressed, len @ ..] = *prefix;
+        let (len, available) = (u32::from_be_bytes(len) as usize, rest.len());
         if compressed != 0 || len > self.bytes_max {
             return Err(Status::internal(format!("a message of {len} bytes, compression {compressed}")));
         }
-        if come < len {
+        if available < len {
             return Ok(None);
         }
         // Entries stay in memory for a while, and what they lie in with them: usually that is theirs alone.
         let message =
-            if come == len { std::mem::take(&mut self.waiting) } else { self.waiting.split_to(HEAD_BYTES + len) };
-        let message = message.freeze().slice(HEAD_BYTES..);
+            if available == len { std::mem::take(&mut self.buffer) } else { self.buffer.split_to(PREFIX_BYTES + len) };
+        let message = message.freeze().slice(PREFIX_BYTES..);
         Q::decode(message).map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 }
 
-impl<Q, B> Stream for Messages<Q, B>
+impl<Q, B> Stream for RequestStream<Q, B>
 where
     Q: Message + Default,
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Unpin,
@@ -67,11 +67,11 @@ where
                 return Poll::Ready(Some(Ok(message)));
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-                Some(Ok(frame)) => self.waiting.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
+                Some(Ok(frame)) => self.buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
                 Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(error.into())))),
-                None if self.waiting.is_empty() => return Poll::Ready(None),
+                None if self.buffer.is_empty() => return Poll::Ready(None),
                 None => {
-                    self.waiting.clear();
+                    self.buffer.clear();
                     return Poll::Ready(Some(Err(Status::internal("the last message is cut off"))));
                 }
             }
@@ -80,19 +80,21 @@ where
 }
 
 /// The answer: its messages as they come, and how they end.
-pub fn answer<A: Message>(answers: impl Stream<Item = Result<A, Status>> + Send + Unpin + 'static) -> Response<Body> {
-    let mut response = Response::new(Body::new(Answers { answers, is_over: false }));
+pub fn streaming_response<A: Message>(
+    responses: impl Stream<Item = Result<A, Status>> + Send + Unpin + 'static,
+) -> Response<Body> {
+    let mut response = Response::new(Body::new(ResponseBody { responses, is_finished: false }));
     response.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
     response
 }
 
 /// The body of such an answer.
-struct Answers<S> {
-    answers: S,
-    is_over: bool,
+struct ResponseBody<S> {
+    responses: S,
+    is_finished: bool,
 }
 
-impl<S, A> http_body::Body for Answers<S>
+impl<S, A> http_body::Body for ResponseBody<S>
 where
     S: Stream<Item = Result<A, Status>> + Unpin,
     A: Message,
@@ -101,20 +103,20 @@ where
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.is_over {
+        if self.is_finished {
             return Poll::Ready(None);
         }
-        let status = match ready!(Pin::new(&mut self.answers).poll_next(cx)) {
-            Some(Ok(answer)) => return Poll::Ready(Some(Ok(Frame::data(framed(&answer))))),
+        let status = match ready!(Pin::new(&mut self.responses).poll_next(cx)) {
+            Some(Ok(response)) => return Poll::Ready(Some(Ok(Frame::data(encode_frame(&response))))),
             Some(Err(status)) => status,
             None => Status::ok(""),
         };
-        self.is_over = true;
+        self.is_finished = true;
         Poll::Ready(Some(Ok(Frame::trailers(trailers(&status)))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.is_over
+        self.is_finished
     }
 }
 
@@ -134,7 +136,7 @@ mod tests {
     /// What is read of a request that comes in such frames.
     async fn read(frames: Vec<Vec<u8>>) -> Vec<Result<u64, Code>> {
         let frames = frames.into_iter().map(|bytes| Ok::<_, Infallible>(Frame::data(Bytes::from(bytes))));
-        let messages = Messages::<Number, _>::new(StreamBody::new(stream::iter(frames)), BYTES_MAX);
+        let messages = RequestStream::<Number, _>::new(StreamBody::new(stream::iter(frames)), BYTES_MAX);
         messages
             .map(|message| message.map(|number| number.index).map_err(|status| status.code()))
             .take(9)
@@ -143,11 +145,11 @@ mod tests {
     }
 
     fn numbers() -> Vec<u8> {
-        [1 << 40, 0, 7].map(|index| framed(&Number { index }).to_vec()).concat()
+        [1 << 40, 0, 7].map(|index| encode_frame(&Number { index }).to_vec()).concat()
     }
 
     #[tokio::test]
-    async fn messages_are_read_in_whatever_frames_they_come() {
+    async fn messages_are_decoded_across_frame_boundaries() {
         let all: [Result<u64, Code>; 3] = [Ok(1 << 40), Ok(0), Ok(7)];
         for frame_bytes in 1..=numbers().len() {
             assert_eq!(read(numbers().chunks(frame_bytes).map(<[u8]>::to_vec).collect()).await, all, "{frame_bytes}");
@@ -157,20 +159,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_message_of_a_member_is_refused() {
-        let first = |frames: Vec<Vec<u8>>| async { read(frames).await.into_iter().find(Result::is_err) };
-        let refused = Some(Err(Code::Internal));
-        assert_eq!(first(vec![numbers()[..7].to_vec()]).await, refused, "cut off");
-        assert_eq!(first(vec![vec![1, 0, 0, 0, 0]]).await, refused, "compressed");
-        assert_eq!(first(vec![vec![0, 0, 0, 0, BYTES_MAX as u8 + 1]]).await, refused, "too long");
-        assert_eq!(first(vec![vec![0, 0, 0, 0, 1, 0xff]]).await, refused, "nonsense");
+    async fn invalid_messages_are_rejected() {
+        let first_error = |frames: Vec<Vec<u8>>| async { read(frames).await.into_iter().find(Result::is_err) };
+        let rejected = Some(Err(Code::Internal));
+        assert_eq!(first_error(vec![numbers()[..7].to_vec()]).await, rejected, "cut off");
+        assert_eq!(first_error(vec![vec![1, 0, 0, 0, 0]]).await, rejected, "compressed");
+        assert_eq!(first_error(vec![vec![0, 0, 0, 0, BYTES_MAX as u8 + 1]]).await, rejected, "too long");
+        assert_eq!(first_error(vec![vec![0, 0, 0, 0, 1, 0xff]]).await, rejected, "nonsense");
     }
 
     #[tokio::test]
-    async fn an_answer_says_how_it_ended_behind_its_messages() {
+    async fn response_ends_with_status_trailers() {
         for (last, code) in [(None, "0"), (Some(Err(Status::unavailable("gone"))), "14")] {
-            let answers = [Ok(Number { index: 1 << 40 }), Ok(Number { index: 0 }), Ok(Number { index: 7 })];
-            let response = answer(stream::iter(answers.into_iter().chain(last)));
+            let responses = [Ok(Number { index: 1 << 40 }), Ok(Number { index: 0 }), Ok(Number { index: 7 })];
+            let response = streaming_response(stream::iter(responses.into_iter().chain(last)));
             assert_eq!(response.headers()["content-type"], "application/grpc");
             let body = response.into_body().collect().await.unwrap();
             assert_eq!(body.trailers().unwrap()["grpc-status"], code);

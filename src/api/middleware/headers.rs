@@ -13,7 +13,7 @@ use crate::api::grpc::validate::HAS_LEADER;
 use crate::base::mutants::{Mutant, planted};
 
 /// More bytes of headers are not kept while a call lasts.
-const HEADER_BYTES_KEPT: usize = 1024;
+const RETAINED_HEADER_BYTES_MAX: usize = 1024;
 /// No token is longer, not even a signed one with many claims.
 const CREDENTIAL_BYTES_MAX: usize = 16 << 10;
 /// How messages are compressed, in requests and answers.
@@ -21,52 +21,52 @@ pub const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// What goes before the messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Head {
+pub struct GrpcHeaders {
     /// For how long the client waits.
     pub timeout: Option<Duration>,
     /// Messages may be compressed, and so are those of the answer.
     pub is_gzip: bool,
 }
 
-impl Head {
+impl GrpcHeaders {
     /// Reads it.
     ///
     /// # Errors
     /// The refusal, to be sent as it is.
-    pub fn of<B>(request: &Request<B>) -> Result<Self, Box<Response<Body>>> {
+    pub fn parse<B>(request: &Request<B>) -> Result<Self, Box<Response<Body>>> {
         let [mut content_type, mut timeout, mut encoding] = [None; 3];
         // One walk over the few headers there are costs less than a search for each.
         for (name, value) in request.headers() {
-            let place = match name.as_str() {
+            let slot = match name.as_str() {
                 "content-type" => &mut content_type,
                 "grpc-timeout" => &mut timeout,
                 "grpc-encoding" => &mut encoding,
                 _ => continue,
             };
-            place.get_or_insert(value);
+            slot.get_or_insert(value);
         }
-        let content_type = text(content_type).unwrap_or_default();
+        let content_type = header_text(content_type).unwrap_or_default();
         if !is_grpc(&content_type) {
             let text = format!("invalid gRPC request content-type \"{content_type}\"");
-            return Err(refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text));
+            return Err(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text));
         }
         let timeout = timeout.filter(|_| !planted(Mutant::TimeoutIgnored));
-        let timeout = text(timeout).map(|text| parse_timeout(&text)).transpose().map_err(|error| {
-            refusal(StatusCode::BAD_REQUEST, Code::Internal, format!("malformed grpc-timeout: {error}"))
+        let timeout = header_text(timeout).map(|text| parse_timeout(&text)).transpose().map_err(|error| {
+            error_response(StatusCode::BAD_REQUEST, Code::Internal, format!("malformed grpc-timeout: {error}"))
         })?;
         if request.method() != Method::POST {
             let text = format!("Received a HEADERS frame with :method \"{}\" which should be POST", request.method());
-            return Err(refusal(StatusCode::METHOD_NOT_ALLOWED, Code::Internal, text));
+            return Err(error_response(StatusCode::METHOD_NOT_ALLOWED, Code::Internal, text));
         }
         if timeout.is_some_and(|timeout| timeout.is_zero()) {
             return Err(Box::new(deadline_exceeded().into_http()));
         }
-        let is_gzip = match text(encoding).as_deref() {
+        let is_gzip = match header_text(encoding).as_deref() {
             None | Some("" | "identity") => false,
             Some("gzip") if !planted(Mutant::GzipRefused) => true,
             Some(other) => {
                 let text = format!("grpc: Decompressor is not installed for grpc-encoding \"{other}\"");
-                return Err(refusal(StatusCode::OK, Code::Unimplemented, text));
+                return Err(error_response(StatusCode::OK, Code::Unimplemented, text));
             }
         };
         Ok(Self { timeout, is_gzip })
@@ -75,19 +75,19 @@ impl Head {
 
 /// The request without headers that nobody reads, if they are large: they would be held for as long as the call lasts, and a
 /// client may begin calls without end.
-pub fn without_ballast<B>(mut request: Request<B>) -> Request<B> {
+pub fn strip_unused<B>(mut request: Request<B>) -> Request<B> {
     let bytes: usize = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-    if bytes <= HEADER_BYTES_KEPT {
+    if bytes <= RETAINED_HEADER_BYTES_MAX {
         return request;
     }
     // Copies, for all parts of a head share one piece of memory.
     let copied = |value: &HeaderValue| HeaderValue::from_bytes(value.as_bytes()).expect("it was a value before");
-    let read = [&[HAS_LEADER][..], &authn::HEADERS].concat().into_iter();
-    let kept = read.filter_map(|name| {
+    let needed = [&[HAS_LEADER][..], &authn::CREDENTIAL_HEADERS].concat().into_iter();
+    let retained = needed.filter_map(|name| {
         let value = request.headers().get(&name).filter(|value| value.len() < CREDENTIAL_BYTES_MAX).map(copied)?;
         Some((name, value))
     });
-    *request.headers_mut() = kept.collect();
+    *request.headers_mut() = retained.collect();
     *request.uri_mut() = Uri::try_from(request.uri().path()).expect("it was a path before");
     request
 }
@@ -97,11 +97,11 @@ pub fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-fn text(value: Option<&HeaderValue>) -> Option<Cow<'_, str>> {
+fn header_text(value: Option<&HeaderValue>) -> Option<Cow<'_, str>> {
     value.map(|value| String::from_utf8_lossy(value.as_bytes()))
 }
 
-fn refusal(status: StatusCode, code: Code, text: String) -> Box<Response<Body>> {
+fn error_response(status: StatusCode, code: Code, text: String) -> Box<Response<Body>> {
     let mut response = Status::new(code, text).into_http();
     *response.status_mut() = status;
     Box::new(response)
@@ -142,12 +142,12 @@ mod tests {
     use super::*;
 
     /// Status, code and text of the refusal; all as etcd 3.7.3 answers.
-    fn refused(method: &str, headers: &[(&str, &str)]) -> (u16, String, String) {
+    fn rejection(method: &str, headers: &[(&str, &str)]) -> (u16, String, String) {
         let mut request = Request::builder().method(method);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let response = Head::of(&request.body(()).unwrap()).unwrap_err();
+        let response = GrpcHeaders::parse(&request.body(()).unwrap()).unwrap_err();
         let header = |name: &str| response.headers()[name].to_str().unwrap().replace("%20", " ").replace("%22", "\"");
         (response.status().as_u16(), header("grpc-status"), header("grpc-message"))
     }
@@ -155,40 +155,45 @@ mod tests {
     const GRPC: (&str, &str) = ("content-type", "application/grpc");
 
     #[test]
-    fn heads_are_refused_in_gos_words() {
-        let refusals = [
-            (refused("POST", &[]), 415, "3", "invalid gRPC request content-type \"\""),
+    fn header_errors_match_grpc_go() {
+        let cases = [
+            (rejection("POST", &[]), 415, "3", "invalid gRPC request content-type \"\""),
             (
-                refused("POST", &[("content-type", "application/grpcx")]),
+                rejection("POST", &[("content-type", "application/grpcx")]),
                 415,
                 "3",
                 "invalid gRPC request content-type \"application/grpcx\"",
             ),
-            (refused("GET", &[GRPC]), 405, "13", "Received a HEADERS frame with :method \"GET\" which should be POST"),
             (
-                refused("POST", &[GRPC, ("grpc-encoding", "snappy")]),
+                rejection("GET", &[GRPC]),
+                405,
+                "13",
+                "Received a HEADERS frame with :method \"GET\" which should be POST",
+            ),
+            (
+                rejection("POST", &[GRPC, ("grpc-encoding", "snappy")]),
                 200,
                 "12",
                 "grpc: Decompressor is not installed for grpc-encoding \"snappy\"",
             ),
-            (refused("POST", &[GRPC, ("grpc-timeout", "0n")]), 200, "4", "context deadline exceeded"),
+            (rejection("POST", &[GRPC, ("grpc-timeout", "0n")]), 200, "4", "context deadline exceeded"),
             (
-                refused("POST", &[GRPC, ("grpc-timeout", "0")]),
+                rejection("POST", &[GRPC, ("grpc-timeout", "0")]),
                 400,
                 "13",
                 "malformed grpc-timeout: transport: timeout string is too short: \"0\"",
             ),
         ];
-        for ((status, code, text), expected_status, expected_code, expected_text) in refusals {
+        for ((status, code, text), expected_status, expected_code, expected_text) in cases {
             assert_eq!((status, &*code, &*text), (expected_status, expected_code, expected_text));
         }
     }
 
     #[test]
-    fn large_headers_are_let_go_but_for_those_that_are_read() {
+    fn large_unused_headers_are_stripped() {
         let request = |value: String| {
             let request = Request::builder().uri("http://h/etcdserverpb.Watch/Watch").header("hasleader", "true");
-            without_ballast(request.header("x", value).body(()).unwrap())
+            strip_unused(request.header("x", value).body(()).unwrap())
         };
         assert_eq!(request("small".into()).headers().len(), 2);
         let slim = request("x".repeat(2000));
@@ -197,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_has_digits_and_a_unit() {
+    fn timeout_parsing_matches_grpc_go() {
         let seconds = Duration::from_secs;
         for (text, timeout) in [
             ("1n", Duration::from_nanos(1)),

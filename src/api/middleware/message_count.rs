@@ -13,67 +13,67 @@ use http_body_util::BodyExt;
 use tonic::body::Body;
 use tonic::codegen::StdError;
 
-use super::response_body::HEAD_BYTES;
-use crate::api::grpc::limits::request_budget::{Intake, Place, refusal};
-use crate::api::grpc::limits::response_budget::Untaken;
+use super::response_body::PREFIX_BYTES;
+use crate::api::grpc::limits::request_budget::{RequestBudget, Reservation, too_many_requests};
+use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::metrics::GrpcMethod;
 
 /// Where a body is that comes in pieces of any length.
 #[derive(Default)]
-pub struct Tally {
+pub struct MessageCounter {
     /// What has come of the next head.
-    head: [u8; HEAD_BYTES],
-    head_len: usize,
+    prefix: [u8; PREFIX_BYTES],
+    prefix_len: usize,
     /// The length of the present message.
     len: usize,
     /// Bytes of it that are still to come.
-    rest: usize,
+    remaining: usize,
 }
 
-impl Tally {
+impl MessageCounter {
     /// How many messages begin in the next piece; one whose head is cut begins with the head's last byte.
     pub fn count(&mut self, mut bytes: &[u8]) -> u64 {
-        let mut begun = 0;
+        let mut started = 0;
         loop {
-            let passed = self.rest.min(bytes.len());
-            self.rest -= passed;
-            bytes = &bytes[passed..];
+            let skipped = self.remaining.min(bytes.len());
+            self.remaining -= skipped;
+            bytes = &bytes[skipped..];
             if bytes.is_empty() {
-                return begun;
+                return started;
             }
-            let (part, behind) = bytes.split_at(bytes.len().min(HEAD_BYTES - self.head_len));
-            self.head[self.head_len..][..part.len()].copy_from_slice(part);
-            self.head_len += part.len();
-            bytes = behind;
-            if self.head_len == HEAD_BYTES {
-                let [_, len @ ..] = self.head;
-                (self.len, self.head_len) = (u32::from_be_bytes(len) as usize, 0);
-                self.rest = self.len;
-                begun += 1;
+            let (part, tail) = bytes.split_at(bytes.len().min(PREFIX_BYTES - self.prefix_len));
+            self.prefix[self.prefix_len..][..part.len()].copy_from_slice(part);
+            self.prefix_len += part.len();
+            bytes = tail;
+            if self.prefix_len == PREFIX_BYTES {
+                let [_, len @ ..] = self.prefix;
+                (self.len, self.prefix_len) = (u32::from_be_bytes(len) as usize, 0);
+                self.remaining = self.len;
+                started += 1;
             }
         }
     }
 
     /// Whether no message is cut where the last piece ended.
-    pub fn is_whole(&self) -> bool {
-        self.head_len == 0 && self.rest == 0
+    pub fn is_at_boundary(&self) -> bool {
+        self.prefix_len == 0 && self.remaining == 0
     }
 
     /// Bytes that have come of a message that is not whole yet.
-    pub fn unfinished_bytes(&self) -> usize {
-        self.head_len + if self.rest > 0 { self.len - self.rest } else { 0 }
+    pub fn partial_bytes(&self) -> usize {
+        self.prefix_len + if self.remaining > 0 { self.len - self.remaining } else { 0 }
     }
 }
 
 /// A request's body, whose messages are counted as received by `method`.
-pub fn received<B>(body: B, method: Arc<GrpcMethod>) -> Body
+pub fn count_received<B>(body: B, method: Arc<GrpcMethod>) -> Body
 where
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
 {
-    let mut tally = Tally::default();
+    let mut counter = MessageCounter::default();
     Body::new(body.map_frame(move |frame| {
         if let Some(data) = frame.data_ref() {
-            method.received.inc_by(tally.count(data));
+            method.received.inc_by(counter.count(data));
         }
         frame
     }))
@@ -81,29 +81,29 @@ where
 
 /// The body of a request at the peers' port. While the rest of a message is waited for, or the first one, it counts with all others for
 /// which that is so.
-pub struct Incomplete<B> {
+pub struct PeerBody<B> {
     body: B,
-    tally: Tally,
+    counter: MessageCounter,
     /// Something has come, and it ends with a message.
-    is_whole: bool,
-    intake: Intake,
+    is_at_boundary: bool,
+    budget: RequestBudget,
     /// There while it counts.
-    place: Option<Place>,
+    reservation: Option<Reservation>,
 }
 
-impl<B> Incomplete<B> {
+impl<B> PeerBody<B> {
     /// `intake` has the sum.
-    pub fn new(body: B, intake: Intake) -> Self {
-        Self { body, tally: Tally::default(), is_whole: false, intake, place: None }
+    pub fn new(body: B, budget: RequestBudget) -> Self {
+        Self { body, counter: MessageCounter::default(), is_at_boundary: false, budget, reservation: None }
     }
 
     /// As [`Intake::untaken`].
-    pub fn untaken(&self) -> &Untaken {
-        self.intake.untaken()
+    pub fn response_budget(&self) -> &ResponseBudget {
+        self.budget.response_budget()
     }
 }
 
-impl<B> http_body::Body for Incomplete<B>
+impl<B> http_body::Body for PeerBody<B>
 where
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Unpin,
 {
@@ -116,16 +116,16 @@ where
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(data) = frame.data_ref().filter(|data| !data.is_empty())
         {
-            this.tally.count(data);
-            this.is_whole = this.tally.is_whole();
+            this.counter.count(data);
+            this.is_at_boundary = this.counter.is_at_boundary();
         }
-        if this.is_whole {
-            this.place = None;
+        if this.is_at_boundary {
+            this.reservation = None;
         } else if polled.is_pending() {
-            let place = this.place.get_or_insert_with(|| this.intake.place());
-            place.hold(this.tally.unfinished_bytes());
-            if place.poll_refused(cx).is_ready() {
-                return Poll::Ready(Some(Err(refusal().into())));
+            let reservation = this.reservation.get_or_insert_with(|| this.budget.reserve());
+            reservation.resize(this.counter.partial_bytes());
+            if reservation.poll_rejected(cx).is_ready() {
+                return Poll::Ready(Some(Err(too_many_requests().into())));
             }
         }
         polled.map_err(Into::into)
@@ -148,12 +148,12 @@ mod tests {
     use super::*;
 
     /// A request of which this much comes, and then nothing.
-    fn begun(
+    fn stalled_body(
         message: Vec<u8>,
-        intake: &Intake,
-    ) -> Incomplete<impl http_body::Body<Data = Bytes, Error = StdError> + Unpin + use<>> {
-        let come = stream::iter([Ok::<_, StdError>(Frame::data(Bytes::from(message)))]);
-        Incomplete::new(StreamBody::new(come.chain(stream::pending())), intake.clone())
+        budget: &RequestBudget,
+    ) -> PeerBody<impl http_body::Body<Data = Bytes, Error = StdError> + Unpin + use<>> {
+        let frames = stream::iter([Ok::<_, StdError>(Frame::data(Bytes::from(message)))]);
+        PeerBody::new(StreamBody::new(frames.chain(stream::pending())), budget.clone())
     }
 
     /// Whether its next frame is one; `None` while there is none.
@@ -163,35 +163,35 @@ mod tests {
 
     /// Each held up to 64 MiB at the peers' port, whoever had sent it.
     #[test]
-    fn half_a_message_is_refused_when_others_need_the_room() {
+    fn oldest_partial_message_is_rejected_over_the_limit() {
         const BYTES: usize = 100_000;
-        let intake = Intake::new(3 * BYTES / 2, Untaken::new(0));
+        let budget = RequestBudget::new(3 * BYTES / 2, ResponseBudget::new(0));
         let message = [&[0][..], &(BYTES as u32).to_be_bytes(), &vec![1; BYTES]].concat();
-        let mut whole = begun(message.clone(), &intake);
-        assert_eq!([next(&mut whole), next(&mut whole)], [Some(true), None]);
-        assert_eq!(intake.bytes(), 0);
-        let mut halves = [(); 3].map(|()| begun(message[..BYTES].to_vec(), &intake));
+        let mut complete = stalled_body(message.clone(), &budget);
+        assert_eq!([next(&mut complete), next(&mut complete)], [Some(true), None]);
+        assert_eq!(budget.bytes(), 0);
+        let mut halves = [(); 3].map(|()| stalled_body(message[..BYTES].to_vec(), &budget));
         assert_eq!(halves.each_mut().map(next), [Some(true); 3]);
         assert_eq!(halves.each_mut().map(next), [None; 3]);
         assert_eq!(halves.each_mut().map(next), [Some(false), None, None]);
-        assert_eq!(next(&mut whole), None);
+        assert_eq!(next(&mut complete), None);
         drop(halves);
-        assert_eq!(intake.bytes(), 0);
+        assert_eq!(budget.bytes(), 0);
     }
 
     #[test]
-    fn messages_are_counted_in_whatever_pieces_they_come() {
+    fn messages_are_counted_across_chunk_boundaries() {
         let message = |len: usize| [&[0][..], &(len as u32).to_be_bytes(), &vec![1; len]].concat();
         let body = [message(0), message(3), message(0), message(300)].concat();
-        for piece_bytes in 1..=body.len() {
-            let mut tally = Tally::default();
-            let begun: u64 = body.chunks(piece_bytes).map(|piece| tally.count(piece)).sum();
-            assert_eq!(begun, 4, "in pieces of {piece_bytes} bytes");
+        for chunk_bytes in 1..=body.len() {
+            let mut counter = MessageCounter::default();
+            let started: u64 = body.chunks(chunk_bytes).map(|chunk| counter.count(chunk)).sum();
+            assert_eq!(started, 4, "in pieces of {chunk_bytes} bytes");
         }
-        let mut tally = Tally::default();
-        assert_eq!([&body[..4], &body[4..6], &body[6..]].map(|piece| tally.count(piece)), [0, 1, 3]);
-        assert_eq!(tally.unfinished_bytes(), 0);
-        let mut unfinished = |piece| (tally.count(piece), tally.unfinished_bytes());
-        assert_eq!([unfinished(&body[..3]), unfinished(&body[3..12])], [(0, 3), (2, 2)]);
+        let mut counter = MessageCounter::default();
+        assert_eq!([&body[..4], &body[4..6], &body[6..]].map(|chunk| counter.count(chunk)), [0, 1, 3]);
+        assert_eq!(counter.partial_bytes(), 0);
+        let mut feed = |chunk| (counter.count(chunk), counter.partial_bytes());
+        assert_eq!([feed(&body[..3]), feed(&body[3..12])], [(0, 3), (2, 2)]);
     }
 }

@@ -13,24 +13,24 @@ use tonic::Status;
 use crate::config::RateLimits;
 
 /// The limits of one member.
-pub struct Rates {
+pub struct RateLimiter {
     by_address: Option<Limit<IpAddr>>,
     by_user: Option<Limit<Arc<str>>>,
 }
 
 /// So many calls a second of each caller.
 struct Limit<K> {
-    calls: u32,
+    calls_per_second: u32,
     // Guards what was begun in the present second; as many callers as have a connection.
-    begun: Mutex<Begun<K>>,
+    window: Mutex<Window<K>>,
 }
 
-struct Begun<K> {
+struct Window<K> {
     second: u64,
     calls: HashMap<K, u32>,
 }
 
-impl Rates {
+impl RateLimiter {
     /// As the operator chose.
     pub fn new(limits: RateLimits) -> Self {
         Self { by_address: Limit::new(limits.by_address), by_user: Limit::new(limits.by_user) }
@@ -40,33 +40,35 @@ impl Rates {
     ///
     /// # Errors
     /// His calls of this second are used up.
-    pub fn take(
+    pub fn admit(
         &self,
         now: Duration,
         address: Option<IpAddr>,
         user: impl FnOnce() -> Option<Arc<str>>,
     ) -> Result<(), Status> {
-        let by_address = self.by_address.as_ref().zip(address).is_none_or(|(limit, address)| limit.take(now, address));
-        let is_let_in =
-            by_address && self.by_user.as_ref().is_none_or(|limit| user().is_none_or(|user| limit.take(now, user)));
-        if is_let_in { Ok(()) } else { Err(Status::resource_exhausted("etcdserver: too many requests")) }
+        let by_address =
+            self.by_address.as_ref().zip(address).is_none_or(|(limit, address)| limit.try_acquire(now, address));
+        let is_allowed = by_address
+            && self.by_user.as_ref().is_none_or(|limit| user().is_none_or(|user| limit.try_acquire(now, user)));
+        if is_allowed { Ok(()) } else { Err(Status::resource_exhausted("etcdserver: too many requests")) }
     }
 }
 
 impl<K: Eq + Hash> Limit<K> {
-    fn new(calls: u32) -> Option<Self> {
-        (calls > 0).then(|| Self { calls, begun: Mutex::new(Begun { second: 0, calls: HashMap::new() }) })
+    fn new(calls_per_second: u32) -> Option<Self> {
+        (calls_per_second > 0)
+            .then(|| Self { calls_per_second, window: Mutex::new(Window { second: 0, calls: HashMap::new() }) })
     }
 
-    fn take(&self, now: Duration, who: K) -> bool {
-        let mut begun = self.begun.lock();
-        if begun.second != now.as_secs() {
-            (begun.second, begun.calls) = (now.as_secs(), HashMap::new());
+    fn try_acquire(&self, now: Duration, key: K) -> bool {
+        let mut window = self.window.lock();
+        if window.second != now.as_secs() {
+            (window.second, window.calls) = (now.as_secs(), HashMap::new());
         }
-        let calls = begun.calls.entry(who).or_default();
-        let is_left = *calls < self.calls;
-        *calls += u32::from(is_left);
-        is_left
+        let calls = window.calls.entry(key).or_default();
+        let is_allowed = *calls < self.calls_per_second;
+        *calls += u32::from(is_allowed);
+        is_allowed
     }
 }
 
@@ -75,11 +77,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_caller_has_his_own_calls_and_new_ones_every_second() {
-        let rates = Rates::new(RateLimits { by_address: 2, by_user: 1 });
+    fn limits_are_per_client_and_reset_every_second() {
+        let limiter = RateLimiter::new(RateLimits { by_address: 2, by_user: 1 });
         let take = |millis, address: &str, user: Option<&str>| {
             let address = Some(address.parse().unwrap());
-            rates.take(Duration::from_millis(millis), address, || user.map(Arc::from)).is_ok()
+            limiter.admit(Duration::from_millis(millis), address, || user.map(Arc::from)).is_ok()
         };
         assert!(take(1000, "10.0.0.1", None) && take(1900, "10.0.0.1", None));
         assert!(!take(1999, "10.0.0.1", None));
@@ -89,8 +91,8 @@ mod tests {
     }
 
     #[test]
-    fn without_limits_nobody_is_asked_for_his_name() {
-        let rates = Rates::new(RateLimits::default());
-        assert!(rates.take(Duration::ZERO, None, || panic!("nobody asks")).is_ok());
+    fn user_is_not_resolved_without_a_limit() {
+        let limiter = RateLimiter::new(RateLimits::default());
+        assert!(limiter.admit(Duration::ZERO, None, || panic!("nobody asks")).is_ok());
     }
 }

@@ -12,29 +12,29 @@ use crate::raft::Node;
 use crate::watch::Hub;
 
 /// How many election timeouts without a leader a stream outlives.
-const ELECTIONS_OUTLIVED: u32 = 3;
+const GRACE_ELECTION_TIMEOUTS: u32 = 3;
 
 /// Tells the hub and `lost` when streams that need a leader must end, and when there is a leader again; returns when the
 /// node has ended.
-pub async fn follow(node: Arc<Node>, hub: Arc<Hub>, lost: channel::Sender<bool>) {
-    let patience: Duration = node.leader_deadline() * ELECTIONS_OUTLIVED;
+pub async fn monitor_leader(node: Arc<Node>, hub: Arc<Hub>, leader_lost: channel::Sender<bool>) {
+    let grace_period: Duration = node.election_timeout() * GRACE_ELECTION_TIMEOUTS;
     let mut leadership = node.watch_leadership();
     loop {
-        if leadership.wait_for(|now| now.leader.is_none()).await.is_err() {
+        if leadership.wait_for(|state| state.leader.is_none()).await.is_err() {
             return;
         }
-        match timeout(patience, leadership.wait_for(|now| now.leader.is_some())).await {
+        match timeout(grace_period, leadership.wait_for(|state| state.leader.is_some())).await {
             Ok(Ok(_)) => continue,
             Ok(Err(_)) => return,
             Err(_) => {}
         }
-        tracing::warn!(?patience, "no leader for so long: streams that need one end");
-        lost.send_replace(true);
+        tracing::warn!(?grace_period, "no leader for so long: streams that need one end");
+        leader_lost.send_replace(true);
         hub.leader_lost();
-        if leadership.wait_for(|now| now.leader.is_some()).await.is_err() {
+        if leadership.wait_for(|state| state.leader.is_some()).await.is_err() {
             return;
         }
-        lost.send_replace(false);
+        leader_lost.send_replace(false);
         hub.leader_found();
     }
 }

@@ -16,46 +16,46 @@ use prost::Message;
 use tonic::Status;
 
 use crate::api::grpc::limits::request_size::GRPC_STATUS;
-use crate::api::grpc::limits::response_budget::{Charge, Untaken};
-use crate::api::grpc::limits::slow_client::{Lent, PATIENCE};
+use crate::api::grpc::limits::response_budget::{Charge, ResponseBudget};
+use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
 use crate::base::blocking;
 use crate::base::mmap;
-use crate::proto::txn::{self, put_head, with_head};
+use crate::proto::txn::{self, len_with_header, put_field_header};
 use crate::proto::{Record, etcdserverpb as pb, peer};
 use pb::response_op::Response as Op;
 
 /// Before each message: whether it is compressed, and its length.
-pub const HEAD_BYTES: usize = 5;
+pub const PREFIX_BYTES: usize = 5;
 /// An answer up to this size is encoded at once, and so much of a larger one.
 const FRAME_BYTES: usize = 64 << 10;
 /// A record of this size is sent as it lies in the store, without a copy.
-const SHARED_BYTES_MIN: usize = 16 << 10;
+const ZERO_COPY_BYTES_MIN: usize = 16 << 10;
 /// More records than this are let go by a helper thread: the last reference to each may be here.
-const RECORDS_DROPPED_MAX: usize = 10_000;
+const INLINE_DROP_RECORDS_MAX: usize = 10_000;
 
 /// A message that may be long, and how it is taken apart.
-pub trait Answer: Message + Sized {
+pub trait UnaryResponse: Message + Sized {
     /// Adds its encoding to the pieces.
-    fn lay_out(self, pieces: &mut Pieces) {
-        pieces.message(&self);
+    fn append_to(self, segments: &mut Segments) {
+        segments.push_message(&self);
     }
 
     /// How many operations were asked for, and how many keys the answer is about, as etcd's log counts them.
     fn counts(&self) -> (i64, i64);
 }
 
-impl Answer for pb::PutResponse {
+impl UnaryResponse for pb::PutResponse {
     fn counts(&self) -> (i64, i64) {
         (1, 0)
     }
 }
 
-impl Answer for pb::RangeResponse {
-    fn lay_out(mut self, pieces: &mut Pieces) {
+impl UnaryResponse for pb::RangeResponse {
+    fn append_to(mut self, segments: &mut Segments) {
         let kvs = std::mem::take(&mut self.kvs);
-        pieces.message(&Self { header: self.header.take(), ..Self::default() });
-        pieces.records(2, kvs);
-        pieces.message(&self);
+        segments.push_message(&Self { header: self.header.take(), ..Self::default() });
+        segments.push_records(2, kvs);
+        segments.push_message(&self);
     }
 
     fn counts(&self) -> (i64, i64) {
@@ -63,11 +63,11 @@ impl Answer for pb::RangeResponse {
     }
 }
 
-impl Answer for pb::DeleteRangeResponse {
-    fn lay_out(mut self, pieces: &mut Pieces) {
+impl UnaryResponse for pb::DeleteRangeResponse {
+    fn append_to(mut self, segments: &mut Segments) {
         let prev_kvs = std::mem::take(&mut self.prev_kvs);
-        pieces.message(&self);
-        pieces.records(3, prev_kvs);
+        segments.push_message(&self);
+        segments.push_records(3, prev_kvs);
     }
 
     fn counts(&self) -> (i64, i64) {
@@ -75,10 +75,10 @@ impl Answer for pb::DeleteRangeResponse {
     }
 }
 
-impl Answer for pb::TxnResponse {
-    fn lay_out(self, pieces: &mut Pieces) {
-        let mut lengths = txn::lengths(&self);
-        lay_out_txn(self, &mut lengths, pieces);
+impl UnaryResponse for pb::TxnResponse {
+    fn append_to(self, segments: &mut Segments) {
+        let mut lengths = txn::nested_lengths(&self);
+        append_txn(self, &mut lengths, segments);
     }
 
     fn counts(&self) -> (i64, i64) {
@@ -87,34 +87,34 @@ impl Answer for pb::TxnResponse {
 }
 
 /// Adds a transaction's answer; `lengths` are those of the answers within it.
-fn lay_out_txn(mut answer: pb::TxnResponse, lengths: &mut vec::IntoIter<usize>, pieces: &mut Pieces) {
-    let responses = std::mem::take(&mut answer.responses);
-    pieces.message(&answer);
+fn append_txn(mut response: pb::TxnResponse, lengths: &mut vec::IntoIter<usize>, segments: &mut Segments) {
+    let responses = std::mem::take(&mut response.responses);
+    segments.push_message(&response);
     for op in responses {
         match op.response {
             Some(Op::ResponseRange(range)) => {
-                pieces.operation(1, range.encoded_len());
-                range.lay_out(pieces);
+                segments.push_op_prefix(1, range.encoded_len());
+                range.append_to(segments);
             }
             Some(Op::ResponseDeleteRange(deleted)) => {
-                pieces.operation(3, deleted.encoded_len());
-                deleted.lay_out(pieces);
+                segments.push_op_prefix(3, deleted.encoded_len());
+                deleted.append_to(segments);
             }
-            Some(Op::ResponseTxn(within)) => {
-                pieces.operation(4, lengths.next().expect("each of them was measured"));
-                lay_out_txn(within, lengths, pieces);
+            Some(Op::ResponseTxn(nested)) => {
+                segments.push_op_prefix(4, lengths.next().expect("each of them was measured"));
+                append_txn(nested, lengths, segments);
             }
             Some(Op::ResponsePut(_)) | None => {
-                put_head(3, op.encoded_len(), pieces.encoded());
-                pieces.message(&op);
+                put_field_header(3, op.encoded_len(), segments.tail_buffer());
+                segments.push_message(&op);
             }
         }
     }
 }
 
-macro_rules! of_members {
-    ($($answer:ident)*) => {
-        $(impl Answer for peer::$answer {
+macro_rules! impl_for_peer_responses {
+    ($($response:ident)*) => {
+        $(impl UnaryResponse for peer::$response {
             fn counts(&self) -> (i64, i64) {
                 (0, 0)
             }
@@ -122,14 +122,14 @@ macro_rules! of_members {
     };
 }
 
-of_members! { ProposeResponse ReadIndexResponse ConfirmResponse RenewResponse }
+impl_for_peer_responses! { ProposeResponse ReadIndexResponse ConfirmResponse RenewResponse }
 
 /// A message in the order of its bytes.
 #[derive(Debug, Default)]
-pub struct Pieces(VecDeque<Piece>);
+pub struct Segments(VecDeque<Segment>);
 
 #[derive(Debug)]
-enum Piece {
+enum Segment {
     Encoded(BytesMut),
     /// One record, without its key and length.
     Record(Record),
@@ -145,32 +145,32 @@ impl AsRef<[u8]> for RecordBytes {
     }
 }
 
-impl Pieces {
-    fn encoded(&mut self) -> &mut BytesMut {
-        if !matches!(self.0.back(), Some(Piece::Encoded(_))) {
-            self.0.push_back(Piece::Encoded(BytesMut::new()));
+impl Segments {
+    fn tail_buffer(&mut self) -> &mut BytesMut {
+        if !matches!(self.0.back(), Some(Segment::Encoded(_))) {
+            self.0.push_back(Segment::Encoded(BytesMut::new()));
         }
         match self.0.back_mut() {
-            Some(Piece::Encoded(bytes)) => bytes,
+            Some(Segment::Encoded(bytes)) => bytes,
             _ => unreachable!("it was added just now"),
         }
     }
 
-    fn message(&mut self, message: &impl Message) {
-        let out = self.encoded();
+    fn push_message(&mut self, message: &impl Message) {
+        let out = self.tail_buffer();
         out.reserve(message.encoded_len());
         message.encode_raw(out);
     }
 
     /// The heads of one operation's answer in a transaction's, of which this field follows.
-    fn operation(&mut self, field: u32, len: usize) {
-        put_head(3, with_head(len), self.encoded());
-        put_head(field, len, self.encoded());
+    fn push_op_prefix(&mut self, field: u32, len: usize) {
+        put_field_header(3, len_with_header(len), self.tail_buffer());
+        put_field_header(field, len, self.tail_buffer());
     }
 
-    fn records(&mut self, field: u32, records: Vec<Record>) {
+    fn push_records(&mut self, field: u32, records: Vec<Record>) {
         if !records.is_empty() {
-            self.0.push_back(Piece::Records(field, records.into_iter()));
+            self.0.push_back(Segment::Records(field, records.into_iter()));
         }
     }
 
@@ -179,25 +179,29 @@ impl Pieces {
         let mut frame = BytesMut::new();
         while frame.len() < FRAME_BYTES {
             match self.0.pop_front() {
-                Some(Piece::Encoded(bytes)) if frame.is_empty() => frame = bytes,
-                Some(Piece::Encoded(bytes)) => frame.extend_from_slice(&bytes),
+                Some(Segment::Encoded(bytes)) if frame.is_empty() => frame = bytes,
+                Some(Segment::Encoded(bytes)) => frame.extend_from_slice(&bytes),
                 // Until a client has taken it, its pages may have gone and come from the disk again, which nobody would compare.
-                Some(Piece::Record(record)) if mmap::is_crowded() => frame.extend_from_slice(record.as_bytes()),
-                Some(Piece::Record(record)) if frame.is_empty() => return Some(Bytes::from_owner(RecordBytes(record))),
-                Some(piece @ Piece::Record(_)) => {
-                    self.0.push_front(piece);
+                Some(Segment::Record(record)) if mmap::is_oversubscribed() => {
+                    frame.extend_from_slice(record.as_bytes())
+                }
+                Some(Segment::Record(record)) if frame.is_empty() => {
+                    return Some(Bytes::from_owner(RecordBytes(record)));
+                }
+                Some(segment @ Segment::Record(_)) => {
+                    self.0.push_front(segment);
                     break;
                 }
-                Some(Piece::Records(field, mut records)) => {
+                Some(Segment::Records(field, mut records)) => {
                     frame.reserve(FRAME_BYTES - frame.len());
-                    let large = fill(&mut frame, field, &mut records);
-                    let is_left = records.len() > 0;
-                    if is_left {
-                        self.0.push_front(Piece::Records(field, records));
+                    let large = fill_frame(&mut frame, field, &mut records);
+                    let has_more = records.len() > 0;
+                    if has_more {
+                        self.0.push_front(Segment::Records(field, records));
                     }
                     if let Some(record) = large {
-                        self.0.push_front(Piece::Record(record));
-                    } else if is_left {
+                        self.0.push_front(Segment::Record(record));
+                    } else if has_more {
                         break;
                     }
                 }
@@ -210,15 +214,15 @@ impl Pieces {
 
 /// Encodes records until the next does not fit into the frame, which would be copied if it grew, or one is too large to be copied: its head
 /// is written, it is given back.
-fn fill(frame: &mut BytesMut, field: u32, records: &mut vec::IntoIter<Record>) -> Option<Record> {
+fn fill_frame(frame: &mut BytesMut, field: u32, records: &mut vec::IntoIter<Record>) -> Option<Record> {
     let fits = |frame: &BytesMut, record: &Record| {
-        let copied = if record.size() >= SHARED_BYTES_MIN { 0 } else { record.size() };
-        frame.len() + with_head(record.size()) - record.size() + copied <= FRAME_BYTES
+        let copied = if record.size() >= ZERO_COPY_BYTES_MIN { 0 } else { record.size() };
+        frame.len() + len_with_header(record.size()) - record.size() + copied <= FRAME_BYTES
     };
     while fits(frame, records.as_slice().first()?) {
         let record = records.next()?;
-        put_head(field, record.size(), frame);
-        if record.size() >= SHARED_BYTES_MIN {
+        put_field_header(field, record.size(), frame);
+        if record.size() >= ZERO_COPY_BYTES_MIN {
             return Some(record);
         }
         frame.extend_from_slice(record.as_bytes());
@@ -226,62 +230,66 @@ fn fill(frame: &mut BytesMut, field: u32, records: &mut vec::IntoIter<Record>) -
     None
 }
 
-impl Pieces {
+impl Segments {
     /// Records that are not encoded yet.
     fn records_left(&self) -> usize {
-        self.0.iter().map(|piece| if let Piece::Records(_, records) = piece { records.len() } else { 0 }).sum()
+        self.0.iter().map(|segment| if let Segment::Records(_, records) = segment { records.len() } else { 0 }).sum()
     }
 }
 
-impl Drop for Pieces {
+impl Drop for Segments {
     fn drop(&mut self) {
-        if self.records_left() > RECORDS_DROPPED_MAX {
+        if self.records_left() > INLINE_DROP_RECORDS_MAX {
             blocking::drop_later(std::mem::take(&mut self.0));
         }
     }
 }
 
 /// The body of an answer: its message, and the trailers behind it.
-pub struct Body {
-    first: Option<Bytes>,
+pub struct UnaryBody {
+    small: Option<Bytes>,
     /// What follows, of a long answer, and what it holds of the memory for all of them.
-    rest: Option<Lent<(Pieces, Charge)>>,
-    is_over: bool,
+    large: Option<Reclaimable<(Segments, Charge)>>,
+    is_finished: bool,
 }
 
-impl Body {
+impl UnaryBody {
     /// Of an answer that went well.
     ///
     /// # Errors
     /// When it is longer than gRPC can say.
-    pub fn new(answer: impl Answer, untaken: &Untaken) -> Result<Self, Status> {
-        let len = answer.encoded_len();
+    pub fn new(response: impl UnaryResponse, response_budget: &ResponseBudget) -> Result<Self, Status> {
+        let len = response.encoded_len();
         let Ok(len_field) = u32::try_from(len) else {
             return Err(Status::resource_exhausted(format!("the answer has {len} bytes, more than gRPC can carry")));
         };
         let is_small = len <= FRAME_BYTES;
-        let mut first = BytesMut::with_capacity(HEAD_BYTES + if is_small { len } else { 0 });
-        first.put_u8(0);
-        first.put_u32(len_field);
+        let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + if is_small { len } else { 0 });
+        buffer.put_u8(0);
+        buffer.put_u32(len_field);
         if is_small {
-            answer.encode_raw(&mut first);
-            return Ok(Self { first: Some(first.freeze()), rest: None, is_over: false });
+            response.encode_raw(&mut buffer);
+            return Ok(Self { small: Some(buffer.freeze()), large: None, is_finished: false });
         }
-        let mut pieces = Pieces(VecDeque::from([Piece::Encoded(first)]));
-        answer.lay_out(&mut pieces);
-        let charge = untaken.charge(pieces.records_left() * size_of::<Record>());
-        let untaken = untaken.clone();
-        let is_needed = move || untaken.is_full();
-        Ok(Self { first: None, rest: Some(Lent::new((pieces, charge), PATIENCE, is_needed)), is_over: false })
+        let mut segments = Segments(VecDeque::from([Segment::Encoded(buffer)]));
+        response.append_to(&mut segments);
+        let charge = response_budget.charge(segments.records_left() * size_of::<Record>());
+        let response_budget = response_budget.clone();
+        let is_contended = move || response_budget.is_full();
+        Ok(Self {
+            small: None,
+            large: Some(Reclaimable::new((segments, charge), SLOW_CLIENT_TIMEOUT, is_contended)),
+            is_finished: false,
+        })
     }
 
     /// The next part of the message; `None` at its end.
-    fn next_part(&mut self) -> Option<Result<Bytes, Status>> {
-        if let Some(first) = self.first.take() {
-            return Some(Ok(first));
+    fn next_chunk(&mut self) -> Option<Result<Bytes, Status>> {
+        if let Some(message) = self.small.take() {
+            return Some(Ok(message));
         }
-        let next = self.rest.as_ref()?.take(|(pieces, _)| {
-            let frame = pieces.next_frame();
+        let next = self.large.as_ref()?.consume(|(segments, _)| {
+            let frame = segments.next_frame();
             let bytes = frame.as_ref().map_or(0, Bytes::len) as u64;
             (frame, bytes)
         });
@@ -292,15 +300,15 @@ impl Body {
     }
 }
 
-impl http_body::Body for Body {
+impl http_body::Body for UnaryBody {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if let Some(part) = self.next_part() {
+        if let Some(part) = self.next_chunk() {
             return Poll::Ready(Some(part.map(Frame::data)));
         }
-        if std::mem::replace(&mut self.is_over, true) {
+        if std::mem::replace(&mut self.is_finished, true) {
             return Poll::Ready(None);
         }
         let mut trailers = HeaderMap::with_capacity(1);
@@ -309,7 +317,7 @@ impl http_body::Body for Body {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.is_over
+        self.is_finished
     }
 }
 
@@ -337,9 +345,9 @@ mod tests {
     }
 
     /// Sizes of the frames, once all of them together are the message.
-    async fn frames(answer: impl Answer + Clone) -> Vec<usize> {
-        let expected = answer.encode_to_vec();
-        let mut body = Body::new(answer, &Untaken::new(0)).unwrap();
+    async fn frame_sizes(response: impl UnaryResponse + Clone) -> Vec<usize> {
+        let expected = response.encode_to_vec();
+        let mut body = UnaryBody::new(response, &ResponseBudget::new(0)).unwrap();
         let (mut bytes, mut sizes) = (Vec::new(), Vec::new());
         while let Some(frame) = body.frame().await {
             match frame.unwrap().into_data() {
@@ -350,22 +358,22 @@ mod tests {
                 Err(frame) => assert_eq!(frame.into_trailers().unwrap()["grpc-status"], "0"),
             }
         }
-        assert_eq!(bytes[..HEAD_BYTES], [&[0][..], &(expected.len() as u32).to_be_bytes()].concat());
-        assert!(bytes[HEAD_BYTES..] == expected, "{} bytes, expected {}", bytes.len() - HEAD_BYTES, expected.len());
+        assert_eq!(bytes[..PREFIX_BYTES], [&[0][..], &(expected.len() as u32).to_be_bytes()].concat());
+        assert!(bytes[PREFIX_BYTES..] == expected, "{} bytes, expected {}", bytes.len() - PREFIX_BYTES, expected.len());
         sizes
     }
 
     #[tokio::test]
-    async fn a_long_answer_comes_in_pieces_that_are_together_what_it_encodes_to() {
-        assert_eq!(frames(range(3, 10)).await.len(), 1);
-        let sizes = frames(range(10_000, 100)).await;
+    async fn large_response_is_encoded_incrementally() {
+        assert_eq!(frame_sizes(range(3, 10)).await.len(), 1);
+        let sizes = frame_sizes(range(10_000, 100)).await;
         assert!(sizes.len() > 10 && sizes.iter().all(|&size| size <= FRAME_BYTES), "{sizes:?}");
-        let sizes = frames(range(5, 1 << 20)).await;
+        let sizes = frame_sizes(range(5, 1 << 20)).await;
         assert!(sizes.iter().filter(|&&size| size > 1 << 20).count() == 5, "a large record is not copied: {sizes:?}");
     }
 
     #[tokio::test]
-    async fn a_transactions_answer_is_taken_apart_to_its_records() {
+    async fn nested_txn_response_is_encoded_incrementally() {
         let op = |response| pb::ResponseOp { response: Some(response) };
         let deleted = pb::DeleteRangeResponse { header: None, deleted: 2, prev_kvs: range(700, 200).kvs };
         let nested = pb::TxnResponse {
@@ -384,6 +392,6 @@ mod tests {
                 op(Op::ResponseRange(pb::RangeResponse::default())),
             ],
         };
-        assert!(frames(txn).await.len() > 5);
+        assert!(frame_sizes(txn).await.len() > 5);
     }
 }

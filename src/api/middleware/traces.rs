@@ -17,9 +17,9 @@ use pb::any_value::Value;
 use pb::trace_service_client::TraceServiceClient;
 
 /// Where a caller says which trace his call belongs to, and whether that is kept.
-const PARENT: &str = "traceparent";
+const TRACEPARENT: &str = "traceparent";
 /// Spans that wait to be sent; more are dropped.
-const WAITING_MAX: usize = 2048;
+const QUEUED_SPANS_MAX: usize = 2048;
 /// A batch is exported when it has this many spans, as in the OpenTelemetry SDK, …
 const BATCH_SPANS_MAX: usize = 512;
 /// … or this long after its first span.
@@ -27,43 +27,43 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the collector may take for them.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const SAMPLES_ALL: u64 = 1_000_000;
+const SAMPLING_SCALE: u64 = 1_000_000;
 /// Of a span that was called by somebody else.
-const SERVER: i32 = 2;
-const ERROR: i32 = 2;
+const SPAN_KIND_SERVER: i32 = 2;
+const STATUS_CODE_ERROR: i32 = 2;
 
 /// Begins and ends spans.
-pub struct Traces {
+pub struct Tracer {
     clock: Clock,
     samples_per_million: u64,
-    ended: mpsc::Sender<pb::Span>,
+    queue: mpsc::Sender<pb::Span>,
 }
 
 /// A call whose span is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Open {
-    trace: [u8; 16],
-    span: [u8; 8],
+pub struct SpanContext {
+    trace_id: [u8; 16],
+    span_id: [u8; 8],
     parent: Option<[u8; 8]>,
 }
 
 /// Sends spans to the collector.
 pub struct Exporter {
-    ended: mpsc::Receiver<pb::Span>,
-    choices: DistributedTracing,
+    queue: mpsc::Receiver<pb::Span>,
+    config: DistributedTracing,
 }
 
-impl Traces {
+impl Tracer {
     /// By these choices, with the task that sends.
-    pub fn new(choices: &DistributedTracing, clock: Clock) -> (Self, Exporter) {
-        let (sender, ended) = mpsc::channel(WAITING_MAX);
-        let samples_per_million = u64::from(choices.samples_per_million);
-        (Self { clock, samples_per_million, ended: sender }, Exporter { ended, choices: choices.clone() })
+    pub fn new(config: &DistributedTracing, clock: Clock) -> (Self, Exporter) {
+        let (sender, queue) = mpsc::channel(QUEUED_SPANS_MAX);
+        let samples_per_million = u64::from(config.samples_per_million);
+        (Self { clock, samples_per_million, queue: sender }, Exporter { queue, config: config.clone() })
     }
 
     /// The span of a call with these headers, if it is kept.
-    pub fn begin(&self, headers: &HeaderMap) -> Option<Open> {
-        let parent = headers.get(PARENT).and_then(|value| parse_parent(value.to_str().ok()?));
+    pub fn begin(&self, headers: &HeaderMap) -> Option<SpanContext> {
+        let parent = headers.get(TRACEPARENT).and_then(|value| parse_traceparent(value.to_str().ok()?));
         let (trace, parent) = match parent {
             Some((_, _, false)) => return None,
             Some((trace, parent, true)) => (trace, Some(parent)),
@@ -72,18 +72,18 @@ impl Traces {
         };
         // As OpenTelemetry's sampler: members that see the same trace decide alike.
         let [.., a, b, c, d, e, f, g, h] = trace;
-        let chance = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 1;
-        let is_kept = parent.is_some()
-            || u128::from(chance) * u128::from(SAMPLES_ALL) < u128::from(self.samples_per_million) << 63;
-        is_kept.then(|| Open { trace, span: random(), parent })
+        let draw = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 1;
+        let is_sampled = parent.is_some()
+            || u128::from(draw) * u128::from(SAMPLING_SCALE) < u128::from(self.samples_per_million) << 63;
+        is_sampled.then(|| SpanContext { trace_id: trace, span_id: random(), parent })
     }
 
     /// Notes that the call of a span has ended; drops it when too many wait.
-    pub fn end(&self, open: Open, path: &str, code: Code, took: Duration) {
+    pub fn end(&self, context: SpanContext, path: &str, code: Code, elapsed: Duration) {
         let end = u64::try_from(self.clock.unix_time().as_nanos()).unwrap_or(u64::MAX);
         let name = path.trim_start_matches('/');
         let (service, method) = name.rsplit_once('/').unwrap_or((name, ""));
-        let is_fault = matches!(
+        let is_server_error = matches!(
             code,
             Code::Unknown
                 | Code::DeadlineExceeded
@@ -93,22 +93,22 @@ impl Traces {
                 | Code::DataLoss
         );
         let span = pb::Span {
-            trace_id: open.trace.to_vec().into(),
-            span_id: open.span.to_vec().into(),
-            parent_span_id: open.parent.map(|parent| parent.to_vec().into()).unwrap_or_default(),
+            trace_id: context.trace_id.to_vec().into(),
+            span_id: context.span_id.to_vec().into(),
+            parent_span_id: context.parent.map(|parent| parent.to_vec().into()).unwrap_or_default(),
             name: name.to_owned(),
-            kind: SERVER,
-            start_time_unix_nano: end.saturating_sub(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)),
+            kind: SPAN_KIND_SERVER,
+            start_time_unix_nano: end.saturating_sub(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX)),
             end_time_unix_nano: end,
             attributes: vec![
-                text("rpc.system", "grpc"),
-                text("rpc.service", service),
-                text("rpc.method", method),
+                string_attribute("rpc.system", "grpc"),
+                string_attribute("rpc.service", service),
+                string_attribute("rpc.method", method),
                 attribute("rpc.grpc.status_code", Value::IntValue(i64::from(code as i32))),
             ],
-            status: Some(pb::Status { code: if is_fault { ERROR } else { 0 } }),
+            status: Some(pb::Status { code: if is_server_error { STATUS_CODE_ERROR } else { 0 } }),
         };
-        if self.ended.try_send(span).is_err() {
+        if self.queue.try_send(span).is_err() {
             tracing::warn!("more spans than the collector takes; some are dropped");
         }
     }
@@ -116,13 +116,13 @@ impl Traces {
 
 impl Exporter {
     async fn next_batch(&mut self) -> Vec<pb::Span> {
-        let Some(first) = self.ended.recv().await else { std::future::pending().await };
+        let Some(first) = self.queue.recv().await else { std::future::pending().await };
         let mut spans = vec![first];
         let mut timeout = std::pin::pin!(tokio::time::sleep(BATCH_TIMEOUT));
         while spans.len() < BATCH_SPANS_MAX {
             tokio::select! {
                 biased;
-                Some(span) = self.ended.recv() => spans.push(span),
+                Some(span) = self.queue.recv() => spans.push(span),
                 () = &mut timeout => break,
             }
         }
@@ -131,7 +131,7 @@ impl Exporter {
 
     /// Sends what has ended, for ever.
     pub async fn run(mut self) -> Infallible {
-        let DistributedTracing { address, service_name, instance_id, .. } = &self.choices.clone();
+        let DistributedTracing { address, service_name, instance_id, .. } = &self.config.clone();
         tracing::debug!(
             address,
             "service-name" = service_name,
@@ -141,9 +141,9 @@ impl Exporter {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("the configuration was checked");
         let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(EXPORT_TIMEOUT).connect_lazy();
         let mut collector = TraceServiceClient::new(channel);
-        let mut attributes = vec![text("service.name", service_name)];
+        let mut attributes = vec![string_attribute("service.name", service_name)];
         if !instance_id.is_empty() {
-            attributes.push(text("service.instance.id", instance_id));
+            attributes.push(string_attribute("service.instance.id", instance_id));
         }
         loop {
             let spans = self.next_batch().await;
@@ -165,7 +165,7 @@ fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-fn text(key: &str, value: &str) -> pb::Attribute {
+fn string_attribute(key: &str, value: &str) -> pb::Attribute {
     attribute(key, Value::StringValue(value.to_owned()))
 }
 
@@ -174,16 +174,16 @@ fn attribute(key: &str, value: Value) -> pb::Attribute {
 }
 
 /// Trace, span and whether it is kept, of `00-<trace>-<span>-<flags>` in hexadecimal; `None` for what is not so.
-fn parse_parent(text: &str) -> Option<([u8; 16], [u8; 8], bool)> {
+fn parse_traceparent(text: &str) -> Option<([u8; 16], [u8; 8], bool)> {
     let mut parts = text.split('-');
     let (version, trace, span, flags) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
-    let [version] = hex(version)?;
-    let (trace, span, [flags]) = (hex(trace)?, hex(span)?, hex::<1>(flags)?);
-    let is_whole = version != 0xff && (version != 0 || parts.next().is_none());
-    (is_whole && trace != [0; 16] && span != [0; 8]).then_some((trace, span, flags & 1 == 1))
+    let [version] = parse_hex(version)?;
+    let (trace, span, [flags]) = (parse_hex(trace)?, parse_hex(span)?, parse_hex::<1>(flags)?);
+    let is_valid_version = version != 0xff && (version != 0 || parts.next().is_none());
+    (is_valid_version && trace != [0; 16] && span != [0; 8]).then_some((trace, span, flags & 1 == 1))
 }
 
-fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+fn parse_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     if text.len() != 2 * N || !text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
         return None;
@@ -198,31 +198,31 @@ fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
 mod tests {
     use super::*;
 
-    const KEPT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    const SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
-    fn traces(samples_per_million: u32) -> (Traces, Exporter) {
-        Traces::new(&DistributedTracing { samples_per_million, ..Default::default() }, Clock::system())
+    fn tracer(samples_per_million: u32) -> (Tracer, Exporter) {
+        Tracer::new(&DistributedTracing { samples_per_million, ..Default::default() }, Clock::system())
     }
 
     fn headers(parent: &'static str) -> HeaderMap {
-        HeaderMap::from_iter([(http::HeaderName::from_static(PARENT), http::HeaderValue::from_static(parent))])
+        HeaderMap::from_iter([(http::HeaderName::from_static(TRACEPARENT), http::HeaderValue::from_static(parent))])
     }
 
     #[test]
-    fn the_caller_decides_and_else_chance_does() {
-        let ((never, _none), (always, _all)) = (traces(0), traces(1_000_000));
-        let open = never.begin(&headers(KEPT)).unwrap();
-        assert_eq!((open.trace[0], open.parent.unwrap()[0]), (0x0a, 0xb7));
+    fn traceparent_overrides_the_sampling_rate() {
+        let ((never, _none), (always, _all)) = (tracer(0), tracer(1_000_000));
+        let context = never.begin(&headers(SAMPLED)).unwrap();
+        assert_eq!((context.trace_id[0], context.parent.unwrap()[0]), (0x0a, 0xb7));
         assert_eq!(always.begin(&headers("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00")), None);
         assert_eq!(never.begin(&HeaderMap::new()), None);
-        assert!(always.begin(&HeaderMap::new()).is_some_and(|open| open.parent.is_none()));
-        let (half, _half) = traces(500_000);
-        let kept = (0..1000).filter(|_| half.begin(&HeaderMap::new()).is_some()).count();
-        assert!((300..700).contains(&kept), "{kept} of 1000");
+        assert!(always.begin(&HeaderMap::new()).is_some_and(|context| context.parent.is_none()));
+        let (half, _half) = tracer(500_000);
+        let sampled = (0..1000).filter(|_| half.begin(&HeaderMap::new()).is_some()).count();
+        assert!((300..700).contains(&sampled), "{sampled} of 1000");
     }
 
     #[test]
-    fn what_is_no_parent_counts_for_nothing() {
+    fn malformed_traceparent_is_ignored() {
         for text in [
             "",
             "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331",
@@ -231,17 +231,17 @@ mod tests {
             "ff-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
             "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01-x",
         ] {
-            assert_eq!(parse_parent(text), None, "{text}");
+            assert_eq!(parse_traceparent(text), None, "{text}");
         }
-        assert!(parse_parent(&KEPT.replacen("00", "01", 1)).is_some(), "a later version may say more");
+        assert!(parse_traceparent(&SAMPLED.replacen("00", "01", 1)).is_some(), "a later version may say more");
     }
 
     #[tokio::test]
-    async fn a_full_batch_is_ready_at_once_and_its_times_are_not_rounded() {
-        let (traces, mut exporter) = traces(0);
-        let open = traces.begin(&headers(KEPT)).unwrap();
+    async fn full_batch_is_exported_immediately_with_precise_times() {
+        let (tracer, mut exporter) = tracer(0);
+        let context = tracer.begin(&headers(SAMPLED)).unwrap();
         for _ in 0..=BATCH_SPANS_MAX {
-            traces.end(open, "/etcdserverpb.KV/Put", Code::Ok, Duration::ZERO);
+            tracer.end(context, "/etcdserverpb.KV/Put", Code::Ok, Duration::ZERO);
         }
         let batch = futures_util::FutureExt::now_or_never(tokio::task::unconstrained(exporter.next_batch())).unwrap();
         assert_eq!(batch.len(), BATCH_SPANS_MAX);
@@ -250,12 +250,12 @@ mod tests {
     }
 
     #[test]
-    fn more_than_can_wait_is_dropped() {
-        let (traces, exporter) = traces(0);
-        let open = traces.begin(&headers(KEPT)).unwrap();
-        for _ in 0..=WAITING_MAX {
-            traces.end(open, "/etcdserverpb.KV/Put", Code::Ok, Duration::ZERO);
+    fn spans_are_dropped_when_the_queue_is_full() {
+        let (tracer, exporter) = tracer(0);
+        let context = tracer.begin(&headers(SAMPLED)).unwrap();
+        for _ in 0..=QUEUED_SPANS_MAX {
+            tracer.end(context, "/etcdserverpb.KV/Put", Code::Ok, Duration::ZERO);
         }
-        assert_eq!(exporter.ended.len(), WAITING_MAX);
+        assert_eq!(exporter.queue.len(), QUEUED_SPANS_MAX);
     }
 }

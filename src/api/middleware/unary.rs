@@ -16,100 +16,100 @@ use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 
-pub use super::response_body::Answer;
-use super::response_body::{self, HEAD_BYTES};
-use crate::api::grpc::limits::response_budget::Untaken;
+pub use super::response_body::UnaryResponse;
+use super::response_body::{self, PREFIX_BYTES};
+use crate::api::grpc::limits::response_budget::ResponseBudget;
 
 /// Frames shorter than this are put together, for each takes some room of its own …
-const SHORT_BYTES: usize = 4 << 10;
+const SMALL_FRAME_BYTES: usize = 4 << 10;
 /// … up to so much.
-const JOINED_BYTES: usize = 4 * SHORT_BYTES;
+const COALESCED_BYTES: usize = 4 * SMALL_FRAME_BYTES;
 
 /// A request's message, or what was read of its body.
-pub enum Asked<Q, B: http_body::Body> {
+pub enum UnaryRequest<Q, B: http_body::Body> {
     /// The usual shape, and the bytes that it had.
     Message(Q, Bytes),
     /// Any other.
-    Other(Begun<B>),
+    Fallback(BufferedFrames<B>),
 }
 
 /// Reads the body of a request of the usual shape, of at most `bytes_max` bytes.
-pub async fn read<Q, B>(body: &mut B, bytes_max: usize) -> Asked<Q, B>
+pub async fn read<Q, B>(body: &mut B, bytes_max: usize) -> UnaryRequest<Q, B>
 where
     Q: Message + Default,
     B: http_body::Body<Data = Bytes> + Unpin,
 {
-    let (mut frames, mut short) = (VecDeque::new(), BytesMut::new());
-    let (mut bytes, mut is_begun) = (0, false);
+    let (mut frames, mut small) = (VecDeque::new(), BytesMut::new());
+    let (mut bytes, mut has_frames) = (0, false);
     let is_end = loop {
         let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await else { break true };
         // It is one frame, but for a large message.
         if bytes == 0
             && body.is_end_stream()
             && let Some(data) = frame.as_ref().ok().and_then(Frame::data_ref)
-            && let Some(encoded) = whole(data, bytes_max)
+            && let Some(encoded) = single_message(data, bytes_max)
             && let Ok(message) = Q::decode(encoded.clone())
         {
-            return Asked::Message(message, encoded);
+            return UnaryRequest::Message(message, encoded);
         }
         let len = frame.as_ref().ok().and_then(|frame| frame.data_ref()).map(Bytes::len);
-        is_begun = true;
+        has_frames = true;
         match frame {
-            Ok(frame) if len.is_some_and(|len| len < SHORT_BYTES) => {
-                short.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
-                if short.len() >= JOINED_BYTES {
-                    frames.push_back(Ok(Frame::data(short.split().freeze())));
+            Ok(frame) if len.is_some_and(|len| len < SMALL_FRAME_BYTES) => {
+                small.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
+                if small.len() >= COALESCED_BYTES {
+                    frames.push_back(Ok(Frame::data(small.split().freeze())));
                 }
             }
             frame => {
-                keep(&mut frames, &mut short);
+                flush_small(&mut frames, &mut small);
                 frames.push_back(frame);
             }
         }
         bytes += len.unwrap_or(0);
-        if len.is_none() || bytes > HEAD_BYTES + bytes_max {
+        if len.is_none() || bytes > PREFIX_BYTES + bytes_max {
             break false;
         }
         if body.is_end_stream() {
-            keep(&mut frames, &mut short);
-            if let Some(encoded) = whole(&joined(&frames, bytes), bytes_max)
+            flush_small(&mut frames, &mut small);
+            if let Some(encoded) = single_message(&concat_frames(&frames, bytes), bytes_max)
                 && let Ok(message) = Q::decode(encoded.clone())
             {
-                return Asked::Message(message, encoded);
+                return UnaryRequest::Message(message, encoded);
             }
             break false;
         }
     };
-    keep(&mut frames, &mut short);
-    if is_begun && frames.is_empty() {
+    flush_small(&mut frames, &mut small);
+    if has_frames && frames.is_empty() {
         frames.push_back(Ok(Frame::data(Bytes::new())));
     }
-    Asked::Other(Begun { is_end: is_end && frames.is_empty(), frames })
+    UnaryRequest::Fallback(BufferedFrames { is_end: is_end && frames.is_empty(), frames })
 }
 
 /// Puts the short frames behind those before, as one.
-fn keep<E>(frames: &mut VecDeque<Result<Frame<Bytes>, E>>, short: &mut BytesMut) {
-    if !short.is_empty() {
-        frames.push_back(Ok(Frame::data(short.split().freeze())));
+fn flush_small<E>(frames: &mut VecDeque<Result<Frame<Bytes>, E>>, small: &mut BytesMut) {
+    if !small.is_empty() {
+        frames.push_back(Ok(Frame::data(small.split().freeze())));
     }
 }
 
 /// The frames that were read of a body.
-pub struct Begun<B: http_body::Body> {
+pub struct BufferedFrames<B: http_body::Body> {
     frames: VecDeque<Result<Frame<B::Data>, B::Error>>,
     /// The body had no frame at all.
     is_end: bool,
 }
 
-impl<B: http_body::Body> Begun<B> {
+impl<B: http_body::Body> BufferedFrames<B> {
     /// The whole body again.
-    pub fn and(self, rest: B) -> Rejoined<B> {
-        Rejoined { frames: self.frames, rest, is_end: self.is_end }
+    pub fn chain(self, rest: B) -> ReplayBody<B> {
+        ReplayBody { frames: self.frames, rest, is_end: self.is_end }
     }
 }
 
 /// What frames hold together; nobody copies what came as one.
-fn joined<E>(frames: &VecDeque<Result<Frame<Bytes>, E>>, bytes: usize) -> Bytes {
+fn concat_frames<E>(frames: &VecDeque<Result<Frame<Bytes>, E>>, bytes: usize) -> Bytes {
     let mut parts = frames.iter().filter_map(|frame| frame.as_ref().ok()?.data_ref());
     if frames.len() == 1 {
         return parts.next().cloned().unwrap_or_default();
@@ -120,16 +120,16 @@ fn joined<E>(frames: &VecDeque<Result<Frame<Bytes>, E>>, bytes: usize) -> Bytes 
 }
 
 /// The message in bytes that hold exactly one, not compressed.
-fn whole(data: &Bytes, bytes_max: usize) -> Option<Bytes> {
-    let (head, message) = data.split_first_chunk::<HEAD_BYTES>()?;
-    let [0, len @ ..] = *head else { return None };
+fn single_message(data: &Bytes, bytes_max: usize) -> Option<Bytes> {
+    let (prefix, message) = data.split_first_chunk::<PREFIX_BYTES>()?;
+    let [0, len @ ..] = *prefix else { return None };
     let len = u32::from_be_bytes(len) as usize;
-    (len == message.len() && len <= bytes_max).then(|| data.slice(HEAD_BYTES..))
+    (len == message.len() && len <= bytes_max).then(|| data.slice(PREFIX_BYTES..))
 }
 
 /// The answer to a unary call: head, message, and the code behind it.
-pub fn answer<A: Answer>(answer: Result<A, Status>, untaken: &Untaken) -> Response<Body> {
-    match answer.and_then(|answer| response_body::Body::new(answer, untaken)) {
+pub fn respond<A: UnaryResponse>(response: Result<A, Status>, response_budget: &ResponseBudget) -> Response<Body> {
+    match response.and_then(|response| response_body::UnaryBody::new(response, response_budget)) {
         Ok(body) => {
             let mut response = Response::new(Body::new(body));
             response.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
@@ -140,14 +140,14 @@ pub fn answer<A: Answer>(answer: Result<A, Status>, untaken: &Untaken) -> Respon
 }
 
 /// A body whose first frames were looked at.
-pub struct Rejoined<B: http_body::Body> {
+pub struct ReplayBody<B: http_body::Body> {
     frames: VecDeque<Result<Frame<B::Data>, B::Error>>,
     rest: B,
     /// The body had no frame at all.
     is_end: bool,
 }
 
-impl<B> http_body::Body for Rejoined<B>
+impl<B> http_body::Body for ReplayBody<B>
 where
     B: http_body::Body<Data = Bytes, Error: Unpin> + Unpin,
 {
@@ -174,12 +174,12 @@ where
         let rest = self.rest.size_hint();
         let data = self.frames.iter().filter_map(|frame| frame.as_ref().ok()?.data_ref());
         let read = data.map(Buf::remaining).sum::<usize>() as u64;
-        let mut whole = SizeHint::new();
-        whole.set_lower(rest.lower() + read);
+        let mut hint = SizeHint::new();
+        hint.set_lower(rest.lower() + read);
         if let Some(upper) = rest.upper() {
-            whole.set_upper(upper + read);
+            hint.set_upper(upper + read);
         }
-        whole
+        hint
     }
 }
 
@@ -221,20 +221,20 @@ mod tests {
         [&[0][..], &(request.encoded_len() as u32).to_be_bytes(), &request.encode_to_vec()].concat()
     }
 
-    async fn ask(frames: Vec<Vec<u8>>) -> Result<pb::RangeRequest, Rejoined<Frames>> {
+    async fn read_frames(frames: Vec<Vec<u8>>) -> Result<pb::RangeRequest, ReplayBody<Frames>> {
         let frames = frames.into_iter().map(|bytes| Frame::data(Bytes::from(bytes))).collect();
         let mut body = Frames(frames);
         match read(&mut body, 100).await {
-            Asked::Message(message, _) => Ok(message),
-            Asked::Other(begun) => Err(begun.and(body)),
+            UnaryRequest::Message(message, _) => Ok(message),
+            UnaryRequest::Fallback(buffered) => Err(buffered.chain(body)),
         }
     }
 
     #[tokio::test]
-    async fn one_whole_message_is_taken_in_however_many_frames_it_comes() {
+    async fn single_message_is_decoded_across_frames() {
         let (left, right) = (encoded()[..3].to_vec(), encoded()[3..].to_vec());
         for frames in [vec![encoded()], vec![left, right], vec![encoded(), vec![]]] {
-            match ask(frames).await {
+            match read_frames(frames).await {
                 Ok(message) => assert_eq!(message, request()),
                 Err(_) => panic!("the usual shape"),
             }
@@ -242,19 +242,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn very_many_short_frames_take_no_more_room_than_their_bytes() {
+    async fn small_frames_are_coalesced() {
         let message = pb::RangeRequest { key: vec![b'k'; 50_000].into(), ..Default::default() };
-        let begin = &encode(&message)[..50_000];
-        let mut body = Frames(begin.iter().map(|byte| Frame::data(Bytes::copy_from_slice(&[*byte]))).collect());
-        let Asked::<pb::RangeRequest, _>::Other(begun) = read(&mut body, 1 << 20).await else {
+        let truncated = &encode(&message)[..50_000];
+        let mut body = Frames(truncated.iter().map(|byte| Frame::data(Bytes::copy_from_slice(&[*byte]))).collect());
+        let UnaryRequest::<pb::RangeRequest, _>::Fallback(buffered) = read(&mut body, 1 << 20).await else {
             panic!("it is cut off")
         };
-        assert!(begun.frames.len() < 10, "{} frames", begun.frames.len());
-        assert_eq!(begun.and(body).collect().await.unwrap().to_bytes(), begin);
+        assert!(buffered.frames.len() < 10, "{} frames", buffered.frames.len());
+        assert_eq!(buffered.chain(body).collect().await.unwrap().to_bytes(), truncated);
     }
 
     #[tokio::test]
-    async fn every_other_shape_is_passed_on_whole() {
+    async fn other_requests_fall_back_with_their_body_intact() {
         let good = encoded();
         let compressed = [&[1][..], &good[1..]].concat();
         let malformed = [&[0, 0, 0, 0, 1][..], &[0xff]].concat();
@@ -271,28 +271,28 @@ mod tests {
             vec![large.clone()],
         ];
         for frames in cases {
-            let Err(passed) = ask(frames.clone()).await else { panic!("taken: {frames:?}") };
-            assert_eq!(passed.is_end_stream(), frames.is_empty());
-            assert_eq!(passed.collect().await.unwrap().to_bytes(), frames.concat(), "{frames:?}");
+            let Err(replayed) = read_frames(frames.clone()).await else { panic!("taken: {frames:?}") };
+            assert_eq!(replayed.is_end_stream(), frames.is_empty());
+            assert_eq!(replayed.collect().await.unwrap().to_bytes(), frames.concat(), "{frames:?}");
         }
     }
 
     #[tokio::test]
-    async fn an_answer_is_its_message_and_a_code_of_zero() {
+    async fn success_is_a_message_and_ok_trailers() {
         let message =
             pb::PutResponse { header: Some(pb::ResponseHeader { revision: 3, ..Default::default() }), prev_kv: None };
-        let response = answer(Ok(message.clone()), &Untaken::new(0));
+        let response = respond(Ok(message.clone()), &ResponseBudget::new(0));
         assert_eq!(response.headers()["content-type"], "application/grpc");
         let body = response.into_body().collect().await.unwrap();
         assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
         let bytes = body.to_bytes();
-        assert_eq!(pb::PutResponse::decode(&bytes[HEAD_BYTES..]).unwrap(), message);
-        assert_eq!(bytes[..HEAD_BYTES], [0, 0, 0, 0, (bytes.len() - HEAD_BYTES) as u8]);
+        assert_eq!(pb::PutResponse::decode(&bytes[PREFIX_BYTES..]).unwrap(), message);
+        assert_eq!(bytes[..PREFIX_BYTES], [0, 0, 0, 0, (bytes.len() - PREFIX_BYTES) as u8]);
     }
 
     #[test]
-    fn a_refusal_is_a_head_only() {
-        let response = answer::<pb::PutResponse>(Err(Status::not_found("no such thing")), &Untaken::new(0));
+    fn error_is_a_trailers_only_response() {
+        let response = respond::<pb::PutResponse>(Err(Status::not_found("no such thing")), &ResponseBudget::new(0));
         assert_eq!(response.headers()["grpc-status"], "5");
         assert!(response.body().is_end_stream());
     }

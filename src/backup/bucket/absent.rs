@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::store::Depot;
+use super::store::BackupStore;
 use crate::config::{self, DiskReserve};
 
 /// None can be had.
 ///
 /// # Errors
 /// Always.
-pub fn open(url: &str, _: PathBuf, _: DiskReserve) -> Result<Arc<dyn Depot>, String> {
-    Err(format!("{url}: {}", config::left_out("object stores")))
+pub fn open(url: &str, _: PathBuf, _: DiskReserve) -> Result<Arc<dyn BackupStore>, String> {
+    Err(format!("{url}: {}", config::missing_feature("object stores")))
 }

@@ -11,7 +11,7 @@ use quick_xml::events::Event;
 
 use super::error::permanent;
 use crate::backup::catalog::parse_timeline;
-use crate::backup::store::Item;
+use crate::backup::store::ObjectInfo;
 
 /// Pages of one directory. A page usually has 1,000 entries.
 const PAGES_MAX: usize = 100_000;
@@ -22,7 +22,7 @@ const PAGE_BYTES_MAX: usize = 64 << 20;
 ///
 /// # Errors
 /// If a page cannot be read.
-pub async fn list(store: &dyn PaginatedListStore, prefix: &Path) -> object_store::Result<Vec<Item>> {
+pub async fn list(store: &dyn PaginatedListStore, prefix: &Path) -> object_store::Result<Vec<ObjectInfo>> {
     let root = if prefix.as_ref().is_empty() { String::new() } else { format!("{prefix}/") };
     let mut timelines = BTreeSet::new();
     for_each_page(store, &root, |page| {
@@ -42,7 +42,7 @@ pub async fn list(store: &dyn PaginatedListStore, prefix: &Path) -> object_store
         })
         .await?;
     }
-    Ok(sizes.into_iter().map(|(name, bytes)| Item { name, bytes }).collect())
+    Ok(sizes.into_iter().map(|(name, bytes)| ObjectInfo { name, bytes }).collect())
 }
 
 async fn for_each_page(

@@ -26,7 +26,7 @@ use tokio::runtime::Runtime;
 
 use self::environment::Environment;
 use self::store::Store;
-use super::store::{Depot, FILE_BYTES_MIN, Item, Local, NOT_THE_SAME};
+use super::store::{BackupStore, FILE_OVERHEAD_BYTES, LocalFile, ObjectInfo, READ_BACK_MISMATCH};
 use crate::config::DiskReserve;
 use crate::storage::disk_space;
 use crate::storage::fs::RealDisk;
@@ -42,12 +42,12 @@ pub struct Bucket {
     /// Before the names of all objects, in the letters that the store's names have: some are written otherwise there.
     prefix: Location,
     /// Where files are written before they are sent.
-    scratch: PathBuf,
+    staging_dir: PathBuf,
     reserve: DiskReserve,
     /// What may be there damaged or in part, and is to go.
-    condemned: Mutex<BTreeSet<String>>,
+    failed_uploads: Mutex<BTreeSet<String>>,
     // Held while that is removed, so that nobody removes what is sent anew.
-    removing: Mutex<()>,
+    cleanup_lock: Mutex<()>,
     /// Turned by the threads that wait for something, so that no other thread has work with it. There until the end.
     runtime: Option<Runtime>,
 }
@@ -72,18 +72,19 @@ impl fmt::Debug for Bucket {
 ///
 /// # Errors
 /// What is wrong with the URL or with the environment. Nobody is asked yet.
-pub fn open(url: &str, scratch: PathBuf, reserve: DiskReserve) -> Result<Arc<dyn Depot>, String> {
-    let wrong = |error: &dyn fmt::Display| format!("{url}: {error}");
-    let (scheme, rest) = url.split_once("://").ok_or_else(|| wrong(&"is no URL"))?;
+pub fn open(url: &str, staging_dir: PathBuf, reserve: DiskReserve) -> Result<Arc<dyn BackupStore>, String> {
+    let with_url = |error: &dyn fmt::Display| format!("{url}: {error}");
+    let (scheme, rest) = url.split_once("://").ok_or_else(|| with_url(&"is no URL"))?;
     let prefix = rest.split_once('/').map_or("", |(_, prefix)| prefix.trim_matches('/'));
-    let (store, identity) = store::build(scheme, url, Environment::of_process()).map_err(|error| wrong(&error))?;
+    let (store, identity) = store::build(scheme, url, Environment::of_process()).map_err(|error| with_url(&error))?;
     tracing::info!(source = identity.source, "backup: selected object-store credentials");
     if !identity.overridden.is_empty() {
         let ignored = identity.overridden.join(", ");
         tracing::warn!(source = identity.source, ignored, "backup: ignoring credentials of lower precedence");
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| wrong(&error))?;
-    Ok(Arc::new(Bucket::new(url, store, prefix.to_owned(), scratch, reserve, runtime)))
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| with_url(&error))?;
+    Ok(Arc::new(Bucket::new(url, store, prefix.to_owned(), staging_dir, reserve, runtime)))
 }
 
 impl Bucket {
@@ -91,48 +92,57 @@ impl Bucket {
         url: &str,
         store: Arc<dyn Store>,
         prefix: String,
-        scratch: PathBuf,
+        staging_dir: PathBuf,
         reserve: DiskReserve,
         runtime: Runtime,
     ) -> Self {
-        let (prefix, (condemned, removing)) = (Location::from(prefix), Default::default());
-        Self { url: url.to_owned(), store, prefix, scratch, reserve, condemned, removing, runtime: Some(runtime) }
+        let (prefix, (failed_uploads, cleanup_lock)) = (Location::from(prefix), Default::default());
+        Self {
+            url: url.to_owned(),
+            store,
+            prefix,
+            staging_dir,
+            reserve,
+            failed_uploads,
+            cleanup_lock,
+            runtime: Some(runtime),
+        }
     }
 
     /// Waits for the store; not for a thread that turns a runtime.
-    fn wait<T>(&self, name: &str, asked: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+    fn block_on<T>(&self, name: &str, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         let runtime = self.runtime.as_ref().expect("it is there until the end");
-        runtime.block_on(asked).map_err(|error| {
+        runtime.block_on(request).map_err(|error| {
             let is_missing = matches!(error, object_store::Error::NotFound { .. });
             let kind = if is_missing { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
             io::Error::new(kind, format!("{}/{name}: {}", self.url.trim_end_matches('/'), error::describe(&error)))
         })
     }
 
-    fn at(&self, name: &str) -> Location {
-        name.split('/').fold(self.prefix.clone(), |at, part| at.join(part))
+    fn location(&self, name: &str) -> Location {
+        name.split('/').fold(self.prefix.clone(), |path, part| path.join(part))
     }
 
-    fn scratch(&self, bytes: u64) -> io::Result<Local> {
+    fn staging_file(&self, bytes: u64) -> io::Result<LocalFile> {
         // Begins as what is sent to clients does, which the next start removes if this process is killed.
-        let dir = tempfile::Builder::new().prefix("sending-").tempdir_in(&self.scratch)?;
+        let dir = tempfile::Builder::new().prefix("sending-").tempdir_in(&self.staging_dir)?;
         if let Some(space) = crate::storage::fs::Disk::space(&RealDisk, dir.path())? {
-            let reserve = disk_space::reserve_of(self.reserve, space);
-            disk_space::look_for(&RealDisk, dir.path(), bytes + reserve + reserve / 4)?;
+            let reserve = disk_space::reserve_size_bytes(self.reserve, space);
+            disk_space::require_free_space(&RealDisk, dir.path(), bytes + reserve + reserve / 4)?;
         }
-        Ok(Local::within(dir, "db"))
+        Ok(LocalFile::in_temp_dir(dir, "db"))
     }
 
     /// Hands out the bytes of an object as they come.
-    fn read(&self, name: &str, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
-        let mut bytes = self.wait(name, self.store.get(&self.at(name)))?.into_stream();
-        while let Some(bytes) = self.wait(name, bytes.try_next())? {
-            take(&bytes)?;
+    fn read(&self, name: &str, mut on_chunk: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+        let mut bytes = self.block_on(name, self.store.get(&self.location(name)))?.into_stream();
+        while let Some(bytes) = self.block_on(name, bytes.try_next())? {
+            on_chunk(&bytes)?;
         }
         Ok(())
     }
 
-    fn send(&self, name: &str, file: &mut File) -> io::Result<()> {
+    fn upload_parts(&self, name: &str, file: &mut File) -> io::Result<()> {
         let mut next = || -> io::Result<Bytes> {
             let mut part = Vec::with_capacity(PART_BYTES);
             file.take(PART_BYTES as u64).read_to_end(&mut part)?;
@@ -140,20 +150,20 @@ impl Bucket {
         };
         let first = next()?;
         if first.len() < PART_BYTES {
-            return self.wait(name, self.store.put(&self.at(name), first.into())).map(drop);
+            return self.block_on(name, self.store.put(&self.location(name), first.into())).map(drop);
         }
-        let mut upload = self.wait(name, self.store.put_multipart(&self.at(name)))?;
+        let mut upload = self.block_on(name, self.store.put_multipart(&self.location(name)))?;
         let mut send = || {
             let mut part = first.clone();
             while !part.is_empty() {
-                self.wait(name, upload.put_part(part.into()))?;
+                self.block_on(name, upload.put_part(part.into()))?;
                 part = next()?;
             }
-            self.wait(name, upload.complete()).map(drop)
+            self.block_on(name, upload.complete()).map(drop)
         };
         let sent = send();
         if sent.is_err()
-            && let Err(error) = self.wait(name, upload.abort())
+            && let Err(error) = self.block_on(name, upload.abort())
         {
             tracing::warn!(%error, "backup: parts of an object stay until the store's own rules remove them");
         }
@@ -161,93 +171,96 @@ impl Bucket {
     }
 
     /// Sends an object. If that fails, whatever is there of it goes: now, or before the next one.
-    fn try_to(&self, name: &str, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        self.remove_condemned(Some(name));
+    fn with_cleanup(&self, name: &str, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        self.remove_failed_uploads(Some(name));
         let sent = send();
         if sent.is_err() {
-            self.condemned.lock().insert(name.to_owned());
-            self.remove_condemned(None);
+            self.failed_uploads.lock().insert(name.to_owned());
+            self.remove_failed_uploads(None);
         }
         sent
     }
 
     /// Removes what failed before, as far as that goes. What is `sent_anew` is forgiven, removed or not.
-    fn remove_condemned(&self, sent_anew: Option<&str>) {
-        let _alone = self.removing.lock();
-        let condemned = std::mem::take(&mut *self.condemned.lock());
-        let stay = condemned.into_iter().filter(|name| {
+    fn remove_failed_uploads(&self, retrying: Option<&str>) {
+        let _guard = self.cleanup_lock.lock();
+        let failed_uploads = std::mem::take(&mut *self.failed_uploads.lock());
+        let remaining = failed_uploads.into_iter().filter(|name| {
             let removed = self.remove(name);
             removed.inspect_err(|error| tracing::debug!(%error, "backup: a damaged object stays for now")).is_err()
         });
-        let stay: Vec<_> = stay.filter(|name| Some(name.as_str()) != sent_anew).collect();
-        self.condemned.lock().extend(stay);
+        let remaining: Vec<_> = remaining.filter(|name| Some(name.as_str()) != retrying).collect();
+        self.failed_uploads.lock().extend(remaining);
     }
 
-    fn not_the_same(&self, name: &str) -> io::Error {
-        io::Error::new(io::ErrorKind::InvalidData, format!("{}/{name}: {NOT_THE_SAME}", self.url.trim_end_matches('/')))
+    fn mismatch_error(&self, name: &str) -> io::Error {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("{}/{name}: {READ_BACK_MISMATCH}", self.url.trim_end_matches('/')),
+        )
     }
 }
 
-impl Depot for Bucket {
-    fn list(&self) -> io::Result<Vec<Item>> {
-        let mut items = self.wait("", listing::list(&*self.store, &self.prefix))?;
-        let condemned = self.condemned.lock();
-        items.retain(|item| !condemned.contains(&item.name));
+impl BackupStore for Bucket {
+    fn list(&self) -> io::Result<Vec<ObjectInfo>> {
+        let mut items = self.block_on("", listing::list(&*self.store, &self.prefix))?;
+        let failed_uploads = self.failed_uploads.lock();
+        items.retain(|item| !failed_uploads.contains(&item.name));
         Ok(items)
     }
 
-    fn has(&self, name: &str) -> io::Result<bool> {
-        match self.wait(name, self.store.head(&self.at(name))) {
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        match self.block_on(name, self.store.head(&self.location(name))) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            found => found.map(|_| true),
+            result => result.map(|_| true),
         }
     }
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
-        let mut whole = Vec::new();
+        let mut contents = Vec::new();
         self.read(name, |bytes| {
-            whole.extend_from_slice(bytes);
+            contents.extend_from_slice(bytes);
             Ok(())
         })?;
-        Ok(whole)
+        Ok(contents)
     }
 
-    fn fetch(&self, name: &str) -> io::Result<Local> {
-        let bytes = self.wait(name, self.store.head(&self.at(name)))?.size;
-        let local = self.scratch(bytes)?;
+    fn fetch(&self, name: &str) -> io::Result<LocalFile> {
+        let bytes = self.block_on(name, self.store.head(&self.location(name)))?.size;
+        let local = self.staging_file(bytes)?;
         let mut file = File::create(&local.path)?;
         self.read(name, |bytes| file.write_all(bytes))?;
         Ok(local)
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.try_to(name, || {
-            self.wait(name, self.store.put(&self.at(name), Bytes::copy_from_slice(bytes).into()))?;
-            if self.get(name)? == bytes { Ok(()) } else { Err(self.not_the_same(name)) }
+        self.with_cleanup(name, || {
+            self.block_on(name, self.store.put(&self.location(name), Bytes::copy_from_slice(bytes).into()))?;
+            if self.get(name)? == bytes { Ok(()) } else { Err(self.mismatch_error(name)) }
         })
     }
 
-    fn begin(&self, _name: &str, bytes: u64) -> io::Result<Local> {
-        self.scratch(bytes + bytes / 4 + FILE_BYTES_MIN)
+    fn stage(&self, _name: &str, bytes: u64) -> io::Result<LocalFile> {
+        self.staging_file(bytes + bytes / 4 + FILE_OVERHEAD_BYTES)
     }
 
-    fn keep(&self, name: &str, file: Local) -> io::Result<()> {
-        self.try_to(name, || {
-            self.send(name, &mut File::open(&file.path)?)?;
+    fn commit(&self, name: &str, file: LocalFile) -> io::Result<()> {
+        self.with_cleanup(name, || {
+            self.upload_parts(name, &mut File::open(&file.path)?)?;
             let mut sent = File::open(&file.path)?;
             let (mut is_same, mut expected) = (true, Vec::new());
             self.read(name, |bytes| {
                 expected.resize(bytes.len(), 0);
-                is_same &= is_next(&mut sent, &mut expected)? && expected == bytes;
+                is_same &= try_read_exact(&mut sent, &mut expected)? && expected == bytes;
                 Ok(())
             })?;
-            let is_whole = sent.read(&mut [0])? == 0;
-            if is_same && is_whole { Ok(()) } else { Err(self.not_the_same(name)) }
+            let is_complete = sent.read(&mut [0])? == 0;
+            if is_same && is_complete { Ok(()) } else { Err(self.mismatch_error(name)) }
         })
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        match self.wait(name, self.store.delete(&self.at(name))) {
+        match self.block_on(name, self.store.delete(&self.location(name))) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
         }
@@ -260,7 +273,7 @@ impl Depot for Bucket {
 }
 
 /// Fills a buffer from a file; whether it had as much.
-fn is_next(file: &mut File, buffer: &mut [u8]) -> io::Result<bool> {
+fn try_read_exact(file: &mut File, buffer: &mut [u8]) -> io::Result<bool> {
     match file.read_exact(buffer) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
         read => read.map(|()| true),
@@ -285,10 +298,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_anew_is_not_removed_when_the_store_is_back() {
+    fn retried_upload_is_no_longer_pending_deletion() {
         let bucket = unreachable();
-        bucket.condemned.lock().extend(["anew", "torn"].map(str::to_owned));
-        bucket.remove_condemned(Some("anew"));
-        assert_eq!(*bucket.condemned.lock(), BTreeSet::from(["torn".to_owned()]));
+        bucket.failed_uploads.lock().extend(["anew", "torn"].map(str::to_owned));
+        bucket.remove_failed_uploads(Some("anew"));
+        assert_eq!(*bucket.failed_uploads.lock(), BTreeSet::from(["torn".to_owned()]));
     }
 }

@@ -5,54 +5,54 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 /// See the module. Clones are the same bin.
-pub struct Bin<T> {
+pub struct DropQueue<T> {
     // Guards what has yet to go, which is `None` while nobody sees to that. Not held while anything is dropped.
-    things: Arc<Mutex<Option<Vec<T>>>>,
+    pending: Arc<Mutex<Option<Vec<T>>>>,
 }
 
 /// Empties a bin when it is dropped, as it is also where a runtime ends before its turn.
-struct Emptying<T>(Bin<T>);
+struct DrainGuard<T>(DropQueue<T>);
 
-impl<T: Send + 'static> Bin<T> {
+impl<T: Send + 'static> DropQueue<T> {
     /// Has a thing dropped [later](super::drop_later).
-    pub fn put(&self, thing: T) {
-        let mut things = self.things.lock();
-        let is_first = things.is_none();
-        things.get_or_insert_default().push(thing);
-        drop(things);
+    pub fn push(&self, value: T) {
+        let mut pending = self.pending.lock();
+        let is_first = pending.is_none();
+        pending.get_or_insert_default().push(value);
+        drop(pending);
         if is_first {
-            super::drop_later(Emptying(self.clone()));
+            super::drop_later(DrainGuard(self.clone()));
         }
     }
 }
 
-impl<T> Bin<T> {
+impl<T> DropQueue<T> {
     /// What has come; if nothing has, whoever puts something next calls a helper.
     fn take(&self) -> Option<Vec<T>> {
-        let mut things = self.things.lock();
-        let taken = things.take().filter(|taken| !taken.is_empty())?;
-        *things = Some(Vec::new());
-        Some(taken)
+        let mut pending = self.pending.lock();
+        let batch = pending.take().filter(|batch| !batch.is_empty())?;
+        *pending = Some(Vec::new());
+        Some(batch)
     }
 }
 
-impl<T> Drop for Emptying<T> {
+impl<T> Drop for DrainGuard<T> {
     fn drop(&mut self) {
-        while let Some(things) = self.0.take() {
-            drop(things);
+        while let Some(pending) = self.0.take() {
+            drop(pending);
         }
     }
 }
 
-impl<T> Default for Bin<T> {
+impl<T> Default for DropQueue<T> {
     fn default() -> Self {
-        Self { things: Arc::default() }
+        Self { pending: Arc::default() }
     }
 }
 
-impl<T> Clone for Bin<T> {
+impl<T> Clone for DropQueue<T> {
     fn clone(&self) -> Self {
-        Self { things: self.things.clone() }
+        Self { pending: self.pending.clone() }
     }
 }
 
@@ -64,34 +64,34 @@ mod tests {
     use super::*;
 
     /// Goes when it may, and says on which thread.
-    struct Thing {
-        may_go: Option<Receiver<()>>,
-        gone: SyncSender<ThreadId>,
+    struct DropProbe {
+        gate: Option<Receiver<()>>,
+        dropped_on: SyncSender<ThreadId>,
     }
 
-    impl Drop for Thing {
+    impl Drop for DropProbe {
         fn drop(&mut self) {
-            assert!(self.may_go.take().is_none_or(|may_go| may_go.recv().is_ok()));
-            self.gone.send(thread::current().id()).unwrap();
+            assert!(self.gate.take().is_none_or(|gate| gate.recv().is_ok()));
+            self.dropped_on.send(thread::current().id()).unwrap();
         }
     }
 
     #[cfg(not(feature = "simulation"))]
     #[tokio::test]
-    async fn many_things_go_on_one_other_thread() {
-        let (bin, (gone, threads), (allow, may_go)) = (Bin::default(), sync_channel(100), sync_channel(1));
-        bin.put(Thing { may_go: Some(may_go), gone: gone.clone() });
-        (1..100).for_each(|_| bin.put(Thing { may_go: None, gone: gone.clone() }));
+    async fn values_are_dropped_on_one_background_thread() {
+        let (queue, (dropped_on, threads), (allow, gate)) = (DropQueue::default(), sync_channel(100), sync_channel(1));
+        queue.push(DropProbe { gate: Some(gate), dropped_on: dropped_on.clone() });
+        (1..100).for_each(|_| queue.push(DropProbe { gate: None, dropped_on: dropped_on.clone() }));
         allow.send(()).unwrap();
         let threads: Vec<_> = threads.iter().take(100).collect();
         assert!(threads.iter().all(|id| *id == threads[0] && *id != thread::current().id()));
     }
 
     #[test]
-    fn without_a_runtime_each_goes_at_once() {
-        let (bin, (gone, threads)) = (Bin::default(), sync_channel(1));
+    fn values_are_dropped_inline_without_a_runtime() {
+        let (queue, (dropped_on, threads)) = (DropQueue::default(), sync_channel(1));
         for _ in 0..2 {
-            bin.put(Thing { may_go: None, gone: gone.clone() });
+            queue.push(DropProbe { gate: None, dropped_on: dropped_on.clone() });
             assert_eq!(threads.try_recv(), Ok(thread::current().id()));
         }
     }

@@ -20,30 +20,30 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use deferred_drop::Bin;
-pub use single_flight::{Begin, Together};
+pub use deferred_drop::DropQueue;
+pub use single_flight::{SingleFlight, StartGuard};
 #[cfg(feature = "simulation")]
-pub use tasks::{Bell, Loop};
+pub use tasks::{Notifier, WorkerLoop};
 #[cfg(not(feature = "simulation"))]
-pub use threads::{Bell, Loop};
+pub use threads::{Notifier, WorkerLoop};
 
 /// Added to the niceness of helper threads: on one core, the thread that runs Raft gets as much as 28 of them. There may be a dozen.
-const HELPERS_NICE: i32 = 15;
+const BLOCKING_POOL_NICE: i32 = 15;
 /// The same for threads that there is one of, and that always have something to do when much is done: as much as nine of them.
-pub const SECOND_NICE: i32 = 10;
+pub const BACKGROUND_NICE: i32 = 10;
 
 /// See [`tidy`]. The process has one allocator, however many members.
-static TIDY: OnceLock<fn()> = OnceLock::new();
+static TRIM_HOOK: OnceLock<fn()> = OnceLock::new();
 
 /// Gives the function by which a thread has the allocator give back what is kept for it. The first one stays.
-pub fn set_tidy(tidy: fn()) {
-    TIDY.get_or_init(|| tidy);
+pub fn set_trim_hook(hook: fn()) {
+    TRIM_HOOK.get_or_init(|| hook);
 }
 
 /// For a thread that had large buffers and rests now: an allocator looks at what a thread has freed only when that asks for more.
-pub fn tidy() {
-    if let Some(tidy) = TIDY.get() {
-        tidy();
+pub fn trim_allocator() {
+    if let Some(hook) = TRIM_HOOK.get() {
+        hook();
     }
 }
 
@@ -64,19 +64,19 @@ pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Jo
 /// # Errors
 /// When there is no thread to be had.
 #[cfg(not(feature = "simulation"))]
-pub async fn apart<T: Send + 'static>(
+pub async fn run_on_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> std::io::Result<Option<T>> {
-    let (done, result) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     // Whoever waited may have gone meanwhile.
-    std::thread::Builder::new().name(name.to_owned()).spawn(move || drop(done.send(work())))?;
-    Ok(result.await.ok())
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || drop(sender.send(work())))?;
+    Ok(receiver.await.ok())
 }
 
 /// The same as a task.
 #[cfg(feature = "simulation")]
-pub async fn apart<T: Send + 'static>(
+pub async fn run_on_thread<T: Send + 'static>(
     _name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> std::io::Result<Option<T>> {
@@ -93,21 +93,21 @@ pub fn drop_later<T: Send + 'static>(value: T) {
 }
 
 /// A thing that a helper thread lets go of, whenever that is: a file that is removed then, or a task that ends in the middle.
-pub struct Later<T: Send + 'static>(Option<T>);
+pub struct DeferredDrop<T: Send + 'static>(Option<T>);
 
-impl<T: Send + 'static> Later<T> {
+impl<T: Send + 'static> DeferredDrop<T> {
     /// Holds it.
-    pub fn new(thing: T) -> Self {
-        Self(Some(thing))
+    pub fn new(value: T) -> Self {
+        Self(Some(value))
     }
 
     /// Gives it back.
-    pub fn take(mut self) -> T {
+    pub fn into_inner(mut self) -> T {
         self.0.take().expect("it is there until it is taken or dropped")
     }
 }
 
-impl<T: Send + 'static> std::ops::Deref for Later<T> {
+impl<T: Send + 'static> std::ops::Deref for DeferredDrop<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -115,25 +115,25 @@ impl<T: Send + 'static> std::ops::Deref for Later<T> {
     }
 }
 
-impl<T: Send + 'static> Drop for Later<T> {
+impl<T: Send + 'static> Drop for DeferredDrop<T> {
     fn drop(&mut self) {
-        if let Some(thing) = self.0.take() {
-            drop_later(thing);
+        if let Some(value) = self.0.take() {
+            drop_later(value);
         }
     }
 }
 
 /// Makes the calling thread a helper. Called by runtimes for each thread they start.
-pub fn become_helper() {
-    give_way(HELPERS_NICE);
+pub fn init_blocking_thread() {
+    lower_priority(BLOCKING_POOL_NICE);
 }
 
 /// Lets the calling thread give way to those that serve, by so much niceness.
 #[cfg(not(feature = "simulation"))]
-pub fn give_way(nice: i32) {
+pub fn lower_priority(nice: i32) {
     use rustix::process::{getpid, getpriority_process, setpriority_process};
     // Of the main thread: whoever started this one may be a helper.
-    let nice = getpriority_process(Some(getpid())).map(|usual| usual + nice);
+    let nice = getpriority_process(Some(getpid())).map(|base_nice| base_nice + nice);
     if let Err(error) = nice.and_then(|nice| setpriority_process(Some(rustix::thread::gettid()), nice)) {
         tracing::debug!(%error, "a thread in the background keeps its priority");
     }
@@ -141,14 +141,14 @@ pub fn give_way(nice: i32) {
 
 /// Does nothing: a simulation has one thread.
 #[cfg(feature = "simulation")]
-pub fn give_way(_: i32) {}
+pub fn lower_priority(_: i32) {}
 
 /// Some of the helper threads, for one kind of work. Clones are the same pool.
 #[derive(Clone, Debug)]
 pub struct Pool {
     threads: Arc<Semaphore>,
     /// One for each piece of work that runs or waits.
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
 }
 
 /// Why a pool did not do what it was asked for.
@@ -159,14 +159,14 @@ pub enum PoolError {
     Full,
     /// The runtime ends.
     #[error("the member stops")]
-    Ended,
+    ShuttingDown,
 }
 
 impl Pool {
     /// Work runs on up to `threads` threads, and so many more pieces of it wait.
-    pub fn new(threads: usize, waiting_max: usize) -> Self {
+    pub fn new(threads: usize, queued_max: usize) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
-        Self { threads: semaphore(threads), places: semaphore(threads + waiting_max) }
+        Self { threads: semaphore(threads), slots: semaphore(threads + queued_max) }
     }
 
     /// Runs work when its turn comes. Who is dropped while he waits has no turn; what has begun goes on.
@@ -187,15 +187,15 @@ impl Pool {
     ///
     /// # Panics
     /// When the work does.
-    pub async fn run_for_reader<T: Send + 'static>(
+    pub async fn run_in_task<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PoolError> {
         let pool = self.clone();
         match AbortOnDropHandle::new(tokio::spawn(async move { pool.run(work).await })).await {
-            Ok(done) => done,
-            Err(failed) if failed.is_panic() => std::panic::resume_unwind(failed.into_panic()),
-            Err(_) => Err(PoolError::Ended),
+            Ok(result) => result,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Err(_) => Err(PoolError::ShuttingDown),
         }
     }
 
@@ -208,17 +208,17 @@ impl Pool {
     /// When the work does.
     pub async fn run_after<T: Send + 'static>(
         &self,
-        awaited: impl Future<Output = ()>,
+        precondition: impl Future<Output = ()>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PoolError> {
-        let turn = self.turn().await?;
-        awaited.await;
+        let permits = self.acquire().await?;
+        precondition.await;
         // The thread is free when the caller has the outcome: whoever is next sees what the caller made of it.
-        let done = spawn(move || (work(), turn));
-        match done.await {
-            Ok((done, _)) => Ok(done),
-            Err(failed) if failed.is_panic() => std::panic::resume_unwind(failed.into_panic()),
-            Err(_) => Err(PoolError::Ended),
+        let job = spawn(move || (work(), permits));
+        match job.await {
+            Ok((result, _)) => Ok(result),
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Err(_) => Err(PoolError::ShuttingDown),
         }
     }
 
@@ -230,26 +230,26 @@ impl Pool {
     ///
     /// # Panics
     /// When the work does.
-    pub async fn run_apart<T: Send + 'static>(
+    pub async fn run_dedicated<T: Send + 'static>(
         &self,
         name: &str,
         nice: i32,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PoolError> {
-        let turn = self.turn().await?;
-        let done = apart(name, move || {
-            give_way(nice);
-            (work(), turn)
+        let permits = self.acquire().await?;
+        let job = run_on_thread(name, move || {
+            lower_priority(nice);
+            (work(), permits)
         });
-        let (done, _) = done.await.map_err(|_| PoolError::Full)?.expect("the work did not panic");
-        Ok(done)
+        let (result, _) = job.await.map_err(|_| PoolError::Full)?.expect("the work did not panic");
+        Ok(result)
     }
 
     /// Waits for a thread; holds it and the place until it is dropped.
-    async fn turn(&self) -> Result<[OwnedSemaphorePermit; 2], PoolError> {
-        let place = self.places.clone().try_acquire_owned().map_err(|_| PoolError::Full)?;
-        let thread = self.threads.clone().acquire_owned().await.map_err(|_| PoolError::Ended)?;
-        Ok([thread, place])
+    async fn acquire(&self) -> Result<[OwnedSemaphorePermit; 2], PoolError> {
+        let slot = self.slots.clone().try_acquire_owned().map_err(|_| PoolError::Full)?;
+        let thread = self.threads.clone().acquire_owned().await.map_err(|_| PoolError::ShuttingDown)?;
+        Ok([thread, slot])
     }
 }
 
@@ -263,12 +263,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_full_pool_refuses_and_keeps_no_other_pool_waiting() {
+    async fn full_pool_rejects_work_without_blocking_other_pools() {
         let (pool, other) = (Pool::new(1, 1), Pool::new(1, 0));
-        let (go, gone) = sync_channel::<()>(0);
+        let (release, released) = sync_channel::<()>(0);
         let first = tokio::spawn({
             let pool = pool.clone();
-            async move { pool.run(move || gone.recv().is_ok()).await }
+            async move { pool.run(move || released.recv().is_ok()).await }
         });
         while pool.threads.available_permits() > 0 {
             tokio::task::yield_now().await;
@@ -277,78 +277,79 @@ mod tests {
             let pool = pool.clone();
             tokio::spawn(async move { pool.run(|| 2).await })
         };
-        while pool.places.available_permits() > 0 {
+        while pool.slots.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
         assert_eq!(pool.run(|| 3).await, Err(PoolError::Full));
         assert_eq!(other.run(|| 4).await, Ok(4));
         assert!(!second.is_finished());
-        go.send(()).unwrap();
+        release.send(()).unwrap();
         assert_eq!(first.await.unwrap(), Ok(true));
         assert_eq!(second.await.unwrap(), Ok(2));
         assert_eq!(pool.run(|| 5).await, Ok(5), "there is room again");
     }
 
     #[tokio::test]
-    async fn a_loop_waits_until_somebody_rings_or_its_time_is_over() {
+    async fn worker_waits_for_notification_or_timeout() {
         /// A number that the loop waits for, and whether it was rung for each time that it waited.
-        type Told = (Mutex<(u32, Vec<bool>)>, Bell);
-        fn wait((told, bell): &Told) -> Option<impl Future<Output = bool>> {
-            let guard = told.lock();
-            let time = match guard.0 {
+        type LoopState = (Mutex<(u32, Vec<bool>)>, Notifier);
+        fn wait((state, notifier): &LoopState) -> Option<impl Future<Output = bool>> {
+            let guard = state.lock();
+            let timeout = match guard.0 {
                 0 => None,
                 1 => Some(Duration::from_millis(1)),
                 _ => return None,
             };
-            Some(bell.wait(guard, time))
+            Some(notifier.wait(guard, timeout))
         }
-        let told: Arc<Told> = Arc::default();
-        let shared = told.clone();
+        let state: Arc<LoopState> = Arc::default();
+        let shared = state.clone();
         let body = async move {
-            while let Some(rung) = wait(&shared) {
-                let is_rung = rung.await;
-                let mut told = shared.0.lock();
-                told.1.push(is_rung);
-                if !is_rung {
-                    told.0 = 2;
+            while let Some(wakeup) = wait(&shared) {
+                let is_notified = wakeup.await;
+                let mut state = shared.0.lock();
+                state.1.push(is_notified);
+                if !is_notified {
+                    state.0 = 2;
                 }
             }
         };
-        let running = Loop::start("test", body).unwrap();
-        told.0.lock().0 = 1;
-        told.1.ring();
-        assert!(running.ended().await);
-        assert_eq!(told.0.lock().1.last(), Some(&false));
+        let running = WorkerLoop::start("test", body).unwrap();
+        state.0.lock().0 = 1;
+        state.1.notify();
+        assert!(running.join_async().await);
+        assert_eq!(state.0.lock().1.last(), Some(&false));
     }
 
     #[test]
-    fn work_apart_gives_way_by_as_much_as_it_is_told() {
+    fn dedicated_thread_uses_requested_nice_increment() {
         use rustix::process::{getpid, getpriority_process};
         const NICE_MAX: i32 = 19;
-        let runtime = tokio::runtime::Builder::new_current_thread().on_thread_start(become_helper).build().unwrap();
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().on_thread_start(init_blocking_thread).build().unwrap();
         let niceness = || getpriority_process(Some(rustix::thread::gettid())).unwrap();
-        let usual = getpriority_process(Some(getpid())).unwrap();
+        let base_nice = getpriority_process(Some(getpid())).unwrap();
         runtime.block_on(async {
             let pool = Pool::new(1, 0);
-            assert_eq!(pool.run(niceness).await, Ok(NICE_MAX.min(usual + HELPERS_NICE)));
-            assert_eq!(pool.run_apart("test", 3, niceness).await, Ok(NICE_MAX.min(usual + 3)));
+            assert_eq!(pool.run(niceness).await, Ok(NICE_MAX.min(base_nice + BLOCKING_POOL_NICE)));
+            assert_eq!(pool.run_dedicated("test", 3, niceness).await, Ok(NICE_MAX.min(base_nice + 3)));
         });
     }
 
     #[tokio::test]
-    async fn who_gives_up_waiting_leaves_his_place() {
+    async fn cancelled_job_releases_its_queue_slot() {
         let pool = Pool::new(1, 1);
-        let (go, gone) = sync_channel::<()>(0);
+        let (release, released) = sync_channel::<()>(0);
         let first = tokio::spawn({
             let pool = pool.clone();
-            async move { pool.run(move || gone.recv().is_ok()).await }
+            async move { pool.run(move || released.recv().is_ok()).await }
         });
         while pool.threads.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
         assert!(tokio::time::timeout(Duration::from_millis(1), pool.run(|| 2)).await.is_err());
-        assert_eq!(pool.places.available_permits(), 1);
-        go.send(()).unwrap();
+        assert_eq!(pool.slots.available_permits(), 1);
+        release.send(()).unwrap();
         assert_eq!(first.await.unwrap(), Ok(true));
     }
 }

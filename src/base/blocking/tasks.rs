@@ -8,9 +8,9 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 /// A loop that runs.
-pub struct Loop(JoinHandle<()>);
+pub struct WorkerLoop(JoinHandle<()>);
 
-impl Loop {
+impl WorkerLoop {
     /// Starts a loop.
     ///
     /// # Errors
@@ -20,7 +20,7 @@ impl Loop {
     }
 
     /// Whether it has ended.
-    pub fn has_ended(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
 
@@ -30,18 +30,18 @@ impl Loop {
     }
 
     /// Waits for its end; `false` when it panicked.
-    pub async fn ended(self) -> bool {
+    pub async fn join_async(self) -> bool {
         self.0.await.is_ok()
     }
 }
 
 /// Wakes a loop.
 #[derive(Default)]
-pub struct Bell(Notify);
+pub struct Notifier(Notify);
 
-impl Bell {
+impl Notifier {
     /// Wakes the loop if it waits, or when it does next.
-    pub fn ring(&self) {
+    pub fn notify(&self) {
         self.0.notify_one();
     }
 
@@ -49,12 +49,12 @@ impl Bell {
     pub fn wait<'b, T>(
         &'b self,
         guard: MutexGuard<'_, T>,
-        time: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> impl Future<Output = bool> + Send + use<'b, T> {
         drop(guard);
         async move {
-            match time {
-                Some(time) => tokio::time::timeout(time, self.0.notified()).await.is_ok(),
+            match timeout {
+                Some(timeout) => tokio::time::timeout(timeout, self.0.notified()).await.is_ok(),
                 None => {
                     self.0.notified().await;
                     true
@@ -64,7 +64,7 @@ impl Bell {
     }
 
     /// Does nothing: while a loop is in the middle of its work nobody else can run.
-    pub fn pause<T>(&self, _guard: &mut MutexGuard<'_, T>, _time: Duration) -> bool {
+    pub fn pause<T>(&self, _guard: &mut MutexGuard<'_, T>, _timeout: Duration) -> bool {
         false
     }
 }

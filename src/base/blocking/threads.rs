@@ -10,9 +10,9 @@ use futures_util::FutureExt;
 use parking_lot::{Condvar, MutexGuard};
 
 /// A loop that runs.
-pub struct Loop(JoinHandle<()>);
+pub struct WorkerLoop(JoinHandle<()>);
 
-impl Loop {
+impl WorkerLoop {
     /// Starts a loop, which waits for nothing but [`Bell`]s; its thread gets the name.
     ///
     /// # Errors
@@ -23,7 +23,7 @@ impl Loop {
     }
 
     /// Whether it has ended.
-    pub fn has_ended(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
 
@@ -33,26 +33,26 @@ impl Loop {
     }
 
     /// As [`Loop::join`], for whoever must not block.
-    pub async fn ended(self) -> bool {
+    pub async fn join_async(self) -> bool {
         super::spawn(move || self.join()).await.unwrap_or(false)
     }
 }
 
 /// Wakes a loop.
 #[derive(Default)]
-pub struct Bell(Condvar);
+pub struct Notifier(Condvar);
 
-impl Bell {
+impl Notifier {
     /// Wakes the loop if it waits. What it looks at was changed before, under the lock that it waits with.
-    pub fn ring(&self) {
+    pub fn notify(&self) {
         self.0.notify_one();
     }
 
     /// Lets go of the lock until somebody rings, but for no longer than `time`, if that is given; whether somebody did. Blocks
     /// before it returns.
-    pub fn wait<T>(&self, mut guard: MutexGuard<'_, T>, time: Option<Duration>) -> Ready<bool> {
-        match time {
-            Some(time) => ready(!self.0.wait_for(&mut guard, time).timed_out()),
+    pub fn wait<T>(&self, mut guard: MutexGuard<'_, T>, timeout: Option<Duration>) -> Ready<bool> {
+        match timeout {
+            Some(timeout) => ready(!self.0.wait_for(&mut guard, timeout).timed_out()),
             None => {
                 self.0.wait(&mut guard);
                 ready(true)
@@ -61,8 +61,8 @@ impl Bell {
     }
 
     /// Blocks a loop in the middle of its work, for no longer than `time`; `false` where that is not possible.
-    pub fn pause<T>(&self, guard: &mut MutexGuard<'_, T>, time: Duration) -> bool {
-        self.0.wait_for(guard, time);
+    pub fn pause<T>(&self, guard: &mut MutexGuard<'_, T>, timeout: Duration) -> bool {
+        self.0.wait_for(guard, timeout);
         true
     }
 }

@@ -95,7 +95,7 @@ impl Given {
                 None => flag.short.is_some_and(|short| name[1..].chars().eq([short])),
             };
             let flag = flags.iter().find(is_named).ok_or_else(|| {
-                let meant = suggest::meant(name.trim_start_matches('-'), flags.iter().map(|flag| flag.name));
+                let meant = suggest::did_you_mean(name.trim_start_matches('-'), flags.iter().map(|flag| flag.name));
                 format!("unknown flag: {name}{meant}")
             })?;
             let value = match (value, flag.value) {

@@ -45,7 +45,7 @@ use process::sled_workaround;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 #[global_allocator]
-static ALLOCATOR: allocator::Counted = allocator::Counted;
+static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
 
 /// What the first word may be.
 const COMMANDS: [&str; 19] = [
@@ -71,13 +71,13 @@ const COMMANDS: [&str; 19] = [
 ];
 
 /// The commands that etcd's binary has.
-const ETCDS_COMMANDS: [&str; 2] = ["gateway", "grpc-proxy"];
+const ETCD_COMMANDS: [&str; 2] = ["gateway", "grpc-proxy"];
 
 /// What people ask of running clusters. Endpoints, TLS and users are as for `ctl`.
-const LOOK: args::Command = args::Command {
+const DIAGNOSTICS: args::Command = args::Command {
     name: "kelson",
-    closing: "\nEndpoints, TLS and users are given as to kelson ctl, as flags or ETCDCTL_ variables: see kelson ctl options.",
-    inherited: etcdctl::FLAGS,
+    footer: "\nEndpoints, TLS and users are given as to kelson ctl, as flags or ETCDCTL_ variables: see kelson ctl options.",
+    persistent_flags: etcdctl::FLAGS,
     commands: &[&explain::EXPLAIN, &top::TOP],
     ..args::Command::EMPTY
 };
@@ -92,7 +92,7 @@ enum Command {
     /// Members in memory for as long as the parent lives.
     Dev,
     /// A look at the flags of one.
-    Check,
+    CheckConfig,
     /// Work on snapshot files.
     Snapshot,
     /// Work on backups.
@@ -114,7 +114,7 @@ enum Command {
     /// One for gRPC.
     GrpcProxy,
     /// A look at running clusters.
-    Look,
+    Diagnostics,
     /// etcd's client.
     Ctl,
     /// etcd's tool for files.
@@ -122,35 +122,35 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    memory_tuning::start_small();
+    memory_tuning::tune_for_footprint();
     metrics::set_allocated(allocator::allocated_bytes);
-    help::set_commit(build_info::checked_out());
+    help::set_commit(build_info::commit_hash());
     let mut args: Vec<_> = std::env::args_os().collect();
     let program = if args.is_empty() { OsString::new() } else { args.remove(0) };
-    let is_named = args.first().is_some_and(|first| first == "server");
+    let is_explicit_server = args.first().is_some_and(|first| first == "server");
     match take_command(&program, &mut args) {
-        Ok(Command::Server) => serve(args, if is_named { help::server } else { help::text }),
-        Ok(Command::Version) => print(&format!("kelson {}, as etcd {ETCD_VERSION}\n", help::build_shown())),
+        Ok(Command::Server) => serve(args, if is_explicit_server { help::server } else { help::text }),
+        Ok(Command::Version) => print(&format!("kelson {}, as etcd {ETCD_VERSION}\n", help::display_version())),
         Ok(Command::Dev) => dev::run(args),
-        Ok(Command::Check) => check_config::run(args),
+        Ok(Command::CheckConfig) => check_config::run(args),
         Ok(Command::Snapshot) => snapshot::run(args),
         Ok(Command::Backup) => backup::run(args),
-        Ok(Command::Restore) => snapshot::RESTORE.start("kelson", args),
-        Ok(Command::Export) => snapshot::export::run_kind(args),
+        Ok(Command::Restore) => snapshot::RESTORE.execute("kelson", args),
+        Ok(Command::Export) => snapshot::export::run_group(args),
         Ok(Command::Inspect) => inspect::run(args),
         Ok(Command::Migrate) => migrate::run(args),
         Ok(Command::Verify) => verify::run(args),
         Ok(Command::Recover) => recover::run(args),
-        Ok(Command::Look) => args::run(&LOOK, args),
+        Ok(Command::Diagnostics) => args::run(&DIAGNOSTICS, args),
         Ok(Command::Ctl) => etcdctl::run(args),
         Ok(Command::Utl) => etcdutl::run(args),
-        Ok(Command::Gateway) => start("gateway", args, tcp_proxy::HELP, tcp_proxy::FLAGS, tcp_proxy::run),
-        Ok(Command::GrpcProxy) => start("grpc-proxy", args, grpc_proxy::HELP, grpc_proxy::FLAGS, grpc_proxy::run),
+        Ok(Command::Gateway) => start_proxy("gateway", args, tcp_proxy::HELP, tcp_proxy::FLAGS, tcp_proxy::run),
+        Ok(Command::GrpcProxy) => start_proxy("grpc-proxy", args, grpc_proxy::HELP, grpc_proxy::FLAGS, grpc_proxy::run),
         Err(unknown) => {
             let unknown = unknown.to_string_lossy();
-            end_with(&config::Error::Usage(match etcdctl::has(&unknown) {
+            report_config_error(&config::Error::Usage(match etcdctl::has_command(&unknown) {
                 true => format!("{unknown} is a command of etcdctl: kelson ctl {unknown} …"),
-                false => format!("unknown command: {unknown}{}", suggest::meant(&unknown, COMMANDS)),
+                false => format!("unknown command: {unknown}{}", suggest::did_you_mean(&unknown, COMMANDS)),
             }))
         }
     }
@@ -158,10 +158,10 @@ fn main() -> ExitCode {
 
 /// Whether the program runs under etcd's name, and is taken for it.
 fn is_etcd(program: &OsStr) -> bool {
-    is_called(program, "etcd")
+    is_invoked_as(program, "etcd")
 }
 
-fn is_called(program: &OsStr, name: &str) -> bool {
+fn is_invoked_as(program: &OsStr, name: &str) -> bool {
     Path::new(program).file_name() == Some(OsStr::new(name))
 }
 
@@ -169,20 +169,20 @@ fn is_called(program: &OsStr, name: &str) -> bool {
 /// are only etcd's own, as scripts written for it expect.
 fn take_command(program: &OsStr, args: &mut Vec<OsString>) -> Result<Command, OsString> {
     for (name, command) in [("etcdctl", Command::Ctl), ("etcdutl", Command::Utl)] {
-        if is_called(program, name) {
+        if is_invoked_as(program, name) {
             return Ok(command);
         }
     }
     let is_command = |first: &&OsString| {
         !first.as_encoded_bytes().starts_with(b"-")
-            && (!is_etcd(program) || ETCDS_COMMANDS.iter().any(|own| *first == own))
+            && (!is_etcd(program) || ETCD_COMMANDS.iter().any(|name| *first == name))
     };
     let first = args.first().filter(is_command);
     let command = match first.map(|first| first.to_str()) {
         None => return Ok(Command::Server),
         Some(Some("server")) => Command::Server,
         Some(Some("dev")) => Command::Dev,
-        Some(Some("check-config")) => Command::Check,
+        Some(Some("check-config")) => Command::CheckConfig,
         Some(Some("version")) => Command::Version,
         Some(Some("snapshot")) => Command::Snapshot,
         Some(Some("backup")) => Command::Backup,
@@ -195,7 +195,7 @@ fn take_command(program: &OsStr, args: &mut Vec<OsString>) -> Result<Command, Os
         Some(Some("gateway")) => Command::Gateway,
         Some(Some("grpc-proxy")) => Command::GrpcProxy,
         // The word stays: which of them it is, their table says.
-        Some(Some("explain" | "top")) => return Ok(Command::Look),
+        Some(Some("explain" | "top")) => return Ok(Command::Diagnostics),
         Some(Some("ctl")) => Command::Ctl,
         Some(Some("utl")) => Command::Utl,
         Some(Some("help")) => {
@@ -212,87 +212,87 @@ fn take_command(program: &OsStr, args: &mut Vec<OsString>) -> Result<Command, Os
 
 /// `kelson NAME start [flags]`, as etcd has some commands. As there, flags may stand before `start`, and more words behind it
 /// mean nothing.
-fn start(
+fn start_proxy(
     name: &str,
     args: Vec<OsString>,
     help: &str,
-    known: &[flags::Flag],
+    known_flags: &[flags::Flag],
     run: fn(&flags::Given) -> Result<ExitCode, String>,
 ) -> ExitCode {
-    let whole = || print(&format!("{help}\nFlags:\n{}", flags::describe(known)));
+    let print_help = || print(&format!("{help}\nFlags:\n{}", flags::describe(known_flags)));
     let has_flags = args.iter().any(|arg| arg.as_encoded_bytes().starts_with(b"-"));
-    let outcome = match flags::Given::parse_with_lists(args, known, &["endpoints", "listen-cipher-suites"]) {
-        Ok(None) => return whole(),
+    let outcome = match flags::Given::parse_with_lists(args, known_flags, &["endpoints", "listen-cipher-suites"]) {
+        Ok(None) => return print_help(),
         Ok(Some(given)) if given.positional.first().is_some_and(|first| first == "start") => run(&given),
         // Whoever gives flags wants more than to read about them.
         Ok(Some(_)) if has_flags => Err(format!("flags without a command: kelson {name} start …")),
-        Ok(Some(_)) => return whole(),
+        Ok(Some(_)) => return print_help(),
         Err(reason) => Err(reason),
     };
-    outcome.unwrap_or_else(|reason| complain(&format!("Error: {reason}\nsee: kelson {name} start --help")))
+    outcome.unwrap_or_else(|reason| print_error(&format!("Error: {reason}\nsee: kelson {name} start --help")))
 }
 
 /// `kelson [server] [flags]`.
 fn serve(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
-    let shown = config::without_passwords(&args);
+    let redacted = config::without_passwords(&args);
     let (mut config, warnings) = match Config::from_args(args, std::env::vars_os()) {
         Ok(Parsed::Run { config, warnings, .. }) => (config, warnings),
         Ok(Parsed::Help) => return print(&help()),
         Ok(Parsed::Print(text)) => return print(&text),
-        Err(error) => return end_with(&error),
+        Err(error) => return report_config_error(&error),
     };
-    sled_workaround::hide();
+    sled_workaround::disable_path_lookup();
     config.resolve_initial_cluster();
     if let Err(error) = init_log(&config.log) {
-        return complain(&error.to_string());
+        return print_error(&error.to_string());
     }
-    tracing::info!(args = shown.join(" "), version = env!("CARGO_PKG_VERSION"), "starting");
+    tracing::info!(args = redacted.join(" "), version = env!("CARGO_PKG_VERSION"), "starting");
     for warning in warnings {
         tracing::warn!("{warning}");
     }
     if let Some(warning) = kelson::internal::base::mutants::warning() {
         tracing::error!("{warning}");
     }
-    warn_of_danger(&config);
+    log_production_warnings(&config);
     if let Some(data_dir) = &config.data_dir {
         sigbus::install(data_dir);
     }
     block_on(async {
-        let asked = signals::asked();
-        signals::at_the_latest();
-        run(*config, |_| tell_manager("READY=1"), asked).await
+        let shutdown_signal = signals::shutdown_requested();
+        signals::spawn_watchdog();
+        run_member(*config, |_| notify_service_manager("READY=1"), shutdown_signal).await
     })
 }
 
 /// Runs a member until `asked` says why to stop, or until it fails.
-async fn run(
+async fn run_member(
     config: Config,
-    ready: impl FnOnce(&str),
-    asked: impl Future<Output = &'static str>,
+    on_ready: impl FnOnce(&str),
+    shutdown_signal: impl Future<Output = &'static str>,
 ) -> Result<(), String> {
-    tokio::pin!(asked);
-    let server = match signals::unless(&mut asked, kelson::Server::start(config)).await {
+    tokio::pin!(shutdown_signal);
+    let server = match signals::start_or_exit(&mut shutdown_signal, kelson::Server::start(config)).await {
         Err(kelson::Error::Removed(reason)) => {
-            tell_of_removal(&reason);
+            log_removal(&reason);
             return Ok(());
         }
         started => started.map_err(|error| error.to_string())?,
     };
-    ready(&server.client_endpoint());
+    on_ready(&server.client_endpoint());
     tokio::select! {
-        reason = &mut asked => {
+        reason = &mut shutdown_signal => {
             tracing::info!(signal = reason, "received signal; shutting down");
-            tell_manager("STOPPING=1");
-            signals::allow(server.more_time_to_end());
-            let left = server.node().checkpoint().written_for_good();
-            signals::in_time(server.shutdown(), left).await;
+            notify_service_manager("STOPPING=1");
+            signals::extend_deadline(server.extra_shutdown_time());
+            let persisted = server.node().checkpoint().writes_finished();
+            signals::finish_or_exit(server.shutdown(), persisted).await;
             Ok(())
         }
-        never = memory_tuning::follow_writes(|| server.node().store().sizes().put_bytes) => match never {},
+        never = memory_tuning::tune_purge_delay(|| server.node().store().sizes().put_bytes) => match never {},
         // Nothing more is written, answered or flushed: what was acknowledged is in the log, the rest is unknown.
         reason = server.failed() => {
             if server.was_removed() {
-                tell_of_removal(&reason);
+                log_removal(&reason);
                 std::process::exit(0);
             }
             tracing::error!(reason, "the member failed and ends at once");
@@ -303,7 +303,7 @@ async fn run(
 
 /// Says that the cluster has no such member any more. As with etcd that is no failure: whoever starts members again when
 /// they fail should leave this one alone.
-fn tell_of_removal(reason: &str) {
+fn log_removal(reason: &str) {
     tracing::warn!(error = reason, "server error");
     tracing::warn!("data-dir used by this member must be removed");
 }
@@ -318,7 +318,7 @@ fn init_log(log: &config::Log) -> Result<(), logging::Error> {
 }
 
 /// What an operator should not be able to forget.
-fn warn_of_danger(config: &Config) {
+fn log_production_warnings(config: &Config) {
     if cfg!(debug_assertions) {
         tracing::warn!("this program is not optimised, and slow: `cargo build --release` makes the one to use");
     }
@@ -328,7 +328,7 @@ fn warn_of_danger(config: &Config) {
 }
 
 /// Lets this process open as many files as it may: a connection is one.
-fn raise_files_limit() {
+fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
         tracing::warn!(%error, current = limit.current, maximum = limit.maximum, "the limit of open files stays");
@@ -336,12 +336,12 @@ fn raise_files_limit() {
 }
 
 fn block_on(member: impl Future<Output = Result<(), String>>) -> ExitCode {
-    raise_files_limit();
+    raise_open_file_limit();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return complain(&format!("cannot start the runtime: {error}")),
+        Err(error) => return print_error(&format!("cannot start the runtime: {error}")),
     };
-    runtime.spawn(memory_tuning::grow());
+    runtime.spawn(memory_tuning::tune_huge_pages());
     match runtime.block_on(member) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -351,22 +351,22 @@ fn block_on(member: impl Future<Output = Result<(), String>>) -> ExitCode {
     }
 }
 
-fn tell_manager(state: &str) {
+fn notify_service_manager(state: &str) {
     if let Err(error) = notify::send(state) {
         tracing::warn!(%error, state, "the service manager could not be told");
     }
 }
 
 /// Ends because of flags: unreadable ones are shown in a line, forbidden ones are logged, as etcd does.
-fn end_with(error: &config::Error) -> ExitCode {
-    end_of("kelson", error)
+fn report_config_error(error: &config::Error) -> ExitCode {
+    report_config_error_for("kelson", error)
 }
 
 /// The same for a command that has a help of its own.
-fn end_of(command: &str, error: &config::Error) -> ExitCode {
+fn report_config_error_for(command: &str, error: &config::Error) -> ExitCode {
     match error {
         config::Error::Usage(text) => {
-            let code = complain(&format!("{text}; see {command} --help"));
+            let code = print_error(&format!("{text}; see {command} --help"));
             if code == ExitCode::FAILURE { ExitCode::from(error.exit_code()) } else { code }
         }
         config::Error::Invalid(text) => match init_log(&Config::default().log) {
@@ -374,13 +374,13 @@ fn end_of(command: &str, error: &config::Error) -> ExitCode {
                 tracing::error!(error = text, "failed to verify flags");
                 ExitCode::from(error.exit_code())
             }
-            Err(_) => complain(text),
+            Err(_) => print_error(text),
         },
     }
 }
 
 /// Writes to standard error before there is a log.
-fn complain(text: &str) -> ExitCode {
+fn print_error(text: &str) -> ExitCode {
     // If even this cannot be written, the exit code has to say it.
     match writeln!(io::stderr(), "{text}") {
         Ok(()) | Err(_) => ExitCode::FAILURE,
@@ -388,7 +388,7 @@ fn complain(text: &str) -> ExitCode {
 }
 
 fn print(text: &str) -> ExitCode {
-    match write_out(text) {
+    match write_stdout(text) {
         Ok(()) => ExitCode::SUCCESS,
         // `kelson --help | head` closes early, and has what it wanted.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
@@ -396,7 +396,7 @@ fn print(text: &str) -> ExitCode {
     }
 }
 
-fn write_out(text: &str) -> io::Result<()> {
+fn write_stdout(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
     out.flush()
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_come_first_or_after_a_command() {
+    fn subcommand_is_optional_and_precedes_flags() {
         let name = || vec![OsString::from("--name=a")];
         assert_eq!(take("/bin/kelson", &["--name=a"]), (Ok(Command::Server), name()));
         assert_eq!(take("kelson", &["server", "--name=a"]), (Ok(Command::Server), name()));
@@ -424,26 +424,26 @@ mod tests {
     }
 
     #[test]
-    fn a_door_starts_wherever_the_word_stands() {
+    fn proxy_accepts_flags_before_and_after_start() {
         let code = |args: &[&str]| {
             let run = |given: &flags::Given| {
                 assert_eq!(given.value("endpoints"), Some("a:1"));
                 Ok(ExitCode::from(7))
             };
             let args = args.iter().map(OsString::from).collect();
-            format!("{:?}", start("gateway", args, tcp_proxy::HELP, tcp_proxy::FLAGS, run))
+            format!("{:?}", start_proxy("gateway", args, tcp_proxy::HELP, tcp_proxy::FLAGS, run))
         };
-        let [started, failed, helped] =
+        let [started, failed, help_shown] =
             [ExitCode::from(7), ExitCode::FAILURE, ExitCode::SUCCESS].map(|code| format!("{code:?}"));
         assert_eq!(code(&["start", "--endpoints=a:1"]), started);
         assert_eq!(code(&["--endpoints=a:1", "start", "now"]), started);
         assert_eq!(code(&["--endpoints", "a:1", "start"]), started);
         assert_eq!(code(&["--endpoints", "start"]), failed);
-        assert_eq!(code(&[]), helped);
+        assert_eq!(code(&[]), help_shown);
     }
 
     #[test]
-    fn every_command_that_may_be_meant_exists() {
+    fn every_suggested_command_exists() {
         for name in COMMANDS {
             assert!(take("kelson", &[name]).0.is_ok(), "{name}");
         }
@@ -452,14 +452,14 @@ mod tests {
     #[test]
     fn passwords_are_not_logged() {
         let args = ["--discovery-password", "a=b", "--discovery-user=c:d", "--name=d"].map(OsString::from);
-        let shown = ["--discovery-password", "***", "--discovery-user=***", "--name=d"];
-        assert_eq!(config::without_passwords(&args), shown);
+        let redacted = ["--discovery-password", "***", "--discovery-user=***", "--name=d"];
+        assert_eq!(config::without_passwords(&args), redacted);
     }
 
     #[test]
-    fn under_the_name_of_etcd_there_are_only_its_own_commands() {
-        let left = vec![OsString::from("dev")];
-        assert_eq!(take("/usr/local/bin/etcd", &["dev"]), (Ok(Command::Server), left));
+    fn invoked_as_etcd_accepts_only_etcd_subcommands() {
+        let remaining = vec![OsString::from("dev")];
+        assert_eq!(take("/usr/local/bin/etcd", &["dev"]), (Ok(Command::Server), remaining));
         assert_eq!(take("etcd", &["gateway", "start"]), (Ok(Command::Gateway), vec!["start".into()]));
     }
 }

@@ -1,12 +1,12 @@
 //! Tables as etcd's tools draw them.
 
 /// Makes a value stand out on a terminal, and ends that.
-const MARK: [&str; 2] = ["\x1b[7m", "\x1b[0m"];
+const HIGHLIGHT: [&str; 2] = ["\x1b[7m", "\x1b[0m"];
 
 /// Rows below a header, each column as wide as it must be: titles in the middle, values to the right.
 pub fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
     let titles: Vec<_> = titles.iter().map(|title| heading(title)).collect();
-    marked(&titles, rows, |_, _| false)
+    highlighted_table(&titles, rows, |_, _| false)
 }
 
 /// How a title stands above its column.
@@ -15,7 +15,11 @@ pub fn heading(title: &str) -> String {
 }
 
 /// As [`table`], with titles as they are, for a terminal: `is_marked` says by row and column what stands out.
-pub fn marked(titles: &[String], rows: &[Vec<String>], is_marked: impl Fn(usize, usize) -> bool) -> String {
+pub fn highlighted_table(
+    titles: &[String],
+    rows: &[Vec<String>],
+    is_highlighted: impl Fn(usize, usize) -> bool,
+) -> String {
     let rows: Vec<Vec<&str>> = rows.iter().map(|row| row.iter().map(|value| value.trim()).collect()).collect();
     let width = |text: &str| text.chars().count();
     let widths: Vec<_> = (0..titles.len())
@@ -30,10 +34,10 @@ pub fn marked(titles: &[String], rows: &[Vec<String>], is_marked: impl Fn(usize,
     if !rows.is_empty() {
         text += &rule("├", "┼", "┤");
     }
-    for (at, row) in rows.iter().enumerate() {
+    for (row_index, row) in rows.iter().enumerate() {
         let cells = row.iter().zip(&widths).map(|(value, width)| format!(" {value:>width$} "));
-        let cells = cells.enumerate().map(|(column, cell)| match is_marked(at, column) {
-            true => MARK[0].to_owned() + &cell + MARK[1],
+        let cells = cells.enumerate().map(|(column, cell)| match is_highlighted(row_index, column) {
+            true => HIGHLIGHT[0].to_owned() + &cell + HIGHLIGHT[1],
             false => cell,
         });
         text += &format!("│{}│\n", cells.collect::<Vec<_>>().join("│"));

@@ -8,10 +8,10 @@ use crate::args::{ExitError, print};
 use crate::process::signals;
 
 /// To another screen without a cursor, and back.
-const BEGIN: &str = "\x1b[?1049h\x1b[?25l";
-const END: &str = "\x1b[?25h\x1b[?1049l";
+const ENTER_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 /// What a mark on letters begins and ends with; it takes no room.
-const MARK: [char; 2] = ['\x1b', 'm'];
+const SGR_DELIMITERS: [char; 2] = ['\x1b', 'm'];
 
 /// The terminal while it is drawn on; dropped, it is as before.
 pub struct Screen(Option<Termios>);
@@ -19,72 +19,73 @@ pub struct Screen(Option<Termios>);
 impl Screen {
     /// Takes the terminal.
     pub fn open() -> Result<Self, ExitError> {
-        let usual = tcgetattr(io::stdin()).ok();
-        if let Some(usual) = &usual {
-            let mut letters = usual.clone();
-            letters.local_modes.remove(LocalModes::ECHO | LocalModes::ICANON);
-            tcsetattr(io::stdin(), OptionalActions::Now, &letters).map_err(ExitError::error)?;
+        let original = tcgetattr(io::stdin()).ok();
+        if let Some(original) = &original {
+            let mut unbuffered = original.clone();
+            unbuffered.local_modes.remove(LocalModes::ECHO | LocalModes::ICANON);
+            tcsetattr(io::stdin(), OptionalActions::Now, &unbuffered).map_err(ExitError::error)?;
         }
-        print(BEGIN)?;
-        Ok(Self(usual))
+        print(ENTER_SCREEN)?;
+        Ok(Self(original))
     }
 }
 
 impl Drop for Screen {
     fn drop(&mut self) {
         // A terminal that is gone needs nothing.
-        drop(print(END));
-        if let Some(usual) = &self.0 {
-            let _is_restored = tcsetattr(io::stdin(), OptionalActions::Now, usual).is_ok();
+        drop(print(LEAVE_SCREEN));
+        if let Some(original) = &self.0 {
+            let _is_restored = tcsetattr(io::stdin(), OptionalActions::Now, original).is_ok();
         }
     }
 }
 
 /// Returns when somebody types `q`, or asks the program to end; that may be before anybody waits for it.
-pub fn left() -> impl Future<Output = ()> {
-    let asked = signals::asked();
+pub fn quit_requested() -> impl Future<Output = ()> {
+    let shutdown = signals::shutdown_requested();
     async {
         tokio::select! {
-            _ = asked => {}
-            () = asked_by_key() => {}
+            _ = shutdown => {}
+            () = wait_for_quit_key() => {}
         }
     }
 }
 
-async fn asked_by_key() {
-    let is_other = |byte: &io::Result<u8>| !matches!(byte, Ok(b'q' | b'Q') | Err(_));
-    let typed = move || io::stdin().lock().bytes().take_while(is_other).count();
-    if !io::stdin().is_terminal() || tokio::task::spawn_blocking(typed).await.is_err() {
+async fn wait_for_quit_key() {
+    let is_not_quit = |byte: &io::Result<u8>| !matches!(byte, Ok(b'q' | b'Q') | Err(_));
+    let read_until_quit = move || io::stdin().lock().bytes().take_while(is_not_quit).count();
+    if !io::stdin().is_terminal() || tokio::task::spawn_blocking(read_until_quit).await.is_err() {
         std::future::pending().await
     }
 }
 
 /// Columns and rows of the terminal.
 pub fn size() -> [usize; 2] {
-    usual_where_unknown(tcgetwinsize(io::stdout()).map_or([0, 0], |size| [size.ws_col.into(), size.ws_row.into()]))
+    size_or_default(tcgetwinsize(io::stdout()).map_or([0, 0], |size| [size.ws_col.into(), size.ws_row.into()]))
 }
 
 /// A terminal on a serial line says 0, for nobody has told it.
-fn usual_where_unknown([columns, rows]: [usize; 2]) -> [usize; 2] {
-    [(columns, 80), (rows, 24)].map(|(told, usual)| if told == 0 { usual } else { told })
+fn size_or_default([columns, rows]: [usize; 2]) -> [usize; 2] {
+    [(columns, 80), (rows, 24)].map(|(reported, fallback)| if reported == 0 { fallback } else { reported })
 }
 
 /// As much of a frame as there is room for, written over the one before.
 pub fn fit(frame: &str, [columns, rows]: [usize; 2]) -> String {
-    let lines: Vec<_> = frame.lines().take(rows).map(|line| format!("{}\x1b[K", cut(line, columns))).collect();
+    let lines: Vec<_> =
+        frame.lines().take(rows).map(|line| format!("{}\x1b[K", truncate_line(line, columns))).collect();
     format!("\x1b[H{}\x1b[J", lines.join("\r\n"))
 }
 
-fn cut(line: &str, columns: usize) -> String {
-    let (mut room, mut is_in_mark) = (columns, false);
-    let fits = |letter: &char| {
-        if is_in_mark || *letter == MARK[0] {
+fn truncate_line(line: &str, columns: usize) -> String {
+    let (mut remaining, mut in_escape) = (columns, false);
+    let fits = |c: &char| {
+        if in_escape || *c == SGR_DELIMITERS[0] {
             // Also behind the last column, where one may end.
-            is_in_mark = *letter != MARK[1];
+            in_escape = *c != SGR_DELIMITERS[1];
             return true;
         }
-        let fits = room > 0;
-        room = room.saturating_sub(1);
+        let fits = remaining > 0;
+        remaining = remaining.saturating_sub(1);
         fits
     };
     line.chars().filter(fits).collect()
@@ -96,18 +97,21 @@ mod tests {
 
     /// On a serial console the picture was empty.
     #[test]
-    fn a_terminal_that_does_not_know_its_size_shows_something() {
+    fn unknown_size_falls_back_to_default() {
         let frame = format!("{}\n", "x".repeat(100)).repeat(30);
-        let shown = |size| {
-            let text = fit(&frame, usual_where_unknown(size));
+        let rendered_size = |size| {
+            let text = fit(&frame, size_or_default(size));
             [text.lines().count(), text.lines().next().map_or(0, |line| line.matches('x').count())]
         };
-        assert_eq!([shown([0, 0]), shown([90, 0]), shown([20, 10])], [[24, 80], [24, 90], [10, 20]]);
+        assert_eq!(
+            [rendered_size([0, 0]), rendered_size([90, 0]), rendered_size([20, 10])],
+            [[24, 80], [24, 90], [10, 20]]
+        );
     }
 
     #[test]
-    fn marks_take_no_room_and_end() {
-        assert_eq!(cut("a\x1b[7mbcd\x1b[0me", 2), "a\x1b[7mb\x1b[0m");
-        assert_eq!(cut("a\x1b[7mb\x1b[0mc", 9), "a\x1b[7mb\x1b[0mc");
+    fn truncation_keeps_escape_sequences() {
+        assert_eq!(truncate_line("a\x1b[7mbcd\x1b[0me", 2), "a\x1b[7mb\x1b[0m");
+        assert_eq!(truncate_line("a\x1b[7mb\x1b[0mc", 9), "a\x1b[7mb\x1b[0mc");
     }
 }

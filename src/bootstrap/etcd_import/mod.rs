@@ -19,17 +19,17 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::identity;
-use super::restore::{self, Behind, Source};
+use super::restore::{self, LogSuffix, Source};
 use crate::config::Config;
 use crate::embed::Error;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::{self, LogId, MemberInfo, Membership, Payload, Proposal, StoredMembership, log_id};
 use crate::persist::snapshot::StateView;
 use crate::proto::etcdserverpb as pb;
-use crate::state::{Answers, Command, Store};
+use crate::state::{Command, ResponseMode, Store};
 use crate::storage::data_dir::{self, Contents, DataDir, ETCD_DB, ETCD_WAL};
 use crate::storage::etcd_snapshot::{Bucket, HashKv, Member, Meta, SnapshotReader};
-use crate::storage::etcd_wal::{self, ConfChange, Entry, Wal};
+use crate::storage::etcd_wal::{self, ConfChange, Entry, WalContents};
 use crate::storage::fs::{self, Disk, RealDisk};
 
 mod request;
@@ -38,7 +38,7 @@ mod request;
 ///
 /// # Errors
 /// The refusal of a directory that no member can start on; the disk's.
-pub fn is_due(config: &Config) -> Result<bool, Error> {
+pub fn needs_import(config: &Config) -> Result<bool, Error> {
     let Some(data_dir) = &config.data_dir else { return Ok(false) };
     Ok(data_dir::classify(&RealDisk, data_dir, config.wal_dir.as_deref())? == Contents::Etcd)
 }
@@ -47,9 +47,9 @@ pub fn is_due(config: &Config) -> Result<bool, Error> {
 pub(crate) fn warn_of_unused_wal_disk(config: &Config) {
     let Some(data_dir) = config.data_dir.as_ref().filter(|_| config.wal_dir.is_none()) else { return };
     let [wal, log, member] = [ETCD_WAL, "member/log", "member"].map(|name| data_dir.join(name));
-    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-    let is_apart = |path: &Path| path.is_symlink() || path.exists() && device(path) != device(&member);
-    if is_apart(&wal) && !is_apart(&log) {
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    let is_separate_disk = |path: &Path| path.is_symlink() || path.exists() && device(path) != device(&member);
+    if is_separate_disk(&wal) && !is_separate_disk(&log) {
         tracing::warn!(
             "member/wal is a link or a mount point, but kelson's WAL is in member/log: to use that disk, stop the \
              member, move everything in {} into {wal}, and start with --wal-dir {wal}",
@@ -68,51 +68,51 @@ pub(crate) fn warn_of_unused_wal_disk(config: &Config) {
 pub fn migrate(config: &Config) -> Result<(), Error> {
     let Some(data_dir) = &config.data_dir else { return Ok(()) };
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    if !is_due(config)? {
+    if !needs_import(config)? {
         return Ok(());
     }
-    let failed = |reason: String| Error::Migration { dir: data_dir.clone(), reason };
+    let migration_error = |reason: String| Error::Migration { dir: data_dir.clone(), reason };
     let db = data_dir.join(ETCD_DB);
     if !disk.exists(&db)? {
-        return Err(failed(format!("{} is not there", db.display())));
+        return Err(migration_error(format!("{} is not there", db.display())));
     }
     // etcd holds the same lock for as long as it runs.
     let Some(_lock) = disk.lock(&db)? else {
         return Err(Error::Recovery(format!("etcd is running on {}: stop it first", data_dir.display())));
     };
     let wal_dir = etcd_wal_dir(&*disk, data_dir, config.wal_dir.as_deref())?;
-    let found = match Found::open(&*disk, data_dir, &wal_dir) {
-        Ok(found) => Ok(found),
+    let files = match EtcdSource::open(&*disk, data_dir, &wal_dir) {
+        Ok(files) => Ok(files),
         Err(OpenError::Unreadable(reason)) => Err(reason),
         // `Error::Migration` advises starting etcd, which would replay a stale WAL onto the restore.
         Err(error) => return Err(Error::Recovery(error.to_string())),
     };
-    if !config.migrate_from_etcd && !found.as_ref().is_ok_and(Found::was_only_restored) {
+    if !config.migrate_from_etcd && !files.as_ref().is_ok_and(EtcdSource::is_fresh_restore) {
         return Err(data_dir::Error::Etcd(data_dir.clone()).into());
     }
-    let found = found.map_err(failed)?;
+    let files = files.map_err(migration_error)?;
     tracing::info!(
         "data-dir" = %data_dir.display(),
-        "local-member-id" = format!("{:x}", found.wal.member_id),
-        "cluster-id" = format!("{:x}", found.wal.cluster_id),
-        "consistent-index" = found.consistent_index,
-        "log-entries" = found.wal.entries.len(),
+        "local-member-id" = format!("{:x}", files.wal.member_id),
+        "cluster-id" = format!("{:x}", files.wal.cluster_id),
+        "consistent-index" = files.consistent_index,
+        "log-entries" = files.wal.entries.len(),
         "taking over the data of an etcd member"
     );
-    let taken = Taken::read(&found).map_err(failed)?;
-    let HashKv { hash, revision, compact_revision } = taken.hash;
-    let dir = DataDir::open_beside_etcd(disk.clone(), data_dir, config.wal_dir.as_deref())?;
+    let imported = ImportedState::read(&files).map_err(migration_error)?;
+    let HashKv { hash, revision, compact_revision } = imported.hash;
+    let dir = DataDir::open_for_import(disk.clone(), data_dir, config.wal_dir.as_deref())?;
     let mut dir = dir.unlock(&config.encryption)?;
-    identity::keep(&dir, found.wal.member_id, found.wal.cluster_id)?;
-    let was_only_restored = found.was_only_restored();
-    dir.set_restored(was_only_restored)?;
-    let (state, behind) = taken.finish(&found.wal).map_err(failed)?;
-    let behind = if was_only_restored { Behind::restored(behind.term) } else { behind };
-    let uncommitted = behind.entries.len();
-    restore::fill(&mut dir, disk, found.wal.member_id, &state, behind).map_err(failed)?;
-    dir.end_import()?;
+    identity::save_ids(&dir, files.wal.member_id, files.wal.cluster_id)?;
+    let is_fresh_restore = files.is_fresh_restore();
+    dir.set_restored(is_fresh_restore)?;
+    let (state, log_tail) = imported.finish(&files.wal).map_err(migration_error)?;
+    let log_tail = if is_fresh_restore { LogSuffix::after_restore(log_tail.term) } else { log_tail };
+    let uncommitted = log_tail.entries.len();
+    restore::write_wal_and_snapshot(&mut dir, disk, files.wal.member_id, &state, log_tail).map_err(migration_error)?;
+    dir.finish_import()?;
     tracing::info!(
-        "local-member-id" = format!("{:x}", found.wal.member_id),
+        "local-member-id" = format!("{:x}", files.wal.member_id),
         members = state.applied_state.membership.nodes().count(),
         revision = state.meta.revision,
         "applied-index" = state.applied_state.log_id.map_or(0, |id| id.index),
@@ -131,12 +131,12 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
 /// # Errors
 /// What it is instead.
 pub(crate) fn expect_etcd(data_dir: &Path) -> Result<(), String> {
-    let shown = data_dir.display();
+    let path = data_dir.display();
     if !data_dir.exists() {
-        return Err(format!("there is no directory {shown}"));
+        return Err(format!("there is no directory {path}"));
     }
     match data_dir::classify(&RealDisk, data_dir, None) {
-        Ok(Contents::Nothing) => Err(format!("{shown} is no data directory of a member")),
+        Ok(Contents::Empty) => Err(format!("{path} is no data directory of a member")),
         // Its WAL may be in a --wal-dir.
         Ok(Contents::Etcd | Contents::Member) | Err(data_dir::Error::BareDatabase(_)) => Ok(()),
         Err(error) => Err(error.to_string()),
@@ -148,16 +148,16 @@ fn etcd_wal_dir(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Res
     let own = data_dir.join(ETCD_WAL);
     let has_wal =
         |dir: &&Path| disk.read_dir(dir).is_ok_and(|names| names.iter().any(|name| etcd_wal::is_segment(name)));
-    let Some(flagged) = wal_dir.filter(has_wal) else { return Ok(own) };
-    let restored = etcd_wal::tail(disk, &own).ok().filter(etcd_wal::Tail::is_only_restored);
-    match restored.is_some() && restored != etcd_wal::tail(disk, flagged).ok() {
-        true => Err(data_dir::Error::TwoWals { own, log_dir: flagged.to_owned() }),
-        false => Ok(flagged.to_owned()),
+    let Some(configured) = wal_dir.filter(has_wal) else { return Ok(own) };
+    let restored = etcd_wal::tail(disk, &own).ok().filter(etcd_wal::Tail::is_fresh_restore);
+    match restored.is_some() && restored != etcd_wal::tail(disk, configured).ok() {
+        true => Err(data_dir::Error::TwoWals { own, log_dir: configured.to_owned() }),
+        false => Ok(configured.to_owned()),
     }
 }
 
 /// What an etcd member has.
-pub(crate) struct Look {
+pub(crate) struct EtcdMemberInfo {
     pub member_id: u64,
     pub cluster_id: u64,
     /// The last entry in its database.
@@ -174,24 +174,24 @@ pub(crate) struct Look {
 }
 
 /// Looks at an etcd member's data, which may be running, and changes nothing.
-pub(crate) fn look(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Look, String> {
+pub(crate) fn inspect_etcd(data_dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdMemberInfo, String> {
     let located =
         data_dir::classify(&RealDisk, data_dir, wal_dir).and_then(|_| etcd_wal_dir(&RealDisk, data_dir, wal_dir));
     let wal_dir = located.map_err(|error| error.to_string())?;
-    let found = Found::open(&RealDisk, data_dir, &wal_dir).map_err(|error| error.to_string())?;
-    let taken = Taken::read(&found)?;
-    let Wal { member_id, cluster_id, after, ref entries, .. } = found.wal;
-    let membership = StoredMembership::new(Some(taken.applied), taken.cluster.membership()?);
-    Ok(Look {
+    let files = EtcdSource::open(&RealDisk, data_dir, &wal_dir).map_err(|error| error.to_string())?;
+    let imported = ImportedState::read(&files)?;
+    let WalContents { member_id, cluster_id, after, ref entries, .. } = files.wal;
+    let membership = StoredMembership::new(Some(imported.applied), imported.cluster.membership()?);
+    Ok(EtcdMemberInfo {
         member_id,
         cluster_id,
-        consistent_index: found.consistent_index,
-        applied: taken.applied.index,
-        term: taken.applied.leader_id.term,
+        consistent_index: files.consistent_index,
+        applied: imported.applied.index,
+        term: imported.applied.leader_id.term,
         last: after + entries.len() as u64,
         log_bytes: entries.iter().map(|entry| entry.data.as_ref().map_or(0, Bytes::len) as u64).sum(),
-        applied_state: AppliedState { log_id: Some(taken.applied), membership, ..AppliedState::default() },
-        store: taken.store,
+        applied_state: AppliedState { log_id: Some(imported.applied), membership, ..AppliedState::default() },
+        store: imported.store,
     })
 }
 
@@ -225,31 +225,31 @@ impl From<String> for OpenError {
 }
 
 /// An etcd member's files.
-struct Found {
+struct EtcdSource {
     db: PathBuf,
     file: SnapshotReader,
     /// The last entry in the database.
     consistent_index: u64,
     /// Its term.
     term: u64,
-    wal: Wal,
+    wal: WalContents,
     /// Behind that entry.
-    cluster: Cluster,
+    cluster: EtcdMembership,
 }
 
-impl Found {
+impl EtcdSource {
     fn open(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<Self, OpenError> {
-        let found = Self::read(disk, data_dir.join(ETCD_DB), wal_dir)?;
-        let Wal { after, state, .. } = found.wal;
-        if after == found.consistent_index {
-            return Ok(found);
+        let files = Self::read(disk, data_dir.join(ETCD_DB), wal_dir)?;
+        let WalContents { after, state, .. } = files.wal;
+        if after == files.consistent_index {
+            return Ok(files);
         }
         // A leader has sent its database, and etcd ended before that took the place of its own.
-        let sent = data_dir.join(format!("member/snap/{after:016x}.snap.db"));
+        let received_db = data_dir.join(format!("member/snap/{after:016x}.snap.db"));
         if after > state.commit {
-            return Err(format!("it ended while it received {}", sent.display()).into());
+            return Err(format!("it ended while it received {}", received_db.display()).into());
         }
-        Self::read(disk, sent, wal_dir)
+        Self::read(disk, received_db, wal_dir)
     }
 
     fn read(disk: &dyn Disk, db: PathBuf, wal_dir: &Path) -> Result<Self, OpenError> {
@@ -268,87 +268,89 @@ impl Found {
                 false => OpenError::StaleWal { db, wal_dir },
             });
         }
-        let term = wal.term_before.unwrap_or(meta.term);
-        let cluster = Cluster::read(disk, &file, &meta, fs::parent_of(&db), wal_dir)?;
+        let term = wal.prev_term.unwrap_or(meta.term);
+        let cluster = EtcdMembership::read(disk, &file, &meta, fs::parent_of(&db), wal_dir)?;
         Ok(Self { db, file, consistent_index: meta.consistent_index, term, wal, cluster })
     }
 
     /// Whether `etcdutl snapshot restore` made it and no member has run on it: its log ends with a snapshot of the first term,
     /// in which no leader was ever elected.
-    fn was_only_restored(&self) -> bool {
-        let Wal { state, snapshots, entries, .. } = &self.wal;
+    fn is_fresh_restore(&self) -> bool {
+        let WalContents { state, snapshots, entries, .. } = &self.wal;
         let last = snapshots.last().and_then(|snapshot| snapshot.index).unwrap_or_default();
         state.term == 1 && last > 0 && last == state.commit && last == self.consistent_index && entries.is_empty()
     }
 }
 
 /// What an etcd member had, up to its last entry that is known to be committed.
-struct Taken {
+struct ImportedState {
     store: Store,
-    cluster: Cluster,
+    cluster: EtcdMembership,
     applied: LogId,
     /// The entries behind that.
-    rest: Vec<Entry>,
+    uncommitted: Vec<Entry>,
     /// Of the database, as etcd computes it.
     hash: HashKv,
 }
 
-impl Taken {
-    fn read(found: &Found) -> Result<Self, String> {
-        let source = Source { file: found.db.clone(), ..Source::default() };
-        let (read, theirs) = std::thread::scope(|scope| {
-            let hashing = scope.spawn(|| found.file.hash_kv(0).map_err(|error| error.to_string()));
+impl ImportedState {
+    fn read(files: &EtcdSource) -> Result<Self, String> {
+        let source = Source { file: files.db.clone(), ..Source::default() };
+        let (read, etcd_hash) = std::thread::scope(|scope| {
+            let hashing = scope.spawn(|| files.file.hash_kv(0).map_err(|error| error.to_string()));
             (
-                restore::read(&found.file, &source),
+                restore::read(&files.file, &source),
                 hashing.join().unwrap_or_else(|_| Err("hashing it has failed".into())),
             )
         });
-        let theirs = theirs?;
+        let etcd_hash = etcd_hash?;
         let (store, _) = read.map_err(|error| match error {
             restore::Error::File(error) => error.to_string(),
             restore::Error::Records { reason, .. } => reason,
             other => other.to_string(),
         })?;
-        let ours = store.hash_kv(0).map_err(|error| error.to_string())?;
-        let HashKv { hash, revision, compact_revision } = theirs;
-        if (ours.hash, ours.revision, ours.compact_revision) != (hash, revision, compact_revision) {
-            return Err(format!("its hash is {theirs:?}, and became {ours:?}"));
+        let imported_hash = store.hash_kv(0).map_err(|error| error.to_string())?;
+        let HashKv { hash, revision, compact_revision } = etcd_hash;
+        if (imported_hash.hash, imported_hash.revision, imported_hash.compact_revision)
+            != (hash, revision, compact_revision)
+        {
+            return Err(format!("its hash is {etcd_hash:?}, and became {imported_hash:?}"));
         }
-        let cluster = found.cluster.clone();
+        let cluster = files.cluster.clone();
         // Who has a name here has taken part. `etcdutl` names members that never ran; URLs for clients they tell themselves.
         let has_run = |member: &&Member| !member.name.is_empty() && !member.client_urls.is_empty();
         for member in cluster.members.values().filter(has_run) {
             let Member { id, name, client_urls, .. } = member.clone();
             let published = pb::Member { id, name, client_ur_ls: client_urls, ..pb::Member::default() };
-            store.apply_answering(&Command::Publish(published), Answers::Unheard);
+            store.apply_with_mode(&Command::Publish(published), ResponseMode::StatusOnly);
         }
-        let applied = log_id(found.term, found.consistent_index);
-        let mut taken = Self { store, cluster, applied, rest: Vec::new(), hash: theirs };
-        let mut entries = found.wal.entries.iter();
+        let applied = log_id(files.term, files.consistent_index);
+        let mut imported = Self { store, cluster, applied, uncommitted: Vec::new(), hash: etcd_hash };
+        let mut entries = files.wal.entries.iter();
         while let Some(entry) = entries.as_slice().first() {
             // Of a member that votes alone everything is committed that its log holds.
-            let is_committed = entry.index.unwrap_or_default() <= found.wal.state.commit
-                || taken.cluster.is_alone(found.wal.member_id);
+            let is_committed = entry.index.unwrap_or_default() <= files.wal.state.commit
+                || imported.cluster.is_sole_voter(files.wal.member_id);
             if !is_committed {
                 break;
             }
-            taken.apply(entry).map_err(|reason| format!("entry {}: {reason}", entry.index.unwrap_or_default()))?;
+            imported.apply(entry).map_err(|reason| format!("entry {}: {reason}", entry.index.unwrap_or_default()))?;
             entries.next();
         }
-        taken.rest = entries.cloned().collect();
-        Ok(taken)
+        imported.uncommitted = entries.cloned().collect();
+        Ok(imported)
     }
 
     fn apply(&mut self, entry: &Entry) -> Result<(), String> {
         let data = entry.data.clone().unwrap_or_default();
         match entry.kind.unwrap_or_default() {
             0 => {
-                if let Some(command) = command(&data)? {
+                if let Some(command) = decode_command(&data)? {
                     // The answer belongs to a client of etcd's.
-                    self.store.apply_answering(&command, Answers::Unheard);
+                    self.store.apply_with_mode(&command, ResponseMode::StatusOnly);
                 }
             }
-            Entry::CHANGE => self.cluster.apply(data)?,
+            Entry::CONF_CHANGE => self.cluster.apply(data)?,
             kind => return Err(format!("a change of the membership of kind {kind}, which etcd never makes")),
         }
         self.applied = log_id(entry.term.unwrap_or_default(), entry.index.unwrap_or_default());
@@ -356,8 +358,8 @@ impl Taken {
     }
 
     /// The state and the log behind it, as our member has them.
-    fn finish(self, wal: &Wal) -> Result<(StateView, Behind), String> {
-        let Self { store, cluster, applied, rest, .. } = self;
+    fn finish(self, wal: &WalContents) -> Result<(StateView, LogSuffix), String> {
+        let Self { store, cluster, applied, uncommitted, .. } = self;
         if !cluster.members.contains_key(&wal.member_id) {
             return Err(format!(
                 "member {:x} is none of its cluster's: it was removed, or never started",
@@ -367,24 +369,26 @@ impl Taken {
         let membership = StoredMembership::new(Some(applied), cluster.membership()?);
         let applied_state =
             AppliedState { log_id: Some(applied), membership, removed: cluster.removed, ..AppliedState::default() };
-        let entries = rest.into_iter().map(|entry| to_ours(entry, wal.cluster_id)).collect::<Result<_, _>>()?;
+        let entries =
+            uncommitted.into_iter().map(|entry| convert_entry(entry, wal.cluster_id)).collect::<Result<_, _>>()?;
         let state = StateView { applied_state, meta: store.meta(), view: store.view() };
-        Ok((state, Behind { term: wal.state.term, entries }))
+        Ok((state, LogSuffix { term: wal.state.term, entries }))
     }
 }
 
 /// A leader's first entry has no data.
-fn command(data: &Bytes) -> Result<Option<Command>, String> {
-    if data.is_empty() { Ok(None) } else { request::command(data) }
+fn decode_command(data: &Bytes) -> Result<Option<Command>, String> {
+    if data.is_empty() { Ok(None) } else { request::decode_command(data) }
 }
 
 /// An entry that may not be committed, at the same place in our log, and with the same bytes on every member.
-fn to_ours(entry: Entry, cluster_id: u64) -> Result<raft_types::Entry, String> {
+fn convert_entry(entry: Entry, cluster_id: u64) -> Result<raft_types::Entry, String> {
     let (index, term) = (entry.index.unwrap_or_default(), entry.term.unwrap_or_default());
     if entry.kind.unwrap_or_default() != 0 {
         return Err(format!("entry {index} changes the membership, and this member does not know whether it counts"));
     }
-    let command = command(&entry.data.unwrap_or_default()).map_err(|reason| format!("entry {index}: {reason}"))?;
+    let command =
+        decode_command(&entry.data.unwrap_or_default()).map_err(|reason| format!("entry {index}: {reason}"))?;
     let payload = match command {
         None => Payload::Blank,
         Some(command) => {
@@ -401,12 +405,12 @@ fn to_ours(entry: Entry, cluster_id: u64) -> Result<raft_types::Entry, String> {
 
 /// Who is in etcd's cluster, and who was.
 #[derive(Clone, Default)]
-struct Cluster {
+struct EtcdMembership {
     members: BTreeMap<u64, Member>,
     removed: BTreeSet<u64>,
 }
 
-impl Cluster {
+impl EtcdMembership {
     /// Behind the last entry in the database. That alone does not say it: before 3.5.20 etcd did not tell it that a learner had got its vote,
     /// nor that a member had moved, and later releases leave it so. Whoever believes it may take himself for the only voter.
     fn read(
@@ -425,24 +429,24 @@ impl Cluster {
                 member.is_learner = false;
             }
         }
-        let known = match etcd_wal::Members::read(disk, snap_dir, wal_dir, meta.consistent_index) {
-            Ok(known) => known,
+        let history = match etcd_wal::Members::read(disk, snap_dir, wal_dir, meta.consistent_index) {
+            Ok(history) => history,
             Err(error) => {
                 tracing::warn!(%error, "etcd's log does not tell who was in the cluster; what its database says counts");
                 return Ok(cluster);
             }
         };
-        let mut in_raft = Self::new(known.first, cluster.removed);
-        known.changes.into_iter().try_for_each(|change| in_raft.apply(change.data.unwrap_or_default()))?;
-        for (id, member) in &mut in_raft.members {
-            let Some(known) = cluster.members.remove(id) else { continue };
+        let mut from_wal = Self::new(history.initial, cluster.removed);
+        history.changes.into_iter().try_for_each(|change| from_wal.apply(change.data.unwrap_or_default()))?;
+        for (id, member) in &mut from_wal.members {
+            let Some(from_db) = cluster.members.remove(id) else { continue };
             // From 3.6 on the snapshot is written from what the database says.
-            member.is_learner &= known.is_learner;
-            (member.name, member.client_urls) = (known.name, known.client_urls);
+            member.is_learner &= from_db.is_learner;
+            (member.name, member.client_urls) = (from_db.name, from_db.client_urls);
         }
         // A database that etcd 3.4 restored has the lists of the cluster before, whose members may be here again.
-        in_raft.removed.retain(|id| !in_raft.members.contains_key(id));
-        Ok(in_raft)
+        from_wal.removed.retain(|id| !from_wal.members.contains_key(id));
+        Ok(from_wal)
     }
 
     fn new(members: Vec<Member>, removed: BTreeSet<u64>) -> Self {
@@ -450,8 +454,8 @@ impl Cluster {
     }
 
     /// Whether nobody else has a vote.
-    fn is_alone(&self, me: u64) -> bool {
-        self.members.values().filter(|member| !member.is_learner).map(|member| member.id).eq([me])
+    fn is_sole_voter(&self, member_id: u64) -> bool {
+        self.members.values().filter(|member| !member.is_learner).map(|member| member.id).eq([member_id])
     }
 
     /// Follows a change as etcd does, which ignores what cannot be done.
@@ -464,18 +468,19 @@ impl Cluster {
             #[serde(default, rename = "isPromote")]
             is_promotion: bool,
         }
-        let unreadable = |error: &dyn std::fmt::Display| format!("a change of the membership cannot be read: {error}");
-        let change = <ConfChange as prost::Message>::decode(change).map_err(|error| unreadable(&error))?;
+        let decode_error =
+            |error: &dyn std::fmt::Display| format!("a change of the membership cannot be read: {error}");
+        let change = <ConfChange as prost::Message>::decode(change).map_err(|error| decode_error(&error))?;
         let id = change.member_id.unwrap_or_default();
         let context = || {
             let context = change.context.as_deref().unwrap_or_default();
-            serde_json::from_slice::<Context>(context).map_err(|error| unreadable(&error))
+            serde_json::from_slice::<Context>(context).map_err(|error| decode_error(&error))
         };
         match change.kind.unwrap_or_default() {
             ConfChange::ADD | ConfChange::ADD_LEARNER => {
                 let Context { member, is_promotion } = context()?;
                 match self.members.get_mut(&id) {
-                    Some(known) if is_promotion => known.is_learner = false,
+                    Some(existing) if is_promotion => existing.is_learner = false,
                     Some(_) => {}
                     None if self.removed.contains(&id) => {}
                     None => drop(self.members.insert(id, member)),
@@ -487,8 +492,8 @@ impl Cluster {
             }
             ConfChange::UPDATE => {
                 let Context { member, .. } = context()?;
-                if let Some(known) = self.members.get_mut(&id) {
-                    known.peer_urls = member.peer_urls;
+                if let Some(existing) = self.members.get_mut(&id) {
+                    existing.peer_urls = member.peer_urls;
                 }
             }
             kind => return Err(format!("a change of the membership of unknown kind {kind}")),
@@ -519,19 +524,23 @@ mod tests {
     fn change(index: u64, kind: i32, id: u64, context: &'static str) -> Entry {
         let change = ConfChange { kind: Some(kind), member_id: Some(id), context: Some(context.into()) };
         let data = Some(change.encode_to_vec().into());
-        Entry { kind: Some(Entry::CHANGE), term: Some(1), index: Some(index), data }
+        Entry { kind: Some(Entry::CONF_CHANGE), term: Some(1), index: Some(index), data }
     }
 
     /// Members that kubeadm adds are learners at first, and stayed so in the databases of etcd 3.5: the first one took itself for the only
     /// voter, and what it had not heard of yet was lost.
     #[test]
-    fn who_votes_and_where_he_is_counts_as_raft_has_it() {
+    fn wal_overrides_stale_membership_in_database() {
         let dir = tempfile::tempdir().unwrap();
         let (db, log) = (dir.path().join("db"), dir.path().join(etcd_wal::FIRST_FILE));
         // As etcd 3.5.15 leaves it: the second has its vote, the first has moved, and the third never was in this cluster.
         let mut file = SnapshotWriter::create(&db).unwrap();
-        file.members(&[member(1, "http://old", false), member(2, "http://b", true), member(3, "http://c", false)])
-            .unwrap();
+        file.write_members(&[
+            member(1, "http://old", false),
+            member(2, "http://b", true),
+            member(3, "http://c", false),
+        ])
+        .unwrap();
         file.finish().unwrap();
         let entries = [
             change(1, ConfChange::ADD, 1, r#"{"id":1,"peerURLs":["http://old"],"name":"a"}"#),
@@ -546,7 +555,7 @@ mod tests {
             change(5, ConfChange::UPDATE, 1, r#"{"id":1,"peerURLs":["http://new"]}"#),
             change(6, ConfChange::REMOVE, 2, ""),
         ];
-        let write_log = |entries: &[Entry]| {
+        let write_wal = |entries: &[Entry]| {
             let state = HardState { term: 1, vote: 1, commit: 6 };
             std::fs::write(&log, etcd_wal::encode(1, 7, entries, state, &Snapshot::default())).unwrap();
         };
@@ -554,14 +563,14 @@ mod tests {
             let conf_state = ConfState { voters: voters.to_vec(), ..ConfState::default() };
             let meta = Meta { consistent_index: 5, conf_state, ..Meta::default() };
             let file = SnapshotReader::open(&db).unwrap();
-            Cluster::read(&RealDisk, &file, &meta, dir.path(), dir.path()).unwrap()
+            EtcdMembership::read(&RealDisk, &file, &meta, dir.path(), dir.path()).unwrap()
         };
         let expected = BTreeMap::from([(1, member(1, "http://new", false)), (2, member(2, "http://b", false))]);
-        write_log(&entries);
+        write_wal(&entries);
         assert_eq!(read(&[]).members, expected);
 
         // The log is purged up to a snapshot.
-        write_log(&entries[2..]);
+        write_wal(&entries[2..]);
         assert!(
             read(&[1, 2]).members.values().all(|member| !member.is_learner),
             "without it, the database has a list of voters"
@@ -577,13 +586,13 @@ mod tests {
 
     /// Other members were taken for removed ones, or had the old cluster's in their place.
     #[test]
-    fn who_was_in_a_cluster_before_its_restore_counts_for_nothing() {
+    fn membership_from_before_restore_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         // As etcd 3.4 leaves it, whose first member had once been removed, and has the same id now.
         let db = dir.path().join("db");
         let mut file = SnapshotWriter::create(&db).unwrap();
-        file.members(&[member(3, "http://c", false)]).unwrap();
-        file.start(Bucket::MembersRemoved).unwrap();
+        file.write_members(&[member(3, "http://c", false)]).unwrap();
+        file.start_bucket(Bucket::MembersRemoved).unwrap();
         file.put(b"1", b"removed").unwrap();
         file.finish().unwrap();
         let entries = [1, 2].map(|id| change(id, ConfChange::ADD, id, "{}"));
@@ -595,7 +604,7 @@ mod tests {
         std::fs::write(dir.path().join("0000000000000001-0000000000000002.snap"), snapshot).unwrap();
         let file = SnapshotReader::open(&db).unwrap();
         let meta = Meta { consistent_index: 2, ..Meta::default() };
-        let cluster = Cluster::read(&RealDisk, &file, &meta, dir.path(), dir.path()).unwrap();
+        let cluster = EtcdMembership::read(&RealDisk, &file, &meta, dir.path(), dir.path()).unwrap();
         assert_eq!(cluster.members.into_values().collect::<Vec<_>>(), members);
         assert!(cluster.removed.is_empty(), "{:?}", cluster.removed);
     }

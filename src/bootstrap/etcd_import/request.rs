@@ -23,10 +23,10 @@ struct Request {
     #[prost(message, optional, tag = "100")]
     header: Option<Header>,
     #[prost(
-        oneof = "Asked",
+        oneof = "Operation",
         tags = "4, 5, 6, 7, 8, 9, 10, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204, 1301"
     )]
-    asked: Option<Asked>,
+    operation: Option<Operation>,
 }
 
 /// Who asks.
@@ -43,7 +43,7 @@ struct Header {
 
 /// One of etcd's fields; of all that there are, a request has one.
 #[derive(Clone, PartialEq, Oneof)]
-enum Asked {
+enum Operation {
     #[prost(message, tag = "4")]
     Put(pb::PutRequest),
     #[prost(message, tag = "5")]
@@ -104,7 +104,7 @@ struct Attributes {
 /// A request of etcd's version 2, in which members say of themselves what they are up to 3.5. It has a method where there is
 /// nothing in those of version 3.
 #[derive(Clone, PartialEq, Message)]
-struct Version2 {
+struct V2Request {
     #[prost(bytes = "bytes", tag = "2")]
     method: Bytes,
     #[prost(bytes = "bytes", tag = "3")]
@@ -113,16 +113,16 @@ struct Version2 {
     value: Bytes,
 }
 
-impl Version2 {
+impl V2Request {
     /// `None` for whatever else it may be.
-    fn publish(&self) -> Option<Command> {
+    fn to_publish_command(&self) -> Option<Command> {
         let id = std::str::from_utf8(&self.path).ok()?.strip_prefix("/0/members/")?.strip_suffix("/attributes")?;
         let Member { name, client_urls, .. } = serde_json::from_slice(&self.value).ok()?;
-        Some(publish(u64::from_str_radix(id, 16).ok()?, name, client_urls))
+        Some(publish_command(u64::from_str_radix(id, 16).ok()?, name, client_urls))
     }
 }
 
-fn publish(id: u64, name: String, client_ur_ls: Vec<String>) -> Command {
+fn publish_command(id: u64, name: String, client_ur_ls: Vec<String>) -> Command {
     Command::Publish(pb::Member { id, name, client_ur_ls, ..pb::Member::default() })
 }
 
@@ -130,24 +130,24 @@ fn publish(id: u64, name: String, client_ur_ls: Vec<String>) -> Command {
 ///
 /// # Errors
 /// When it is no request, or one that only etcd can carry out.
-pub fn command(data: &Bytes) -> Result<Option<Command>, String> {
-    let unreadable = |error: prost::DecodeError| format!("it is no request of etcd's: {error}");
-    let version_2 = Version2::decode(data.clone()).map_err(unreadable)?;
-    if !version_2.method.is_empty() {
-        return Ok(version_2.publish());
+pub fn decode_command(data: &Bytes) -> Result<Option<Command>, String> {
+    let decode_error = |error: prost::DecodeError| format!("it is no request of etcd's: {error}");
+    let v2_request = V2Request::decode(data.clone()).map_err(decode_error)?;
+    if !v2_request.method.is_empty() {
+        return Ok(v2_request.to_publish_command());
     }
-    let Request { header, asked } = Request::decode(data.clone()).map_err(unreadable)?;
+    let Request { header, operation } = Request::decode(data.clone()).map_err(decode_error)?;
     let id = header.as_ref().map_or(0, |header| header.id);
-    let Some(command) = asked.map(|asked| asked.command(id)).transpose()? else { return Ok(None) };
+    let Some(command) = operation.map(|operation| operation.into_command(id)).transpose()? else { return Ok(None) };
     let caller = header.and_then(|header| Caller::user(Arc::from(header.username), header.auth_revision));
     Ok(Some(match caller {
-        Some(caller) => Command::For(Box::new((caller, command))),
+        Some(caller) => Command::WithCaller(Box::new((caller, command))),
         None => command,
     }))
 }
 
-impl Asked {
-    fn command(self, request_id: u64) -> Result<Command, String> {
+impl Operation {
+    fn into_command(self, request_id: u64) -> Result<Command, String> {
         Ok(match self {
             Self::Put(request) => Command::Put(request),
             Self::DeleteRange(request) => Command::DeleteRange(request),
@@ -159,12 +159,12 @@ impl Asked {
             Self::AuthEnable(request) => Command::Auth(Change::Enable(request)),
             Self::AuthDisable(request) => Command::Auth(Change::Disable(request)),
             Self::UserAdd(mut request) => {
-                hash(&mut request.password, &mut request.hashed_password, request_id)?;
+                hash_password(&mut request.password, &mut request.hashed_password, request_id)?;
                 Command::Auth(Change::UserAdd(request))
             }
             Self::UserDelete(request) => Command::Auth(Change::UserDelete(request)),
             Self::UserChangePassword(mut request) => {
-                hash(&mut request.password, &mut request.hashed_password, request_id)?;
+                hash_password(&mut request.password, &mut request.hashed_password, request_id)?;
                 Command::Auth(Change::UserChangePassword(request))
             }
             Self::UserGrantRole(request) => Command::Auth(Change::UserGrantRole(request)),
@@ -175,14 +175,14 @@ impl Asked {
             Self::RoleRevokePermission(request) => Command::Auth(Change::RoleRevokePermission(request)),
             Self::Publish(Publish { member_id, attributes }) => {
                 let Attributes { name, client_urls } = attributes.unwrap_or_default();
-                publish(member_id, name, client_urls)
+                publish_command(member_id, name, client_urls)
             }
         })
     }
 }
 
 /// Up to 3.4 a request has the password itself, and each member hashed it with a salt of its own. Ours must all come to the same.
-fn hash(password: &mut String, hashed: &mut String, request_id: u64) -> Result<(), String> {
+fn hash_password(password: &mut String, hashed: &mut String, request_id: u64) -> Result<(), String> {
     if password.is_empty() || !hashed.is_empty() {
         return Ok(());
     }
@@ -199,48 +199,50 @@ fn hash(password: &mut String, hashed: &mut String, request_id: u64) -> Result<(
 mod tests {
     use super::*;
 
-    fn request(header: Option<Header>, asked: Option<Asked>) -> Bytes {
-        Request { header, asked }.encode_to_vec().into()
+    fn request(header: Option<Header>, operation: Option<Operation>) -> Bytes {
+        Request { header, operation }.encode_to_vec().into()
     }
 
     #[test]
-    fn a_request_is_done_on_behalf_of_who_asked() {
+    fn command_carries_the_caller() {
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
         let header = |username: &str| Some(Header { id: 1, username: username.into(), auth_revision: 7 });
-        let asked = || Some(Asked::Put(put.clone()));
-        assert_eq!(command(&request(header(""), asked())), Ok(Some(Command::Put(put.clone()))));
-        let Ok(Some(Command::For(command))) = command(&request(header("alice"), asked())) else { panic!("for nobody") };
+        let operation = || Some(Operation::Put(put.clone()));
+        assert_eq!(decode_command(&request(header(""), operation())), Ok(Some(Command::Put(put.clone()))));
+        let Ok(Some(Command::WithCaller(command))) = decode_command(&request(header("alice"), operation())) else {
+            panic!("for nobody")
+        };
         assert_eq!((command.0.name(), command.0.revision(), &command.1), ("alice", 7, &Command::Put(put)));
     }
 
     /// Where a request of version 3 has a put, one of version 2 has a value, which may be empty, as a put may.
     #[test]
-    fn what_changes_nothing_here_is_passed_over() {
-        assert_eq!(command(&request(None, None)), Ok(None));
-        let version_2 = [&[0x12, 3][..], b"PUT", &[0x1a, 2], b"/0", &[0x22, 0]].concat();
-        assert_eq!(command(&version_2.into()), Ok(None));
-        assert!(command(&Bytes::from_static(b"\x22\x05x")).unwrap_err().contains("no request"));
+    fn irrelevant_requests_are_skipped() {
+        assert_eq!(decode_command(&request(None, None)), Ok(None));
+        let v2_request = [&[0x12, 3][..], b"PUT", &[0x1a, 2], b"/0", &[0x22, 0]].concat();
+        assert_eq!(decode_command(&v2_request.into()), Ok(None));
+        assert!(decode_command(&Bytes::from_static(b"\x22\x05x")).unwrap_err().contains("no request"));
     }
 
     #[test]
-    fn what_a_member_of_an_older_release_says_of_itself_is_heard() {
+    fn v2_member_attributes_are_published() {
         let value = br#"{"name":"a","clientURLs":["http://a"]}"#;
         let (method, path) =
             (Bytes::from_static(b"PUT"), Bytes::from_static(b"/0/members/8e9e05c52164694d/attributes"));
-        let said = Version2 { method, path, value: Bytes::from_static(value) }.encode_to_vec();
-        let expected = publish(0x8e9e_05c5_2164_694d, "a".to_owned(), vec!["http://a".to_owned()]);
-        assert_eq!(command(&said.into()), Ok(Some(expected)));
+        let data = V2Request { method, path, value: Bytes::from_static(value) }.encode_to_vec();
+        let expected = publish_command(0x8e9e_05c5_2164_694d, "a".to_owned(), vec!["http://a".to_owned()]);
+        assert_eq!(decode_command(&data.into()), Ok(Some(expected)));
     }
 
     /// Whoever killed an etcd 3.4 that had just heard of a user could not take it over.
     #[test]
-    fn a_password_that_etcd_was_to_hash_is_hashed_alike_on_every_member() {
+    fn plaintext_password_is_hashed_deterministically() {
         let header = Header { id: 5, ..Header::default() };
         let user = pb::AuthUserAddRequest { name: "a".into(), password: "secret".into(), ..Default::default() };
-        let data = request(Some(header), Some(Asked::UserAdd(user)));
-        let Ok(Some(Command::Auth(Change::UserAdd(user)))) = command(&data) else { panic!("another command") };
+        let data = request(Some(header), Some(Operation::UserAdd(user)));
+        let Ok(Some(Command::Auth(Change::UserAdd(user)))) = decode_command(&data) else { panic!("another command") };
         let hash = String::from_utf8(BASE64.decode(&user.hashed_password).unwrap()).unwrap();
         assert!(user.password.is_empty() && bcrypt::verify("secret", &hash).unwrap(), "{hash}");
-        assert_eq!(command(&data), Ok(Some(Command::Auth(Change::UserAdd(user)))));
+        assert_eq!(decode_command(&data), Ok(Some(Command::Auth(Change::UserAdd(user)))));
     }
 }

@@ -40,36 +40,36 @@ use crate::base::mutants::{Mutant, planted};
 use crate::config::{Config, DiskReserve};
 use crate::embed::Error;
 use crate::metrics::Metrics;
-use crate::persist::applied_state::{AppliedState, Durable, LoadedState};
-use crate::persist::checkpoint::{self, Checkpoint, Reopen};
-use crate::persist::index_image::Image;
+use crate::persist::applied_state::{AppliedState, DurablePosition, LoadedState};
+use crate::persist::checkpoint::{self, BackendOpener, Checkpoint};
+use crate::persist::index_image::IndexImage;
 use crate::persist::snapshot::Snapshots;
 use crate::state::Store;
 use crate::storage::backend::open;
-use crate::storage::backend::{self, Engine};
-use crate::storage::blob_store::Shelf;
+use crate::storage::backend::{self, Backend};
+use crate::storage::blob_store::BlobStore;
 use crate::storage::data_dir::DataDir;
-use crate::storage::disk_space::Room;
-use crate::storage::fs::{Disk, RealDisk, SimDisk, is_passing};
-use crate::storage::wal::{self, Log, LogOptions, Recovered};
+use crate::storage::disk_space::DiskSpace;
+use crate::storage::fs::{Disk, RealDisk, SimDisk, is_transient};
+use crate::storage::wal::{self, Wal, WalOptions, WalState};
 
 /// Keys and values of the checkpoint that are kept in memory when read; short ones take four times that. Hardly any is read twice.
 const CHECKPOINT_CACHE_BYTES: usize = 4 << 20;
 /// The checkpoint must open, load and pass its checks within this, else it is rebuilt.
-const CHECKPOINT_DEADLINE: Duration = Duration::from_secs(300);
+const CHECKPOINT_OPEN_TIMEOUT: Duration = Duration::from_secs(300);
 /// A sync of the log that takes longer is told, as by etcd.
 const SLOW_FSYNC: Duration = Duration::from_secs(1);
 /// A checkpoint that is opened while the member serves is read no faster than this; the deadline allows for 19 GB.
-const RECOUNT_BYTES_PER_SECOND: u64 = 64 << 20;
+const VERIFY_BYTES_PER_SECOND: u64 = 64 << 20;
 
 /// Everything a node starts with.
-pub struct Opened {
+pub struct MemberStorage {
     /// Held until the member has ended; `None` in memory.
     pub data_dir: Option<DataDir>,
     /// The Raft log.
-    pub log: Arc<Log>,
+    pub wal: Arc<Wal>,
     /// What it holds.
-    pub recovered: Recovered,
+    pub recovered: WalState,
     /// The state at `applied_state`.
     pub store: Arc<Store>,
     /// How far the log is applied to it.
@@ -79,14 +79,14 @@ pub struct Opened {
     /// The snapshot files.
     pub snapshots: Snapshots,
     /// What the file systems of all these have left.
-    pub room: Arc<Room>,
+    pub disk_space: Arc<DiskSpace>,
 }
 
 /// The disk of a member in memory, for tests that end the member and start it again; clones are the same disk.
 #[derive(Clone)]
 pub struct MemoryDisk {
     /// Holds the log, and can lose power.
-    pub log: SimDisk,
+    pub wal: SimDisk,
     /// A directory for the snapshot files, which are files whatever holds the log.
     pub snapshots: PathBuf,
 }
@@ -101,20 +101,20 @@ pub fn open(
     memory: Option<&MemoryDisk>,
     metrics: &Arc<Metrics>,
     clock: &Clock,
-) -> Result<Opened, Error> {
+) -> Result<MemberStorage, Error> {
     match &config.data_dir {
         Some(dir) => open_dir(config, dir, metrics, clock),
         None => open_memory(config, memory, metrics, clock),
     }
 }
 
-fn log_options(config: &Config, metrics: &Arc<Metrics>, clock: &Clock) -> LogOptions {
+fn wal_options(config: &Config, metrics: &Arc<Metrics>, clock: &Clock) -> WalOptions {
     let metrics = metrics.clone();
     let base =
-        if config.data_dir.is_some() { LogOptions::new(clock.clone()) } else { LogOptions::in_memory(clock.clone()) };
-    LogOptions {
+        if config.data_dir.is_some() { WalOptions::new(clock.clone()) } else { WalOptions::in_memory(clock.clone()) };
+    WalOptions {
         unsafe_no_fsync: config.unsafe_no_fsync,
-        long_bytes: config.data_dir.is_some().then_some(wal::LONG_BYTES),
+        indexed_scan_min_bytes: config.data_dir.is_some().then_some(wal::INDEXED_SCAN_MIN_BYTES),
         observe_fsync: Some(Arc::new(move |took: Duration| {
             metrics.disk.wal_fsync_seconds.observe(took.as_secs_f64());
             if took > SLOW_FSYNC {
@@ -130,16 +130,16 @@ fn open_memory(
     memory: Option<&MemoryDisk>,
     metrics: &Arc<Metrics>,
     clock: &Clock,
-) -> Result<Opened, Error> {
-    let disk: Arc<dyn Disk> = Arc::new(memory.map_or_else(SimDisk::new, |memory| memory.log.clone()));
-    let log_dir = Path::new("/log");
-    disk.create_dir_all(log_dir)?;
-    let (log, recovered) = Log::open(disk, log_dir, log_options(config, metrics, clock))?;
-    let log = Arc::new(log);
+) -> Result<MemberStorage, Error> {
+    let disk: Arc<dyn Disk> = Arc::new(memory.map_or_else(SimDisk::new, |memory| memory.wal.clone()));
+    let wal_dir = Path::new("/log");
+    disk.create_dir_all(wal_dir)?;
+    let (wal, recovered) = Wal::open(disk, wal_dir, wal_options(config, metrics, clock))?;
+    let wal = Arc::new(wal);
     let (snapshots, loaded) = match memory {
         Some(memory) => {
             let snapshots = Snapshots::open(Arc::new(RealDisk), memory.snapshots.clone())?;
-            let loaded = from_snapshot(&snapshots, &Span::of(&log, &recovered, None)?)?;
+            let loaded = from_snapshot(&snapshots, &Span::new(&wal, &recovered, None)?)?;
             (snapshots, loaded)
         }
         None => (Snapshots::memory_only(), None),
@@ -148,38 +148,38 @@ fn open_memory(
         loaded.unwrap_or_else(|| LoadedState { store: Store::new(), applied_state: AppliedState::default() });
     let store = Arc::new(store);
     let checkpoint = Checkpoint::memory_only(&store, clock.clone());
-    let room = Arc::new(Room::new(Arc::new(SimDisk::new()), Vec::new(), config.disk_reserve));
-    Ok(Opened { data_dir: None, log, recovered, store, applied_state, checkpoint, snapshots, room })
+    let disk_space = Arc::new(DiskSpace::new(Arc::new(SimDisk::new()), Vec::new(), config.disk_reserve));
+    Ok(MemberStorage { data_dir: None, wal, recovered, store, applied_state, checkpoint, snapshots, disk_space })
 }
 
-fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) -> Result<Opened, Error> {
+fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) -> Result<MemberStorage, Error> {
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
     let mut data_dir = data_dir.unlock(&config.encryption)?;
     etcd_lineage::check(&data_dir)?;
     if data_dir.cipher().is_some_and(|cipher| cipher.current().is_some()) {
-        warn_of_etcd(dir);
+        warn_about_plaintext_etcd_files(dir);
     }
-    let at_once = engine_options(&data_dir);
-    let later = open::Options { bytes_per_second: Some(RECOUNT_BYTES_PER_SECOND), ..at_once.clone() };
-    let reopen = Box::new(move |may_renew| open::reopen(&later, may_renew));
-    let options = LogOptions { watermark: Some(watermark_path(&data_dir)), ..log_options(config, metrics, clock) };
-    let probe = Probe { checkpoint: at_once.clone(), scratch: data_dir.state_dir().join("probe") };
+    let unthrottled = backend_options(&data_dir);
+    let throttled = open::Options { bytes_per_second: Some(VERIFY_BYTES_PER_SECOND), ..unthrottled.clone() };
+    let reopen = Box::new(move |may_recreate| open::reopen(&throttled, may_recreate));
+    let options = WalOptions { watermark: Some(watermark_path(&data_dir)), ..wal_options(config, metrics, clock) };
+    let probe = Probe { checkpoint: unthrottled.clone(), temp_dir: data_dir.state_dir().join("probe") };
     let purpose = if config.force_new_cluster { Purpose::LastCopy } else { Purpose::Rejoin };
     let survey = survey(&data_dir, options, Some(&probe), purpose)?;
     probe.remove_copy();
-    let opened = commit(survey, &mut data_dir, clock, metrics, reopen, |span, snapshot_index, shelf| {
-        open_checkpoint(at_once, span, snapshot_index, shelf)
+    let opened = commit(survey, &mut data_dir, clock, metrics, reopen, |span, snapshot_index, blob_store| {
+        open_checkpoint(unthrottled, span, snapshot_index, blob_store)
     })?;
-    let dirs = vec![data_dir.state_dir(), data_dir.log_dir().to_owned()];
-    let room = Arc::new(Room::new(Arc::new(RealDisk), dirs, config.disk_reserve));
-    Ok(Opened { data_dir: Some(data_dir), room, ..opened })
+    let dirs = vec![data_dir.state_dir(), data_dir.wal_dir().to_owned()];
+    let disk_space = Arc::new(DiskSpace::new(Arc::new(RealDisk), dirs, config.disk_reserve));
+    Ok(MemberStorage { data_dir: Some(data_dir), disk_space, ..opened })
 }
 
 /// An etcd member that was taken over left its files, which are not ours to change.
-fn warn_of_etcd(dir: &Path) {
-    let left = dir.join("member/snap");
-    if left.read_dir().is_ok_and(|mut files| files.next().is_some()) {
-        tracing::warn!(file = %left.display(), "etcd's own files are here still, in clear: remove the files in member/snap and the .wal files");
+fn warn_about_plaintext_etcd_files(dir: &Path) {
+    let snap_dir = dir.join("member/snap");
+    if snap_dir.read_dir().is_ok_and(|mut files| files.next().is_some()) {
+        tracing::warn!(file = %snap_dir.display(), "etcd's own files are here still, in clear: remove the files in member/snap and the .wal files");
     }
 }
 
@@ -189,32 +189,32 @@ fn commit(
     data_dir: &mut DataDir,
     clock: &Clock,
     metrics: &Arc<Metrics>,
-    reopen: Reopen,
+    reopen: BackendOpener,
     open_checkpoint: impl FnOnce(
         Span,
         u64,
-        Option<Arc<Shelf>>,
-    ) -> Result<(Option<OpenedEngine>, Option<LoadedState>), Error>,
-) -> Result<Opened, Error> {
-    let Survey { log, recovered, repair, span, snapshots, snapshot_index, blobs, image } = survey;
+        Option<Arc<BlobStore>>,
+    ) -> Result<(Option<OpenedBackend>, Option<LoadedState>), Error>,
+) -> Result<MemberStorage, Error> {
+    let Survey { wal, recovered, repair, span, snapshots, snapshot_index, blobs, image } = survey;
     // First, because the repair may need the space.
     image::commit(&blobs, image.as_ref())?;
     snapshots.prepare()?;
     repair.run()?;
-    data_dir.seal()?;
-    let shelf = uses_blob_files(data_dir).then_some(blobs);
-    if let Some(shelf) = &shelf {
-        snapshots.read_to(shelf.clone());
+    data_dir.commit()?;
+    let blob_store = uses_blob_files(data_dir).then_some(blobs);
+    if let Some(blob_store) = &blob_store {
+        snapshots.set_blob_store(blob_store.clone());
     }
-    let (from_image, origin) = image.map(|Image { loaded, origin, .. }| (loaded, origin)).unzip();
-    let (engine, loaded, durable) = match from_image {
+    let (from_image, origin) = image.map(|IndexImage { loaded, origin, .. }| (loaded, origin)).unzip();
+    let (backend, loaded, durable) = match from_image {
         // The checkpoint's thread opens the engine.
-        Some(loaded) => (None, Some(loaded), origin.as_ref().map(|origin| origin.backend.durable)),
+        Some(loaded) => (None, Some(loaded), origin.as_ref().map(|origin| origin.backend_state.durable)),
         None => {
-            let (engine, loaded) = open_checkpoint(span.clone(), snapshot_index, shelf.clone())?;
-            let (engine, is_fresh) = engine.unzip();
-            let durable = loaded.as_ref().filter(|_| is_fresh == Some(false)).map(Durable::of);
-            (engine, loaded, durable)
+            let (backend, loaded) = open_checkpoint(span.clone(), snapshot_index, blob_store.clone())?;
+            let (backend, is_fresh) = backend.unzip();
+            let durable = loaded.as_ref().filter(|_| is_fresh == Some(false)).map(DurablePosition::of);
+            (backend, loaded, durable)
         }
     };
     let LoadedState { store, applied_state } = match loaded {
@@ -224,15 +224,15 @@ fn commit(
             // Entries may have been applied that only the peers held durably. openraft counts them
             // as purged then, which it does only for a snapshot.
             if index_of(&loaded.applied_state) > span.last {
-                snapshots.owe(&loaded.applied_state)?;
+                snapshots.register_placeholder(&loaded.applied_state)?;
             } else {
-                snapshots.recall(&loaded.applied_state, span.purged)?;
+                snapshots.adopt_newest(&loaded.applied_state, span.purged)?;
             }
             loaded
         }
         None => from_snapshot_or_empty(data_dir, &snapshots, &span)?,
     };
-    snapshots.set_damaged_aside()?;
+    snapshots.quarantine_corrupt()?;
     let applied_index = index_of(&applied_state);
     tracing::info!(
         revision = store.revision(),
@@ -241,19 +241,19 @@ fn commit(
         from_image = origin.is_some(),
         "state read; what the log has behind it is applied next"
     );
-    let room = Arc::new(Room::new(data_dir.disk().clone(), vec![data_dir.state_dir()], DiskReserve::Usual));
+    let disk_space = Arc::new(DiskSpace::new(data_dir.disk().clone(), vec![data_dir.state_dir()], DiskReserve::Usual));
     let store = Arc::new(store);
     let flush_metrics = metrics.clone();
     let checkpoint = Checkpoint::new(
-        engine,
+        backend,
         reopen,
-        shelf,
+        blob_store,
         durable.unwrap_or_default(),
         clock.clone(),
         Box::new(move |took| flush_metrics.disk.backend_commit_seconds.observe(took.as_secs_f64())),
     )
-    .with_images(&log, origin);
-    Ok(Opened { data_dir: None, log, recovered, store, applied_state, checkpoint, snapshots, room })
+    .with_images(&wal, origin);
+    Ok(MemberStorage { data_dir: None, wal, recovered, store, applied_state, checkpoint, snapshots, disk_space })
 }
 
 /// Opens a member of a simulation, whose log and snapshots are on `disk` and whose checkpoint is `engine`, which outlives
@@ -265,47 +265,47 @@ fn commit(
 pub fn open_simulated(
     disk: &Arc<dyn Disk>,
     dir: &Path,
-    options: LogOptions,
+    options: WalOptions,
     metrics: &Arc<Metrics>,
-    mut engine: impl FnMut() -> Box<dyn Engine> + Send + 'static,
-) -> Result<Opened, Error> {
+    mut backend: impl FnMut() -> Box<dyn Backend> + Send + 'static,
+) -> Result<MemberStorage, Error> {
     let mut data_dir = DataDir::open(disk.clone(), dir, None)?;
-    let first = engine();
-    let reopen = Box::new(move |_| Ok(engine()));
+    let first = backend();
+    let reopen = Box::new(move |_| Ok(backend()));
     let clock = options.clock.clone();
     let survey = survey(&data_dir, options, None, Purpose::Rejoin)?;
-    let opened = commit(survey, &mut data_dir, &clock, metrics, reopen, |span, snapshot_index, shelf| {
-        let loaded = load_checkpoint(&*first, &span, snapshot_index, shelf);
+    let opened = commit(survey, &mut data_dir, &clock, metrics, reopen, |span, snapshot_index, blob_store| {
+        let loaded = load_checkpoint(&*first, &span, snapshot_index, blob_store);
         let loaded = loaded.map_err(|error| Error::Recovery(error.to_string()))?;
-        let fresh = loaded.is_none();
-        Ok((Some((first, fresh)), loaded))
+        let is_fresh = loaded.is_none();
+        Ok((Some((first, is_fresh)), loaded))
     })?;
-    Ok(Opened { data_dir: Some(data_dir), ..opened })
+    Ok(MemberStorage { data_dir: Some(data_dir), ..opened })
 }
 
-type OpenedEngine = (Box<dyn Engine>, bool);
+type OpenedBackend = (Box<dyn Backend>, bool);
 
 fn open_checkpoint(
     config: open::Options,
     span: Span,
     snapshot_index: u64,
-    shelf: Option<Arc<Shelf>>,
-) -> Result<(Option<OpenedEngine>, Option<LoadedState>), Error> {
+    blob_store: Option<Arc<BlobStore>>,
+) -> Result<(Option<OpenedBackend>, Option<LoadedState>), Error> {
     if !config.dir.exists() {
         // Made by the checkpoint thread: nothing need wait for it.
         return Ok((None, None));
     }
     let dir = config.dir.clone();
     let (sender, loaded) = sync_channel(1);
-    let opened = open::open(config, move |engine| {
-        let loaded = match load_checkpoint(engine, &span, snapshot_index, shelf) {
+    let opened = open::open(config, move |backend| {
+        let loaded = match load_checkpoint(backend, &span, snapshot_index, blob_store) {
             // The store is as good as before, and the start fails below.
-            Err(error) if is_passing(&error) => Err(error),
+            Err(error) if is_transient(&error) => Err(error),
             loaded => Ok(loaded.map_err(|error| error.to_string())?),
         };
         sender.send(loaded).map_err(|error| error.to_string())
     });
-    let open::Opened { engine, is_replaced } = match opened {
+    let open::OpenedBackend { backend, is_replaced } = match opened {
         Err(error) if error.is_disk_full() => {
             tracing::warn!(%error, "the checkpoint is not opened; snapshot and log have to do");
             return Ok((None, None));
@@ -314,37 +314,37 @@ fn open_checkpoint(
     };
     let loaded = if is_replaced { Ok(None) } else { loaded.recv().ok().transpose() };
     let loaded = loaded.map_err(|source| backend::Error::Io { what: "read", path: dir, source })?.flatten();
-    let fresh = loaded.is_none();
-    Ok((Some((engine, fresh)), loaded))
+    let is_fresh = loaded.is_none();
+    Ok((Some((backend, is_fresh)), loaded))
 }
 
 /// The state in an engine, unless a snapshot was installed over it. An error quarantines the engine,
 /// so a state that proves a loss in the WAL is returned, and the caller refuses the start.
 fn load_checkpoint(
-    engine: &dyn Engine,
+    backend: &dyn Backend,
     span: &Span,
     snapshot_index: u64,
-    shelf: Option<Arc<Shelf>>,
+    blob_store: Option<Arc<BlobStore>>,
 ) -> io::Result<Option<LoadedState>> {
-    let mut loaded = checkpoint::load(engine, shelf.as_ref())?;
-    if let Some(behind) = loaded.take_if(|loaded| span.is_superseded(&loaded.applied_state, snapshot_index)) {
-        let index = behind.applied_state.log_id.map_or(0, |id| id.index);
+    let mut loaded = checkpoint::load(backend, blob_store.as_ref())?;
+    if let Some(stale) = loaded.take_if(|loaded| span.is_superseded(&loaded.applied_state, snapshot_index)) {
+        let index = stale.applied_state.log_id.map_or(0, |id| id.index);
         tracing::info!(index, snapshot_index, "the checkpoint had not followed the snapshot that was installed");
     }
-    let is_proof = |state| span.has_lost(state) && !planted(Mutant::LostWalTailAccepted);
-    if let Some(state) = loaded.as_ref().map(|loaded| &loaded.applied_state).filter(|state| !is_proof(state)) {
-        span.fits(state).map_err(io::Error::other)?;
+    let proves_wal_loss = |state| span.has_lost_entries(state) && !planted(Mutant::LostWalTailAccepted);
+    if let Some(state) = loaded.as_ref().map(|loaded| &loaded.applied_state).filter(|state| !proves_wal_loss(state)) {
+        span.check_continues(state).map_err(io::Error::other)?;
     }
     Ok(loaded)
 }
 
 /// How the checkpoint of a member is opened.
-pub fn engine_options(dir: &DataDir) -> open::Options {
+pub fn backend_options(dir: &DataDir) -> open::Options {
     open::Options {
         dir: dir.checkpoint_dir(),
         cipher: dir.cipher().cloned(),
         cache_bytes: CHECKPOINT_CACHE_BYTES,
-        open_deadline: CHECKPOINT_DEADLINE,
+        open_timeout: CHECKPOINT_OPEN_TIMEOUT,
         bytes_per_second: None,
     }
 }
@@ -360,17 +360,17 @@ fn from_snapshot_or_empty(data_dir: &DataDir, snapshots: &Snapshots, span: &Span
 
 impl Survey {
     /// Whether a start would continue from a checkpoint with this state.
-    pub fn continues(&self, state: &AppliedState) -> bool {
-        !self.span.is_superseded(state, self.snapshot_index) && self.span.fits(state).is_ok()
+    pub fn can_resume_from(&self, state: &AppliedState) -> bool {
+        !self.span.is_superseded(state, self.snapshot_index) && self.span.check_continues(state).is_ok()
     }
 
     /// Loads the state as a start does without image and checkpoint, with its records in `blobs`.
     ///
     /// # Errors
     /// No intact snapshot reaches the beginning of the WAL.
-    pub fn load_snapshot(&self, data_dir: &DataDir, blobs: Option<Arc<Shelf>>) -> Result<LoadedState, Error> {
+    pub fn load_snapshot(&self, data_dir: &DataDir, blobs: Option<Arc<BlobStore>>) -> Result<LoadedState, Error> {
         if let Some(blobs) = blobs {
-            self.snapshots.read_to(blobs);
+            self.snapshots.set_blob_store(blobs);
         }
         from_snapshot_or_empty(data_dir, &self.snapshots, &self.span)
     }
@@ -378,8 +378,8 @@ impl Survey {
 
 fn from_snapshot(snapshots: &Snapshots, span: &Span) -> Result<Option<LoadedState>, Error> {
     let Some(loaded) = snapshots.load()? else { return Ok(None) };
-    span.fits(&loaded.applied_state).map_err(|reason| {
-        let reasons = [vec![reason], snapshots.damage()].concat().join("; ");
+    span.check_continues(&loaded.applied_state).map_err(|reason| {
+        let reasons = [vec![reason], snapshots.corruption_errors()].concat().join("; ");
         let reason = format!("the snapshot file does not fit the log: {reasons}");
         match loaded.applied_state.log_id.map_or(0, |id| id.index) < span.purged {
             true => Error::StateLost { index: span.purged, reason },

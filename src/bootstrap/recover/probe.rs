@@ -15,7 +15,7 @@ pub struct Probe {
     /// The checkpoint.
     pub checkpoint: open::Options,
     /// A directory that only the probe uses; its parent exists.
-    pub scratch: PathBuf,
+    pub temp_dir: PathBuf,
 }
 
 /// How much of the checkpoint is read.
@@ -24,11 +24,11 @@ pub(super) enum Depth {
     /// Only the applied state.
     AppliedState,
     /// Every entry, against the content checksum.
-    Everything,
+    Full,
 }
 
 /// What a checkpoint holds.
-pub(super) enum Probed {
+pub(super) enum ProbeOutcome {
     State(Box<AppliedState>),
     /// The reason why it holds no state.
     Unusable(String),
@@ -43,44 +43,44 @@ impl Probe {
     }
 
     /// Examines a copy of at most `bytes_max` bytes.
-    pub(super) fn examine(&self, depth: Depth, bytes_max: u64) -> Probed {
+    pub(super) fn examine(&self, depth: Depth, bytes_max: u64) -> ProbeOutcome {
         if !self.checkpoint.dir.exists() {
-            return Probed::Unusable("it does not exist".to_owned());
+            return ProbeOutcome::Unusable("it does not exist".to_owned());
         }
         self.remove_copy();
-        let probed = self.examine_copy(depth, bytes_max).unwrap_or_else(|error| {
+        let outcome = self.examine_copy(depth, bytes_max).unwrap_or_else(|error| {
             tracing::info!(%error, "cannot examine a copy of the checkpoint; continuing without that check");
-            Probed::Unknown
+            ProbeOutcome::Unknown
         });
         self.remove_copy();
-        probed
+        outcome
     }
 
-    fn examine_copy(&self, depth: Depth, bytes_max: u64) -> io::Result<Probed> {
-        let copy = open::copy(&self.checkpoint, &self.scratch, bytes_max)?;
-        let (sender, found) = sync_channel(1);
-        let verdict = open::examine(copy, move |engine| {
-            let state = checkpoint::applied_state(engine).map_err(|error| error.to_string())?;
+    fn examine_copy(&self, depth: Depth, bytes_max: u64) -> io::Result<ProbeOutcome> {
+        let copy = open::copy(&self.checkpoint, &self.temp_dir, bytes_max)?;
+        let (sender, receiver) = sync_channel(1);
+        let result = open::examine(copy, move |backend| {
+            let state = checkpoint::applied_state(backend).map_err(|error| error.to_string())?;
             sender.send(state.ok_or("it is empty")?).map_err(|error| error.to_string())?;
             // An error ends the examination before the entries are verified.
-            if depth == Depth::Everything { Ok(()) } else { Err(String::new()) }
+            if depth == Depth::Full { Ok(()) } else { Err(String::new()) }
         });
-        Ok(match (verdict.map_err(io::Error::other)?, found.try_recv()) {
-            (Ok(()), Ok(state)) => Probed::State(Box::new(state)),
-            (Err(_), Ok(state)) if depth == Depth::AppliedState => Probed::State(Box::new(state)),
+        Ok(match (result.map_err(io::Error::other)?, receiver.try_recv()) {
+            (Ok(()), Ok(state)) => ProbeOutcome::State(Box::new(state)),
+            (Err(_), Ok(state)) if depth == Depth::AppliedState => ProbeOutcome::State(Box::new(state)),
             (Err(reason), _) => {
-                let [copy, original] = [&self.scratch, &self.checkpoint.dir].map(|dir| dir.display().to_string());
-                Probed::Unusable(reason.replace(&copy, &original))
+                let [copy, original] = [&self.temp_dir, &self.checkpoint.dir].map(|dir| dir.display().to_string());
+                ProbeOutcome::Unusable(reason.replace(&copy, &original))
             }
-            (Ok(()), Err(_)) => Probed::Unknown,
+            (Ok(()), Err(_)) => ProbeOutcome::Unknown,
         })
     }
 
     /// Removes the copy, including one that a killed process has left.
     pub(super) fn remove_copy(&self) {
-        match std::fs::remove_dir_all(&self.scratch) {
+        match std::fs::remove_dir_all(&self.temp_dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(%error, dir = %self.scratch.display(), "cannot remove a copy of the checkpoint");
+                tracing::warn!(%error, dir = %self.temp_dir.display(), "cannot remove a copy of the checkpoint");
             }
             _ => {}
         }

@@ -8,7 +8,7 @@ use crate::embed::Error;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::LogId;
 use crate::raft::log_store::LogStore;
-use crate::storage::wal::{Log, Recovered};
+use crate::storage::wal::{Wal, WalState};
 
 /// The entries that the WAL describes.
 #[derive(Clone, Default)]
@@ -20,7 +20,7 @@ pub(super) struct Span {
     /// `None` if the data directory does not say.
     pub member_id: Option<u64>,
     /// Weak, because a thread that opens a corrupt checkpoint may never end.
-    pub log: Weak<Log>,
+    pub wal: Weak<Wal>,
 }
 
 /// The last entry that was applied to a state; 0 if none was.
@@ -29,11 +29,11 @@ pub(super) fn index_of(state: &AppliedState) -> u64 {
 }
 
 impl Span {
-    pub fn of(log: &Arc<Log>, recovered: &Recovered, member_id: Option<u64>) -> Result<Self, Error> {
+    pub fn new(wal: &Arc<Wal>, recovered: &WalState, member_id: Option<u64>) -> Result<Self, Error> {
         // Only to decode the log ids; the node creates its own.
-        let log_store = LogStore::new(log.clone(), recovered).map_err(|error| Error::Recovery(error.to_string()))?;
+        let log_store = LogStore::new(wal.clone(), recovered).map_err(|error| Error::Recovery(error.to_string()))?;
         let (purged_id, last) = (log_store.purged(), log_store.last_index());
-        Ok(Self { purged: purged_id.map_or(0, |id| id.index), last, purged_id, member_id, log: Arc::downgrade(log) })
+        Ok(Self { purged: purged_id.map_or(0, |id| id.index), last, purged_id, member_id, wal: Arc::downgrade(wal) })
     }
 
     /// The term of an entry, if the WAL still has it and can read it.
@@ -41,7 +41,7 @@ impl Span {
         if let Some(purged) = self.purged_id.filter(|id| id.index == index) {
             return Some(purged.leader_id.term);
         }
-        let entries = self.log.upgrade()?.read(index, index + 1, 1).ok()?;
+        let entries = self.wal.upgrade()?.read(index, index + 1, 1).ok()?;
         entries.first().filter(|entry| entry.index == index).map(|entry| entry.term)
     }
 
@@ -57,7 +57,7 @@ impl Span {
     ///
     /// The only voter applies an entry only after its own WAL holds it durably. Any other member
     /// may have applied entries that only its peers held, or that came in a snapshot.
-    pub fn has_lost(&self, state: &AppliedState) -> bool {
+    pub fn has_lost_entries(&self, state: &AppliedState) -> bool {
         let Some(applied) = state.log_id else { return false };
         // --force-new-cluster writes the state without the other members before it writes the WAL.
         let is_forced = applied.index == self.last + 1 && *state.membership.log_id() == state.log_id;
@@ -69,8 +69,8 @@ impl Span {
 
     /// Refuses the start if a state, which `source` names, proves that the WAL has lost entries.
     pub fn check_covers(&self, source: &str, state: &AppliedState) -> Result<(), Error> {
-        let (Some(applied), Some(log)) = (state.log_id, self.log.upgrade()) else { return Ok(()) };
-        if !self.has_lost(state) || planted(Mutant::LostWalTailAccepted) {
+        let (Some(applied), Some(wal)) = (state.log_id, self.wal.upgrade()) else { return Ok(()) };
+        if !self.has_lost_entries(state) || planted(Mutant::LostWalTailAccepted) {
             return Ok(());
         }
         let reason = format!(
@@ -78,7 +78,7 @@ impl Span {
              segment is missing or an older copy",
             self.last, applied.index, applied.leader_id.term
         );
-        Err(log.lost_tail(reason).into())
+        Err(wal.lost_tail_error(reason).into())
     }
 
     /// Whether the WAL has an entry of a later term where a state ends. An applied entry is never
@@ -90,12 +90,12 @@ impl Span {
     }
 
     /// Checks that the WAL continues a state.
-    pub fn fits(&self, state: &AppliedState) -> Result<(), String> {
+    pub fn check_continues(&self, state: &AppliedState) -> Result<(), String> {
         let applied = index_of(state);
         if applied < self.purged {
             return Err(format!("it ends at entry {applied}, but the WAL begins after entry {}", self.purged));
         }
-        if self.has_lost(state) {
+        if self.has_lost_entries(state) {
             return Err(format!("it has applied entry {applied}, which the WAL lacks"));
         }
         if self.has_diverged(state) {

@@ -13,15 +13,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::image;
-use super::probe::{Depth, Probe, Probed};
+use super::probe::{Depth, Probe, ProbeOutcome};
 use super::span::{Span, index_of};
 use crate::embed::Error;
-use crate::persist::index_image::{Image, read_header};
+use crate::persist::index_image::{IndexImage, read_header};
 use crate::persist::snapshot::Snapshots;
-use crate::storage::blob_store::Shelf;
+use crate::storage::blob_store::BlobStore;
 use crate::storage::data_dir::DataDir;
-use crate::storage::fs::of_log;
-use crate::storage::wal::{Log, LogOptions, Recovered, Repair};
+use crate::storage::fs::for_wal;
+use crate::storage::wal::{Repair, Wal, WalOptions, WalState};
 
 /// A checkpoint of an older release has no hint of its applied index. Beside a usable index image
 /// it is probed only up to this size, so that the first start after an upgrade stays fast.
@@ -39,16 +39,16 @@ pub enum Purpose {
 /// A data directory from which a member can start. Nothing in it has been changed.
 pub struct Survey {
     /// Read-only until `repair` has run.
-    pub log: Arc<Log>,
-    pub recovered: Recovered,
+    pub wal: Arc<Wal>,
+    pub recovered: WalState,
     pub(super) repair: Repair,
     pub(super) span: Span,
     pub snapshots: Snapshots,
     /// The last entry of the newest usable snapshot; 0 without one.
     pub snapshot_index: u64,
-    pub(super) blobs: Arc<Shelf>,
+    pub(super) blobs: Arc<BlobStore>,
     /// The index image, if the member can start from it.
-    pub image: Option<Image>,
+    pub image: Option<IndexImage>,
 }
 
 /// The file that records how far the WAL is durable.
@@ -62,8 +62,8 @@ pub fn uses_blob_files(data_dir: &DataDir) -> bool {
 }
 
 /// Lists the blob files and the index image.
-pub fn open_blobs(data_dir: &DataDir) -> std::io::Result<Shelf> {
-    Shelf::open(data_dir.disk().clone(), data_dir.state_dir().join("records"))
+pub fn open_blobs(data_dir: &DataDir) -> std::io::Result<BlobStore> {
+    BlobStore::open(data_dir.disk().clone(), data_dir.state_dir().join("records"))
 }
 
 /// Checks a data directory; only a new one gets a WAL. `probe` is `None` where the checkpoint is
@@ -73,29 +73,29 @@ pub fn open_blobs(data_dir: &DataDir) -> std::io::Result<Shelf> {
 /// The reason why a start refuses.
 pub fn survey(
     data_dir: &DataDir,
-    options: LogOptions,
+    options: WalOptions,
     probe: Option<&Probe>,
     purpose: Purpose,
 ) -> Result<Survey, Error> {
     let (disk, member_id) = (data_dir.disk(), data_dir.member_id()?);
-    let options = LogOptions { must_exist: !data_dir.is_new(), cipher: data_dir.cipher().cloned(), ..options };
+    let options = WalOptions { must_exist: !data_dir.is_new(), cipher: data_dir.cipher().cloned(), ..options };
     let blobs = Arc::new(open_blobs(data_dir)?);
     let (scanned, image) = image::read_during(uses_blob_files(data_dir).then_some(&*blobs), || {
-        Log::scan(of_log(disk.clone()), data_dir.log_dir(), options)
+        Wal::scan(for_wal(disk.clone()), data_dir.wal_dir(), options)
     });
-    let (log, recovered, repair) = scanned?;
-    let log = Arc::new(log);
-    let span = Span::of(&log, &recovered, member_id)?;
+    let (wal, recovered, repair) = scanned?;
+    let wal = Arc::new(wal);
+    let span = Span::new(&wal, &recovered, member_id)?;
 
     // The header counts even if the rest of the image is unusable.
     if let Ok(Some(header)) = read_header(&blobs) {
         span.check_covers("the index image", &header.applied_state)?;
     }
-    let workplace = data_dir.workplace().clone();
-    let snapshots = Snapshots::find(workplace, disk.clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
+    let write_gate = data_dir.write_gate().clone();
+    let snapshots = Snapshots::scan(write_gate, disk.clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
     let snapshot_index = check_snapshot(data_dir, &span, &snapshots)?;
-    let image = image.and_then(|image| image::accept(image, &log, &span, snapshot_index));
-    let mut survey = Survey { log, recovered, repair, span, snapshots, snapshot_index, blobs, image };
+    let image = image.and_then(|image| image::accept(image, &wal, &span, snapshot_index));
+    let mut survey = Survey { wal, recovered, repair, span, snapshots, snapshot_index, blobs, image };
     if let Some(probe) = probe {
         survey.check_checkpoint_ahead(probe, purpose)?;
         if survey.image.is_none() {
@@ -115,7 +115,7 @@ fn check_snapshot(data_dir: &DataDir, span: &Span, snapshots: &Snapshots) -> Res
              restore. Put back the files that belong together, or restore a backup into a new data directory",
             index_of(&state),
             data_dir.snapshot_dir().display(),
-            data_dir.log_dir().display()
+            data_dir.wal_dir().display()
         )));
     }
     Ok(index_of(&state))
@@ -132,12 +132,12 @@ impl Survey {
         }
         let bytes_max = if image.is_some() && hint.is_none() { UNHINTED_PROBE_BYTES_MAX } else { u64::MAX };
         let is_ahead = match probe.examine(Depth::AppliedState, bytes_max) {
-            Probed::State(state) => {
+            ProbeOutcome::State(state) => {
                 self.span.check_covers("the checkpoint", &state)?;
                 index_of(&state) > self.span.last
             }
-            Probed::Unusable(_) => false,
-            Probed::Unknown => true,
+            ProbeOutcome::Unusable(_) => false,
+            ProbeOutcome::Unknown => true,
         };
         if is_ahead && purpose == Purpose::LastCopy {
             self.image = None;
@@ -149,18 +149,18 @@ impl Survey {
     fn check_state_exists(&mut self, data_dir: &DataDir, probe: &Probe) -> Result<(), Error> {
         let snapshot = self.snapshots.newest_verified()?.unwrap_or_default();
         self.snapshot_index = index_of(&snapshot);
-        let from_snapshot = self.span.fits(&snapshot).map(|()| self.log.check_from(self.snapshot_index));
+        let from_snapshot = self.span.check_continues(&snapshot).map(|()| self.wal.verify_from(self.snapshot_index));
         if matches!(from_snapshot, Ok(Ok(()))) {
             return Ok(());
         }
-        let reason = match probe.examine(Depth::Everything, u64::MAX) {
-            Probed::State(state) => match self.span.fits(&state) {
-                Ok(()) => return Ok(self.log.check_from(index_of(&state))?),
+        let reason = match probe.examine(Depth::Full, u64::MAX) {
+            ProbeOutcome::State(state) => match self.span.check_continues(&state) {
+                Ok(()) => return Ok(self.wal.verify_from(index_of(&state))?),
                 Err(reason) => reason,
             },
-            Probed::Unusable(reason) => reason,
+            ProbeOutcome::Unusable(reason) => reason,
             // Opening the checkpoint itself decides.
-            Probed::Unknown => return Ok(()),
+            ProbeOutcome::Unknown => return Ok(()),
         };
         if let Ok(Err(corrupt_wal)) = from_snapshot {
             return Err(corrupt_wal.into());
@@ -172,11 +172,12 @@ impl Survey {
 /// The refusal when no state reaches the beginning of the WAL.
 pub(super) fn state_lost(data_dir: &DataDir, span: &Span, snapshots: &Snapshots, checkpoint: Option<String>) -> Error {
     let checkpoint = checkpoint.map(|reason| format!("checkpoint: {reason}"));
-    let causes: String = checkpoint.into_iter().chain(snapshots.damage()).map(|cause| format!(" ({cause})")).collect();
+    let causes: String =
+        checkpoint.into_iter().chain(snapshots.corruption_errors()).map(|cause| format!(" ({cause})")).collect();
     let reason = format!(
         "the log in {} begins behind entry {}, but neither checkpoint nor snapshot reaches that far{causes}; restore \
          this member from a backup, or remove it from the cluster and add it anew",
-        data_dir.log_dir().display(),
+        data_dir.wal_dir().display(),
         span.purged
     );
     Error::StateLost { index: span.purged, reason }

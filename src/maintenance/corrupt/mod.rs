@@ -11,7 +11,7 @@ mod peer_hashes;
 
 use std::collections::BTreeMap;
 
-pub use check::{before_serving, run_compaction, run_periodic};
+pub use check::{initial_check, run_compaction, run_periodic};
 
 use crate::raft;
 use crate::state::{self, HashKv};
@@ -24,7 +24,7 @@ pub enum Error {
         "member {me:x} found data inconsistency with peers: at revision {revision}, compacted at {compact_revision}, its \
          hash is not that of {}; find out which of them is wrong (etcdctl endpoint hashkv), then remove that member from \
          the cluster and add it anew, or start without --feature-gates=InitialCorruptCheck=true to look at its data",
-        names(differing)
+        format_ids(differing)
     )]
     Inconsistent {
         /// This member.
@@ -45,14 +45,14 @@ pub enum Error {
 }
 
 /// Ids as etcd prints them.
-fn names(ids: &[u64]) -> String {
+fn format_ids(ids: &[u64]) -> String {
     let names: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
     names.join(", ")
 }
 
 /// What a member says when it is asked for its hash at a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Answer {
+enum PeerHash {
     /// This, with its newest revision.
     Hash(HashKv, i64),
     /// It has not come so far.
@@ -60,23 +60,23 @@ enum Answer {
     /// It has forgotten the revision.
     Compacted,
     /// Nothing, for this reason.
-    Silent(String),
+    Unavailable(String),
 }
 
 /// Everybody's hash at one revision, as far as they could tell.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Survey {
-    me: u64,
-    own: HashKv,
+struct HashReport {
+    local_id: u64,
+    local: HashKv,
     /// All other members.
-    others: Vec<(u64, Answer)>,
+    peers: Vec<(u64, PeerHash)>,
 }
 
 /// Who is corrupt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Verdict {
     /// Nobody that was heard.
-    Same,
+    Consistent,
     /// These, for a majority of all members agrees against them.
     Corrupt(Vec<u64>),
     /// Somebody, and no majority says who.
@@ -85,50 +85,50 @@ enum Verdict {
 
 impl Verdict {
     /// Whom the alarm is raised for; as with etcd 0 when nobody knows.
-    fn alarmed(self) -> Vec<u64> {
+    fn alarm_targets(self) -> Vec<u64> {
         match self {
-            Self::Same => Vec::new(),
+            Self::Consistent => Vec::new(),
             Self::Corrupt(members) => members,
             Self::Undecided => vec![0],
         }
     }
 }
 
-impl Survey {
+impl HashReport {
     /// The hash of a member that can be compared with this one's: only at the same revision and compacted revision does
     /// another hash mean other data.
-    fn comparable(&self, answer: &Answer) -> Option<u32> {
-        match answer {
-            Answer::Hash(hash, _) if (hash.revision, hash.compact_revision) == self.place() => Some(hash.hash),
-            Answer::Hash(..) | Answer::Behind | Answer::Compacted | Answer::Silent(_) => None,
+    fn comparable(&self, response: &PeerHash) -> Option<u32> {
+        match response {
+            PeerHash::Hash(hash, _) if (hash.revision, hash.compact_revision) == self.revisions() => Some(hash.hash),
+            PeerHash::Hash(..) | PeerHash::Behind | PeerHash::Compacted | PeerHash::Unavailable(_) => None,
         }
     }
 
-    fn place(&self) -> (i64, i64) {
-        (self.own.revision, self.own.compact_revision)
+    fn revisions(&self) -> (i64, i64) {
+        (self.local.revision, self.local.compact_revision)
     }
 
     /// Whether everybody could be compared.
     fn is_complete(&self) -> bool {
-        self.others.iter().all(|(_, answer)| self.comparable(answer).is_some())
+        self.peers.iter().all(|(_, response)| self.comparable(response).is_some())
     }
 
     /// The members whose data is not this one's.
     fn differing(&self) -> Vec<u64> {
-        let differs = |answer: &Answer| self.comparable(answer).is_some_and(|hash| hash != self.own.hash);
-        self.others.iter().filter(|(_, answer)| differs(answer)).map(|(id, _)| *id).collect()
+        let differs = |response: &PeerHash| self.comparable(response).is_some_and(|hash| hash != self.local.hash);
+        self.peers.iter().filter(|(_, response)| differs(response)).map(|(id, _)| *id).collect()
     }
 
     /// The members that could not be compared, and why.
     fn skipped(&self) -> impl Iterator<Item = (u64, String)> {
-        self.others.iter().filter(|(_, answer)| self.comparable(answer).is_none()).map(|(id, answer)| {
-            let reason = match answer {
-                Answer::Hash(hash, _) => {
+        self.peers.iter().filter(|(_, response)| self.comparable(response).is_none()).map(|(id, response)| {
+            let reason = match response {
+                PeerHash::Hash(hash, _) => {
                     format!("hashed revision {} compacted at {}", hash.revision, hash.compact_revision)
                 }
-                Answer::Behind => "is behind".to_owned(),
-                Answer::Compacted => "has compacted the revision".to_owned(),
-                Answer::Silent(reason) => reason.clone(),
+                PeerHash::Behind => "is behind".to_owned(),
+                PeerHash::Compacted => "has compacted the revision".to_owned(),
+                PeerHash::Unavailable(reason) => reason.clone(),
             };
             (*id, reason)
         })
@@ -136,9 +136,9 @@ impl Survey {
 
     /// The members by their hash.
     fn by_hash(&self) -> BTreeMap<u32, Vec<u64>> {
-        let mut by_hash = BTreeMap::from([(self.own.hash, vec![self.me])]);
-        for (id, answer) in &self.others {
-            if let Some(hash) = self.comparable(answer) {
+        let mut by_hash = BTreeMap::from([(self.local.hash, vec![self.local_id])]);
+        for (id, response) in &self.peers {
+            if let Some(hash) = self.comparable(response) {
                 by_hash.entry(hash).or_default().push(*id);
             }
         }
@@ -147,22 +147,23 @@ impl Survey {
 
     /// A majority, counted over all members whether they answered or not.
     fn quorum(&self) -> usize {
-        let members = self.others.len() + 1;
+        let members = self.peers.len() + 1;
         members / 2 + 1
     }
 
     /// Who is corrupt by the hashes.
-    fn by_hashes(&self) -> Verdict {
+    fn hash_verdict(&self) -> Verdict {
         let by_hash = self.by_hash();
         if by_hash.len() == 1 {
-            return Verdict::Same;
+            return Verdict::Consistent;
         }
-        let Some(right) = by_hash.iter().find(|(_, members)| members.len() >= self.quorum()).map(|(hash, _)| *hash)
+        let Some(majority_hash) =
+            by_hash.iter().find(|(_, members)| members.len() >= self.quorum()).map(|(hash, _)| *hash)
         else {
             return Verdict::Undecided;
         };
         Verdict::Corrupt(
-            by_hash.into_iter().filter(|(hash, _)| *hash != right).flat_map(|(_, members)| members).collect(),
+            by_hash.into_iter().filter(|(hash, _)| *hash != majority_hash).flat_map(|(_, members)| members).collect(),
         )
     }
 
@@ -170,18 +171,18 @@ impl Survey {
     /// committed: whoever was further had applied what nobody committed. When most were, it is this one that has not
     /// applied what it should have.
     fn verdict(&self, revision: i64, compact_revision: i64) -> Verdict {
-        let is_ahead = |answer: &Answer| match answer {
-            Answer::Hash(hash, newest) => *newest > revision || hash.compact_revision > compact_revision,
-            Answer::Behind | Answer::Compacted | Answer::Silent(_) => false,
+        let is_ahead = |response: &PeerHash| match response {
+            PeerHash::Hash(hash, newest) => *newest > revision || hash.compact_revision > compact_revision,
+            PeerHash::Behind | PeerHash::Compacted | PeerHash::Unavailable(_) => false,
         };
         let mut ahead: Vec<u64> =
-            self.others.iter().filter(|(_, answer)| is_ahead(answer)).map(|(id, _)| *id).collect();
+            self.peers.iter().filter(|(_, response)| is_ahead(response)).map(|(id, _)| *id).collect();
         if ahead.len() >= self.quorum() {
-            ahead = vec![self.me];
+            ahead = vec![self.local_id];
         }
-        match self.by_hashes() {
-            Verdict::Same if ahead.is_empty() => Verdict::Same,
-            Verdict::Same => Verdict::Corrupt(ahead),
+        match self.hash_verdict() {
+            Verdict::Consistent if ahead.is_empty() => Verdict::Consistent,
+            Verdict::Consistent => Verdict::Corrupt(ahead),
             Verdict::Corrupt(members) => {
                 ahead.retain(|id| !members.contains(id));
                 Verdict::Corrupt([members, ahead].concat())
@@ -199,70 +200,70 @@ mod tests {
         HashKv { hash, compact_revision, revision: 10 }
     }
 
-    fn says(number: u32) -> Answer {
-        Answer::Hash(hash(number, 5), 10)
+    fn peer_hash(number: u32) -> PeerHash {
+        PeerHash::Hash(hash(number, 5), 10)
     }
 
     /// Member 1 has hash 7 at revision 10, compacted at 5; the others are 2, 3, ….
-    fn survey(answers: &[Answer]) -> Survey {
-        Survey { me: 1, own: hash(7, 5), others: (2..).zip(answers.iter().cloned()).collect() }
+    fn report(responses: &[PeerHash]) -> HashReport {
+        HashReport { local_id: 1, local: hash(7, 5), peers: (2..).zip(responses.iter().cloned()).collect() }
     }
 
-    fn verdict(answers: &[Answer]) -> Verdict {
-        survey(answers).verdict(10, 5)
+    fn verdict(responses: &[PeerHash]) -> Verdict {
+        report(responses).verdict(10, 5)
     }
 
-    fn silent() -> Answer {
-        Answer::Silent("gone".to_owned())
-    }
-
-    #[test]
-    fn a_majority_decides_who_is_corrupt() {
-        assert_eq!(verdict(&[says(7), says(7)]), Verdict::Same);
-        assert_eq!(verdict(&[says(7), says(8)]), Verdict::Corrupt(vec![3]));
-        assert_eq!(verdict(&[says(8), says(8)]), Verdict::Corrupt(vec![1]));
-        assert_eq!(verdict(&[says(7), says(8), says(7), says(9)]), Verdict::Corrupt(vec![3, 5]));
+    fn unavailable() -> PeerHash {
+        PeerHash::Unavailable("gone".to_owned())
     }
 
     #[test]
-    fn without_a_majority_of_all_members_nobody_is_named() {
-        assert_eq!(verdict(&[says(8)]), Verdict::Undecided);
-        assert_eq!(verdict(&[says(8), silent()]), Verdict::Undecided);
-        assert_eq!(verdict(&[says(8), says(9)]), Verdict::Undecided);
-        assert_eq!(verdict(&[says(7), says(8), says(8)]), Verdict::Undecided);
-        assert_eq!(verdict(&[says(8)]).alarmed(), [0]);
+    fn majority_identifies_the_corrupt_members() {
+        assert_eq!(verdict(&[peer_hash(7), peer_hash(7)]), Verdict::Consistent);
+        assert_eq!(verdict(&[peer_hash(7), peer_hash(8)]), Verdict::Corrupt(vec![3]));
+        assert_eq!(verdict(&[peer_hash(8), peer_hash(8)]), Verdict::Corrupt(vec![1]));
+        assert_eq!(verdict(&[peer_hash(7), peer_hash(8), peer_hash(7), peer_hash(9)]), Verdict::Corrupt(vec![3, 5]));
     }
 
     #[test]
-    fn three_of_four_and_two_of_three_are_majorities() {
-        for (others, quorum) in [(0, 1), (1, 2), (2, 2), (3, 3), (4, 3), (5, 4), (6, 4)] {
-            assert_eq!(survey(&vec![silent(); others]).quorum(), quorum, "{others}");
+    fn verdict_is_undecided_without_a_majority() {
+        assert_eq!(verdict(&[peer_hash(8)]), Verdict::Undecided);
+        assert_eq!(verdict(&[peer_hash(8), unavailable()]), Verdict::Undecided);
+        assert_eq!(verdict(&[peer_hash(8), peer_hash(9)]), Verdict::Undecided);
+        assert_eq!(verdict(&[peer_hash(7), peer_hash(8), peer_hash(8)]), Verdict::Undecided);
+        assert_eq!(verdict(&[peer_hash(8)]).alarm_targets(), [0]);
+    }
+
+    #[test]
+    fn quorum_counts_unreachable_members() {
+        for (peers, quorum) in [(0, 1), (1, 2), (2, 2), (3, 3), (4, 3), (5, 4), (6, 4)] {
+            assert_eq!(report(&vec![unavailable(); peers]).quorum(), quorum, "{peers}");
         }
     }
 
     #[test]
-    fn what_cannot_be_compared_is_no_corruption_and_is_named() {
-        let elsewhere = Answer::Hash(hash(8, 4), 10);
-        let survey = survey(&[elsewhere, Answer::Behind, Answer::Compacted, silent(), says(7)]);
-        assert_eq!(survey.verdict(10, 5), Verdict::Same);
-        assert!(!survey.is_complete() && survey.differing().is_empty());
-        let skipped: Vec<_> = survey.skipped().map(|(id, reason)| format!("{id} {reason}")).collect();
+    fn incomparable_peers_are_skipped_with_a_reason() {
+        let other_compaction = PeerHash::Hash(hash(8, 4), 10);
+        let report = report(&[other_compaction, PeerHash::Behind, PeerHash::Compacted, unavailable(), peer_hash(7)]);
+        assert_eq!(report.verdict(10, 5), Verdict::Consistent);
+        assert!(!report.is_complete() && report.differing().is_empty());
+        let skipped: Vec<_> = report.skipped().map(|(id, reason)| format!("{id} {reason}")).collect();
         let expected = ["2 hashed revision 10 compacted at 4", "3 is behind", "4 has compacted the revision", "5 gone"];
         assert_eq!(skipped, expected);
     }
 
     #[test]
-    fn whoever_has_more_than_was_committed_is_corrupt() {
-        let ahead = || Answer::Hash(hash(7, 5), 11);
-        let compacted = || Answer::Hash(hash(7, 6), 10);
-        assert_eq!(verdict(&[ahead(), says(7)]), Verdict::Corrupt(vec![2]));
-        assert_eq!(verdict(&[says(7), compacted()]), Verdict::Corrupt(vec![3]));
+    fn member_ahead_of_the_committed_revision_is_corrupt() {
+        let ahead = || PeerHash::Hash(hash(7, 5), 11);
+        let compacted = || PeerHash::Hash(hash(7, 6), 10);
+        assert_eq!(verdict(&[ahead(), peer_hash(7)]), Verdict::Corrupt(vec![2]));
+        assert_eq!(verdict(&[peer_hash(7), compacted()]), Verdict::Corrupt(vec![3]));
         assert_eq!(verdict(&[ahead(), ahead()]), Verdict::Corrupt(vec![1]), "this member has less than it should");
-        assert_eq!(survey(&[ahead(), says(7)]).verdict(11, 5), Verdict::Same, "it had come there meanwhile");
+        assert_eq!(report(&[ahead(), peer_hash(7)]).verdict(11, 5), Verdict::Consistent, "it had come there meanwhile");
     }
 
     #[test]
-    fn a_refusal_to_start_names_members_and_revision() {
+    fn inconsistency_error_names_members_and_revision() {
         let error = Error::Inconsistent { me: 0xa, differing: vec![0xb, 0xc], revision: 7, compact_revision: -1 };
         let text = error.to_string();
         let start = "member a found data inconsistency with peers: at revision 7, compacted at -1, its hash is not that of \

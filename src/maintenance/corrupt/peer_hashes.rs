@@ -7,18 +7,18 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tonic::Code;
 
-use super::{Answer, Error, Survey};
+use super::{Error, HashReport, PeerHash};
 use crate::proto::peer::HashKvRequest;
 use crate::raft::transport::{CallError, Peer};
 use crate::raft::{self, Node};
 use crate::state::{self, HashKv, Store};
 
 /// How long a member may take for one hash.
-const HASH_DEADLINE: Duration = Duration::from_secs(60);
+const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a member that is behind is asked again, for it hears of the last commit only with the next message; and
 /// the pause before.
 const BEHIND_ATTEMPTS: u32 = 5;
-const BEHIND_PAUSE: Duration = Duration::from_millis(100);
+const BEHIND_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often everybody is asked: once more when a compaction came in between, and once more where the last is.
 const ROUNDS_MAX: u32 = 3;
 
@@ -27,23 +27,24 @@ const ROUNDS_MAX: u32 = 3;
 ///
 /// # Errors
 /// [`Error::Hash`]: there is no own hash at the revision.
-pub async fn survey(node: &Node, at: impl Fn(&Store) -> i64) -> Result<Survey, Error> {
-    let mut last: Option<Survey> = None;
+pub async fn collect_hashes(node: &Node, pick_revision: impl Fn(&Store) -> i64) -> Result<HashReport, Error> {
+    let mut last: Option<HashReport> = None;
     let mut lowest = None;
     for _ in 0..ROUNDS_MAX {
-        let own = match own_hash(node, lowest.take().unwrap_or_else(|| at(node.store()))).await {
-            Ok(own) => own,
+        let local = match local_hash(node, lowest.take().unwrap_or_else(|| pick_revision(node.store()))).await {
+            Ok(local) => local,
             // Compacted meanwhile: what was heard before counts, or what there is now.
             Err(Error::Hash(state::Error::Compacted)) if last.is_some() => break,
             Err(Error::Hash(state::Error::Compacted)) => continue,
             Err(error) => return Err(error),
         };
-        let round = Survey { me: node.status().member_id, own, others: ask_all(node, own.revision).await };
-        lowest = lowest_of_those_behind(node, &round).await;
-        let is_overtaken = round.others.iter().any(|(_, answer)| match answer {
-            Answer::Hash(hash, _) => hash.compact_revision > own.compact_revision,
-            Answer::Compacted => true,
-            Answer::Behind | Answer::Silent(_) => false,
+        let round =
+            HashReport { local_id: node.status().member_id, local, peers: fetch_all(node, local.revision).await };
+        lowest = lowest_lagging_revision(node, &round).await;
+        let is_overtaken = round.peers.iter().any(|(_, response)| match response {
+            PeerHash::Hash(hash, _) => hash.compact_revision > local.compact_revision,
+            PeerHash::Compacted => true,
+            PeerHash::Behind | PeerHash::Unavailable(_) => false,
         });
         last = Some(round);
         if lowest.is_none() && !is_overtaken {
@@ -54,17 +55,17 @@ pub async fn survey(node: &Node, at: impl Fn(&Store) -> i64) -> Result<Survey, E
 }
 
 /// The newest revision of whoever lags most, when somebody does: there they can all be compared.
-async fn lowest_of_those_behind(node: &Node, round: &Survey) -> Option<i64> {
-    let behind = round.others.iter().filter(|(_, answer)| *answer == Answer::Behind);
-    let asked = join_all(behind.map(|(id, _)| ask(node, *id, 0))).await;
-    let newest = asked.into_iter().filter_map(|answer| match answer {
-        Answer::Hash(hash, _) => Some(hash.revision),
-        Answer::Behind | Answer::Compacted | Answer::Silent(_) => None,
+async fn lowest_lagging_revision(node: &Node, round: &HashReport) -> Option<i64> {
+    let lagging = round.peers.iter().filter(|(_, response)| *response == PeerHash::Behind);
+    let responses = join_all(lagging.map(|(id, _)| fetch_with_retry(node, *id, 0))).await;
+    let newest = responses.into_iter().filter_map(|response| match response {
+        PeerHash::Hash(hash, _) => Some(hash.revision),
+        PeerHash::Behind | PeerHash::Compacted | PeerHash::Unavailable(_) => None,
     });
-    newest.min().map(|newest| newest.min(round.own.revision))
+    newest.min().map(|newest| newest.min(round.local.revision))
 }
 
-async fn own_hash(node: &Node, revision: i64) -> Result<HashKv, Error> {
+async fn local_hash(node: &Node, revision: i64) -> Result<HashKv, Error> {
     let (store, meter) = (Arc::clone(node.store()), node.meter());
     let started = meter.clock.now();
     let hash = match crate::base::blocking::spawn(move || store.hash_kv(revision)).await {
@@ -77,36 +78,39 @@ async fn own_hash(node: &Node, revision: i64) -> Result<HashKv, Error> {
     Ok(hash)
 }
 
-async fn ask_all(node: &Node, revision: i64) -> Vec<(u64, Answer)> {
-    let me = node.status().member_id;
-    let others = node.members().into_iter().map(|member| member.id).filter(|id| *id != me);
-    join_all(others.map(async |id| (id, ask(node, id, revision).await))).await
+async fn fetch_all(node: &Node, revision: i64) -> Vec<(u64, PeerHash)> {
+    let local_id = node.status().member_id;
+    let peer_ids = node.members().into_iter().map(|member| member.id).filter(|id| *id != local_id);
+    join_all(peer_ids.map(async |id| (id, fetch_with_retry(node, id, revision).await))).await
 }
 
-async fn ask(node: &Node, id: u64, revision: i64) -> Answer {
-    let Some(peer) = node.peers().get(id) else { return Answer::Silent("is not known yet".to_owned()) };
+async fn fetch_with_retry(node: &Node, id: u64, revision: i64) -> PeerHash {
+    let Some(peer) = node.peers().get(id) else { return PeerHash::Unavailable("is not known yet".to_owned()) };
     for _ in 1..BEHIND_ATTEMPTS {
-        match ask_once(&peer, revision).await {
-            Answer::Behind => tokio::time::sleep(BEHIND_PAUSE).await,
-            answer => return answer,
+        match fetch_hash(&peer, revision).await {
+            PeerHash::Behind => tokio::time::sleep(BEHIND_RETRY_DELAY).await,
+            response => return response,
         }
     }
-    ask_once(&peer, revision).await
+    fetch_hash(&peer, revision).await
 }
 
-async fn ask_once(peer: &Peer, revision: i64) -> Answer {
+async fn fetch_hash(peer: &Peer, revision: i64) -> PeerHash {
     let request = HashKvRequest { envelope: peer.envelope(), revision };
-    match peer.control(HASH_DEADLINE, &request).await {
-        Ok(answer) => {
-            let newest = answer.header.map_or(0, |header| header.revision);
-            let hash =
-                HashKv { hash: answer.hash, compact_revision: answer.compact_revision, revision: answer.hash_revision };
-            Answer::Hash(hash, newest)
+    match peer.call_control(HASH_TIMEOUT, &request).await {
+        Ok(response) => {
+            let newest = response.header.map_or(0, |header| header.revision);
+            let hash = HashKv {
+                hash: response.hash,
+                compact_revision: response.compact_revision,
+                revision: response.hash_revision,
+            };
+            PeerHash::Hash(hash, newest)
         }
         // The two refusals of a hash, in the words of `rpc::status`.
         Err(CallError::Unknown(status)) if status.code() == Code::OutOfRange => {
-            if status.message().ends_with("future revision") { Answer::Behind } else { Answer::Compacted }
+            if status.message().ends_with("future revision") { PeerHash::Behind } else { PeerHash::Compacted }
         }
-        Err(failure) => Answer::Silent(failure.to_string()),
+        Err(failure) => PeerHash::Unavailable(failure.to_string()),
     }
 }

@@ -34,10 +34,14 @@ impl Limits {
     /// Sets the process-wide limit from which the memory budgets are derived.
     fn publish(self) {
         let limit = self.process_bytes();
-        mmap::set_memory(limit);
+        mmap::set_memory_limit(limit);
         // The kernel evicts mapped pages to keep its own limit, and chooses them better than we can.
         let must_evict = self.system_bytes.is_some_and(|system| limit < system);
-        mmap::set_resident_bytes_max(if must_evict { limit - memory_budget::MARGIN.of(limit) } else { u64::MAX });
+        mmap::set_resident_bytes_max(if must_evict {
+            limit - memory_budget::MMAP_HEADROOM.for_limit(limit)
+        } else {
+            u64::MAX
+        });
     }
 }
 
@@ -49,22 +53,22 @@ pub fn set_limit(configured_bytes: u64) {
 
 /// Returns the process-wide limit, which is `u64::MAX` until a member starts.
 pub fn allowed_bytes() -> u64 {
-    mmap::memory_bytes()
+    mmap::memory_limit_bytes()
 }
 
 /// Returns the process's resident memory without mapped files, if the system reports it.
 pub fn used_bytes() -> Option<u64> {
-    mmap::Resident::now().map(|resident| resident.own_bytes)
+    mmap::ResidentSet::current().map(|resident| resident.anon_bytes)
 }
 
 /// The memory guard of one member.
-pub struct Memory {
+pub struct MemoryGuard {
     limits: Limits,
     data_dir: PathBuf,
     wal_dir: Option<PathBuf>,
     polls: u64,
     tmpfs_bytes: u64,
-    is_short: bool,
+    is_low: bool,
     spare_bytes: u64,
 }
 
@@ -95,11 +99,11 @@ impl fmt::Display for Shortage {
     }
 }
 
-impl Memory {
+impl MemoryGuard {
     /// Creates the guard for a member with this `--memory-limit` (0 if unset) and these directories.
     pub fn new(configured_bytes: u64, data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Self {
         let limits = Limits { configured_bytes, system_bytes: None };
-        Self { limits, data_dir, wal_dir, polls: 0, tmpfs_bytes: 0, is_short: false, spare_bytes: u64::MAX }
+        Self { limits, data_dir, wal_dir, polls: 0, tmpfs_bytes: 0, is_low: false, spare_bytes: u64::MAX }
     }
 
     /// Measures the memory in use, and returns the shortage if it has reached the reserve.
@@ -134,19 +138,19 @@ impl Memory {
 
     fn compare(&mut self, process_bytes: u64) -> Option<Shortage> {
         // Hysteresis: a shortage ends when twice the reserve is free.
-        let reserves = if self.is_short { 2 } else { 1 };
+        let reserves = if self.is_low { 2 } else { 1 };
         let system = (self.limits.system_bytes.unwrap_or(u64::MAX), self.tmpfs_bytes);
         let mut shortage = None;
         self.spare_bytes = u64::MAX;
         for (limit_bytes, tmpfs_bytes) in [(self.limits.process_bytes(), 0), system] {
             let used_bytes = process_bytes + tmpfs_bytes;
-            let allowed_bytes = limit_bytes - reserves * memory_budget::RESERVE.of(limit_bytes);
+            let allowed_bytes = limit_bytes - reserves * memory_budget::RESERVE.for_limit(limit_bytes);
             self.spare_bytes = self.spare_bytes.min(allowed_bytes.saturating_sub(used_bytes));
             if used_bytes > allowed_bytes {
                 shortage = Some(Shortage { used_bytes, tmpfs_bytes, limit_bytes });
             }
         }
-        self.is_short = shortage.is_some();
+        self.is_low = shortage.is_some();
         shortage
     }
 }
@@ -157,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_shortage_ends_only_when_twice_the_reserve_is_free() {
-        let mut memory = Memory::new(800, PathBuf::new(), None);
+        let mut memory = MemoryGuard::new(800, PathBuf::new(), None);
         let used = [700, 701, 690, 601, 600, 690, 701];
         assert_eq!(used.map(|bytes| memory.compare(bytes).is_some()), [false, true, true, true, false, false, true]);
         assert_eq!(memory.spare_bytes(), 0);
@@ -168,7 +172,7 @@ mod tests {
 
     #[test]
     fn files_on_tmpfs_count_against_the_systems_limit_only() {
-        let mut memory = Memory::new(800, PathBuf::new(), None);
+        let mut memory = MemoryGuard::new(800, PathBuf::new(), None);
         (memory.limits.system_bytes, memory.tmpfs_bytes) = (Some(8000), 6500);
         assert_eq!((memory.compare(400), memory.spare_bytes()), (None, 100));
         assert_eq!(memory.compare(501), Some(Shortage { used_bytes: 7001, tmpfs_bytes: 6500, limit_bytes: 8000 }));

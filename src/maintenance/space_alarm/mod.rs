@@ -15,13 +15,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::memory::Memory;
+use self::memory::MemoryGuard;
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::{Error, Node};
 use crate::state::Command;
-use crate::storage::fs::{Disk, Open, parent_of};
-use crate::storage::write_gate::Workplace;
+use crate::storage::fs::{Disk, OpenMode, parent_of};
+use crate::storage::write_gate::WriteGate;
 use pb::alarm_request::AlarmAction;
 
 /// How often disk and memory are looked at: often enough for a disk that fills as fast as it writes.
@@ -31,36 +31,36 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The marker file that says who raised the alarm.
 #[derive(Clone)]
-pub struct Marker {
+pub struct AlarmMarker {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    workplace: Arc<Workplace>,
+    write_gate: Arc<WriteGate>,
 }
 
-impl Marker {
+impl AlarmMarker {
     /// At `path`, among the files of that workplace.
-    pub fn new(disk: Arc<dyn Disk>, path: PathBuf, workplace: Arc<Workplace>) -> Self {
-        Self { disk, path, workplace }
+    pub fn new(disk: Arc<dyn Disk>, path: PathBuf, write_gate: Arc<WriteGate>) -> Self {
+        Self { disk, path, write_gate }
     }
 
-    fn is_there(&self) -> bool {
+    fn exists(&self) -> bool {
         self.disk.exists(&self.path).unwrap_or(false)
     }
 
     /// On a helper thread, for the disk may be busy, or full; it is done on return.
-    async fn set(&self, is_there: bool) {
+    async fn set(&self, present: bool) {
         let marker = self.clone();
-        let set = crate::base::blocking::spawn(move || marker.change(is_there)).await;
-        if let Err(error) = set.map_err(io::Error::other).and_then(|set| set) {
+        let result = crate::base::blocking::spawn(move || marker.set_blocking(present)).await;
+        if let Err(error) = result.map_err(io::Error::other).and_then(|result| result) {
             tracing::warn!(%error, path = %self.path.display(), "whose alarm NOSPACE is will not be known after a restart");
         }
     }
 
     /// An empty file takes no room but for its name, which a power cut must not take: nobody else lowers the alarm.
-    fn change(&self, is_there: bool) -> io::Result<()> {
-        let _present = self.workplace.enter()?;
-        match is_there {
-            true => drop(self.disk.open(&self.path, Open::Create)?),
+    fn set_blocking(&self, present: bool) -> io::Result<()> {
+        let _guard = self.write_gate.enter()?;
+        match present {
+            true => drop(self.disk.open(&self.path, OpenMode::Create)?),
             false => self.disk.remove(&self.path)?,
         }
         self.disk.sync_dir(parent_of(&self.path))
@@ -68,58 +68,62 @@ impl Marker {
 }
 
 /// Looks after the reserve for ever.
-pub async fn run(node: Arc<Node>, marker: Marker, mut memory: Memory) -> Infallible {
-    let mut is_mine = marker.is_there();
+pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) -> Infallible {
+    let mut owns_alarm = marker.exists();
     loop {
-        let disk = node.room().look().filter(|_| !planted(Mutant::FullDiskFatal));
+        let disk = node.disk_space().poll().filter(|_| !planted(Mutant::FullDiskFatal));
         let ram = memory.poll();
-        node.room().set_tmpfs_short(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));
+        node.disk_space().set_tmpfs_low(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));
         let shortage = disk.map(|shortage| shortage.to_string()).or(ram.map(|shortage| shortage.to_string()));
-        node.note_spare_memory(memory.spare_bytes());
+        node.set_spare_memory(memory.spare_bytes());
         let member_id = node.status().member_id;
         let alarm = pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() };
         let is_raised = node.store().alarms().contains(&alarm);
-        let wanted = match &shortage {
+        let transition = match &shortage {
             Some(shortage) if !is_raised => {
                 tracing::warn!(%shortage, "raising alarm NOSPACE: writes are refused until there is room");
                 Some((member_id, AlarmAction::Activate))
             }
             // Also one that is not raised yet: this member may have proposed it and ended, or have had no answer.
-            None if is_mine => {
+            None if owns_alarm => {
                 tracing::info!("there is room again, lowering alarm NOSPACE");
                 Some((member_id, AlarmAction::Deactivate))
             }
             Some(_) | None => None,
         };
-        let is_lowered = matches!(wanted, Some((_, AlarmAction::Deactivate)));
-        let Some((member_id, action)) = wanted.or_else(|| left_behind(&node)) else {
+        let is_clearing = matches!(transition, Some((_, AlarmAction::Deactivate)));
+        let Some((member_id, action)) = transition.or_else(|| orphaned_alarm(&node)) else {
             tokio::time::sleep(node.meter().clock.until_next(INTERVAL)).await;
             continue;
         };
-        if action == AlarmAction::Activate && !is_mine {
+        if action == AlarmAction::Activate && !owns_alarm {
             marker.set(true).await;
-            is_mine = true;
+            owns_alarm = true;
         }
         if let Err(error) = propose(&node, member_id, action).await {
             tracing::warn!(%error, "the alarm NOSPACE is not changed yet");
             tokio::time::sleep(RETRY_INTERVAL).await;
-        } else if is_lowered {
+        } else if is_clearing {
             marker.set(false).await;
-            is_mine = false;
+            owns_alarm = false;
         }
     }
 }
 
 /// The alarm of a member that was removed meanwhile, as one with a full disk often is, and will not lower it any more: writes
 /// would be refused for ever.
-fn left_behind(node: &Node) -> Option<(u64, AlarmAction)> {
+fn orphaned_alarm(node: &Node) -> Option<(u64, AlarmAction)> {
     if !node.is_leader() {
         return None;
     }
     let mut alarms = node.store().alarms().into_iter();
-    let left = alarms.find(|alarm| alarm.alarm == pb::AlarmType::Nospace as i32 && node.is_removed(alarm.member_id))?;
-    tracing::info!(member_id = format!("{:x}", left.member_id), "lowering alarm NOSPACE of a member that was removed");
-    Some((left.member_id, AlarmAction::Deactivate))
+    let orphan =
+        alarms.find(|alarm| alarm.alarm == pb::AlarmType::Nospace as i32 && node.is_removed(alarm.member_id))?;
+    tracing::info!(
+        member_id = format!("{:x}", orphan.member_id),
+        "lowering alarm NOSPACE of a member that was removed"
+    );
+    Some((orphan.member_id, AlarmAction::Deactivate))
 }
 
 async fn propose(node: &Node, member_id: u64, action: AlarmAction) -> Result<(), Error> {
@@ -134,13 +138,13 @@ mod tests {
 
     /// The alarm stayed up, and writes were refused until somebody disarmed it.
     #[tokio::test]
-    async fn whose_alarm_it_is_is_known_after_a_power_cut() {
+    async fn marker_survives_a_power_cut() {
         let disk = SimDisk::new();
-        let marker = Marker::new(Arc::new(disk.clone()), "/nospace".into(), Arc::default());
-        for is_there in [true, false] {
-            marker.set(is_there).await;
+        let marker = AlarmMarker::new(Arc::new(disk.clone()), "/nospace".into(), Arc::default());
+        for present in [true, false] {
+            marker.set(present).await;
             disk.crash(0.0, 1);
-            assert_eq!(marker.is_there(), is_there);
+            assert_eq!(marker.exists(), present);
         }
     }
 }

@@ -24,15 +24,15 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::ping_policy::Pings;
-use super::recv_backlog::Streams;
-use hpack::Headers;
+use super::ping_policy::PingPolicy;
+use super::recv_backlog::StreamSet;
+use hpack::HeaderRewriter;
 
 /// What HTTP/2 begins with.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Before each frame: length, type, flags, stream.
-const HEAD_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
@@ -51,71 +51,79 @@ const HEADER_FRAMES_MAX: usize = 64;
 const HEADER_BYTES_MAX: usize = 128 << 10;
 
 /// A socket on which any `:authority` is good.
-pub struct Lenient<S> {
+pub struct AuthorityFilter<S> {
     socket: S,
-    frames: Frames,
+    parser: FrameParser,
     /// A frame of which not all has come.
-    held: BytesMut,
+    partial: BytesMut,
     /// To be read before anything else.
     ready: BytesMut,
 }
 
-impl<S> Lenient<S> {
+impl<S> AuthorityFilter<S> {
     /// Over a connected socket. `greeted` turns true when the client has shown that it speaks HTTP: by its first request,
     /// or by agreeing to our settings.
-    pub fn new(socket: S, greeted: Arc<AtomicBool>) -> Self {
-        let (stage, headers) = (Stage::Preface, Headers::default());
-        let frames = Frames { stage, rest: 0, headers, greeted, pings: None, streams: None, heard: None };
-        Self { socket, frames, held: BytesMut::new(), ready: BytesMut::new() }
+    pub fn new(socket: S, is_established: Arc<AtomicBool>) -> Self {
+        let (stage, headers) = (Stage::Preface, HeaderRewriter::default());
+        let parser = FrameParser {
+            stage,
+            remaining_bytes: 0,
+            headers,
+            is_established,
+            pings: None,
+            streams: None,
+            http1_activity: None,
+        };
+        Self { socket, parser, partial: BytesMut::new(), ready: BytesMut::new() }
     }
 
     /// The same, with those who count the client's pings, and what comes on streams that go on.
-    pub(super) fn counted_by(mut self, pings: Option<Pings>, streams: Option<Streams>) -> Self {
-        (self.frames.pings, self.frames.streams) = (pings, streams);
+    pub(super) fn with_observers(mut self, pings: Option<PingPolicy>, streams: Option<StreamSet>) -> Self {
+        (self.parser.pings, self.parser.streams) = (pings, streams);
         self
     }
 
     /// The same; `heard` turns true whenever something comes by HTTP/1.
-    pub(super) fn heard_by(mut self, heard: Arc<AtomicBool>) -> Self {
-        self.frames.heard = Some(heard);
+    pub(super) fn with_http1_activity(mut self, http1_activity: Arc<AtomicBool>) -> Self {
+        self.parser.http1_activity = Some(http1_activity);
         self
     }
 
     /// Whether any frame may be read next: the client has greeted by HTTP/2, and neither a frame nor a request's headers are read in part.
     pub(super) fn is_between_frames(&self) -> bool {
-        let Frames { stage, rest, greeted, .. } = &self.frames;
-        let is_whole = *rest == 0 && self.held.is_empty() && self.ready.is_empty();
-        *stage == Stage::Frames && is_whole && greeted.load(Ordering::Relaxed)
+        let FrameParser { stage, remaining_bytes, is_established, .. } = &self.parser;
+        let is_drained = *remaining_bytes == 0 && self.partial.is_empty() && self.ready.is_empty();
+        *stage == Stage::Frames && is_drained && is_established.load(Ordering::Relaxed)
     }
 
     /// Sorts what has come: gives how many bytes from the start on may be read as they are; all others are kept.
-    fn sort(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (mut at, mut as_they_are) = (0, 0);
-        while at < bytes.len() {
-            match self.frames.next(&bytes[at..])? {
-                Next::Pass(count) => {
-                    if as_they_are == at {
-                        as_they_are += count;
+    fn filter(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let (mut offset, mut unchanged) = (0, 0);
+        while offset < bytes.len() {
+            match self.parser.next_action(&bytes[offset..])? {
+                Action::Pass(count) => {
+                    if unchanged == offset {
+                        unchanged += count;
                     } else {
-                        self.ready.extend_from_slice(&bytes[at..at + count]);
+                        self.ready.extend_from_slice(&bytes[offset..offset + count]);
                     }
-                    at += count;
+                    offset += count;
                 }
-                Next::Instead(count, frames) => {
+                Action::Replace(count, frames) => {
                     self.ready.extend_from_slice(&frames);
-                    at += count;
+                    offset += count;
                 }
-                Next::Wait => {
-                    self.held.extend_from_slice(&bytes[at..]);
+                Action::NeedMore => {
+                    self.partial.extend_from_slice(&bytes[offset..]);
                     break;
                 }
             }
         }
-        Ok(as_they_are)
+        Ok(unchanged)
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Lenient<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         let before = buffer.filled().len();
@@ -127,33 +135,33 @@ impl<S: AsyncRead + Unpin> AsyncRead for Lenient<S> {
                 break;
             }
             ready!(Pin::new(&mut this.socket).poll_read(cx, buffer))?;
-            let new = &buffer.filled()[before..];
-            if new.is_empty() {
-                if this.held.is_empty() {
+            let received = &buffer.filled()[before..];
+            if received.is_empty() {
+                if this.partial.is_empty() {
                     break;
                 }
                 // It ends within a frame, which is for HTTP/2 to judge.
-                this.ready = std::mem::take(&mut this.held);
-            } else if this.held.is_empty() {
-                let as_they_are = this.sort(new)?;
-                buffer.set_filled(before + as_they_are);
+                this.ready = std::mem::take(&mut this.partial);
+            } else if this.partial.is_empty() {
+                let unchanged = this.filter(received)?;
+                buffer.set_filled(before + unchanged);
             } else {
-                let mut all = std::mem::take(&mut this.held);
-                all.extend_from_slice(new);
+                let mut combined = std::mem::take(&mut this.partial);
+                combined.extend_from_slice(received);
                 buffer.set_filled(before);
-                let as_they_are = this.sort(&all)?;
+                let unchanged = this.filter(&combined)?;
                 // Before what `sort` has put there.
-                let later = std::mem::take(&mut this.ready);
-                all.truncate(as_they_are);
-                all.unsplit(later);
-                this.ready = all;
+                let queued = std::mem::take(&mut this.ready);
+                combined.truncate(unchanged);
+                combined.unsplit(queued);
+                this.ready = combined;
             }
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Lenient<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityFilter<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
@@ -176,13 +184,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Lenient<S> {
 }
 
 /// What is to be done with the next bytes.
-enum Next {
+enum Action {
     /// So many may pass as they are.
     Pass(usize),
     /// In place of so many there are these.
-    Instead(usize, Vec<u8>),
+    Replace(usize, Vec<u8>),
     /// More must come before anything can be said.
-    Wait,
+    NeedMore,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -192,119 +200,119 @@ enum Stage {
     /// It speaks HTTP/2.
     Frames,
     /// It speaks anything else, or what HTTP/2 will refuse: all passes.
-    Open,
+    Passthrough,
 }
 
 /// Where in its frames a connection is.
-struct Frames {
+struct FrameParser {
     stage: Stage,
     /// Bytes of a frame that are still to pass.
-    rest: usize,
-    headers: Headers,
-    greeted: Arc<AtomicBool>,
-    pings: Option<Pings>,
-    streams: Option<Streams>,
-    heard: Option<Arc<AtomicBool>>,
+    remaining_bytes: usize,
+    headers: HeaderRewriter,
+    is_established: Arc<AtomicBool>,
+    pings: Option<PingPolicy>,
+    streams: Option<StreamSet>,
+    http1_activity: Option<Arc<AtomicBool>>,
 }
 
-impl Frames {
-    fn next(&mut self, bytes: &[u8]) -> io::Result<Next> {
-        if self.rest > 0 {
-            let count = self.rest.min(bytes.len());
-            self.rest -= count;
-            return Ok(Next::Pass(count));
+impl FrameParser {
+    fn next_action(&mut self, bytes: &[u8]) -> io::Result<Action> {
+        if self.remaining_bytes > 0 {
+            let count = self.remaining_bytes.min(bytes.len());
+            self.remaining_bytes -= count;
+            return Ok(Action::Pass(count));
         }
         match self.stage {
             Stage::Preface => {
-                let known = bytes.len().min(PREFACE.len());
-                if bytes[..known] != PREFACE[..known] {
+                let prefix_len = bytes.len().min(PREFACE.len());
+                if bytes[..prefix_len] != PREFACE[..prefix_len] {
                     // HTTP/1, which has limits of its own for slow clients.
-                    return Ok(self.open(bytes));
+                    return Ok(self.start_passthrough(bytes));
                 }
-                if known < PREFACE.len() {
-                    return Ok(Next::Wait);
+                if prefix_len < PREFACE.len() {
+                    return Ok(Action::NeedMore);
                 }
                 self.stage = Stage::Frames;
-                Ok(Next::Pass(PREFACE.len()))
+                Ok(Action::Pass(PREFACE.len()))
             }
-            Stage::Frames => self.frame(bytes),
-            Stage::Open => {
-                if let Some(heard) = &self.heard {
-                    heard.store(true, Ordering::Relaxed);
+            Stage::Frames => self.parse_frame(bytes),
+            Stage::Passthrough => {
+                if let Some(http1_activity) = &self.http1_activity {
+                    http1_activity.store(true, Ordering::Relaxed);
                 }
-                Ok(Next::Pass(bytes.len()))
+                Ok(Action::Pass(bytes.len()))
             }
         }
     }
 
-    fn open(&mut self, bytes: &[u8]) -> Next {
-        self.greeted.store(true, Ordering::Relaxed);
-        self.stage = Stage::Open;
-        Next::Pass(bytes.len())
+    fn start_passthrough(&mut self, bytes: &[u8]) -> Action {
+        self.is_established.store(true, Ordering::Relaxed);
+        self.stage = Stage::Passthrough;
+        Action::Pass(bytes.len())
     }
 
-    fn frame(&mut self, bytes: &[u8]) -> io::Result<Next> {
-        let Some(head) = Head::of(bytes) else { return Ok(Next::Wait) };
-        if head.kind != HEADERS {
-            if head.kind == SETTINGS && head.flags & ACK != 0 {
-                self.greeted.store(true, Ordering::Relaxed);
+    fn parse_frame(&mut self, bytes: &[u8]) -> io::Result<Action> {
+        let Some(header) = FrameHeader::parse(bytes) else { return Ok(Action::NeedMore) };
+        if header.kind != HEADERS {
+            if header.kind == SETTINGS && header.flags & ACK != 0 {
+                self.is_established.store(true, Ordering::Relaxed);
             }
-            if head.kind == PING
-                && head.flags & ACK == 0
+            if header.kind == PING
+                && header.flags & ACK == 0
                 && let Some(pings) = &mut self.pings
             {
-                pings.count();
+                pings.on_ping();
             }
             // What is whole is asked for at once.
-            if head.kind == DATA
-                && head.flags & END_STREAM == 0
+            if header.kind == DATA
+                && header.flags & END_STREAM == 0
                 && let Some(streams) = &self.streams
             {
-                streams.came(head.len);
+                streams.record_received(header.len);
             }
-            self.rest = HEAD_BYTES + head.len;
-            return self.next(bytes);
+            self.remaining_bytes = FRAME_HEADER_BYTES + header.len;
+            return self.next_action(bytes);
         }
-        let (count, block) = match Block::of(bytes) {
-            Some(Block::Whole(count, block)) => (count, block),
-            Some(Block::Part) => return Ok(Next::Wait),
-            None => return self.give_up(bytes),
+        let (count, block) = match HeaderBlock::parse(bytes) {
+            Some(HeaderBlock::Complete(count, block)) => (count, block),
+            Some(HeaderBlock::Incomplete) => return Ok(Action::NeedMore),
+            None => return self.on_malformed_headers(bytes),
         };
-        self.greeted.store(true, Ordering::Relaxed);
-        match self.headers.take(&block) {
+        self.is_established.store(true, Ordering::Relaxed);
+        match self.headers.process(&block) {
             Ok(None) => {
-                self.rest = count;
-                self.next(bytes)
+                self.remaining_bytes = count;
+                self.next_action(bytes)
             }
-            Ok(Some(anew)) => Ok(Next::Instead(count, frames(&head, &anew))),
-            Err(hpack::Malformed) => self.give_up(bytes),
+            Ok(Some(rewritten)) => Ok(Action::Replace(count, encode_header_frames(&header, &rewritten))),
+            Err(hpack::DecodeError) => self.on_malformed_headers(bytes),
         }
     }
 
     /// Headers that nobody can read. HTTP/2 will say so, unless it has not been told the same as we.
-    fn give_up(&mut self, bytes: &[u8]) -> io::Result<Next> {
-        if self.headers.are_written_anew() {
+    fn on_malformed_headers(&mut self, bytes: &[u8]) -> io::Result<Action> {
+        if self.headers.is_rewriting() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "malformed HTTP/2 headers"));
         }
-        Ok(self.open(bytes))
+        Ok(self.start_passthrough(bytes))
     }
 }
 
 /// The head of a frame.
-struct Head {
+struct FrameHeader {
     len: usize,
     kind: u8,
     flags: u8,
     stream: [u8; 4],
 }
 
-impl Head {
-    fn of(bytes: &[u8]) -> Option<Self> {
-        let [a, b, c, kind, flags, stream @ ..] = *bytes.first_chunk::<HEAD_BYTES>()?;
+impl FrameHeader {
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let [a, b, c, kind, flags, stream @ ..] = *bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
         Some(Self { len: u32::from_be_bytes([0, a, b, c]) as usize, kind, flags, stream })
     }
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&(self.len as u32).to_be_bytes()[1..]);
         out.extend_from_slice(&[self.kind, self.flags]);
         out.extend_from_slice(&self.stream);
@@ -312,33 +320,35 @@ impl Head {
 }
 
 /// The headers of a request, still compressed.
-enum Block<'a> {
+enum HeaderBlock<'a> {
     /// All of them, and how many bytes their frames take.
-    Whole(usize, std::borrow::Cow<'a, [u8]>),
+    Complete(usize, std::borrow::Cow<'a, [u8]>),
     /// Frames are missing.
-    Part,
+    Incomplete,
 }
 
-impl<'a> Block<'a> {
+impl<'a> HeaderBlock<'a> {
     /// Of a HEADERS frame and those that continue it; `None` for what is no HTTP/2.
-    fn of(bytes: &'a [u8]) -> Option<Self> {
+    fn parse(bytes: &'a [u8]) -> Option<Self> {
         let mut block = std::borrow::Cow::Borrowed(&[][..]);
-        let mut at = 0;
-        for place in 0..HEADER_FRAMES_MAX {
-            let Some(head) = Head::of(&bytes[at..]) else { return Some(Self::Part) };
-            let expected = if place == 0 { HEADERS } else { CONTINUATION };
-            if head.kind != expected || head.len > FRAME_BYTES_MAX || at + head.len > HEADER_BYTES_MAX {
+        let mut offset = 0;
+        for index in 0..HEADER_FRAMES_MAX {
+            let Some(header) = FrameHeader::parse(&bytes[offset..]) else { return Some(Self::Incomplete) };
+            let expected = if index == 0 { HEADERS } else { CONTINUATION };
+            if header.kind != expected || header.len > FRAME_BYTES_MAX || offset + header.len > HEADER_BYTES_MAX {
                 return None;
             }
-            let Some(payload) = bytes[at + HEAD_BYTES..].get(..head.len) else { return Some(Self::Part) };
-            at += HEAD_BYTES + head.len;
-            if place == 0 {
-                block = std::borrow::Cow::Borrowed(without_padding(payload, head.flags)?);
+            let Some(payload) = bytes[offset + FRAME_HEADER_BYTES..].get(..header.len) else {
+                return Some(Self::Incomplete);
+            };
+            offset += FRAME_HEADER_BYTES + header.len;
+            if index == 0 {
+                block = std::borrow::Cow::Borrowed(without_padding(payload, header.flags)?);
             } else {
                 block.to_mut().extend_from_slice(payload);
             }
-            if head.flags & END_HEADERS != 0 {
-                return Some(Self::Whole(at, block));
+            if header.flags & END_HEADERS != 0 {
+                return Some(Self::Complete(offset, block));
             }
         }
         None
@@ -358,17 +368,17 @@ fn without_padding(mut payload: &[u8], flags: u8) -> Option<&[u8]> {
 }
 
 /// Frames with other headers in place of those that `first` begins.
-fn frames(first: &Head, block: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(HEAD_BYTES + block.len());
+fn encode_header_frames(first: &FrameHeader, block: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(FRAME_HEADER_BYTES + block.len());
     let count = block.len().div_ceil(FRAME_BYTES_MAX).max(1);
-    for place in 0..count {
-        let part = &block[place * FRAME_BYTES_MAX..block.len().min((place + 1) * FRAME_BYTES_MAX)];
-        let kind = if place == 0 { HEADERS } else { CONTINUATION };
-        let mut flags = if place == 0 { first.flags & !(PADDED | PRIORITY | END_HEADERS) } else { 0 };
-        if place + 1 == count {
+    for index in 0..count {
+        let part = &block[index * FRAME_BYTES_MAX..block.len().min((index + 1) * FRAME_BYTES_MAX)];
+        let kind = if index == 0 { HEADERS } else { CONTINUATION };
+        let mut flags = if index == 0 { first.flags & !(PADDED | PRIORITY | END_HEADERS) } else { 0 };
+        if index + 1 == count {
             flags |= END_HEADERS;
         }
-        Head { len: part.len(), kind, flags, stream: first.stream }.put(&mut out);
+        FrameHeader { len: part.len(), kind, flags, stream: first.stream }.encode(&mut out);
         out.extend_from_slice(part);
     }
     out

@@ -14,19 +14,20 @@ fn string(text: &[u8]) -> Vec<u8> {
 
 fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    Head { len: payload.len(), kind, flags, stream: [0, 0, 0, stream] }.put(&mut out);
+    FrameHeader { len: payload.len(), kind, flags, stream: [0, 0, 0, stream] }.encode(&mut out);
     out.extend_from_slice(payload);
     out
 }
 
-fn greeting() -> Vec<u8> {
+fn preface_and_settings() -> Vec<u8> {
     [&PREFACE[..], &frame(SETTINGS, 0, 0, &[])].concat()
 }
 
 /// The usual headers in the order of gRPC's C library, whose authority is not the last: all are remembered.
 fn first_headers(authority: &[u8]) -> Vec<u8> {
-    let named = [&[0x40][..], &string(b":authority"), &string(authority)].concat();
-    [&[0x44][..], &string(b"/first"), &named, &[0x83, 0x86, 0x40], &string(b"te"), &string(b"trailers")].concat()
+    let authority_field = [&[0x40][..], &string(b":authority"), &string(authority)].concat();
+    [&[0x44][..], &string(b"/first"), &authority_field, &[0x83, 0x86, 0x40], &string(b"te"), &string(b"trailers")]
+        .concat()
 }
 
 /// Another path; what else the first request said is referred to.
@@ -35,16 +36,16 @@ fn later_headers() -> Vec<u8> {
 }
 
 /// What HTTP/2 makes of the bytes when they come in such pieces: path, authority and `te` of each request.
-async fn requests(bytes: Vec<u8>, piece: usize) -> Result<Vec<(String, Option<String>, bool)>, h2::Error> {
+async fn decode_requests(bytes: Vec<u8>, chunk_len: usize) -> Result<Vec<(String, Option<String>, bool)>, h2::Error> {
     let (mut client, server) = tokio::io::duplex(1 << 20);
     let writer = tokio::spawn(async move {
-        for piece in bytes.chunks(piece) {
-            client.write_all(piece).await.unwrap();
+        for chunk in bytes.chunks(chunk_len) {
+            client.write_all(chunk).await.unwrap();
             tokio::task::yield_now().await;
         }
         client
     });
-    let mut connection = h2::server::handshake(Lenient::new(server, Arc::default())).await?;
+    let mut connection = h2::server::handshake(AuthorityFilter::new(server, Arc::default())).await?;
     let mut seen = Vec::new();
     while seen.len() < 2 {
         let Some(request) = connection.accept().await else { break };
@@ -57,36 +58,38 @@ async fn requests(bytes: Vec<u8>, piece: usize) -> Result<Vec<(String, Option<St
 }
 
 #[tokio::test]
-async fn a_request_is_served_whatever_its_authority_is() {
-    let odd =
+async fn request_is_served_with_any_authority() {
+    let invalid =
         ["#initially=[http://h:2379]", "http://h:2379", "", "unix:/x", "%2Frun%2Fx", "a:1,b:2", "a b", "h\u{e9}.x"];
-    for (authority, is_odd) in odd.map(|odd| (odd, true)).into_iter().chain([("h:2379", false), ("[::1]:1", false)]) {
+    for (authority, is_invalid) in
+        invalid.map(|invalid| (invalid, true)).into_iter().chain([("h:2379", false), ("[::1]:1", false)])
+    {
         let first = first_headers(authority.as_bytes());
         let later = later_headers();
         let cut = first.len() / 2;
         // Padded, with a priority, and in two frames.
         let padded = [&[3][..], &[0; 5], &first[..cut], &[0; 3]].concat();
         let bytes = [
-            greeting(),
+            preface_and_settings(),
             frame(HEADERS, PADDED | PRIORITY, 1, &padded),
             frame(CONTINUATION, END_HEADERS, 1, &first[cut..]),
             frame(0, 1, 1, b"data"),
             frame(HEADERS, END_HEADERS | 1, 3, &later),
         ]
         .concat();
-        let seen = (!is_odd).then(|| authority.to_owned());
-        for piece in [1, 7, 1000] {
-            let requests = requests(bytes.clone(), piece).await.unwrap();
+        let seen = (!is_invalid).then(|| authority.to_owned());
+        for chunk_len in [1, 7, 1000] {
+            let requests = decode_requests(bytes.clone(), chunk_len).await.unwrap();
             let expected = ["/first", "/later"].map(|path| (path.to_owned(), seen.clone(), true));
-            assert_eq!(requests, expected, "{authority:?} in pieces of {piece}");
+            assert_eq!(requests, expected, "{authority:?} in pieces of {chunk_len}");
         }
     }
 }
 
 /// All that can be read, by a reader that takes so much at once.
-fn read(bytes: &[u8], piece: usize) -> io::Result<Vec<u8>> {
-    let mut socket = Lenient::new(bytes, Arc::default());
-    let (mut all, mut buffer) = (Vec::new(), vec![0; piece]);
+fn read(bytes: &[u8], chunk_len: usize) -> io::Result<Vec<u8>> {
+    let mut socket = AuthorityFilter::new(bytes, Arc::default());
+    let (mut all, mut buffer) = (Vec::new(), vec![0; chunk_len]);
     loop {
         let count = socket.read(&mut buffer).now_or_never().expect("it is all there")?;
         if count == 0 {
@@ -97,26 +100,26 @@ fn read(bytes: &[u8], piece: usize) -> io::Result<Vec<u8>> {
 }
 
 #[test]
-fn a_client_has_greeted_when_it_has_agreed_to_our_settings_or_asked_for_something() {
-    let greeted = |bytes: &[u8]| {
-        let greeted = Arc::<AtomicBool>::default();
-        let mut socket = Lenient::new(bytes, greeted.clone());
+fn settings_ack_or_request_establishes_connection() {
+    let is_established = |bytes: &[u8]| {
+        let is_established = Arc::<AtomicBool>::default();
+        let mut socket = AuthorityFilter::new(bytes, is_established.clone());
         socket.read_to_end(&mut Vec::new()).now_or_never().expect("it is all there").unwrap();
-        greeted.load(Ordering::Relaxed)
+        is_established.load(Ordering::Relaxed)
     };
-    assert!(!greeted(b"") && !greeted(&PREFACE[..23]) && !greeted(&greeting()));
-    assert!(greeted(&[greeting(), frame(SETTINGS, ACK, 0, &[])].concat()));
-    assert!(greeted(&[greeting(), frame(HEADERS, END_HEADERS, 1, &first_headers(b"h"))].concat()));
-    assert!(greeted(b"GET / HTTP/1.1\r\n"));
+    assert!(!is_established(b"") && !is_established(&PREFACE[..23]) && !is_established(&preface_and_settings()));
+    assert!(is_established(&[preface_and_settings(), frame(SETTINGS, ACK, 0, &[])].concat()));
+    assert!(is_established(&[preface_and_settings(), frame(HEADERS, END_HEADERS, 1, &first_headers(b"h"))].concat()));
+    assert!(is_established(b"GET / HTTP/1.1\r\n"));
 }
 
 #[test]
-fn a_connection_is_between_frames_only_where_another_one_may_come() {
+fn frame_boundaries_are_detected() {
     let between = |bytes: &[u8]| -> Vec<usize> {
         let is_between = |len: &usize| {
             let (mut client, server) = tokio::io::duplex(1 << 10);
             client.write_all(&bytes[..*len]).now_or_never().unwrap().unwrap();
-            let mut socket = Lenient::new(server, Arc::default());
+            let mut socket = AuthorityFilter::new(server, Arc::default());
             while socket.read(&mut [0; 5]).now_or_never().is_some() {}
             socket.is_between_frames()
         };
@@ -124,9 +127,12 @@ fn a_connection_is_between_frames_only_where_another_one_may_come() {
     };
     for authority in [&b"host:2379"[..], b"#odd"] {
         let headers = first_headers(authority);
-        let request =
-            [greeting(), frame(HEADERS, 0, 1, &headers[..4]), frame(CONTINUATION, END_HEADERS, 1, &headers[4..])]
-                .concat();
+        let request = [
+            preface_and_settings(),
+            frame(HEADERS, 0, 1, &headers[..4]),
+            frame(CONTINUATION, END_HEADERS, 1, &headers[4..]),
+        ]
+        .concat();
         let all = [request.clone(), frame(DATA, END_STREAM, 1, b"message")].concat();
         assert_eq!(between(&all), [request.len(), all.len()]);
     }
@@ -134,30 +140,30 @@ fn a_connection_is_between_frames_only_where_another_one_may_come() {
 }
 
 #[test]
-fn headers_without_end_are_not_held() {
-    let mut bytes = [greeting(), frame(HEADERS, 0, 1, &first_headers(b"a b"))].concat();
+fn oversized_header_block_is_not_buffered() {
+    let mut bytes = [preface_and_settings(), frame(HEADERS, 0, 1, &first_headers(b"a b"))].concat();
     while bytes.len() <= HEADER_BYTES_MAX {
         bytes.extend(frame(CONTINUATION, 0, 1, &[0; FRAME_BYTES_MAX]));
     }
-    let mut socket = Lenient::new(&bytes[..], Arc::default());
+    let mut socket = AuthorityFilter::new(&bytes[..], Arc::default());
     let mut seen = vec![0; bytes.len()];
     socket.read_exact(&mut seen).now_or_never().expect("it is all there").unwrap();
-    assert_eq!((seen == bytes, socket.held.len()), (true, 0));
+    assert_eq!((seen == bytes, socket.partial.len()), (true, 0));
 }
 
 proptest! {
     #[test]
-    fn what_is_no_odd_authority_passes_as_it_came(bytes: Vec<u8>, piece in 1..64usize) {
-        prop_assert_eq!(&read(&bytes, piece).unwrap(), &bytes);
-        let data = [greeting(), frame(0, 0, 1, &bytes), frame(HEADERS, END_HEADERS, 3, &first_headers(b"h:1"))].concat();
-        prop_assert_eq!(&read(&data, piece).unwrap(), &data);
+    fn other_input_passes_unchanged(bytes: Vec<u8>, chunk_len in 1..64usize) {
+        prop_assert_eq!(&read(&bytes, chunk_len).unwrap(), &bytes);
+        let data = [preface_and_settings(), frame(0, 0, 1, &bytes), frame(HEADERS, END_HEADERS, 3, &first_headers(b"h:1"))].concat();
+        prop_assert_eq!(&read(&data, chunk_len).unwrap(), &data);
     }
 
     #[test]
-    fn how_bytes_come_makes_no_difference(headers: Vec<u8>, piece in 1..64usize) {
-        let odd = frame(HEADERS, END_HEADERS, 1, &first_headers(b"a b"));
-        let all = [greeting(), odd, frame(HEADERS, END_HEADERS, 3, &headers), headers].concat();
-        let outcome = |piece| read(&all, piece).map_err(|error| error.to_string());
-        prop_assert_eq!(outcome(piece), outcome(1 << 16));
+    fn output_is_independent_of_chunking(headers: Vec<u8>, chunk_len in 1..64usize) {
+        let invalid = frame(HEADERS, END_HEADERS, 1, &first_headers(b"a b"));
+        let all = [preface_and_settings(), invalid, frame(HEADERS, END_HEADERS, 3, &headers), headers].concat();
+        let outcome = |chunk_len| read(&all, chunk_len).map_err(|error| error.to_string());
+        prop_assert_eq!(outcome(chunk_len), outcome(1 << 16));
     }
 }

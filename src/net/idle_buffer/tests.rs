@@ -17,12 +17,12 @@ use tokio::io::DuplexStream;
 
 use super::*;
 use crate::base::clock::Clock;
-use crate::net::authority_filter::Lenient;
-use crate::net::send_limit::Lookout;
-use crate::net::write_coalesce::Gathered;
+use crate::net::authority_filter::AuthorityFilter;
+use crate::net::send_limit::SendMonitor;
+use crate::net::write_coalesce::CoalescingSocket;
 
 /// Notes how much of its buffer HTTP/2 has lent to the last read.
-struct Watched(Gathered<Lenient<DuplexStream>>, Arc<AtomicUsize>);
+struct Watched(CoalescingSocket<AuthorityFilter<DuplexStream>>, Arc<AtomicUsize>);
 
 impl Read for Watched {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
@@ -49,8 +49,13 @@ impl Write for Watched {
 async fn http_2_lends_its_whole_buffer_to_a_connection_that_rests_and_goes_on_afterwards() {
     const BUFFER_BYTES: usize = 8 << 10;
     let ((client, server), lent) = (tokio::io::duplex(1 << 20), Arc::<AtomicUsize>::default());
-    let socket = Gathered::new(Lenient::new(server, Arc::default()), None, Lookout::default(), Clock::system());
-    let socket = socket.resting(Rest::new(Lenient::is_between_frames));
+    let socket = CoalescingSocket::new(
+        AuthorityFilter::new(server, Arc::default()),
+        None,
+        SendMonitor::default(),
+        Clock::system(),
+    );
+    let socket = socket.resting(Rest::new(AuthorityFilter::is_between_frames));
     let echo = hyper::service::service_fn(async |request: Request<Incoming>| {
         Ok::<_, Infallible>(Response::new(request.into_body()))
     });
@@ -67,8 +72,8 @@ async fn http_2_lends_its_whole_buffer_to_a_connection_that_rests_and_goes_on_af
         let _connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
         for (message, rests) in [("before", true), ("afterwards", false)] {
             let request = Request::post("http://member/").body(Full::new(Bytes::from(message))).unwrap();
-            let answer = calls.send_request(request).await.unwrap().into_body();
-            assert_eq!(answer.collect().await.unwrap().to_bytes(), message);
+            let response = calls.send_request(request).await.unwrap().into_body();
+            assert_eq!(response.collect().await.unwrap().to_bytes(), message);
             while rests && lent.load(Ordering::Relaxed) < BUFFER_BYTES {
                 tokio::time::sleep(QUIET_MIN / 10).await;
             }

@@ -6,7 +6,7 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::api::grpc::limits::response_budget::Untaken;
+use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::config::{Address, Config, TlsConfig, Url};
 use crate::net::socket::bind;
 use crate::raft::transport::connect_from;
@@ -14,9 +14,9 @@ use crate::tls::tests::authority::Authority;
 
 /// Answers with what it knows of the client.
 #[derive(Clone)]
-struct Mirror;
+struct EchoIdentity;
 
-impl Handler for Mirror {
+impl Handler for EchoIdentity {
     fn call(
         &self,
         request: Request<Incoming>,
@@ -29,34 +29,34 @@ impl Handler for Mirror {
     }
 }
 
-fn options(places: Places) -> Options {
+fn options(conn_limit: ConnLimit) -> Options {
     Options {
         max_concurrent_streams: 1,
         keepalive_interval: Duration::ZERO,
         keepalive_timeout: Duration::ZERO,
-        pings_least: None,
-        greeting_timeout: GREETING_TIMEOUT,
-        head_timeout: HEAD_TIMEOUT,
+        ping_min_interval: None,
+        preface_timeout: PREFACE_TIMEOUT,
+        header_timeout: HEADER_TIMEOUT,
         traffic: None,
-        load: None,
+        conn_stats: None,
         tls: None,
-        is_plain_too: false,
+        allows_plaintext: false,
         side: Side::Client,
-        places,
+        conn_limit,
         clock: Clock::system(),
-        intake: Intake::new(usize::MAX, Untaken::new(usize::MAX)),
+        request_budget: RequestBudget::new(usize::MAX, ResponseBudget::new(usize::MAX)),
     }
 }
 
-async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> String {
+async fn http_get(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> String {
     stream.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer.rsplit("\r\n").next().unwrap().to_owned()
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response.rsplit("\r\n").next().unwrap().to_owned()
 }
 
 #[tokio::test]
-async fn a_request_carries_the_name_in_the_clients_certificate() {
+async fn request_carries_client_certificate_name() {
     let (directory, authority) = (tempfile::tempdir().unwrap(), Authority::new("ours"));
     let (cert, key) = authority.issue("member", &["127.0.0.1"]).write(directory.path(), "server");
     let ca = directory.path().join("ca.crt");
@@ -72,17 +72,17 @@ async fn a_request_carries_the_name_in_the_clients_certificate() {
         ..Config::for_test()
     };
     let transports = tls::Transports::open(&config, &Clock::system()).unwrap();
-    let encrypted = Options { tls: transports.client, ..options(Places::new(8)) };
+    let encrypted = Options { tls: transports.client, ..options(ConnLimit::new(8)) };
     let plain = Options { tls: None, ..encrypted.clone() };
-    let either = Options { is_plain_too: true, ..encrypted.clone() };
-    let workers = Arc::new(Workers::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
+    let either = Options { allows_plaintext: true, ..encrypted.clone() };
+    let io_threads = Arc::new(IoThreads::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
     let (drain, draining) = channel::channel(false);
     let mut addresses = Vec::new();
     let mut accepting = Vec::new();
     for options in [encrypted, plain, either] {
         let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
         addresses.push(listener.address().unwrap());
-        accepting.push(tokio::spawn(accept(listener, workers.clone(), Mirror, options, draining.clone())));
+        accepting.push(tokio::spawn(accept(listener, io_threads.clone(), EchoIdentity, options, draining.clone())));
     }
 
     let mut roots = RootCertStore::empty();
@@ -101,108 +101,118 @@ async fn a_request_carries_the_name_in_the_clients_certificate() {
     for encrypted in [0, 2] {
         let stream = TcpStream::connect(&addresses[encrypted]).await.unwrap();
         let stream = connector.connect(ServerName::try_from("127.0.0.1").unwrap(), stream).await.unwrap();
-        assert_eq!(ask(stream).await, "encrypted true, name Some(\"alice\")");
+        assert_eq!(http_get(stream).await, "encrypted true, name Some(\"alice\")");
     }
     for plain in [1, 2] {
-        assert_eq!(ask(TcpStream::connect(&addresses[plain]).await.unwrap()).await, "encrypted false, name None");
+        assert_eq!(http_get(TcpStream::connect(&addresses[plain]).await.unwrap()).await, "encrypted false, name None");
     }
 
     drain.send_replace(true);
     for task in accepting {
         task.await.unwrap().unwrap();
     }
-    workers.idle().await;
+    io_threads.wait_idle().await;
 }
 
 /// Whoever opened so many connections to the port for peers, and said nothing, kept all members out.
 #[tokio::test]
-async fn whoever_has_all_places_makes_room_for_others() {
+async fn full_listener_evicts_for_another_address() {
     // All of 127.0.0.0/8 is the machine itself on Linux, and nowhere else.
     if !cfg!(target_os = "linux") {
         return;
     }
-    let workers = Arc::new(Workers::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
+    let io_threads = Arc::new(IoThreads::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
     let (drain, draining) = channel::channel(false);
     let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
     let url = Url::parse(&format!("http://{}", listener.address().unwrap())).unwrap();
-    let accepting = tokio::spawn(accept(listener, workers.clone(), Mirror, options(Places::shared(2)), draining));
+    let accepting = tokio::spawn(accept(
+        listener,
+        io_threads.clone(),
+        EchoIdentity,
+        options(ConnLimit::with_eviction(2)),
+        draining,
+    ));
     let connect = |from: [u8; 4]| connect_from(Some(from.into()), &url);
-    let mut strangers = [connect([127, 0, 0, 2]).await.unwrap(), connect([127, 0, 0, 2]).await.unwrap()];
-    assert_eq!(ask(connect([127, 0, 0, 3]).await.unwrap()).await, "encrypted false, name None");
-    assert_eq!(strangers[1].read(&mut [0]).await.unwrap(), 0, "it has made room");
+    let mut idle = [connect([127, 0, 0, 2]).await.unwrap(), connect([127, 0, 0, 2]).await.unwrap()];
+    assert_eq!(http_get(connect([127, 0, 0, 3]).await.unwrap()).await, "encrypted false, name None");
+    assert_eq!(idle[1].read(&mut [0]).await.unwrap(), 0, "it has made room");
 
-    drop(strangers);
+    drop(idle);
     drain.send_replace(true);
     accepting.await.unwrap().unwrap();
-    workers.idle().await;
+    io_threads.wait_idle().await;
 }
 
 /// Each takes a file that the log may need.
 #[tokio::test]
-async fn who_does_not_begin_to_ask_is_sent_away_and_who_has_begun_may_take_his_time() {
-    let workers = Arc::new(Workers::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
+async fn preface_timeout_closes_only_silent_connections() {
+    let io_threads = Arc::new(IoThreads::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
     let (drain, draining) = channel::channel(false);
     let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
     let address = listener.address().unwrap();
-    let options = Options { greeting_timeout: Duration::from_millis(100), ..options(Places::new(8)) };
-    let accepting = tokio::spawn(accept(listener, workers.clone(), Mirror, options, draining));
+    let options = Options { preface_timeout: Duration::from_millis(100), ..options(ConnLimit::new(8)) };
+    let accepting = tokio::spawn(accept(listener, io_threads.clone(), EchoIdentity, options, draining));
     let mut slow = TcpStream::connect(&address).await.unwrap();
     slow.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
-    for said in [&b""[..], b"PRI * HT", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
+    for sent in [&b""[..], b"PRI * HT", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
         let mut silent = TcpStream::connect(&address).await.unwrap();
-        silent.write_all(said).await.unwrap();
-        let mut heard = Vec::new();
-        let ended = tokio::time::timeout(Duration::from_secs(60), silent.read_to_end(&mut heard));
-        assert!(ended.await.is_ok(), "still there after {said:?}");
+        silent.write_all(sent).await.unwrap();
+        let mut received = Vec::new();
+        let closed = tokio::time::timeout(Duration::from_secs(60), silent.read_to_end(&mut received));
+        assert!(closed.await.is_ok(), "still there after {sent:?}");
     }
     slow.write_all(b"Host: h\r\nConnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    slow.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let mut response = String::new();
+    slow.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 
     drain.send_replace(true);
     accepting.await.unwrap().unwrap();
-    workers.idle().await;
+    io_threads.wait_idle().await;
 }
 
 /// One byte a minute kept a connection for an hour.
 #[tokio::test]
-async fn who_begins_a_request_and_does_not_go_on_is_sent_away_and_who_waits_with_the_next_is_not() {
-    const PATIENCE: Duration = Duration::from_millis(100);
-    let workers = Arc::new(Workers::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
+async fn header_timeout_closes_stalled_requests_but_not_idle_connections() {
+    const TIMEOUT: Duration = Duration::from_millis(100);
+    let io_threads = Arc::new(IoThreads::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
     let (drain, draining) = channel::channel(false);
     let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
     let address = listener.address().unwrap();
-    let options = Options { head_timeout: PATIENCE, ..options(Places::new(8)) };
-    let accepting = tokio::spawn(accept(listener, workers.clone(), Mirror, options, draining));
-    let new = TcpStream::connect(&address).await.unwrap();
-    let mut known = TcpStream::connect(&address).await.unwrap();
+    let options = Options { header_timeout: TIMEOUT, ..options(ConnLimit::new(8)) };
+    let accepting = tokio::spawn(accept(listener, io_threads.clone(), EchoIdentity, options, draining));
+    let fresh = TcpStream::connect(&address).await.unwrap();
+    let mut reused = TcpStream::connect(&address).await.unwrap();
     for _ in 0..2 {
-        known.write_all(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n").await.unwrap();
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"name None") {
-            assert!(known.read_buf(&mut answer).await.unwrap() > 0, "closed between two requests");
+        reused.write_all(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n").await.unwrap();
+        let mut response = Vec::new();
+        while !response.ends_with(b"name None") {
+            assert!(reused.read_buf(&mut response).await.unwrap() > 0, "closed between two requests");
         }
-        tokio::time::sleep(3 * PATIENCE).await;
+        tokio::time::sleep(3 * TIMEOUT).await;
     }
-    for mut slow in [new, known] {
+    for mut slow in [fresh, reused] {
         slow.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
-        let mut heard = Vec::new();
-        let ended = tokio::time::timeout(Duration::from_secs(60), slow.read_to_end(&mut heard));
-        assert!(ended.await.is_ok(), "it is still there");
+        let mut received = Vec::new();
+        let closed = tokio::time::timeout(Duration::from_secs(60), slow.read_to_end(&mut received));
+        assert!(closed.await.is_ok(), "it is still there");
     }
 
     drain.send_replace(true);
     accepting.await.unwrap().unwrap();
-    workers.idle().await;
+    io_threads.wait_idle().await;
 }
 
 /// It had room for all that it was made of, and for a farewell: four kilobytes.
 #[tokio::test]
-async fn what_looks_after_a_connection_is_small() {
-    let workers = Workers::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap();
-    let (home, options) = (workers.home(&crate::api::grpc::peer::Known::default()), Arc::new(options(Places::new(1))));
-    let arrival = Arrival { address: None, home, handler: Mirror, options, draining: channel::channel(false).1 };
-    let served = connected(tokio::io::duplex(1).0, arrival);
-    assert!(size_of_val(&*served) <= 512, "{} bytes", size_of_val(&*served));
+async fn connection_future_is_small() {
+    let io_threads = IoThreads::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap();
+    let (executor, options) = (
+        io_threads.new_executor(&crate::api::grpc::peer::PeerAuthFlag::default()),
+        Arc::new(options(ConnLimit::new(1))),
+    );
+    let context =
+        ConnContext { address: None, executor, handler: EchoIdentity, options, draining: channel::channel(false).1 };
+    let connection = serve_stream(tokio::io::duplex(1).0, context);
+    assert!(size_of_val(&*connection) <= 512, "{} bytes", size_of_val(&*connection));
 }

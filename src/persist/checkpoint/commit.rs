@@ -5,28 +5,29 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::rebuild::rebuild;
-use super::record_group::{self, DirtyPages};
+use super::record_group::{self, DirtyGroups};
 use super::{
-    APPLIED_STATE_KEY, CHUNK_BYTES, Inner, KEY_UNKNOWN, META_KEY, REMOVALS_KEY, Writer, held_bytes_max, write_out,
+    APPLIED_STATE_KEY, CHUNK_BYTES, Inner, KEY_UNKNOWN, META_KEY, REMOVALS_KEY, Writer, memory_budget_bytes,
+    write_buffered,
 };
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::applied_state::AppliedState;
-use crate::persist::flush_policy::{self, Meanwhile, volume_bytes};
+use crate::persist::flush_policy::{self, BacklogFlusher, blob_file_bytes};
 use crate::state::meta::Meta;
-use crate::state::{Packing, SharedBatch, View, Volume};
-use crate::storage::backend::{self, Engine, PageKey, WriteBatch};
-use crate::storage::blob_store::Shelf;
+use crate::state::{BlobBuilder, BlobFile, SharedBatch, View};
+use crate::storage::backend::{self, Backend, PageKey, WriteBatch};
+use crate::storage::blob_store::BlobStore;
 
 /// Revisions read from the state at a time, with no more than [`CHUNK_BYTES`].
 const CHUNK_REVISIONS: usize = 4096;
 /// New revisions go to the engine when so much of them ends with a page. It is copied thrice on its way: so little stays in the processor's
 /// cache meanwhile, and takes no new memory.
-const HANDED_BYTES: usize = if cfg!(test) { 1 << 10 } else { 128 << 10 };
+const WRITE_BUFFER_BYTES: usize = if cfg!(test) { 1 << 10 } else { 128 << 10 };
 /// What is new, in long records, is worth a file of its own in the engine if it is this part of a volume.
-const FILE_ONE_IN: usize = 4;
+const BLOB_FILE_MIN_DIVISOR: usize = 4;
 
 /// A state of one instant that the engine is brought to.
-pub(super) struct Goal {
+pub(super) struct CommitTarget {
     applied_state: AppliedState,
     pub(super) meta: Meta,
     /// All of its records, when the engine is rebuilt.
@@ -34,186 +35,199 @@ pub(super) struct Goal {
 }
 
 impl Writer {
-    pub(super) fn round(&mut self, inner: &Inner) -> Result<(), backend::Error> {
-        if self.opening.is_some() || inner.is_distrusted.load(Ordering::Acquire) {
+    pub(super) fn commit(&mut self, inner: &Inner) -> Result<(), backend::Error> {
+        if self.pending_open.is_some() || inner.is_corrupt.load(Ordering::Acquire) {
             return Err(backend::Error::Ending);
         }
-        let done = self.open(inner).and_then(|()| self.follow(inner));
-        if done.is_err() && self.opening.is_none() {
-            self.compact_alone(inner);
+        let result = self.open(inner).and_then(|()| self.commit_and_compact(inner));
+        if result.is_err() && self.pending_open.is_none() {
+            self.compact_store_only(inner);
         }
-        done
+        result
     }
 
-    fn follow(&mut self, inner: &Inner) -> Result<(), backend::Error> {
-        let (goal, size) = loop {
-            let goal = self.goal();
+    fn commit_and_compact(&mut self, inner: &Inner) -> Result<(), backend::Error> {
+        let (target, size) = loop {
+            let target = self.capture_target();
             if self.reopen.is_none() {
-                break (goal, 0);
+                break (target, 0);
             }
-            if goal.base.is_some() && inner.is_all.load(Ordering::Acquire) && inner.index.load(Ordering::Acquire) > 0 {
+            if target.base.is_some()
+                && inner.is_sole_copy.load(Ordering::Acquire)
+                && inner.index.load(Ordering::Acquire) > 0
+            {
                 // It would be emptied first. Its turn comes when there is a snapshot, which may want room.
-                self.compact_alone(inner);
+                self.compact_store_only(inner);
                 return Ok(());
             }
-            if let Some(size) = self.write(inner, &goal)? {
-                break (goal, size);
+            if let Some(size) = self.write(inner, &target)? {
+                break (target, size);
             }
             // Another state was installed meanwhile: what was written belongs to none.
         };
         if self.reopen.is_some() {
             inner.size_on_disk.store(size, Ordering::Relaxed);
-            inner.key.store(self.engine.as_ref().map_or(KEY_UNKNOWN, |engine| engine.key_id()), Ordering::Release);
+            inner.key.store(self.backend.as_ref().map_or(KEY_UNKNOWN, |backend| backend.key_id()), Ordering::Release);
         }
-        inner.revision.store(goal.meta.revision, Ordering::Release);
-        inner.index.store(goal.applied_state.log_id.map_or(0, |id| id.index), Ordering::Release);
-        self.replica.writes.follow(&self.replica.store);
-        if *inner.compacted.borrow() < goal.meta.compact_revision && !self.awaits_hash(inner) {
-            self.compact(inner, goal.meta.compact_revision);
+        inner.revision.store(target.meta.revision, Ordering::Release);
+        inner.index.store(target.applied_state.log_id.map_or(0, |id| id.index), Ordering::Release);
+        self.applier.writes.catch_up(&self.applier.store);
+        if *inner.compacted.borrow() < target.meta.compact_revision && !self.should_wait_for_hash(inner) {
+            self.compact(inner, target.meta.compact_revision);
         }
-        self.put_away(inner, goal.meta.revision);
-        self.put_left_away(goal.meta.revision);
+        self.flush_history(inner, target.meta.revision);
+        self.flush_survivors(target.meta.revision);
         self.remove_dropped(inner)
     }
 
     /// What the state is now, and whether the engine has to be rebuilt for it.
-    pub(super) fn goal(&mut self) -> Goal {
-        let applied_state = self.replica.applied_state.lock();
-        let store = &self.replica.store;
-        let replacements = store.replacements();
+    pub(super) fn capture_target(&mut self) -> CommitTarget {
+        let applied_state = self.applier.applied_state.lock();
+        let store = &self.applier.store;
+        let replacements = store.generation();
         if replacements != self.replacements {
-            self.rebuild = true;
-            self.waiting.clear();
+            self.needs_rebuild = true;
+            self.staged_files.clear();
         }
         self.replacements = replacements;
         // An engine that is rebuilt is given what compaction left of the past as well.
-        let base = (self.rebuild && self.reopen.is_some()).then(|| store.view());
-        Goal { applied_state: applied_state.clone(), meta: store.meta(), base }
+        let base = (self.needs_rebuild && self.reopen.is_some()).then(|| store.view());
+        CommitTarget { applied_state: applied_state.clone(), meta: store.meta(), base }
     }
 
     /// Brings the engine to a goal, durably; returns the bytes that its files take, or `None` when the state was
     /// replaced before all of the goal was read from it. Then the engine has no new applied index.
-    pub(super) fn write(&mut self, inner: &Inner, goal: &Goal) -> Result<Option<u64>, backend::Error> {
+    pub(super) fn write(&mut self, inner: &Inner, target: &CommitTarget) -> Result<Option<u64>, backend::Error> {
         self.batch.clear();
-        self.pages.clear();
-        match goal.base {
-            Some(_) => self.check_records(inner)?,
-            None => self.write_files(goal)?,
+        self.groups.clear();
+        match target.base {
+            Some(_) => self.verify_blob_files(inner)?,
+            None => self.write_blob_files(target)?,
         }
-        if let Some(view) = &goal.base {
-            let mut engine = self.engine.take().ok_or(backend::Error::Failed)?;
-            let (store, shelf) = (self.replica.store.clone(), self.shelf.clone());
-            let mut meanwhile = Meanwhile::new(&store, shelf.as_deref(), self.replacements);
+        if let Some(view) = &target.base {
+            let mut backend = self.backend.take().ok_or(backend::Error::Failed)?;
+            let (store, blob_store) = (self.applier.store.clone(), self.blob_store.clone());
+            let mut flusher = BacklogFlusher::new(&store, blob_store.as_deref(), self.replacements);
             let mut batch = std::mem::take(&mut self.batch);
-            let rebuilt = rebuild(&mut *engine, &mut batch, view, &mut |bytes| {
-                meanwhile.note(bytes, &mut self.waiting);
+            let rebuilt = rebuild(&mut *backend, &mut batch, view, &mut |bytes| {
+                flusher.advance(bytes, &mut self.staged_files);
                 self.maintain_image(inner);
             });
-            (self.engine, self.batch) = (Some(engine), batch);
+            (self.backend, self.batch) = (Some(backend), batch);
             rebuilt?;
-            self.written = goal.meta.revision;
+            self.written_revision = target.meta.revision;
             // These are not in the view.
             self.dropped.clear();
             self.dropped_bytes = 0;
         }
-        if !self.write_backlog(inner, goal.meta.revision)? {
+        if !self.write_backlog(inner, target.meta.revision)? {
             return Ok(None);
         }
-        let Some(engine) = self.engine.as_deref_mut() else { return Err(backend::Error::Failed) };
-        self.pages.put_into(&mut self.batch);
+        let Some(backend) = self.backend.as_deref_mut() else { return Err(backend::Error::Failed) };
+        self.groups.drain_into(&mut self.batch);
         if !planted(Mutant::AppliedStateApart) {
-            self.batch.put(&backend::meta_key(APPLIED_STATE_KEY), &goal.applied_state.encode());
+            self.batch.put(&backend::meta_key(APPLIED_STATE_KEY), &target.applied_state.encode());
         }
-        self.batch.put(&backend::meta_key(META_KEY), &goal.meta.encode());
-        let removals = self.removals + u64::from(goal.base.is_some());
+        self.batch.put(&backend::meta_key(META_KEY), &target.meta.encode());
+        let removals = self.removals + u64::from(target.base.is_some());
         self.batch.put(&backend::meta_key(REMOVALS_KEY), &removals.to_le_bytes());
-        engine.write(&self.batch)?;
-        engine.note_applied(goal.applied_state.log_id.map_or(0, |id| id.index));
+        backend.write(&self.batch)?;
+        backend.set_applied_hint(target.applied_state.log_id.map_or(0, |id| id.index));
         let started = inner.clock.now();
-        engine.flush()?;
+        backend.flush()?;
         self.removals = removals;
         (inner.observe_flush)(inner.clock.now() - started);
         if planted(Mutant::AppliedStateApart) {
             self.batch.clear();
-            self.batch.put(&backend::meta_key(APPLIED_STATE_KEY), &goal.applied_state.encode());
-            engine.write(&self.batch)?;
+            self.batch.put(&backend::meta_key(APPLIED_STATE_KEY), &target.applied_state.encode());
+            backend.write(&self.batch)?;
         }
-        engine.relieve(held_bytes_max())?;
-        self.rebuild = false;
-        engine.size_on_disk().map(Some)
+        backend.trim_cache(memory_budget_bytes())?;
+        self.needs_rebuild = false;
+        backend.size_on_disk().map(Some)
     }
 
     /// Writes the revisions that the engine lacks up to one; `false` when the state was replaced meanwhile.
     fn write_backlog(&mut self, inner: &Inner, up_to: i64) -> Result<bool, backend::Error> {
-        let (store, shelf) = (self.replica.store.clone(), self.shelf.clone());
-        let shelf = shelf.as_deref();
-        let mut meanwhile = Meanwhile::new(&store, shelf, self.replacements);
-        while self.written < up_to {
+        let (store, blob_store) = (self.applier.store.clone(), self.blob_store.clone());
+        let blob_store = blob_store.as_deref();
+        let mut flusher = BacklogFlusher::new(&store, blob_store, self.replacements);
+        while self.written_revision < up_to {
             self.maintain_image(inner);
-            let engine = self.engine.as_deref_mut().ok_or(backend::Error::Failed)?;
+            let backend = self.backend.as_deref_mut().ok_or(backend::Error::Failed)?;
             // While the engine was opened, for instance: there may be gigabytes of these.
-            let is_put_away = store.has_put_away(self.written);
-            let mut batches = store.backlog(self.written, CHUNK_REVISIONS, CHUNK_BYTES);
-            if store.replacements() != self.replacements {
+            let is_flushed = store.has_flushed_after(self.written_revision);
+            let mut batches = store.backlog(self.written_revision, CHUNK_REVISIONS, CHUNK_BYTES);
+            if store.generation() != self.replacements {
                 return Ok(false);
             }
             batches.retain(|batch| batch.revision <= up_to);
             let Some(last) = batches.last() else { break };
-            let packing = if is_put_away { Packing::of(&batches) } else { Packing::default() };
-            let file = match shelf.filter(|_| is_worth_a_file(&packing)) {
-                Some(shelf) => write_file(engine, shelf, &packing)?,
+            let builder = if is_flushed { BlobBuilder::from_batches(&batches) } else { BlobBuilder::default() };
+            let file = match blob_store.filter(|_| needs_blob_file(&builder)) {
+                Some(blob_store) => write_blob_file(backend, blob_store, &builder)?,
                 None => None,
             };
             match file {
-                Some((file, _)) => self.pages.add_file(engine, &mut self.batch, &packing, file, self.written)?,
-                None => write_batches(engine, &mut self.pages, &mut self.batch, &batches)?,
+                Some((file, _)) => {
+                    self.groups.add_file(backend, &mut self.batch, &builder, file, self.written_revision)?
+                }
+                None => write_batches(backend, &mut self.groups, &mut self.batch, &batches)?,
             }
-            self.written = last.revision;
-            if self.pages.bytes() + self.batch.bytes() >= CHUNK_BYTES {
-                write_out(engine, &mut self.pages, &mut self.batch)?;
+            self.written_revision = last.revision;
+            if self.groups.bytes() + self.batch.bytes() >= CHUNK_BYTES {
+                write_buffered(backend, &mut self.groups, &mut self.batch)?;
             }
-            meanwhile.note(packing.as_bytes().len(), &mut self.waiting);
+            flusher.advance(builder.as_bytes().len(), &mut self.staged_files);
         }
         Ok(true)
     }
 
     /// Looks whether the state may be what an engine is made of: much of it is read from files, and where these were the engine's, too,
     /// the damage for which it is made anew is in both.
-    fn check_records(&self, inner: &Inner) -> Result<(), backend::Error> {
-        let checked = self.shelf.iter().flat_map(|shelf| shelf.held()).try_for_each(|file| file.check().map(drop));
+    fn verify_blob_files(&self, inner: &Inner) -> Result<(), backend::Error> {
+        let checked = self
+            .blob_store
+            .iter()
+            .flat_map(|blob_store| blob_store.handles())
+            .try_for_each(|file| file.verify().map(drop));
         checked.map_err(|error| {
-            inner.is_distrusted.store(true, Ordering::Release);
+            inner.is_corrupt.store(true, Ordering::Release);
             backend::Error::Corrupt { path: "records".into(), reason: error.to_string() }
         })
     }
 
     /// Writes what is new into files that the engine keeps, if that is many long records. What is left goes into the engine
     /// itself.
-    fn write_files(&mut self, goal: &Goal) -> Result<(), backend::Error> {
-        let (Some(engine), Some(shelf)) = (self.engine.as_deref_mut(), &self.shelf) else { return Ok(()) };
-        let (store, up_to) = (&self.replica.store, goal.meta.revision);
-        if store.has_put_away(self.written) {
+    fn write_blob_files(&mut self, target: &CommitTarget) -> Result<(), backend::Error> {
+        let (Some(backend), Some(blob_store)) = (self.backend.as_deref_mut(), &self.blob_store) else { return Ok(()) };
+        let (store, up_to) = (&self.applier.store, target.meta.revision);
+        if store.has_flushed_after(self.written_revision) {
             // These revisions are not on the heap any more, and would be passed over.
             return Ok(());
         }
-        while is_worth_a_file(&store.pack_after(self.written, up_to, volume_bytes() / FILE_ONE_IN)) {
+        while needs_blob_file(&store.prepare_flush_after(
+            self.written_revision,
+            up_to,
+            blob_file_bytes() / BLOB_FILE_MIN_DIVISOR,
+        )) {
             // History is put away without gaps, so that what the engine has already may come first.
-            let after = self.waiting.back().map_or(0, Volume::last);
-            let packing = store.pack_after(after, up_to, volume_bytes());
-            if after > self.written || packing.is_empty() {
+            let after = self.staged_files.back().map_or(0, BlobFile::last_revision);
+            let builder = store.prepare_flush_after(after, up_to, blob_file_bytes());
+            if after > self.written_revision || builder.is_empty() {
                 return Ok(());
             }
-            if packing.last() <= self.written {
-                let Ok(volume) = flush_policy::put(shelf, packing) else { return Ok(()) };
-                self.waiting.push_back(volume);
+            if builder.last_revision() <= self.written_revision {
+                let Ok(blob_file) = flush_policy::write_blob_file(blob_store, builder) else { return Ok(()) };
+                self.staged_files.push_back(blob_file);
                 continue;
             }
-            let Some((file, bytes)) = write_file(engine, shelf, &packing)? else { return Ok(()) };
-            self.pages.add_file(engine, &mut self.batch, &packing, file, self.written)?;
-            self.written = packing.last();
-            self.waiting.push_back(packing.at(bytes));
-            if self.pages.bytes() + self.batch.bytes() >= CHUNK_BYTES {
-                write_out(engine, &mut self.pages, &mut self.batch)?;
+            let Some((file, bytes)) = write_blob_file(backend, blob_store, &builder)? else { return Ok(()) };
+            self.groups.add_file(backend, &mut self.batch, &builder, file, self.written_revision)?;
+            self.written_revision = builder.last_revision();
+            self.staged_files.push_back(builder.finish_mapped(bytes));
+            if self.groups.bytes() + self.batch.bytes() >= CHUNK_BYTES {
+                write_buffered(backend, &mut self.groups, &mut self.batch)?;
             }
         }
         Ok(())
@@ -222,35 +236,35 @@ impl Writer {
 
 /// Adds all records of some revisions to what the engine is to get.
 fn write_batches(
-    engine: &mut dyn Engine,
-    pages: &mut DirtyPages,
+    backend: &mut dyn Backend,
+    groups: &mut DirtyGroups,
     batch: &mut WriteBatch,
     revisions: &[SharedBatch],
 ) -> Result<(), backend::Error> {
     for changes in revisions {
-        changes.records().try_for_each(|record| pages.add(engine, batch, record))?;
-        let ends_page = PageKey::of(changes.revision + 1).first() > changes.revision;
-        if ends_page && pages.bytes() + batch.bytes() >= HANDED_BYTES {
-            write_out(engine, pages, batch)?;
+        changes.records().try_for_each(|record| groups.add(backend, batch, record))?;
+        let ends_group = PageKey::containing(changes.revision + 1).first_revision() > changes.revision;
+        if ends_group && groups.bytes() + batch.bytes() >= WRITE_BUFFER_BYTES {
+            write_buffered(backend, groups, batch)?;
         }
     }
     Ok(())
 }
 
 /// Whether these are many long records.
-fn is_worth_a_file(packing: &Packing) -> bool {
-    packing.as_bytes().len() >= volume_bytes() / FILE_ONE_IN
-        && packing.mean_record_bytes() > record_group::RECORD_BYTES_MAX
+fn needs_blob_file(builder: &BlobBuilder) -> bool {
+    builder.as_bytes().len() >= blob_file_bytes() / BLOB_FILE_MIN_DIVISOR
+        && builder.mean_record_bytes() > record_group::RECORD_BYTES_MAX
 }
 
 /// Writes records to a file that the engine keeps; returns its number and its bytes, unless there can be none.
-fn write_file(
-    engine: &mut dyn Engine,
-    shelf: &Shelf,
-    packing: &Packing,
+fn write_blob_file(
+    backend: &mut dyn Backend,
+    blob_store: &BlobStore,
+    builder: &BlobBuilder,
 ) -> Result<Option<(u32, Bytes)>, backend::Error> {
-    let Some((file, path)) = engine.begin_file(packing.as_bytes().len())? else { return Ok(None) };
-    let written = shelf.put_at(&path, packing.as_bytes()).inspect_err(|error| {
+    let Some((file, path)) = backend.allocate_blob_file(builder.as_bytes().len())? else { return Ok(None) };
+    let written = blob_store.put_at(&path, builder.as_bytes()).inspect_err(|error| {
         tracing::warn!(%error, path = %path.display(), "records are written to the checkpoint one by one");
     });
     Ok(written.ok().map(|bytes| (file, bytes)))

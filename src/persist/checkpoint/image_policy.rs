@@ -16,15 +16,15 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{INTERVAL, Inner, Writer};
-use crate::base::blocking::tidy;
+use super::{COMMIT_INTERVAL, Inner, Writer};
+use crate::base::blocking::trim_allocator;
 use crate::base::mmap;
-use crate::persist::applied_state::Durable;
-use crate::persist::flush_policy::{VOLUME_BYTES_MAX, volume_bytes};
-use crate::persist::index_image::{self, Backend, Origin, Position, REPLAY_BYTES_MIN};
-use crate::state::{Footprint, Packing};
-use crate::storage::blob_store::Shelf;
-use crate::storage::wal::Log;
+use crate::persist::applied_state::DurablePosition;
+use crate::persist::flush_policy::{BLOB_FILE_BYTES_MAX, blob_file_bytes};
+use crate::persist::index_image::{self, BackendState, ImageOrigin, ImagePosition, REPLAY_BYTES_MIN};
+use crate::state::{BlobBuilder, MemoryUsage};
+use crate::storage::blob_store::BlobStore;
+use crate::storage::wal::Wal;
 
 /// A smaller state gets no image at a stop, because its checkpoint is read in no time.
 const STOP_STATE_BYTES_MIN: u64 = if cfg!(any(test, feature = "simulation")) { 1 } else { 8 << 20 };
@@ -40,18 +40,18 @@ const ATTACHED_KEYS_MAX: usize = if cfg!(test) { 200 } else { 200_000 };
 /// This much WAL for each key is replayed in half the time that loading the index takes.
 const REPLAY_BYTES_PER_KEY: u64 = 4;
 /// An image may retain garbage up to this fraction of the state, or [`STATE_BYTES_MIN`].
-const GARBAGE_ONE_IN: u64 = 4;
+const GARBAGE_DIVISOR: u64 = 4;
 /// With less free space than twice this and the garbage, an image may retain none.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 /// Bytes of WAL that pay for one byte of an image.
-const PRICE: u64 = 4;
+const WAL_BYTES_PER_IMAGE_BYTE: u64 = 4;
 /// A member is idle when its WAL has grown by at most this much at each of so many polls.
 const IDLE_BYTES_MAX: u64 = 64 << 10;
 const IDLE_POLLS_MIN: u32 = 2;
 /// The usual time between two images of a busy member.
 const BUSY_INTERVAL: Duration = Duration::from_secs(60);
 /// A busy member spends at most this fraction of the thread's time on images.
-const BUSY_TIME_ONE_IN: u32 = 10;
+const BUSY_TIME_DIVISOR: u32 = 10;
 /// The time limit for the image at a stop. Tests get more, because their disk may be busy.
 const STOP_TIME_MAX: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 1 });
 /// Each million keys beyond this many extends the limit, because rebuilding their index would take
@@ -62,17 +62,17 @@ const STOP_EXTRA_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// The thread's knowledge of images. The default writes no periodic ones.
 #[derive(Default)]
-pub(super) struct Images {
-    pub(super) log: Weak<Log>,
+pub(super) struct ImagePolicy {
+    pub(super) wal: Weak<Wal>,
     /// The time of the last poll, and the last entry of the WAL then.
-    polled: Option<(Duration, u64)>,
+    last_poll: Option<(Duration, u64)>,
     budget: Budget,
-    current: Option<Current>,
+    current: Option<CurrentImage>,
 }
 
 /// The image on disk.
-struct Current {
-    position: Position,
+struct CurrentImage {
+    position: ImagePosition,
     /// See [`Origin::is_outdated`].
     is_outdated: bool,
     /// Bytes of the blob files that were written only for it. They are not garbage.
@@ -93,9 +93,9 @@ struct Budget {
 }
 
 impl Budget {
-    fn poll(&mut self, log_bytes: u64, now: Duration) {
-        self.debt_bytes = self.debt_bytes.saturating_sub(log_bytes);
-        self.idle_polls = if log_bytes <= IDLE_BYTES_MAX { self.idle_polls.saturating_add(1) } else { 0 };
+    fn poll(&mut self, wal_bytes: u64, now: Duration) {
+        self.debt_bytes = self.debt_bytes.saturating_sub(wal_bytes);
+        self.idle_polls = if wal_bytes <= IDLE_BYTES_MAX { self.idle_polls.saturating_add(1) } else { 0 };
         self.last.get_or_insert((now, Duration::ZERO));
     }
 
@@ -106,39 +106,39 @@ impl Budget {
             return self.debt_bytes <= self.cost_bytes;
         }
         let interval = if is_lagging { Duration::ZERO } else { BUSY_INTERVAL };
-        self.debt_bytes == 0 && self.last.is_some_and(|(end, took)| now >= end + interval.max(BUSY_TIME_ONE_IN * took))
+        self.debt_bytes == 0 && self.last.is_some_and(|(end, took)| now >= end + interval.max(BUSY_TIME_DIVISOR * took))
     }
 
     /// Forced images do not add up to more than one beyond the budget. Snapshots and compactions
     /// limit their rate.
     fn spend(&mut self, bytes: u64, took: Duration, now: Duration) {
-        self.cost_bytes = PRICE * bytes;
+        self.cost_bytes = WAL_BYTES_PER_IMAGE_BYTE * bytes;
         self.debt_bytes = self.debt_bytes.min(self.cost_bytes) + self.cost_bytes;
         self.last = Some((now, took));
     }
 }
 
-impl Images {
+impl ImagePolicy {
     /// For a member with this WAL, which started from `origin` if that is given.
-    pub(super) fn new(log: Weak<Log>, origin: Option<&Origin>) -> Self {
-        let current = |&Origin { position, is_outdated, .. }: &Origin| Current {
+    pub(super) fn new(wal: Weak<Wal>, origin: Option<&ImageOrigin>) -> Self {
+        let current = |&ImageOrigin { position, is_outdated, .. }: &ImageOrigin| CurrentImage {
             position,
             is_outdated,
             copied_bytes: 0,
             replacements: 0,
         };
-        Self { log, current: origin.map(current), ..Self::default() }
+        Self { wal, current: origin.map(current), ..Self::default() }
     }
 }
 
 /// The index of the last entry in the WAL, purged or not.
-pub(super) fn last_index(log: &Log) -> u64 {
-    let state = log.state();
+pub(super) fn last_index(wal: &Wal) -> u64 {
+    let state = wal.state();
     state.last.map_or(state.first_index.saturating_sub(1), |(index, _)| index)
 }
 
 /// The time that the stop of a member with so many keys may take beyond the usual, for its image.
-pub fn more_time_to_end(keys: u64) -> Duration {
+pub fn extra_shutdown_time(keys: u64) -> Duration {
     let millions = keys.saturating_sub(STOP_KEYS) as f64 / 1e6;
     STOP_TIME_PER_MILLION.mul_f64(millions).min(STOP_EXTRA_TIME_MAX)
 }
@@ -146,77 +146,84 @@ pub fn more_time_to_end(keys: u64) -> Duration {
 impl Writer {
     /// Polls, unless the last poll was much less than [`INTERVAL`] ago.
     pub(super) fn maintain_image(&mut self, inner: &Inner) {
-        let is_recent = |(at, _): (Duration, u64)| inner.clock.now().abs_diff(at) < INTERVAL * 9 / 10;
-        if !self.images.polled.is_some_and(is_recent) && !inner.requests.lock().close {
+        let is_recent = |(at, _): (Duration, u64)| inner.clock.now().abs_diff(at) < COMMIT_INTERVAL * 9 / 10;
+        if !self.images.last_poll.is_some_and(is_recent) && !inner.requests.lock().close {
             self.poll_image(inner);
         }
     }
 
     /// Writes an image if one is due, and deletes the current one if it must not stay.
     pub(super) fn poll_image(&mut self, inner: &Inner) {
-        let (Some(shelf), Some(log)) = (self.shelf.clone(), self.images.log.upgrade()) else { return };
-        let (store, began, last) = (self.replica.store.clone(), inner.clock.now(), last_index(&log));
-        let before = self.images.polled.replace((began, last)).map_or(last, |(_, index)| index);
-        self.images.budget.poll(log.bytes_behind(before), began);
-        let is_invalid = |it: &mut Current| it.replacements != store.replacements() || !it.position.is_valid(&log);
+        let (Some(blob_store), Some(wal)) = (self.blob_store.clone(), self.images.wal.upgrade()) else { return };
+        let (store, start, last) = (self.applier.store.clone(), inner.clock.now(), last_index(&wal));
+        let previous_index = self.images.last_poll.replace((start, last)).map_or(last, |(_, index)| index);
+        self.images.budget.poll(wal.bytes_after(previous_index), start);
+        let is_invalid =
+            |image: &mut CurrentImage| image.replacements != store.generation() || !image.position.is_valid(&wal);
         if self.images.current.take_if(is_invalid).is_some() {
-            shelf.remove_image();
+            blob_store.remove_image();
         }
 
         let (sizes, hot_bytes) = (store.sizes(), mmap::hot_bytes() as u64);
         let state_bytes = sizes.live_bytes + sizes.history_bytes;
         let (mut saved_bytes, mut is_stale, mut is_forced) = (u64::MAX, false, false);
         if let Some(current) = &self.images.current {
-            let unapplied_bytes = log.bytes_behind(self.replica.applied_index());
-            saved_bytes = log.bytes_behind(current.position.index).saturating_sub(unapplied_bytes);
-            let garbage_bytes = shelf.retained_bytes().saturating_sub(current.copied_bytes);
-            let is_short = || !store.alarms().is_empty() || !shelf.has_room(garbage_bytes + FREE_BYTES_MIN);
-            is_stale = current.is_outdated || garbage_bytes >= volume_bytes() as u64;
+            let unapplied_bytes = wal.bytes_after(self.applier.applied_index());
+            saved_bytes = wal.bytes_after(current.position.index).saturating_sub(unapplied_bytes);
+            let garbage_bytes = blob_store.retained_bytes().saturating_sub(current.copied_bytes);
+            let is_space_low =
+                || !store.alarms().is_empty() || !blob_store.has_free_space(garbage_bytes + FREE_BYTES_MIN);
+            is_stale = current.is_outdated || garbage_bytes >= blob_file_bytes() as u64;
             is_forced = current.position.index < inner.snapshot_index.load(Ordering::Acquire)
-                || garbage_bytes > (state_bytes / GARBAGE_ONE_IN).max(STATE_BYTES_MIN.min(hot_bytes))
-                || garbage_bytes > 0 && is_short();
+                || garbage_bytes > (state_bytes / GARBAGE_DIVISOR).max(STATE_BYTES_MIN.min(hot_bytes))
+                || garbage_bytes > 0 && is_space_low();
         }
-        drop(log);
+        drop(wal);
         is_stale |= saved_bytes > REPLAY_BYTES_MIN.min(hot_bytes).max(REPLAY_BYTES_PER_KEY * sizes.keys);
         let is_lagging = state_bytes > LARGE_STATE_BYTES
             && saved_bytes > LAG_BYTES_MAX
-            && store.attached_keys() <= ATTACHED_KEYS_MAX;
+            && store.attached_key_count() <= ATTACHED_KEYS_MAX;
         let is_periodic = state_bytes > STATE_BYTES_MIN.min(hot_bytes);
 
-        if is_periodic && (is_forced || is_stale && self.images.budget.allows(began, is_lagging)) {
-            let written = self.write_image(inner, &shelf, &|| !inner.requests.lock().close);
-            tidy();
+        if is_periodic && (is_forced || is_stale && self.images.budget.allows(start, is_lagging)) {
+            let written = self.write_image(inner, &blob_store, &|| !inner.requests.lock().close);
+            trim_allocator();
             let now = inner.clock.now();
             // A failed attempt has a cost, too.
-            self.images.budget.spend(written.unwrap_or(REPLAY_BYTES_MIN), now.saturating_sub(began), now);
+            self.images.budget.spend(written.unwrap_or(REPLAY_BYTES_MIN), now.saturating_sub(start), now);
             // A stop that interrupted the attempt makes its own.
             is_forced &= written.is_none() && !inner.requests.lock().close;
         }
         if is_forced {
             self.images.current = None;
-            shelf.remove_image();
+            blob_store.remove_image();
         }
         let retained = self.images.current.as_ref().filter(|_| is_periodic);
         inner.image_index.store(retained.map_or(u64::MAX, |current| current.position.index), Ordering::Release);
     }
 
     /// Writes the image of a graceful stop, if the state is large enough. Returns whether it did.
-    pub(super) fn write_last_image(&mut self, inner: &Inner) -> bool {
-        let Some(shelf) = self.shelf.clone() else { return false };
-        shelf.reset_starts();
-        let sizes = self.replica.store.sizes();
-        let deadline = inner.clock.now() + STOP_TIME_MAX + more_time_to_end(sizes.keys);
+    pub(super) fn write_shutdown_image(&mut self, inner: &Inner) -> bool {
+        let Some(blob_store) = self.blob_store.clone() else { return false };
+        blob_store.reset_start_count();
+        let sizes = self.applier.store.sizes();
+        let deadline = inner.clock.now() + STOP_TIME_MAX + extra_shutdown_time(sizes.keys);
         sizes.live_bytes + sizes.history_bytes >= STOP_STATE_BYTES_MIN.min(mmap::hot_bytes() as u64)
-            && self.write_image(inner, &shelf, &|| inner.clock.now() < deadline).is_some()
+            && self.write_image(inner, &blob_store, &|| inner.clock.now() < deadline).is_some()
     }
 
     /// Writes an image and logs the outcome. Returns the uncompressed bytes written, blob files
     /// included.
-    pub(super) fn write_image(&mut self, inner: &Inner, shelf: &Shelf, proceed: &dyn Fn() -> bool) -> Option<u64> {
-        let began = inner.clock.now();
-        match self.try_write_image(inner, shelf, proceed) {
+    pub(super) fn write_image(
+        &mut self,
+        inner: &Inner,
+        blob_store: &BlobStore,
+        proceed: &dyn Fn() -> bool,
+    ) -> Option<u64> {
+        let start = inner.clock.now();
+        match self.try_write_image(inner, blob_store, proceed) {
             Ok((current, bytes)) => {
-                let took = inner.clock.now().saturating_sub(began);
+                let took = inner.clock.now().saturating_sub(start);
                 tracing::info!(?took, bytes, applied_index = current.position.index, "index image written");
                 self.images.current = Some(current);
                 Some(bytes)
@@ -228,42 +235,53 @@ impl Writer {
         }
     }
 
-    fn try_write_image(&self, inner: &Inner, shelf: &Shelf, proceed: &dyn Fn() -> bool) -> io::Result<(Current, u64)> {
-        let store = &self.replica.store;
-        if inner.is_distrusted.load(Ordering::Acquire) {
+    fn try_write_image(
+        &self,
+        inner: &Inner,
+        blob_store: &BlobStore,
+        proceed: &dyn Fn() -> bool,
+    ) -> io::Result<(CurrentImage, u64)> {
+        let store = &self.applier.store;
+        if inner.is_corrupt.load(Ordering::Acquire) {
             return Err(io::Error::other("a blob file is corrupt"));
         }
-        let Footprint { index_bytes, record_bytes, lease_bytes, .. } = store.footprint();
-        if !shelf.has_room(index_bytes + record_bytes + lease_bytes + shelf.nameless_bytes()) {
+        let MemoryUsage { index_bytes, record_bytes, lease_bytes, .. } = store.memory_usage();
+        if !blob_store.has_free_space(index_bytes + record_bytes + lease_bytes + blob_store.unlinked_bytes()) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let (applied_state, mut image, replacements) = {
-            let applied_state = self.replica.applied_state.lock();
-            (applied_state.clone(), store.image(), store.replacements())
+            let applied_state = self.applier.applied_state.lock();
+            (applied_state.clone(), store.image(), store.generation())
         };
-        let position = Position::of(&applied_state, store.sizes());
+        let position = ImagePosition::of(&applied_state, store.sizes());
         // The backend and the waiting volumes belong to the state before an installed snapshot.
-        let is_followed = replacements == self.replacements;
-        let mut flush = |packing: Packing| match proceed() {
-            true => shelf.put(packing.as_bytes()).map(|bytes| packing.at(bytes)),
+        let is_same_state = replacements == self.replacements;
+        let mut flush = |builder: BlobBuilder| match proceed() {
+            true => blob_store.put(builder.as_bytes()).map(|bytes| builder.finish_mapped(bytes)),
             false => Err(io::ErrorKind::Interrupted.into()),
         };
-        let put_bytes = shelf.put_bytes();
-        image.gather(store, self.waiting.iter().filter(|_| is_followed), VOLUME_BYTES_MAX, &mut flush)?;
-        if store.replacements() != replacements {
+        let put_bytes = blob_store.written_bytes();
+        image.flush_heap_records(
+            store,
+            self.staged_files.iter().filter(|_| is_same_state),
+            BLOB_FILE_BYTES_MAX,
+            &mut flush,
+        )?;
+        if store.generation() != replacements {
             return Err(io::Error::other("a snapshot was installed meanwhile"));
         }
-        let bytes = index_image::write(shelf, &image, &applied_state, &self.backend(inner, is_followed), proceed)?;
-        let copied_bytes = shelf.put_bytes() - put_bytes;
-        Ok((Current { position, is_outdated: false, copied_bytes, replacements }, bytes + copied_bytes))
+        let bytes =
+            index_image::write(blob_store, &image, &applied_state, &self.backend_state(inner, is_same_state), proceed)?;
+        let copied_bytes = blob_store.written_bytes() - put_bytes;
+        Ok((CurrentImage { position, is_outdated: false, copied_bytes, replacements }, bytes + copied_bytes))
     }
 
     /// The backend's progress, for an image. It counts as empty if it has to be rebuilt.
-    pub(super) fn backend(&self, inner: &Inner, is_followed: bool) -> Backend {
+    pub(super) fn backend_state(&self, inner: &Inner, is_same_state: bool) -> BackendState {
         let (index, revision) = (inner.index.load(Ordering::Acquire), inner.revision.load(Ordering::Acquire));
-        let durable = Durable { index, revision, compacted: *inner.compacted.borrow() };
-        let durable = if is_followed && !self.rebuild { durable } else { Durable::default() };
-        Backend { durable, dropped: self.dropped.clone(), removals: self.removals, ahead_max: self.ahead_max }
+        let durable = DurablePosition { index, revision, compacted: *inner.compacted.borrow() };
+        let durable = if is_same_state && !self.needs_rebuild { durable } else { DurablePosition::default() };
+        BackendState { durable, dropped: self.dropped.clone(), removals: self.removals, ahead_max: self.ahead_max }
     }
 }
 
@@ -274,29 +292,29 @@ mod tests {
     const MB: u64 = 1 << 20;
 
     /// The polls, a second apart, that write an image of 10 MB if one is always wanted.
-    fn written_at(log_bytes: impl Iterator<Item = u64>, is_lagging: bool) -> Vec<u64> {
+    fn written_at(wal_bytes: impl Iterator<Item = u64>, is_lagging: bool) -> Vec<u64> {
         let mut budget = Budget::default();
-        let is_written = |&(second, log_bytes): &(u64, u64)| {
+        let is_written = |&(second, wal_bytes): &(u64, u64)| {
             let now = Duration::from_secs(second);
-            budget.poll(log_bytes, now);
+            budget.poll(wal_bytes, now);
             let is_allowed = budget.allows(now, is_lagging);
             if is_allowed {
                 budget.spend(10 * MB, Duration::from_millis(500), now);
             }
             is_allowed
         };
-        (0..).zip(log_bytes).filter(is_written).map(|(second, _)| second).collect()
+        (0..).zip(wal_bytes).filter(is_written).map(|(second, _)| second).collect()
     }
 
     #[test]
     fn images_are_limited_by_wal_bytes_and_by_time() {
-        let steadily = |bytes, seconds| std::iter::repeat_n(bytes, seconds);
-        assert_eq!(written_at(steadily(0, 10_000), false), [1, 2], "an idle member stops writing");
-        assert_eq!(written_at(steadily(IDLE_BYTES_MAX, 1400), false), [1, 2, 641, 1281]);
-        assert_eq!(written_at(steadily(MB / 4, 400), false), [60, 220, 380]);
-        assert_eq!(written_at(steadily(20 * MB, 200), false), [60, 120, 180]);
-        assert_eq!(written_at(steadily(20 * MB, 10).chain(steadily(0, 2)), false), [11]);
-        assert_eq!(written_at(steadily(20 * MB, 12), true), [0, 5, 10], "a tenth of the time");
-        assert_eq!(written_at(steadily(4 * MB, 22), true), [0, 10, 20], "a quarter of the WAL");
+        let constant_load = |bytes, seconds| std::iter::repeat_n(bytes, seconds);
+        assert_eq!(written_at(constant_load(0, 10_000), false), [1, 2], "an idle member stops writing");
+        assert_eq!(written_at(constant_load(IDLE_BYTES_MAX, 1400), false), [1, 2, 641, 1281]);
+        assert_eq!(written_at(constant_load(MB / 4, 400), false), [60, 220, 380]);
+        assert_eq!(written_at(constant_load(20 * MB, 200), false), [60, 120, 180]);
+        assert_eq!(written_at(constant_load(20 * MB, 10).chain(constant_load(0, 2)), false), [11]);
+        assert_eq!(written_at(constant_load(20 * MB, 12), true), [0, 5, 10], "a tenth of the time");
+        assert_eq!(written_at(constant_load(4 * MB, 22), true), [0, 10, 20], "a quarter of the WAL");
     }
 }

@@ -14,110 +14,115 @@ use bytes::Bytes;
 
 use super::{APPLIED_STATE_KEY, META_KEY, record_group};
 use crate::persist::applied_state::{AppliedState, LoadedState};
-use crate::persist::flush_policy::keep_on;
+use crate::persist::flush_policy::blob_sink;
 use crate::proto::Record;
 use crate::state::meta::Meta;
-use crate::state::{Item, Restore, Revision, Volume};
-use crate::storage::backend::{self, Engine, Found, PageKey, RevisionKey, Stored};
-use crate::storage::blob_store::Shelf;
+use crate::state::{BlobFile, BlobItem, Revision, StoreBuilder};
+use crate::storage::backend::{self, Backend, BlobRef, LazyValue, PageKey, RevisionKey};
+use crate::storage::blob_store::BlobStore;
 
 /// So many bytes of entries are handed from the thread that reads them to the one that uses them at a time, and so many such parts may wait.
-const PART_BYTES: usize = if cfg!(test) { 100 } else { 256 << 10 };
-const PARTS_MAX: usize = 32;
+const SCAN_CHUNK_BYTES: usize = if cfg!(test) { 100 } else { 256 << 10 };
+const CHUNKS_IN_FLIGHT_MAX: usize = 32;
 
 /// Rebuilds the state from an engine, with its records on the shelf if there is one; `None` when it is empty.
 ///
 /// # Errors
 /// When what it holds is not a state; the caller sets the engine aside and rebuilds from snapshot and log. Not so an error that
 /// [passes](crate::storage::fs::is_passing).
-pub fn load(engine: &dyn Engine, shelf: Option<&Arc<Shelf>>) -> io::Result<Option<LoadedState>> {
-    let Some(applied_state) = applied_state(engine)? else { return Ok(None) };
-    let meta = engine
+pub fn load(backend: &dyn Backend, blob_store: Option<&Arc<BlobStore>>) -> io::Result<Option<LoadedState>> {
+    let Some(applied_state) = applied_state(backend)? else { return Ok(None) };
+    let meta = backend
         .get(&backend::meta_key(META_KEY))
         .map_err(io::Error::other)?
         .ok_or_else(|| invalid("it has an applied index but no state"))?;
     let meta = Meta::decode(&meta).map_err(io::Error::other)?;
-    let restore = Restore::new(meta, keep_on(shelf.cloned()));
-    let (files, page, short, long, open, opened) = Default::default();
-    let mut loading = Loading { shelf, files, page, short, long, restore, open, opened };
+    let restore = StoreBuilder::new(meta, blob_sink(blob_store.cloned()));
+    let (files, group, inline, external, open, opened) = Default::default();
+    let mut loader = Loader { blob_store, files, group, inline, external, restore, open, opened };
     if cfg!(feature = "simulation") {
-        scan(engine, shelf.is_some(), |part| loading.take(part))?;
+        scan(backend, blob_store.is_some(), |chunk| loader.add_chunk(chunk))?;
     } else {
-        scan_beside(engine, &mut loading)?;
+        scan_pipelined(backend, &mut loader)?;
     }
-    loading.add()?;
-    loading.close()?;
-    Ok(Some(LoadedState { store: loading.restore.finish()?, applied_state }))
+    loader.finish_group()?;
+    loader.finish_file()?;
+    Ok(Some(LoadedState { store: loader.restore.finish()?, applied_state }))
 }
 
 /// How far the log is applied to an engine; `None` when it is empty.
 ///
 /// # Errors
 /// When that cannot be read or decoded.
-pub fn applied_state(engine: &dyn Engine) -> io::Result<Option<AppliedState>> {
-    let bytes = engine.get(&backend::meta_key(APPLIED_STATE_KEY)).map_err(io::Error::other)?;
+pub fn applied_state(backend: &dyn Backend) -> io::Result<Option<AppliedState>> {
+    let bytes = backend.get(&backend::meta_key(APPLIED_STATE_KEY)).map_err(io::Error::other)?;
     bytes.map(|bytes| AppliedState::decode(&bytes)).transpose()
 }
 
 /// Reads the engine here, while another thread makes a state of it.
-fn scan_beside(engine: &dyn Engine, loading: &mut Loading<'_>) -> io::Result<()> {
-    let has_shelf = loading.shelf.is_some();
-    let (give, parts) = sync_channel(PARTS_MAX);
+fn scan_pipelined(backend: &dyn Backend, loader: &mut Loader<'_>) -> io::Result<()> {
+    let has_blob_store = loader.blob_store.is_some();
+    let (sender, receiver) = sync_channel(CHUNKS_IN_FLIGHT_MAX);
     thread::scope(|scope| {
         // It has the name of this one, by which whoever waits for the engine sees that something is being done.
-        let taking = thread::Builder::new()
-            .spawn_scoped(scope, || parts.into_iter().try_for_each(|part| loading.take(part)))
+        let loader_thread = thread::Builder::new()
+            .spawn_scoped(scope, || receiver.into_iter().try_for_each(|chunk| loader.add_chunk(chunk)))
             .map_err(|error| io::Error::new(io::ErrorKind::OutOfMemory, error))?;
-        let scanned =
-            scan(engine, has_shelf, move |part| give.send(part).map_err(|_| io::ErrorKind::BrokenPipe.into()));
+        let scanned = scan(backend, has_blob_store, move |chunk| {
+            sender.send(chunk).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        });
         // If it has ended early, it says why.
-        taking.join().unwrap_or_else(|panic| resume_unwind(panic)).and(scanned)
+        loader_thread.join().unwrap_or_else(|panic| resume_unwind(panic)).and(scanned)
     })
 }
 
 /// Hands on all entries of revisions; those in files unread, if somebody `maps` these.
-fn scan(engine: &dyn Engine, maps: bool, mut hand_on: impl FnMut(Part) -> io::Result<()>) -> io::Result<()> {
-    let mut part = Part::default();
-    let mut visit = |key: &[u8], found: Found<'_>| {
-        part.push(engine, key, found);
-        if part.bytes.len() >= PART_BYTES {
-            let next = Part { bytes: Vec::with_capacity(2 * PART_BYTES), ..Part::default() };
-            hand_on(std::mem::replace(&mut part, next)).map_err(|error| backend::Error::Visitor(Box::new(error)))?;
+fn scan(
+    backend: &dyn Backend,
+    keep_blob_refs: bool,
+    mut emit: impl FnMut(ScanChunk) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut chunk = ScanChunk::default();
+    let mut visit = |key: &[u8], scan_value: LazyValue<'_>| {
+        chunk.push(backend, key, scan_value);
+        if chunk.bytes.len() >= SCAN_CHUNK_BYTES {
+            let next = ScanChunk { bytes: Vec::with_capacity(2 * SCAN_CHUNK_BYTES), ..ScanChunk::default() };
+            emit(std::mem::replace(&mut chunk, next)).map_err(|error| backend::Error::Visitor(Box::new(error)))?;
         }
         Ok(ControlFlow::Continue(()))
     };
     let (from, to) = (backend::REVISIONS_START, backend::REVISIONS_END);
-    let scanned = match maps {
-        true => engine.scan_unread(from, to, &mut visit),
-        false => engine.scan(from, to, &mut |key, value| visit(key, Found::Value(value))),
+    let scanned = match keep_blob_refs {
+        true => backend.scan_lazy(from, to, &mut visit),
+        false => backend.scan(from, to, &mut |key, value| visit(key, LazyValue::Inline(value))),
     };
     scanned.map_err(io::Error::other)?;
-    hand_on(part)
+    emit(chunk)
 }
 
 /// Entries of the engine that follow each other.
 #[derive(Default)]
-struct Part {
+struct ScanChunk {
     /// Of each the key, and its value unless that lies in a file.
     bytes: Vec<u8>,
     /// How long key and value are.
-    entries: Vec<(usize, usize, Option<Stored>)>,
+    entries: Vec<(usize, usize, Option<BlobRef>)>,
     /// Where the files are that they name.
     files: BTreeMap<u32, Option<PathBuf>>,
 }
 
-impl Part {
-    fn push(&mut self, engine: &dyn Engine, key: &[u8], found: Found<'_>) {
-        let (value, stored) = match found {
-            Found::Value(value) => (value, None),
-            Found::Stored(stored) => {
-                self.files.entry(stored.file).or_insert_with(|| engine.file(stored.file));
-                (&[][..], Some(stored))
+impl ScanChunk {
+    fn push(&mut self, backend: &dyn Backend, key: &[u8], scan_value: LazyValue<'_>) {
+        let (value, blob_ref) = match scan_value {
+            LazyValue::Inline(value) => (value, None),
+            LazyValue::Blob(blob_ref) => {
+                self.files.entry(blob_ref.file).or_insert_with(|| backend.blob_path(blob_ref.file));
+                (&[][..], Some(blob_ref))
             }
         };
         self.bytes.extend_from_slice(key);
         self.bytes.extend_from_slice(value);
-        self.entries.push((key.len(), value.len(), stored));
+        self.entries.push((key.len(), value.len(), blob_ref));
     }
 }
 
@@ -133,19 +138,19 @@ struct Change {
 }
 
 enum Value {
-    Read(Record),
-    Stored(Stored),
+    Inline(Record),
+    BlobRef(BlobRef),
 }
 
-struct Loading<'a> {
-    shelf: Option<&'a Arc<Shelf>>,
+struct Loader<'a> {
+    blob_store: Option<&'a Arc<BlobStore>>,
     /// The engine's, by their numbers.
     files: BTreeMap<u32, Option<PathBuf>>,
     /// The neighbouring revisions at hand, and their records so far.
-    page: Option<PageKey>,
-    short: Vec<(Revision, bool, Record)>,
-    long: Vec<(Revision, bool, Stored)>,
-    restore: Restore,
+    group: Option<PageKey>,
+    inline: Vec<(Revision, bool, Record)>,
+    external: Vec<(Revision, bool, BlobRef)>,
+    restore: StoreBuilder,
     open: Option<OpenFile>,
     /// The files that were ever open.
     opened: BTreeSet<u32>,
@@ -156,27 +161,27 @@ struct OpenFile {
     number: u32,
     bytes: Bytes,
     /// `None` if it cannot be one.
-    volume: Option<Volume>,
+    blob_file: Option<BlobFile>,
     changes: Vec<Change>,
 }
 
-impl Loading<'_> {
+impl Loader<'_> {
     /// Takes entries that follow all those before.
-    fn take(&mut self, part: Part) -> io::Result<()> {
-        self.files.extend(part.files);
-        let mut rest = &part.bytes[..];
-        for (key_bytes, value_bytes, stored) in part.entries {
-            let (entry, behind) = rest.split_at(key_bytes + value_bytes);
+    fn add_chunk(&mut self, chunk: ScanChunk) -> io::Result<()> {
+        self.files.extend(chunk.files);
+        let mut rest = &chunk.bytes[..];
+        for (key_bytes, value_bytes, blob_ref) in chunk.entries {
+            let (entry, remainder) = rest.split_at(key_bytes + value_bytes);
             let (key, value) = entry.split_at(key_bytes);
-            rest = behind;
-            if std::mem::replace(&mut self.page, PageKey::at(key)) != self.page {
-                self.add()?;
+            rest = remainder;
+            if std::mem::replace(&mut self.group, PageKey::for_key(key)) != self.group {
+                self.finish_group()?;
             }
-            match stored {
-                None => record_group::read(key, value, &mut self.short)?,
-                Some(stored) => {
+            match blob_ref {
+                None => record_group::read(key, value, &mut self.inline)?,
+                Some(blob_ref) => {
                     let key = RevisionKey::decode(key).ok_or_else(|| invalid("a page lies in a file"))?;
-                    self.long.push((Revision { main: key.main, sub: key.sub }, key.tombstone, stored));
+                    self.external.push((Revision { main: key.main, sub: key.sub }, key.tombstone, blob_ref));
                 }
             }
         }
@@ -184,84 +189,90 @@ impl Loading<'_> {
     }
 
     /// Adds the records of the revisions at hand.
-    fn add(&mut self) -> io::Result<()> {
-        let Self { short, long, restore, .. } = self;
-        if long.is_empty() && self.open.is_none() {
+    fn finish_group(&mut self) -> io::Result<()> {
+        let Self { inline, external, restore, .. } = self;
+        if external.is_empty() && self.open.is_none() {
             // Those with an entry of their own lie before the page of the others.
-            short.sort_by_key(|(revision, ..)| *revision);
+            inline.sort_by_key(|(revision, ..)| *revision);
             let push = |(revision, tombstone, record)| restore.push::<io::Error>(revision, tombstone, record);
-            return short.drain(..).try_for_each(push).map_err(io::Error::other);
+            return inline.drain(..).try_for_each(push).map_err(io::Error::other);
         }
-        let read = short.drain(..).map(|(revision, is_tombstone, record)| Change {
+        let inline_changes = inline.drain(..).map(|(revision, is_tombstone, record)| Change {
             revision,
             is_tombstone,
-            value: Value::Read(record),
+            value: Value::Inline(record),
         });
-        let stored = long.drain(..).map(|(revision, is_tombstone, stored)| Change {
+        let external_changes = external.drain(..).map(|(revision, is_tombstone, blob_ref)| Change {
             revision,
             is_tombstone,
-            value: Value::Stored(stored),
+            value: Value::BlobRef(blob_ref),
         });
-        let mut changes: Vec<Change> = read.chain(stored).collect();
+        let mut changes: Vec<Change> = inline_changes.chain(external_changes).collect();
         changes.sort_by_key(|change| change.revision);
         let mut changes = changes.into_iter().peekable();
         while let Some(main) = changes.peek().map(|change| change.revision.main) {
-            let of_one = std::iter::from_fn(|| changes.next_if(|change| change.revision.main == main)).collect();
-            self.add_revision(main, of_one)?;
+            let revision_changes =
+                std::iter::from_fn(|| changes.next_if(|change| change.revision.main == main)).collect();
+            self.add_revision(main, revision_changes)?;
         }
         Ok(())
     }
 
     /// Adds all changes of one revision.
     fn add_revision(&mut self, main: i64, changes: Vec<Change>) -> io::Result<()> {
-        if self.open.as_ref().is_some_and(|open| open.volume.as_ref().is_none_or(|volume| volume.last() < main)) {
-            self.close()?;
+        if self
+            .open
+            .as_ref()
+            .is_some_and(|open| open.blob_file.as_ref().is_none_or(|blob_file| blob_file.last_revision() < main))
+        {
+            self.finish_file()?;
         }
         if self.open.is_none() {
             let in_file = changes.iter().find_map(|change| match change.value {
-                Value::Stored(stored) if !self.opened.contains(&stored.file) => Some(stored.file),
+                Value::BlobRef(blob_ref) if !self.opened.contains(&blob_ref.file) => Some(blob_ref.file),
                 _ => None,
             });
             if let Some(number) = in_file {
-                let bytes = self.map(number)?;
-                let volume = Volume::found(bytes.clone(), main);
+                let bytes = self.map_file(number)?;
+                let blob_file = BlobFile::recover(bytes.clone(), main);
                 self.opened.insert(number);
-                self.open = Some(OpenFile { number, bytes, volume, changes: Vec::new() });
+                self.open = Some(OpenFile { number, bytes, blob_file, changes: Vec::new() });
             }
         }
         match &mut self.open {
             Some(open) => open.changes.extend(changes),
-            None => self.copy(None, changes)?,
+            None => self.copy_changes(None, changes)?,
         }
         Ok(())
     }
 
     /// Gives the state the file that is open, or what the engine has of it.
-    fn close(&mut self) -> io::Result<()> {
+    fn finish_file(&mut self) -> io::Result<()> {
         let Some(open) = self.open.take() else { return Ok(()) };
-        if let Some((volume, items)) = open.volume.as_ref().and_then(|volume| Some((volume, open.items(volume)?)))
-            && self.restore.push_volume(volume, &items)?
+        if let Some((blob_file, items)) =
+            open.blob_file.as_ref().and_then(|blob_file| Some((blob_file, open.items(blob_file)?)))
+            && self.restore.push_blob_file(blob_file, &items)?
         {
             return Ok(());
         }
-        self.copy(Some((open.number, open.bytes)), open.changes)
+        self.copy_changes(Some((open.number, open.bytes)), open.changes)
     }
 
     /// Adds changes one by one; `recent` is a file that is mapped already.
-    fn copy(&mut self, mut recent: Option<(u32, Bytes)>, changes: Vec<Change>) -> io::Result<()> {
+    fn copy_changes(&mut self, mut recent: Option<(u32, Bytes)>, changes: Vec<Change>) -> io::Result<()> {
         for Change { revision, is_tombstone, value } in changes {
             let record = match value {
-                Value::Read(record) => record,
-                Value::Stored(stored) => {
+                Value::Inline(record) => record,
+                Value::BlobRef(blob_ref) => {
                     let bytes = match &recent {
-                        Some((number, bytes)) if *number == stored.file => bytes.clone(),
-                        _ => self.map(stored.file)?,
+                        Some((number, bytes)) if *number == blob_ref.file => bytes.clone(),
+                        _ => self.map_file(blob_ref.file)?,
                     };
-                    let value = stored.read(&bytes).ok_or_else(|| {
-                        invalid(&format!("byte {} of file {} is not as it was written", stored.at, stored.file))
+                    let value = blob_ref.read(&bytes).ok_or_else(|| {
+                        invalid(&format!("byte {} of file {} is not as it was written", blob_ref.offset, blob_ref.file))
                     })?;
                     let record = Record::from_bytes(value).map_err(io::Error::other)?;
-                    recent = Some((stored.file, bytes));
+                    recent = Some((blob_ref.file, bytes));
                     record
                 }
             };
@@ -274,26 +285,28 @@ impl Loading<'_> {
         self.restore.push::<io::Error>(revision, is_tombstone, record).map_err(io::Error::other)
     }
 
-    fn map(&self, number: u32) -> io::Result<Bytes> {
-        let (Some(shelf), Some(path)) = (self.shelf, self.files.get(&number).cloned().flatten()) else {
+    fn map_file(&self, number: u32) -> io::Result<Bytes> {
+        let (Some(blob_store), Some(path)) = (self.blob_store, self.files.get(&number).cloned().flatten()) else {
             return Err(invalid("it has no such file"));
         };
-        let shared = shelf.share(&path);
+        let shared = blob_store.map_shared(&path);
         shared.map_err(|source| io::Error::other(backend::Error::Io { what: "read", path, source }))
     }
 }
 
 impl OpenFile {
     /// The changes as they lie in the volume; `None` if one does not.
-    fn items(&self, volume: &Volume) -> Option<Vec<Item>> {
-        let mut there = volume.items(0);
+    fn items(&self, blob_file: &BlobFile) -> Option<Vec<BlobItem>> {
+        let mut file_items = blob_file.items(0);
         let find = |change: &Change| {
-            let item = there.find(|item| item.revision >= change.revision)?;
+            let item = file_items.find(|item| item.revision >= change.revision)?;
             let is_same = match &change.value {
-                Value::Read(record) => *record == item.record,
-                Value::Stored(stored) => {
-                    let place = item.record.in_block().map(|(_, place)| place);
-                    stored.file == self.number && place == Some(stored.place()) && stored.read(&self.bytes).is_some()
+                Value::Inline(record) => *record == item.record,
+                Value::BlobRef(blob_ref) => {
+                    let range = item.record.block_range().map(|(_, range)| range);
+                    blob_ref.file == self.number
+                        && range == Some(blob_ref.range())
+                        && blob_ref.read(&self.bytes).is_some()
                 }
             };
             (is_same && (item.revision, item.is_tombstone) == (change.revision, change.is_tombstone)).then_some(item)

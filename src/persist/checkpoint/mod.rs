@@ -34,24 +34,24 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch as channel};
 
-use super::applied_state::Durable;
-use super::index_image::{Backend, Origin};
-use crate::base::blocking::{Bell, Loop, SECOND_NICE, give_way};
+use super::applied_state::DurablePosition;
+use super::index_image::{BackendState, ImageOrigin};
+use crate::base::blocking::{BACKGROUND_NICE, Notifier, WorkerLoop, lower_priority};
 use crate::base::memory_budget;
 use crate::config::CompactionPauses;
-use crate::raft::applier::Replica;
-use crate::state::{Revision, Store, Volume};
-use crate::storage::backend::{self, Engine, WriteBatch};
-use crate::storage::blob_store::{Held, Shelf};
-use crate::storage::wal::Log;
+use crate::raft::applier::Applier;
+use crate::state::{BlobFile, Revision, Store};
+use crate::storage::backend::{self, Backend, WriteBatch};
+use crate::storage::blob_store::{BlobHandle, BlobStore};
+use crate::storage::wal::Wal;
 
-use self::image_policy::Images;
-pub use self::image_policy::more_time_to_end;
+use self::image_policy::ImagePolicy;
+pub use self::image_policy::extra_shutdown_time;
 pub use self::load::{applied_state, load};
-use self::record_group::DirtyPages;
+use self::record_group::DirtyGroups;
 
 /// A round is made at least this often while there is much to write.
-const INTERVAL: Duration = Duration::from_secs(1);
+const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// An engine batch holds about this much.
 const CHUNK_BYTES: usize = 4 << 20;
 
@@ -65,10 +65,10 @@ const REMOVALS_KEY: &str = "removals";
 
 /// Opens the engine for the first time, or again after it failed; it may come back empty. Given `true`, it does if its values
 /// are not encrypted as they should be.
-pub type Reopen = Box<dyn FnMut(bool) -> Result<Box<dyn Engine>, backend::Error> + Send>;
+pub type BackendOpener = Box<dyn FnMut(bool) -> Result<Box<dyn Backend>, backend::Error> + Send>;
 
 /// An engine that was opened, and the way to open it again.
-type Opening = (Reopen, Result<Box<dyn Engine>, backend::Error>);
+type OpenResult = (BackendOpener, Result<Box<dyn Backend>, backend::Error>);
 
 /// The thread and what others ask of it. Clones share it.
 #[derive(Clone)]
@@ -78,7 +78,7 @@ struct Inner {
     // Guards requests to the thread; held for a moment.
     requests: Mutex<Requests>,
     /// The thread waits here for requests.
-    wake: Bell,
+    wake: Notifier,
     /// Index that the engine holds durably.
     index: AtomicU64,
     /// Revision that the engine holds durably.
@@ -93,22 +93,22 @@ struct Inner {
     /// The data key of the engine; `KEY_UNKNOWN` while there is none.
     key: AtomicU64,
     /// Whether an outdated engine may be replaced.
-    may_renew: AtomicBool,
+    may_rekey: AtomicBool,
     /// Whether the engine is all that the disk has of the state, and is not to be emptied now.
-    is_all: AtomicBool,
+    is_sole_copy: AtomicBool,
     /// Where the thread puts records from the heap, if it does.
-    shelf: Option<Arc<Shelf>>,
+    blob_store: Option<Arc<BlobStore>>,
     /// Whether records there are not what was applied.
-    is_distrusted: AtomicBool,
+    is_corrupt: AtomicBool,
     /// What the engine holds in memory.
-    held_bytes: AtomicU64,
+    memory_bytes: AtomicU64,
     // Guards why the last round failed, if it did.
-    trouble: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
     /// Rounds that failed.
     failures: AtomicU64,
-    thread: Mutex<Option<Loop>>,
+    thread: Mutex<Option<WorkerLoop>>,
     /// Taken by the thread when it starts.
-    seat: Mutex<Option<Seat>>,
+    init: Mutex<Option<WriterInit>>,
     observe_flush: Box<dyn Fn(Duration) + Send + Sync>,
     clock: crate::base::clock::Clock,
     pauses: Option<CompactionPauses>,
@@ -116,74 +116,74 @@ struct Inner {
 
 /// The engine and the way to it; without a way this is a member in memory.
 #[derive(Default)]
-struct Seat {
-    engine: Option<Box<dyn Engine>>,
-    reopen: Option<Reopen>,
-    shelf: Option<Arc<Shelf>>,
-    backend: Backend,
-    images: Images,
+struct WriterInit {
+    backend: Option<Box<dyn Backend>>,
+    reopen: Option<BackendOpener>,
+    blob_store: Option<Arc<BlobStore>>,
+    backend_state: BackendState,
+    images: ImagePolicy,
 }
 
 #[derive(Default)]
 struct Requests {
-    hurry: bool,
+    commit_soon: bool,
     close: bool,
     /// There is to be no last round.
     is_abandoned: bool,
-    flushed: Vec<oneshot::Sender<bool>>,
+    flush_waiters: Vec<oneshot::Sender<bool>>,
     /// Who wants to know whether the disk still has everything.
-    recount: Option<oneshot::Sender<Result<u64, backend::Error>>>,
+    verify: Option<oneshot::Sender<Result<u64, backend::Error>>>,
 }
 
 impl Checkpoint {
     /// A checkpoint on `engine`; `None` lets the thread open it first, so that a new member need not wait for that.
     /// `durable` is what the engine holds, whatever the state holds already. The thread starts with [`Checkpoint::attach`].
     pub fn new(
-        engine: Option<Box<dyn Engine>>,
-        reopen: Reopen,
-        shelf: Option<Arc<Shelf>>,
-        durable: Durable,
+        backend: Option<Box<dyn Backend>>,
+        reopen: BackendOpener,
+        blob_store: Option<Arc<BlobStore>>,
+        durable: DurablePosition,
         clock: crate::base::clock::Clock,
         observe_flush: Box<dyn Fn(Duration) + Send + Sync>,
     ) -> Self {
-        let seat = Seat { engine, reopen: Some(reopen), shelf, ..Seat::default() };
-        Self::with(seat, durable, clock, observe_flush)
+        let init = WriterInit { backend, reopen: Some(reopen), blob_store, ..WriterInit::default() };
+        Self::from_init(init, durable, clock, observe_flush)
     }
 
     /// No engine: the thread does compaction alone.
     pub fn memory_only(store: &Store, clock: crate::base::clock::Clock) -> Self {
-        let durable = Durable { revision: store.revision(), ..Durable::default() };
-        Self::with(Seat::default(), durable, clock, Box::new(|_| ()))
+        let durable = DurablePosition { revision: store.revision(), ..DurablePosition::default() };
+        Self::from_init(WriterInit::default(), durable, clock, Box::new(|_| ()))
     }
 
-    fn with(
-        seat: Seat,
-        durable: Durable,
+    fn from_init(
+        init: WriterInit,
+        durable: DurablePosition,
         clock: crate::base::clock::Clock,
         observe_flush: Box<dyn Fn(Duration) + Send + Sync>,
     ) -> Self {
-        let key = seat.engine.as_ref().map_or(KEY_UNKNOWN, |engine| engine.key_id());
+        let key = init.backend.as_ref().map_or(KEY_UNKNOWN, |backend| backend.key_id());
         // Else it is known after the first round.
-        let size = seat.engine.as_ref().and_then(|engine| engine.size_on_disk().ok()).unwrap_or(0);
+        let size = init.backend.as_ref().and_then(|backend| backend.size_on_disk().ok()).unwrap_or(0);
         Self(Arc::new(Inner {
             key: AtomicU64::new(key),
-            may_renew: AtomicBool::new(false),
-            is_all: AtomicBool::new(false),
-            shelf: seat.shelf.clone(),
-            is_distrusted: AtomicBool::new(false),
+            may_rekey: AtomicBool::new(false),
+            is_sole_copy: AtomicBool::new(false),
+            blob_store: init.blob_store.clone(),
+            is_corrupt: AtomicBool::new(false),
             requests: Mutex::default(),
-            wake: Bell::default(),
+            wake: Notifier::default(),
             index: AtomicU64::new(durable.index),
             revision: AtomicI64::new(durable.revision),
             compacted: channel::channel(durable.compacted).0,
             image_index: AtomicU64::new(u64::MAX),
             snapshot_index: AtomicU64::new(0),
             size_on_disk: AtomicU64::new(size),
-            held_bytes: AtomicU64::new(0),
-            trouble: Mutex::new(None),
+            memory_bytes: AtomicU64::new(0),
+            last_error: Mutex::new(None),
             failures: AtomicU64::new(0),
             thread: Mutex::new(None),
-            seat: Mutex::new(Some(seat)),
+            init: Mutex::new(Some(init)),
             observe_flush,
             clock,
             pauses: None,
@@ -203,30 +203,30 @@ impl Checkpoint {
     /// The same, and it writes periodic index images. `origin` is the image from which the member
     /// starts, if any.
     #[must_use]
-    pub fn with_images(self, log: &Arc<Log>, origin: Option<Origin>) -> Self {
-        if let Some(seat) = self.0.seat.lock().as_mut() {
-            seat.images = Images::new(Arc::downgrade(log), origin.as_ref());
-            if let Some(Origin { backend, .. }) = origin {
-                let ahead_max = image_policy::last_index(log).min(backend.ahead_max.unwrap_or(u64::MAX));
-                seat.backend = Backend { ahead_max: Some(ahead_max), ..backend };
+    pub fn with_images(self, wal: &Arc<Wal>, origin: Option<ImageOrigin>) -> Self {
+        if let Some(init) = self.0.init.lock().as_mut() {
+            init.images = ImagePolicy::new(Arc::downgrade(wal), origin.as_ref());
+            if let Some(ImageOrigin { backend_state, .. }) = origin {
+                let ahead_max = image_policy::last_index(wal).min(backend_state.ahead_max.unwrap_or(u64::MAX));
+                init.backend_state = BackendState { ahead_max: Some(ahead_max), ..backend_state };
             }
         }
         self
     }
 
     /// Starts the thread over the state that apply writes.
-    pub fn attach(&self, replica: Arc<Replica>) {
-        let Some(mut writer) = self.0.writer(replica) else { return };
-        if let Some(shelf) = &writer.shelf {
-            shelf.judge();
+    pub fn attach(&self, applier: Arc<Applier>) {
+        let Some(mut writer) = self.0.take_writer(applier) else { return };
+        if let Some(blob_store) = &writer.blob_store {
+            blob_store.update_read_ahead();
         }
         let inner = self.0.clone();
         let run = async move {
             // What it has not written yet is in memory and in the log: nobody waits for it.
-            give_way(SECOND_NICE);
+            lower_priority(BACKGROUND_NICE);
             inner.run(&mut writer).await;
         };
-        let running = Loop::start("checkpoint", run);
+        let running = WorkerLoop::start("checkpoint", run);
         *self.0.thread.lock() = Some(running.expect("a thread can be started"));
     }
 
@@ -248,55 +248,55 @@ impl Checkpoint {
     }
 
     /// Whether all that it has on the disk is encrypted with this data key, or in clear if that is 0.
-    pub fn is_with_key(&self, id: u64) -> bool {
+    pub fn uses_key(&self, id: u64) -> bool {
         self.0.key.load(Ordering::Acquire) == id
     }
 
     /// Lets an engine whose values are not encrypted as they should be make room for a new one, or not. A snapshot has to hold
     /// everything for as long as that takes.
-    pub fn let_renew(&self, may_renew: bool) {
-        self.0.may_renew.store(may_renew, Ordering::Release);
+    pub fn allow_rekey(&self, may_rekey: bool) {
+        self.0.may_rekey.store(may_rekey, Ordering::Release);
     }
 
     /// Says whether a snapshot has yet to be written that would hold what the engine does.
-    pub fn note_all(&self, is_all: bool) {
-        self.0.is_all.store(is_all, Ordering::Release);
+    pub fn set_sole_copy(&self, is_sole_copy: bool) {
+        self.0.is_sole_copy.store(is_sole_copy, Ordering::Release);
     }
 
     /// Whether what is durable leaves the heap, as it does where there is a disk and nothing on it is encrypted.
-    pub fn puts_away(&self) -> bool {
-        self.0.shelf.is_some()
+    pub fn has_blob_store(&self) -> bool {
+        self.0.blob_store.is_some()
     }
 
     /// Where records lie that have left the heap; `None` in memory.
-    pub fn shelf(&self) -> Option<Arc<Shelf>> {
-        self.0.shelf.clone()
+    pub fn blob_store(&self) -> Option<Arc<BlobStore>> {
+        self.0.blob_store.clone()
     }
 
     /// The files from which the state reads what has left the heap.
-    pub fn held_files(&self) -> Vec<Held> {
-        self.0.shelf.as_ref().map_or_else(Vec::new, |shelf| shelf.held())
+    pub fn live_blob_files(&self) -> Vec<BlobHandle> {
+        self.0.blob_store.as_ref().map_or_else(Vec::new, |blob_store| blob_store.handles())
     }
 
     /// Lets nothing more be made of the state, for the disk has damaged such a file. The member is to end: snapshot and log have
     /// everything for the next start.
-    pub fn distrust(&self) {
-        self.0.is_distrusted.store(true, Ordering::Release);
+    pub fn mark_corrupt(&self) {
+        self.0.is_corrupt.store(true, Ordering::Release);
     }
 
     /// Whether that was said, or found out here.
-    pub fn is_distrusted(&self) -> bool {
-        self.0.is_distrusted.load(Ordering::Acquire)
+    pub fn is_corrupt(&self) -> bool {
+        self.0.is_corrupt.load(Ordering::Acquire)
     }
 
     /// About what the engine holds in memory.
-    pub fn held_bytes(&self) -> u64 {
-        self.0.held_bytes.load(Ordering::Relaxed)
+    pub fn memory_bytes(&self) -> u64 {
+        self.0.memory_bytes.load(Ordering::Relaxed)
     }
 
     /// Why the last round failed, if it did.
-    pub fn trouble(&self) -> Option<String> {
-        self.0.trouble.lock().clone()
+    pub fn last_error(&self) -> Option<String> {
+        self.0.last_error.lock().clone()
     }
 
     /// Rounds that failed since the start.
@@ -306,34 +306,34 @@ impl Checkpoint {
 
     /// Waits for a round that began after this call; `false` when it failed, rests after a failure, or the thread has ended.
     pub async fn flush(&self) -> bool {
-        let (done, flushed) = oneshot::channel();
+        let (done, result) = oneshot::channel();
         {
             let mut requests = self.0.requests.lock();
             if requests.close {
                 return false;
             }
-            requests.flushed.push(done);
+            requests.flush_waiters.push(done);
         }
-        self.0.wake.ring();
-        flushed.await.unwrap_or(false)
+        self.0.wake.notify();
+        result.await.unwrap_or(false)
     }
 
     /// Starts a round soon: there is something to compact.
-    pub fn hurry(&self) {
-        self.0.requests.lock().hurry = true;
-        self.0.wake.ring();
+    pub fn request_commit(&self) {
+        self.0.requests.lock().commit_soon = true;
+        self.0.wake.notify();
     }
 
     /// Returns `true` once the space behind compaction `revision` is reclaimed, `false` when the thread ended before.
     pub async fn compaction_done(&self, revision: i64) -> bool {
         let mut compacted = self.0.compacted.subscribe();
-        self.hurry();
+        self.request_commit();
         // The thread says at its end that it reached the largest revision there is.
         compacted.wait_for(|&reached| reached >= revision).await.is_ok_and(|reached| *reached != i64::MAX)
     }
 
     /// Resolves when the thread has written the last that it will.
-    pub fn written_for_good(&self) -> impl Future<Output = ()> + use<> {
+    pub fn writes_finished(&self) -> impl Future<Output = ()> + use<> {
         let mut compacted = self.0.compacted.subscribe();
         async move { drop(compacted.wait_for(|&reached| reached == i64::MAX).await) }
     }
@@ -343,17 +343,17 @@ impl Checkpoint {
     ///
     /// # Errors
     /// The damage.
-    pub async fn recount(&self) -> Result<u64, backend::Error> {
-        let (done, counted) = oneshot::channel();
-        self.0.requests.lock().recount = Some(done);
-        self.0.wake.ring();
+    pub async fn verify(&self) -> Result<u64, backend::Error> {
+        let (done, result) = oneshot::channel();
+        self.0.requests.lock().verify = Some(done);
+        self.0.wake.notify();
         // Without an answer the thread has ended, and nothing is to be read any more.
-        counted.await.unwrap_or(Ok(0))
+        result.await.unwrap_or(Ok(0))
     }
 
     /// Whether the thread has ended though nobody asked it to.
-    pub fn has_ended(&self) -> bool {
-        self.0.thread.lock().as_ref().is_some_and(Loop::has_ended)
+    pub fn has_exited(&self) -> bool {
+        self.0.thread.lock().as_ref().is_some_and(WorkerLoop::is_finished)
     }
 
     /// Ends the thread without a last round, unless it was closed before: what the engine does not have is in the log. Blocks.
@@ -363,7 +363,7 @@ impl Checkpoint {
             let mut requests = self.0.requests.lock();
             (requests.close, requests.is_abandoned) = (true, true);
             drop(requests);
-            self.0.wake.ring();
+            self.0.wake.notify();
             if !thread.join() {
                 tracing::warn!("the checkpoint thread panicked");
             }
@@ -374,9 +374,9 @@ impl Checkpoint {
     pub async fn close(&self) {
         let thread = self.0.thread.lock().take();
         self.0.requests.lock().close = true;
-        self.0.wake.ring();
+        self.0.wake.notify();
         if let Some(thread) = thread
-            && !thread.ended().await
+            && !thread.join_async().await
         {
             tracing::warn!("the checkpoint thread could not be joined");
         }
@@ -385,17 +385,17 @@ impl Checkpoint {
 
 /// The thread's own: the engine and what it still has to do.
 struct Writer {
-    replica: Arc<Replica>,
+    applier: Arc<Applier>,
     /// `None` in memory, before the first round of a new member, and after a failure.
-    engine: Option<Box<dyn Engine>>,
+    backend: Option<Box<dyn Backend>>,
     /// `None` in memory: there is no engine by choice, and nothing is lost by that.
-    reopen: Option<Reopen>,
+    reopen: Option<BackendOpener>,
     /// Where records lie that are in the engine, so that they need no memory. `None` in memory.
-    shelf: Option<Arc<Shelf>>,
+    blob_store: Option<Arc<BlobStore>>,
     /// Last revision written to the engine, durable or not.
-    written: i64,
+    written_revision: i64,
     /// The engine must be brought to the state as a whole, for what it holds is not a beginning of it.
-    rebuild: bool,
+    needs_rebuild: bool,
     /// How often the state had been replaced when the engine last followed it.
     replacements: u64,
     /// Dropped from memory by compaction, still in the engine.
@@ -408,42 +408,46 @@ struct Writer {
     removals: u64,
     /// See [`Backend::ahead_max`].
     ahead_max: Option<u64>,
-    images: Images,
+    images: ImagePolicy,
     /// Volumes with what is still read from the heap, where the newest history stays; in order, and without gaps.
-    waiting: VecDeque<Volume>,
+    staged_files: VecDeque<BlobFile>,
     batch: WriteBatch,
-    pages: DirtyPages,
+    groups: DirtyGroups,
     /// Bytes of records whose history was compacted while they lay on the heap, where those that are still used are yet.
-    left_bytes: u64,
+    survivor_bytes: u64,
     /// The engine, where the member was to end while it was being opened.
-    opening: Option<Receiver<Opening>>,
+    pending_open: Option<Receiver<OpenResult>>,
     /// When the compaction under way began, which may take several rounds.
     compacting_since: Option<Duration>,
     /// When the compaction that is due first had to wait for a hash.
     hash_awaited_since: Option<Duration>,
     /// Intervals until memory is given back again.
-    holding_intervals: u32,
+    intervals_until_release: u32,
     /// The compaction that an earlier process may have left half done, until that is known.
-    unfinished: Option<i64>,
+    unfinished_compaction: Option<i64>,
 }
 
 /// What the engine may hold in memory.
-fn held_bytes_max() -> u64 {
+fn memory_budget_bytes() -> u64 {
     memory_budget::CHECKPOINT.bytes() as u64
 }
 
 /// The removal counter that an engine stores.
-fn read_removals(engine: &dyn Engine) -> Result<u64, backend::Error> {
-    let stored = engine.get(&backend::meta_key(REMOVALS_KEY))?;
+fn read_removals(backend: &dyn Backend) -> Result<u64, backend::Error> {
+    let stored = backend.get(&backend::meta_key(REMOVALS_KEY))?;
     Ok(stored.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes))
 }
 
 /// Hands the engine what has gathered for it.
-fn write_out(engine: &mut dyn Engine, pages: &mut DirtyPages, batch: &mut WriteBatch) -> Result<(), backend::Error> {
-    pages.put_into(batch);
-    engine.write(batch)?;
+fn write_buffered(
+    backend: &mut dyn Backend,
+    groups: &mut DirtyGroups,
+    batch: &mut WriteBatch,
+) -> Result<(), backend::Error> {
+    groups.drain_into(batch);
+    backend.write(batch)?;
     batch.clear();
-    engine.relieve(held_bytes_max())
+    backend.trim_cache(memory_budget_bytes())
 }
 
 mod commit;

@@ -6,20 +6,21 @@ use std::sync::mpsc::sync_channel;
 use std::thread;
 use std::time::Duration;
 
-use super::{APPLIED_STATE_KEY, INTERVAL, Inner, META_KEY, Reopen, Writer, read_removals};
+use super::{APPLIED_STATE_KEY, BackendOpener, COMMIT_INTERVAL, Inner, META_KEY, Writer, read_removals};
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::LogId;
 use crate::state::Meta;
-use crate::storage::backend::{self, Engine};
+use crate::storage::backend::{self, Backend};
 
 /// How often it is looked what there is to do while the engine is being opened.
-const OPENING_INTERVAL: Duration = if cfg!(test) { Duration::from_millis(10) } else { INTERVAL };
+const OPEN_POLL_INTERVAL: Duration = if cfg!(test) { Duration::from_millis(10) } else { COMMIT_INTERVAL };
 
 impl Writer {
     /// Whether the engine is to be replaced, for what it holds is not encrypted as it should be.
-    pub(super) fn is_outdated(&self, inner: &Inner) -> bool {
-        inner.may_renew.load(Ordering::Acquire) && self.engine.as_ref().is_some_and(|engine| engine.is_outdated())
+    pub(super) fn needs_rekey(&self, inner: &Inner) -> bool {
+        inner.may_rekey.load(Ordering::Acquire)
+            && self.backend.as_ref().is_some_and(|backend| backend.has_outdated_key())
     }
 
     /// Opens the engine if it is not. One that could not be used has an empty one in its place, which holds nothing of
@@ -28,13 +29,13 @@ impl Writer {
         if planted(Mutant::CheckpointNotReopened) && inner.failures.load(Ordering::Relaxed) > 0 {
             return Err(backend::Error::Failed);
         }
-        if self.is_outdated(inner) {
+        if self.needs_rekey(inner) {
             // Everything in it was flushed at the end of the last round; `reopen` gives an empty one.
-            drop(self.engine.take());
+            drop(self.backend.take());
         }
-        let Some(reopen) = self.reopen.take_if(|_| self.engine.is_none()) else { return Ok(()) };
-        let engine = self.open_apart(inner, reopen)?;
-        let applied_state = engine.get(&backend::meta_key(APPLIED_STATE_KEY))?;
+        let Some(reopen) = self.reopen.take_if(|_| self.backend.is_none()) else { return Ok(()) };
+        let backend = self.open_in_background(inner, reopen)?;
+        let applied_state = backend.get(&backend::meta_key(APPLIED_STATE_KEY))?;
         let applied_state = applied_state.and_then(|bytes| AppliedState::decode(&bytes).ok());
         let log_id = applied_state.map(|applied_state| applied_state.log_id);
         let index = log_id.map(|id| id.map_or(0, |id| id.index));
@@ -42,90 +43,90 @@ impl Writer {
         if index.is_none_or(|index| index < inner.index.load(Ordering::Acquire)) {
             inner.index.store(0, Ordering::Release);
             inner.revision.store(0, Ordering::Release);
-            (self.written, self.rebuild) = (0, true);
+            (self.written_revision, self.needs_rebuild) = (0, true);
         }
-        let removals = read_removals(&*engine)?;
-        if removals < self.removals && !self.rebuild {
+        let removals = read_removals(&*backend)?;
+        if removals < self.removals && !self.needs_rebuild {
             tracing::info!("the checkpoint may hold compacted versions that the index image lacks; rebuilding it");
-            self.rebuild = true;
+            self.needs_rebuild = true;
         }
         self.removals = self.removals.max(removals);
         if let Some(log_id) = log_id.flatten() {
-            self.catch_up(inner, &*engine, log_id)?;
+            self.resume_if_ahead(inner, &*backend, log_id)?;
         }
-        (self.engine, self.ahead_max) = (Some(engine), None);
+        (self.backend, self.ahead_max) = (Some(backend), None);
         Ok(())
     }
 
     /// Continues after `log_id` if the engine is ahead of the image from which the member started.
     /// Writing those revisions again could restore a put whose deletion has been compacted. The
     /// engine is rebuilt if its last entry is not one that the state has applied from this WAL.
-    fn catch_up(&mut self, inner: &Inner, engine: &dyn Engine, log_id: LogId) -> Result<(), backend::Error> {
+    fn resume_if_ahead(&mut self, inner: &Inner, backend: &dyn Backend, log_id: LogId) -> Result<(), backend::Error> {
         let index = log_id.index;
-        let is_ahead = !self.rebuild && index > inner.index.load(Ordering::Acquire);
+        let is_ahead = !self.needs_rebuild && index > inner.index.load(Ordering::Acquire);
         let Some(ahead_max) = self.ahead_max.filter(|_| is_ahead) else { return Ok(()) };
-        let applied = self.replica.applied_state.lock().log_id.map_or(0, |id| id.index);
+        let applied = self.applier.applied_state.lock().log_id.map_or(0, |id| id.index);
         // An image outlives a start, so `ahead_max` may be from a WAL that has diverged since.
-        let is_in_log = self.images.log.upgrade().is_some_and(|log| {
-            let entries = log.read(index, index + 1, 1);
+        let is_in_wal = self.images.wal.upgrade().is_some_and(|wal| {
+            let entries = wal.read(index, index + 1, 1);
             entries.is_ok_and(|entries| entries.first().is_some_and(|entry| entry.term == log_id.leader_id.term))
         });
-        let meta = engine.get(&backend::meta_key(META_KEY))?.and_then(|bytes| Meta::decode(&bytes).ok());
-        match meta.filter(|_| is_in_log && index <= ahead_max.min(applied)) {
+        let meta = backend.get(&backend::meta_key(META_KEY))?.and_then(|bytes| Meta::decode(&bytes).ok());
+        match meta.filter(|_| is_in_wal && index <= ahead_max.min(applied)) {
             Some(meta) => {
-                self.written = meta.revision;
+                self.written_revision = meta.revision;
                 inner.revision.store(meta.revision, Ordering::Release);
                 inner.index.store(index, Ordering::Release);
             }
-            None => self.rebuild = true,
+            None => self.needs_rebuild = true,
         }
         Ok(())
     }
 
     /// Opens the engine on a thread of its own, for all of it is read then. Meanwhile records leave the heap, for the log has them
     /// still, and a member that is to end does not wait.
-    fn open_apart(&mut self, inner: &Inner, reopen: Reopen) -> Result<Box<dyn Engine>, backend::Error> {
-        let may_renew = inner.may_renew.load(Ordering::Acquire);
-        let (done, opened) = sync_channel(1);
-        let (give, taken) = sync_channel::<Reopen>(1);
+    fn open_in_background(&mut self, inner: &Inner, reopen: BackendOpener) -> Result<Box<dyn Backend>, backend::Error> {
+        let may_rekey = inner.may_rekey.load(Ordering::Acquire);
+        let (result_tx, result_rx) = sync_channel(1);
+        let (opener_tx, opener_rx) = sync_channel::<BackendOpener>(1);
         let open = move || {
-            let Ok(mut reopen) = taken.recv() else { return };
-            let engine = catch_unwind(AssertUnwindSafe(|| reopen(may_renew)));
+            let Ok(mut reopen) = opener_rx.recv() else { return };
+            let backend = catch_unwind(AssertUnwindSafe(|| reopen(may_rekey)));
             // Nobody waits any more where the member ends.
-            drop(done.send((reopen, engine.unwrap_or(Err(backend::Error::Failed)))));
+            drop(result_tx.send((reopen, backend.unwrap_or(Err(backend::Error::Failed)))));
         };
         if let Err(source) = thread::Builder::new().name("checkpoint-open".to_owned()).spawn(open) {
             self.reopen = Some(reopen);
             return Err(backend::Error::Io { what: "start a thread for", path: "checkpoint".into(), source });
         }
-        give.send(reopen).expect("the thread waits for it");
+        opener_tx.send(reopen).expect("the thread waits for it");
         loop {
-            match opened.recv_timeout(OPENING_INTERVAL) {
-                Ok((reopen, engine)) => {
+            match result_rx.recv_timeout(OPEN_POLL_INTERVAL) {
+                Ok((reopen, backend)) => {
                     self.reopen = Some(reopen);
-                    return engine;
+                    return backend;
                 }
                 Err(_) if inner.requests.lock().close => {
-                    self.opening = Some(opened);
+                    self.pending_open = Some(result_rx);
                     return Err(backend::Error::Ending);
                 }
-                Err(_) => self.put_away(inner, self.replica.store.revision()),
+                Err(_) => self.flush_history(inner, self.applier.store.revision()),
             }
         }
     }
 
     /// Closes the engine and opens it again.
-    pub(super) fn recount(&mut self, inner: &Inner) -> Result<u64, backend::Error> {
-        if self.rebuild || self.is_outdated(inner) {
+    pub(super) fn verify(&mut self, inner: &Inner) -> Result<u64, backend::Error> {
+        if self.needs_rebuild || self.needs_rekey(inner) {
             return Ok(0);
         }
-        let Some(engine) = self.engine.as_deref_mut() else { return Ok(0) };
+        let Some(backend) = self.backend.as_deref_mut() else { return Ok(0) };
         // What is flushed here need not be flushed by the drop, which could not say that it failed.
-        engine.flush()?;
-        let bytes = engine.size_on_disk()?;
-        drop(self.engine.take());
+        backend.flush()?;
+        let bytes = backend.size_on_disk()?;
+        drop(self.backend.take());
         self.open(inner)?;
-        if self.rebuild {
+        if self.needs_rebuild {
             let reason = "it was damaged, and is rebuilt".to_owned();
             return Err(backend::Error::Corrupt { path: "checkpoint".into(), reason });
         }
@@ -135,8 +136,8 @@ impl Writer {
     /// Closes the engine after a failure; the next round opens it again and goes on behind what is known to be durable
     /// in it. Memory still has everything newer, for compaction drops nothing that is not.
     pub(super) fn close(&mut self, durable: i64) {
-        drop(self.engine.take());
-        self.written = durable;
-        self.rebuild |= durable == 0;
+        drop(self.backend.take());
+        self.written_revision = durable;
+        self.needs_rebuild |= durable == 0;
     }
 }

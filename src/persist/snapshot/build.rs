@@ -10,19 +10,19 @@ use super::files::SnapshotFile;
 use super::{Snapshot, Snapshots, StateView};
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::TypeConfig;
-use crate::raft::applier::Replica;
+use crate::raft::applier::Applier;
 
 /// Gives openraft a snapshot: the newest finished one, or, where it cannot go on without, one that is written now.
 pub struct SnapshotBuilder {
-    replica: Arc<Replica>,
+    applier: Arc<Applier>,
     snapshots: Snapshots,
     finished: Option<Snapshot>,
 }
 
 impl SnapshotBuilder {
     /// Of `finished`, or of the state as it is when the build begins.
-    pub fn new(replica: Arc<Replica>, snapshots: Snapshots, finished: Option<Snapshot>) -> Self {
-        Self { replica, snapshots, finished }
+    pub fn new(applier: Arc<Applier>, snapshots: Snapshots, finished: Option<Snapshot>) -> Self {
+        Self { applier, snapshots, finished }
     }
 }
 
@@ -34,9 +34,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         if let Some(finished) = self.finished.take() {
             return Ok(finished);
         }
-        let (replica, snapshots) = (self.replica.clone(), self.snapshots.clone());
+        let (applier, snapshots) = (self.applier.clone(), self.snapshots.clone());
         let build = move || {
-            let state = StateView::of(&replica);
+            let state = StateView::capture(&applier);
             snapshots.save(&state).or_else(|error| {
                 if planted(Mutant::SnapshotErrorFatal) {
                     return Err(error);
@@ -44,7 +44,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 if error.kind() != io::ErrorKind::Interrupted {
                     tracing::warn!(%error, "no snapshot can be written now; it is tried again");
                 }
-                snapshots.owe(&state.applied_state)
+                snapshots.register_placeholder(&state.applied_state)
             })
         };
         crate::base::blocking::spawn(build).await.map_err(io::Error::other)?

@@ -4,13 +4,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Content, put};
+use super::{SnapshotContent, write_buckets};
 use crate::persist::applied_state::AppliedState;
 use crate::proto::Fields;
 use crate::state::meta::Meta;
 use crate::storage::backend::RevisionKey;
 use crate::storage::etcd_snapshot::{
-    Bucket, Counted, Error, Finished, Layout, LiveKeys, Manner, SnapshotReader, SnapshotWriter,
+    Bucket, Error, FileSummary, Layout, LiveKeySummary, LiveKeys, SnapshotReader, SnapshotWriter, WriteOptions,
 };
 use crate::storage::fs::Disk;
 
@@ -18,65 +18,65 @@ use crate::storage::fs::Disk;
 const PASSES: u64 = 3;
 
 /// Everything in the new file but the records, and where these are.
-pub struct Transcript<'a> {
+pub struct Conversion<'a> {
     applied_state: AppliedState,
     meta: Meta,
-    records: Records<'a>,
+    records: RecordSource<'a>,
     /// Which of them compaction has left, in their order.
-    are_kept: Vec<bool>,
+    keep_mask: Vec<bool>,
     layout: Layout,
     keys: usize,
 }
 
 /// The records of a file.
-pub struct Records<'a> {
+pub struct RecordSource<'a> {
     /// The file.
     pub file: &'a SnapshotReader,
     /// Main revision of a record without a key that comes behind them, if one does; then they are compacted there, too.
-    pub marked: Option<i64>,
+    pub marker_revision: Option<i64>,
     /// Hears how far this has come, in bytes of the file, and how many these are; with each record.
-    pub note: &'a dyn Fn(u64, u64),
+    pub on_progress: &'a dyn Fn(u64, u64),
 }
 
-impl<'a> Transcript<'a> {
+impl<'a> Conversion<'a> {
     /// Goes through all records once, so that nothing is written of a file in which they make no sense. Blocks.
     ///
     /// # Errors
     /// What is wrong with the file.
-    pub fn new(applied_state: AppliedState, meta: Meta, records: Records<'a>) -> Result<Self, Error> {
-        let (mut keys, mut are_kept, mut last) = (LiveKeys::default(), Vec::new(), None);
-        let (mut measured, mut mark) = (SnapshotWriter::measuring(), None);
-        put(&mut measured, &applied_state, &meta, |to| {
-            records.copy(to, 0, |place, key, value| {
+    pub fn new(applied_state: AppliedState, meta: Meta, records: RecordSource<'a>) -> Result<Self, Error> {
+        let (mut keys, mut keep_mask, mut last) = (LiveKeys::default(), Vec::new(), None);
+        let (mut measured, mut marker_index) = (SnapshotWriter::measuring(), None);
+        write_buckets(&mut measured, &applied_state, &meta, |to| {
+            records.copy(to, 0, |index, key, value| {
                 let revision = RevisionKey::decode(key).filter(|revision| u32::try_from(revision.sub).is_ok())?;
-                let reached = Some((revision.main, revision.sub));
-                let record = Fields::parse(value).ok().filter(|_| reached > last)?;
-                last = reached;
+                let current = Some((revision.main, revision.sub));
+                let record = Fields::parse(value).ok().filter(|_| current > last)?;
+                last = current;
                 if record.key.is_empty() {
-                    mark = (!revision.tombstone).then_some(place);
+                    marker_index = (!revision.tombstone).then_some(index);
                 }
-                keys.note(&value[record.key], revision.tombstone, revision.main <= meta.compact_revision);
+                keys.add(&value[record.key], revision.tombstone, revision.main <= meta.compact_revision);
                 // As `state::hash` has it: the newest there is at the compacted revision, and a removal only if it was made just there.
-                are_kept.push(!revision.tombstone || revision.main >= meta.compact_revision);
+                keep_mask.push(!revision.tombstone || revision.main >= meta.compact_revision);
                 Some(true)
             })
         })?;
-        let mut layout = measured.end()?;
-        let Counted { keys, are_superseded } = keys.finish();
-        are_kept.iter_mut().zip(are_superseded).for_each(|(is_kept, is_superseded)| *is_kept &= !is_superseded);
+        let mut layout = measured.finish_stream()?;
+        let LiveKeySummary { keys, superseded: are_superseded } = keys.finish();
+        keep_mask.iter_mut().zip(are_superseded).for_each(|(is_kept, is_superseded)| *is_kept &= !is_superseded);
         // What has no key is nobody's: it marks a revision, and here comes a newer one.
-        if let Some(mark) = mark.filter(|_| records.marked.is_some()) {
-            are_kept[mark] = false;
+        if let Some(marker_index) = marker_index.filter(|_| records.marker_revision.is_some()) {
+            keep_mask[marker_index] = false;
         }
-        let keys = keys - usize::from(mark.is_some());
-        if are_kept.contains(&false) {
+        let keys = keys - usize::from(marker_index.is_some());
+        if keep_mask.contains(&false) {
             let mut measured = SnapshotWriter::measuring();
-            put(&mut measured, &applied_state, &meta, |to| {
-                records.copy(to, 1, |place, _, _| are_kept.get(place).copied())
+            write_buckets(&mut measured, &applied_state, &meta, |to| {
+                records.copy(to, 1, |index, _, _| keep_mask.get(index).copied())
             })?;
-            layout = measured.end()?;
+            layout = measured.finish_stream()?;
         }
-        Ok(Self { applied_state, meta, records, are_kept, layout, keys })
+        Ok(Self { applied_state, meta, records, keep_mask, layout, keys })
     }
 
     /// How many keys exist.
@@ -85,44 +85,44 @@ impl<'a> Transcript<'a> {
     }
 }
 
-impl Content for Transcript<'_> {
+impl SnapshotContent for Conversion<'_> {
     fn applied_state(&self) -> &AppliedState {
         &self.applied_state
     }
 
-    fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<Finished, Error> {
-        let manner = Manner { is_alone: true, ..Manner::default() };
-        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.layout, manner)?;
-        put(&mut file, &self.applied_state, &self.meta, |to| {
-            self.records.copy(to, PASSES - 1, |place, _, _| self.are_kept.get(place).copied())
+    fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, Error> {
+        let options = WriteOptions { hash_in_parallel: true, ..WriteOptions::default() };
+        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.layout, options)?;
+        write_buckets(&mut file, &self.applied_state, &self.meta, |to| {
+            self.records.copy(to, PASSES - 1, |index, _, _| self.keep_mask.get(index).copied())
         })?;
         file.finish()
     }
 }
 
-impl Records<'_> {
+impl RecordSource<'_> {
     /// Adds them as they are; `pass` counts from 0 on. `choose` sees each before, with its place among them, and says whether it is to be
     /// there; `None` if it is none.
     fn copy(
         &self,
         to: &mut SnapshotWriter,
         pass: u64,
-        mut choose: impl FnMut(usize, &[u8], &[u8]) -> Option<bool>,
+        mut filter: impl FnMut(usize, &[u8], &[u8]) -> Option<bool>,
     ) -> Result<(), Error> {
         let records = self.file.bucket(Bucket::Key)?;
-        let (mut records, mut place) = (records.ok_or_else(|| self.file.corrupt("no bucket key"))?, 0);
-        let (mut bytes, of) = (0, self.file.used_bytes());
+        let (mut records, mut index) = (records.ok_or_else(|| self.file.corrupt("no bucket key"))?, 0);
+        let (mut bytes, total) = (0, self.file.used_bytes());
         while let Some((key, value)) = records.advance()? {
             let bad = || self.file.corrupt(format!("key/{}", key.escape_ascii()));
-            if choose(place, key, value).ok_or_else(bad)? {
+            if filter(index, key, value).ok_or_else(bad)? {
                 to.put(key, value)?;
             }
-            place += 1;
+            index += 1;
             bytes += (key.len() + value.len()) as u64;
-            (self.note)((pass * of + bytes) / PASSES, of);
+            (self.on_progress)((pass * total + bytes) / PASSES, total);
         }
-        match self.marked {
-            Some(main) => to.record(RevisionKey { main, sub: 0, tombstone: false }, &[]),
+        match self.marker_revision {
+            Some(main) => to.put_record(RevisionKey { main, sub: 0, tombstone: false }, &[]),
             None => Ok(()),
         }
     }
@@ -133,7 +133,7 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::persist::flush_policy::keep_on;
+    use crate::persist::flush_policy::blob_sink;
     use crate::persist::raft_types::log_id;
     use crate::persist::snapshot::{self, StateView};
     use crate::proto::etcdserverpb as pb;
@@ -141,13 +141,13 @@ mod tests {
     use crate::storage::fs::RealDisk;
 
     /// What the state in a file holds, and how many records the file has.
-    fn see(path: &Path) -> (Store, usize) {
+    fn load_and_count(path: &Path) -> (Store, usize) {
         let records = SnapshotReader::open(path).unwrap().records().unwrap().count();
-        (snapshot::load(&RealDisk, path, keep_on(None)).unwrap().store, records)
+        (snapshot::load(&RealDisk, path, blob_sink(None)).unwrap().store, records)
     }
 
     #[test]
-    fn a_transcript_is_the_file_that_a_state_of_the_records_would_give() {
+    fn conversion_matches_loading_and_rewriting() {
         let dir = tempfile::tempdir().unwrap();
         let (from, to, by_state) = (dir.path().join("from"), dir.path().join("to"), dir.path().join("by state"));
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
@@ -165,18 +165,18 @@ mod tests {
         for compact_revision in [0, 1, 4, 5, 6, 7, 8, 9] {
             let file = SnapshotReader::open(&from).unwrap();
             let meta = Meta { compact_revision, ..store.meta() };
-            let reached = Cell::new(0);
-            let note = |bytes: u64, of: u64| {
-                assert!((reached.get()..=of).contains(&bytes), "{bytes} of {of}");
-                reached.set(bytes);
+            let progress = Cell::new(0);
+            let on_progress = |bytes: u64, total: u64| {
+                assert!((progress.get()..=total).contains(&bytes), "{bytes} of {total}");
+                progress.set(bytes);
             };
-            let records = Records { file: &file, marked: None, note: &note };
-            let transcript = Transcript::new(applied_state.clone(), meta.clone(), records).unwrap();
-            assert_eq!(transcript.keys(), 2);
-            transcript.write(&disk, &to).unwrap();
-            assert!(reached.get() > file.used_bytes() / 2);
-            let whole = snapshot::restore(&file, meta.clone(), keep_on(None)).unwrap();
-            let state = StateView { applied_state: applied_state.clone(), meta, view: whole.view() };
+            let records = RecordSource { file: &file, marker_revision: None, on_progress: &on_progress };
+            let conversion = Conversion::new(applied_state.clone(), meta.clone(), records).unwrap();
+            assert_eq!(conversion.keys(), 2);
+            conversion.write(&disk, &to).unwrap();
+            assert!(progress.get() > file.used_bytes() / 2);
+            let restored = snapshot::restore(&file, meta.clone(), blob_sink(None)).unwrap();
+            let state = StateView { applied_state: applied_state.clone(), meta, view: restored.view() };
             state.write(&disk, &by_state).unwrap();
             assert!(
                 std::fs::read(&to).unwrap() == std::fs::read(&by_state).unwrap(),
@@ -186,10 +186,10 @@ mod tests {
 
         let file = SnapshotReader::open(&from).unwrap();
         let meta = Meta { revision: 100, compact_revision: 100, ..store.meta() };
-        let records = Records { file: &file, marked: Some(100), note: &|_, _| () };
-        let transcript = Transcript::new(applied_state, meta, records).unwrap();
-        transcript.write(&disk, &to).unwrap();
-        let (marked, records) = see(&to);
-        assert_eq!((marked.revision(), marked.view().count(&[0], &[0]), records), (100, 2, 3));
+        let records = RecordSource { file: &file, marker_revision: Some(100), on_progress: &|_, _| () };
+        let conversion = Conversion::new(applied_state, meta, records).unwrap();
+        conversion.write(&disk, &to).unwrap();
+        let (bumped, records) = load_and_count(&to);
+        assert_eq!((bumped.revision(), bumped.view().count(&[0], &[0]), records), (100, 2, 3));
     }
 }

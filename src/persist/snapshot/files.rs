@@ -12,36 +12,36 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use super::throttle::{Pace, look_for_file};
-use super::{Content, Fill, Snapshot, StateView, TemporaryFile, load, read_applied_state, verify};
+use super::throttle::{Throttle, check_snapshot_space};
+use super::{ClientSnapshot, Snapshot, SnapshotContent, SnapshotProducer, StateView, load, read_applied_state, verify};
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 use crate::config::DiskReserve;
 use crate::persist::applied_state::{AppliedState, LoadedState};
-use crate::persist::flush_policy::keep_on;
+use crate::persist::flush_policy::blob_sink;
 use crate::persist::raft_types::SnapshotMeta;
 use crate::proto::Record;
-use crate::state::Keep;
-use crate::storage::blob_store::Shelf;
-use crate::storage::disk_space::reserve_of;
+use crate::state::FlushFn;
+use crate::storage::blob_store::BlobStore;
+use crate::storage::disk_space::reserve_size_bytes;
 use crate::storage::encryption::Cipher;
-use crate::storage::etcd_snapshot::{self, HashCheck, Manner};
+use crate::storage::etcd_snapshot::{self, HashCheck, WriteOptions};
 use crate::storage::fs::compressed;
 use crate::storage::fs::encrypted;
-use crate::storage::fs::{self, Disk, File, Kind, Open, RealDisk, parent_of};
-use crate::storage::temp_dir::Scratch;
-use crate::storage::write_gate::Workplace;
+use crate::storage::fs::{self, Disk, File, Kind, OpenMode, RealDisk, parent_of};
+use crate::storage::temp_dir::ScratchDir;
+use crate::storage::write_gate::WriteGate;
 
 /// Names are `<applied index, 16 hex digits>.db`, so that they sort by age.
 const SUFFIX: &str = ".db";
 /// Begins the names of files that a peer is sending.
-const RECEIVING: &str = "receiving-";
+const RECEIVING_PREFIX: &str = "receiving-";
 /// Ends the names of files that are being written, see [`etcd_file::SnapshotWriter`].
-const WRITING: &str = ".db.tmp";
+const WRITING_SUFFIX: &str = ".db.tmp";
 /// Begins the names of what is written for clients.
-const SENDING: &str = "sending-";
+const SENDING_PREFIX: &str = "sending-";
 /// Ends the names of damaged files that were set aside.
-const BAD: &str = ".bad";
+const QUARANTINE_SUFFIX: &str = ".bad";
 /// Bytes copied at a time from a file that is not this member's.
 const COPY_BYTES: usize = 1 << 20;
 
@@ -51,28 +51,28 @@ const COPY_BYTES: usize = 1 << 20;
 pub struct SnapshotFile(Arc<Handle>);
 
 struct Handle {
-    dir: Arc<Dir>,
+    dir: Arc<SnapshotDir>,
     path: PathBuf,
     /// Whether the file is worth nothing once nobody reads it: received and not installed, or superseded.
-    goes: AtomicBool,
+    delete_on_drop: AtomicBool,
     /// Whether there is no file, or none that can be read: it was set aside, or is still to be written.
-    is_owed: AtomicBool,
+    is_missing: AtomicBool,
     // Guards the state in it, from when it is read ahead until it is installed.
     state: Mutex<Option<LoadedState>>,
 }
 
 /// A directory of snapshot files. Whoever holds a file holds it, so that a temporary one outlives its readers.
-struct Dir {
+struct SnapshotDir {
     /// Encrypts what is written there, if there is a cipher.
     disk: Arc<dyn Disk>,
     /// Shows the files as they are.
-    bare: Arc<dyn Disk>,
+    raw_disk: Arc<dyn Disk>,
     path: PathBuf,
     /// Whether long snapshots are compressed. Not where they are encrypted: how long one is would say something of what is in it.
     compresses: bool,
-    workplace: Arc<Workplace>,
+    write_gate: Arc<WriteGate>,
     /// Of a member in memory.
-    _temporary: Option<Scratch>,
+    _temporary: Option<ScratchDir>,
 }
 
 impl std::fmt::Debug for SnapshotFile {
@@ -82,9 +82,9 @@ impl std::fmt::Debug for SnapshotFile {
 }
 
 impl SnapshotFile {
-    fn new(dir: &Arc<Dir>, path: PathBuf, goes: bool) -> Self {
-        let (goes, is_owed) = (AtomicBool::new(goes), AtomicBool::new(false));
-        Self(Arc::new(Handle { dir: dir.clone(), path, goes, is_owed, state: Mutex::default() }))
+    fn new(dir: &Arc<SnapshotDir>, path: PathBuf, delete_on_drop: bool) -> Self {
+        let (delete_on_drop, is_missing) = (AtomicBool::new(delete_on_drop), AtomicBool::new(false));
+        Self(Arc::new(Handle { dir: dir.clone(), path, delete_on_drop, is_missing, state: Mutex::default() }))
     }
 
     /// Where it is, as long as this lives and is not installed.
@@ -98,21 +98,21 @@ impl SnapshotFile {
     /// # Errors
     /// The disk's.
     pub fn open(&self) -> io::Result<Arc<dyn File>> {
-        self.0.dir.disk.open(&self.0.path, Open::Read).and_then(compressed::read)
+        self.0.dir.disk.open(&self.0.path, OpenMode::Read).and_then(compressed::reader)
     }
 
     /// Reads the file and compares its hash. One that is damaged is set aside, and a new one is due. Blocks.
     ///
     /// # Errors
     /// The damage; the disk's.
-    pub fn check(&self) -> io::Result<()> {
+    pub fn verify(&self) -> io::Result<()> {
         let check = || {
-            let mut check = self.begin_check()?;
+            let mut check = self.begin_verify()?;
             while !check.step(COPY_BYTES)? {}
             Ok(())
         };
         check().map_err(|error| {
-            self.condemn(&error);
+            self.quarantine_if_corrupt(&error);
             error.into()
         })
     }
@@ -122,12 +122,12 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// The damage; the disk's.
-    pub async fn open_checked(&self) -> io::Result<Arc<dyn File>> {
+    pub async fn open_verified(&self) -> io::Result<Arc<dyn File>> {
         if planted(Mutant::SnapshotUnchecked) {
             return self.open();
         }
         let file = self.clone();
-        let checked = crate::base::blocking::spawn(move || file.check().and_then(|()| file.open()));
+        let checked = crate::base::blocking::spawn(move || file.verify().and_then(|()| file.open()));
         checked.await.map_err(io::Error::other)?
     }
 
@@ -135,17 +135,17 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// The disk's.
-    pub fn begin_check(&self) -> Result<HashCheck, etcd_snapshot::Error> {
-        HashCheck::begin(&*self.0.dir.disk, &self.0.path)
+    pub fn begin_verify(&self) -> Result<HashCheck, etcd_snapshot::Error> {
+        HashCheck::open(&*self.0.dir.disk, &self.0.path)
     }
 
     /// Sets the file aside if an error says that it is damaged: a new one is due then.
-    pub fn condemn(&self, error: &etcd_snapshot::Error) {
-        if error.is_damage()
-            && let Ok(_present) = self.0.dir.workplace.enter()
-            && !self.0.is_owed.swap(true, Ordering::AcqRel)
+    pub fn quarantine_if_corrupt(&self, error: &etcd_snapshot::Error) {
+        if error.is_corruption()
+            && let Ok(_guard) = self.0.dir.write_gate.enter()
+            && !self.0.is_missing.swap(true, Ordering::AcqRel)
         {
-            set_aside(&self.0.dir, &self.0.path, error);
+            quarantine(&self.0.dir, &self.0.path, error);
         }
     }
 
@@ -161,9 +161,9 @@ impl SnapshotFile {
 impl Drop for Handle {
     fn drop(&mut self) {
         // What the last reader leaves behind a member that has ended, the next start removes: the name may be another file's now.
-        if self.goes.load(Ordering::Acquire)
-            && !self.is_owed.load(Ordering::Acquire)
-            && let Ok(_present) = self.dir.workplace.enter()
+        if self.delete_on_drop.load(Ordering::Acquire)
+            && !self.is_missing.load(Ordering::Acquire)
+            && let Ok(_guard) = self.dir.write_gate.enter()
         {
             remove(&self.dir, &self.path);
         }
@@ -171,17 +171,17 @@ impl Drop for Handle {
 }
 
 /// Removes a file that is worth nothing. If it stays, the next start or the next snapshot removes it.
-fn remove(dir: &Dir, path: &Path) {
+fn remove(dir: &SnapshotDir, path: &Path) {
     if let Err(error) = dir.disk.remove(path) {
         tracing::warn!(path = %path.display(), %error, "a snapshot file that is not needed stays");
     }
 }
 
 /// Gives a damaged file a name under which nobody takes it for a snapshot; one that was there before goes.
-fn set_aside(dir: &Dir, path: &Path, reason: &dyn std::fmt::Display) {
+fn quarantine(dir: &SnapshotDir, path: &Path, reason: &dyn std::fmt::Display) {
     let mut name = path.as_os_str().to_owned();
-    name.push(BAD);
-    remove_set_aside(dir);
+    name.push(QUARANTINE_SUFFIX);
+    remove_quarantined(dir);
     let moved = dir.disk.rename(path, Path::new(&name)).and_then(|()| dir.disk.sync_dir(&dir.path));
     let moved_to = Path::new(&name).display();
     match moved {
@@ -190,8 +190,9 @@ fn set_aside(dir: &Dir, path: &Path, reason: &dyn std::fmt::Display) {
     }
 }
 
-fn remove_set_aside(dir: &Dir) {
-    let all = dir.disk.read_dir(&dir.path).unwrap_or_default().into_iter().filter(|name| name.ends_with(BAD));
+fn remove_quarantined(dir: &SnapshotDir) {
+    let all =
+        dir.disk.read_dir(&dir.path).unwrap_or_default().into_iter().filter(|name| name.ends_with(QUARANTINE_SUFFIX));
     all.for_each(|name| remove(dir, &dir.path.join(name)));
 }
 
@@ -208,8 +209,8 @@ impl IncomingSnapshot {
     /// # Errors
     /// The disk's.
     pub fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let _present = self.snapshot.0.dir.workplace.enter()?;
-        fs::write_paced(&*self.file, self.bytes, bytes)?;
+        let _guard = self.snapshot.0.dir.write_gate.enter()?;
+        fs::write_with_periodic_sync(&*self.file, self.bytes, bytes)?;
         self.bytes += bytes.len() as u64;
         Ok(())
     }
@@ -234,44 +235,44 @@ pub struct Snapshots(Arc<Inner>);
 
 struct Inner {
     // Guards the way to the directory, which a member in memory makes when it first needs one.
-    dir: Mutex<Option<Arc<Dir>>>,
+    dir: Mutex<Option<Arc<SnapshotDir>>>,
     // Guards which files there are; held for a moment.
-    files: Mutex<Files>,
+    files: Mutex<FileSet>,
     /// Numbers files that are received.
     received: AtomicU64,
     /// Whether no file is to be finished any more.
     has_stopped: AtomicBool,
-    workplace: Arc<Workplace>,
+    write_gate: Arc<WriteGate>,
     // Guards why the last snapshot could not be written, if so.
-    trouble: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
     /// Where the records of a state lie that is read from a file; in memory, if there is none.
-    shelf: OnceLock<Arc<Shelf>>,
+    blob_store: OnceLock<Arc<BlobStore>>,
 }
 
 /// Snapshots in clear, or encrypted with an older key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Outdated {
+pub struct StaleSnapshots {
     /// Their length on the disk.
     pub bytes: u64,
     /// Whether the next snapshot has to come first: they go with it, and not only when somebody has read them, or there is none now.
-    pub is_due: bool,
+    pub needs_snapshot: bool,
 }
 
 #[derive(Default)]
-struct Files {
+struct FileSet {
     /// The newest snapshot.
     current: Option<Snapshot>,
     /// Left by an earlier process and read by nobody, oldest first; gone when a snapshot of this one is there.
-    found: Vec<PathBuf>,
+    inherited: Vec<PathBuf>,
     /// Of these, those that cannot be read, and why.
-    damaged: Vec<(PathBuf, String)>,
+    corrupt: Vec<(PathBuf, String)>,
 }
 
 impl Snapshots {
     /// Files of a member that keeps nothing: in a directory that is made when it is needed, and removed with the last
     /// of these clones and of its files.
     pub fn memory_only() -> Self {
-        Self::with(None, Vec::new(), Arc::default())
+        Self::from_parts(None, Vec::new(), Arc::default())
     }
 
     /// The files in `dir`, which is made if need be, and which is nobody else's. Half a file that a killed process left
@@ -288,7 +289,7 @@ impl Snapshots {
     /// # Errors
     /// The directory's.
     pub fn open_encrypted(disk: Arc<dyn Disk>, dir: PathBuf, cipher: Option<&Cipher>) -> io::Result<Self> {
-        let snapshots = Self::find(Arc::default(), disk, dir, cipher)?;
+        let snapshots = Self::scan(Arc::default(), disk, dir, cipher)?;
         snapshots.prepare()?;
         Ok(snapshots)
     }
@@ -298,20 +299,21 @@ impl Snapshots {
     ///
     /// # Errors
     /// The directory's.
-    pub fn find(
-        workplace: Arc<Workplace>,
+    pub fn scan(
+        write_gate: Arc<WriteGate>,
         disk: Arc<dyn Disk>,
         dir: PathBuf,
         cipher: Option<&Cipher>,
     ) -> io::Result<Self> {
         let names = if disk.exists(&dir)? { disk.read_dir(&dir)? } else { Vec::new() };
         let finished = names.iter().filter(|name| name.ends_with(SUFFIX) && !is_leftover(name));
-        let mut found: Vec<PathBuf> = finished.map(|name| dir.join(name)).collect();
-        found.sort();
-        let (disk, bare) = (encrypted::on(disk.clone(), cipher), disk);
+        let mut inherited: Vec<PathBuf> = finished.map(|name| dir.join(name)).collect();
+        inherited.sort();
+        let (disk, raw_disk) = (encrypted::wrap(disk.clone(), cipher), disk);
         let compresses = cipher.is_none();
-        let dir = Dir { disk, bare, path: dir, compresses, workplace: workplace.clone(), _temporary: None };
-        Ok(Self::with(Some(Arc::new(dir)), found, workplace))
+        let dir =
+            SnapshotDir { disk, raw_disk, path: dir, compresses, write_gate: write_gate.clone(), _temporary: None };
+        Ok(Self::from_parts(Some(Arc::new(dir)), inherited, write_gate))
     }
 
     /// Creates the directory if it is missing, and removes the partial files of a killed process.
@@ -319,45 +321,54 @@ impl Snapshots {
     /// # Errors
     /// The directory's.
     pub fn prepare(&self) -> io::Result<()> {
-        let Dir { bare, path, .. } = &*self.dir()?;
-        bare.create_dir_all(path)?;
-        let names = bare.read_dir(path)?;
-        names.iter().filter(|name| is_leftover(name)).try_for_each(|name| sweep(&**bare, &path.join(name)))
+        let SnapshotDir { raw_disk, path, .. } = &*self.dir()?;
+        raw_disk.create_dir_all(path)?;
+        let names = raw_disk.read_dir(path)?;
+        names
+            .iter()
+            .filter(|name| is_leftover(name))
+            .try_for_each(|name| remove_leftover(&**raw_disk, &path.join(name)))
     }
 
-    fn with(dir: Option<Arc<Dir>>, found: Vec<PathBuf>, workplace: Arc<Workplace>) -> Self {
+    fn from_parts(dir: Option<Arc<SnapshotDir>>, inherited: Vec<PathBuf>, write_gate: Arc<WriteGate>) -> Self {
         Self(Arc::new(Inner {
             dir: Mutex::new(dir),
-            files: Mutex::new(Files { found, ..Files::default() }),
+            files: Mutex::new(FileSet { inherited, ..FileSet::default() }),
             received: AtomicU64::new(0),
             has_stopped: AtomicBool::new(false),
-            workplace,
-            trouble: Mutex::new(None),
-            shelf: OnceLock::new(),
+            write_gate,
+            last_error: Mutex::new(None),
+            blob_store: OnceLock::new(),
         }))
     }
 
     /// Lets the records of states that are read from now on lie on a shelf; of several the first counts.
-    pub fn read_to(&self, shelf: Arc<Shelf>) {
-        self.0.shelf.get_or_init(|| shelf);
+    pub fn set_blob_store(&self, blob_store: Arc<BlobStore>) {
+        self.0.blob_store.get_or_init(|| blob_store);
     }
 
-    fn records_go_to(&self) -> Keep {
-        keep_on(self.0.shelf.get().cloned())
+    fn record_sink(&self) -> FlushFn {
+        blob_sink(self.0.blob_store.get().cloned())
     }
 
-    fn dir(&self) -> io::Result<Arc<Dir>> {
+    fn dir(&self) -> io::Result<Arc<SnapshotDir>> {
         let mut dir = self.0.dir.lock();
         if let Some(dir) = &*dir {
             return Ok(dir.clone());
         }
-        let temporary = Scratch::make()?;
+        let temporary = ScratchDir::create()?;
         let path = temporary.path().to_owned();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let workplace = self.0.workplace.clone();
-        let made =
-            Dir { disk: disk.clone(), bare: disk, path, compresses: true, workplace, _temporary: Some(temporary) };
-        Ok(dir.insert(Arc::new(made)).clone())
+        let write_gate = self.0.write_gate.clone();
+        let created = SnapshotDir {
+            disk: disk.clone(),
+            raw_disk: disk,
+            path,
+            compresses: true,
+            write_gate,
+            _temporary: Some(temporary),
+        };
+        Ok(dir.insert(Arc::new(created)).clone())
     }
 
     /// How far the log is applied to the newest file that an earlier process left and that can be read; its records are
@@ -366,7 +377,7 @@ impl Snapshots {
     /// # Errors
     /// The directory's.
     pub fn newest_applied_state(&self) -> io::Result<Option<AppliedState>> {
-        self.newest_readable(read_named).map(|found| found.map(|(_, applied_state)| applied_state))
+        self.newest_readable(read_and_check_name).map(|found| found.map(|(_, applied_state)| applied_state))
     }
 
     /// As [`Snapshots::newest_applied_state`], but the file's hash is verified too.
@@ -374,7 +385,7 @@ impl Snapshots {
     /// # Errors
     /// The directory's.
     pub fn newest_verified(&self) -> io::Result<Option<AppliedState>> {
-        let read = |disk: &dyn Disk, path: &Path| verify(disk, path).and_then(|_| read_named(disk, path));
+        let read = |disk: &dyn Disk, path: &Path| verify(disk, path).and_then(|_| read_and_check_name(disk, path));
         self.newest_readable(read).map(|found| found.map(|(_, applied_state)| applied_state))
     }
 
@@ -384,10 +395,10 @@ impl Snapshots {
     /// # Errors
     /// The directory's.
     pub fn load(&self) -> io::Result<Option<LoadedState>> {
-        let Some((path, loaded)) = self.newest_readable(|disk, path| load(disk, path, self.records_go_to()))? else {
+        let Some((path, loaded)) = self.newest_readable(|disk, path| load(disk, path, self.record_sink()))? else {
             return Ok(None);
         };
-        self.recognize(&loaded.applied_state, path)?;
+        self.adopt(&loaded.applied_state, path)?;
         Ok(Some(loaded))
     }
 
@@ -396,29 +407,29 @@ impl Snapshots {
             let Some(path) = self.newest() else { return Ok(None) };
             match read(&*self.dir()?.disk, &path) {
                 Ok(found) => return Ok(Some((path, found))),
-                Err(error) if fs::is_passing(&error) || planted(Mutant::DamagedSnapshotFatal) => return Err(error),
+                Err(error) if fs::is_transient(&error) || planted(Mutant::DamagedSnapshotFatal) => return Err(error),
                 Err(error) => {
                     let mut files = self.0.files.lock();
-                    files.found.pop();
-                    files.damaged.push((path, error.to_string()));
+                    files.inherited.pop();
+                    files.corrupt.push((path, error.to_string()));
                 }
             }
         }
     }
 
     /// What is wrong with the files that could not be read.
-    pub fn damage(&self) -> Vec<String> {
-        self.0.files.lock().damaged.iter().map(|(_, reason)| reason.clone()).collect()
+    pub fn corruption_errors(&self) -> Vec<String> {
+        self.0.files.lock().corrupt.iter().map(|(_, reason)| reason.clone()).collect()
     }
 
     /// Sets aside what could not be read, once it is known that the member has all its data without.
     ///
     /// # Errors
     /// The directory's.
-    pub fn set_damaged_aside(&self) -> io::Result<()> {
-        let damaged = std::mem::take(&mut self.0.files.lock().damaged);
-        for (path, reason) in damaged {
-            set_aside(&*self.dir()?, &path, &reason);
+    pub fn quarantine_corrupt(&self) -> io::Result<()> {
+        let corrupt = std::mem::take(&mut self.0.files.lock().corrupt);
+        for (path, reason) in corrupt {
+            quarantine(&*self.dir()?, &path, &reason);
         }
         Ok(())
     }
@@ -435,26 +446,26 @@ impl Snapshots {
     ///
     /// # Errors
     /// The directory's.
-    pub fn recall(&self, checkpoint: &AppliedState, purged: u64) -> io::Result<()> {
-        let Some((path, applied_state)) = self.newest_readable(read_named)? else { return Ok(()) };
+    pub fn adopt_newest(&self, checkpoint: &AppliedState, purged: u64) -> io::Result<()> {
+        let Some((path, applied_state)) = self.newest_readable(read_and_check_name)? else { return Ok(()) };
         if applied_state.log_id > checkpoint.log_id {
             if purged > 0 {
-                self.owe(checkpoint)?;
+                self.register_placeholder(checkpoint)?;
             }
         } else if applied_state.log_id.map_or(0, |id| id.index) >= purged {
-            self.recognize(&applied_state, path)?;
+            self.adopt(&applied_state, path)?;
         }
         Ok(())
     }
 
     fn newest(&self) -> Option<PathBuf> {
-        self.0.files.lock().found.last().cloned()
+        self.0.files.lock().inherited.last().cloned()
     }
 
-    fn recognize(&self, applied_state: &AppliedState, path: PathBuf) -> io::Result<()> {
+    fn adopt(&self, applied_state: &AppliedState, path: PathBuf) -> io::Result<()> {
         let dir = self.dir()?;
         let mut files = self.0.files.lock();
-        files.found.retain(|found| *found != path);
+        files.inherited.retain(|other| *other != path);
         let snapshot = SnapshotFile::new(&dir, path, false);
         files.current = Some(Snapshot { meta: meta_of(applied_state), snapshot });
         Ok(())
@@ -467,7 +478,7 @@ impl Snapshots {
 
     /// The newest snapshot whose file is there.
     pub fn finished(&self) -> Option<Snapshot> {
-        self.current().filter(|snapshot| !snapshot.snapshot.0.is_owed.load(Ordering::Acquire))
+        self.current().filter(|snapshot| !snapshot.snapshot.0.is_missing.load(Ordering::Acquire))
     }
 
     /// Which files are not encrypted with data key `key`, or in clear if that is 0. Of those that were set aside they are
@@ -475,28 +486,29 @@ impl Snapshots {
     ///
     /// # Errors
     /// The directory's.
-    pub fn outdated(&self, key: u64) -> io::Result<Outdated> {
-        let _present = self.0.workplace.enter()?;
-        let (dir, mut outdated) = (self.dir()?, Outdated { bytes: 0, is_due: self.is_owed() });
+    pub fn stale_files(&self, key: u64) -> io::Result<StaleSnapshots> {
+        let _guard = self.0.write_gate.enter()?;
+        let (dir, mut stale) = (self.dir()?, StaleSnapshots { bytes: 0, needs_snapshot: self.is_missing() });
         let current = self.finished().map(|snapshot| snapshot.snapshot.path().to_owned());
-        for name in dir.bare.read_dir(&dir.path)? {
+        for name in dir.raw_disk.read_dir(&dir.path)? {
             let path = dir.path.join(&name);
-            let (is_snapshot, is_aside) = (name.ends_with(SUFFIX), name.ends_with(BAD));
-            if !(is_snapshot || is_aside) || encrypted::key_id(&*dir.bare, &path).ok() == Some(key) {
+            let (is_snapshot, is_quarantined) = (name.ends_with(SUFFIX), name.ends_with(QUARANTINE_SUFFIX));
+            if !(is_snapshot || is_quarantined) || encrypted::key_id(&*dir.raw_disk, &path).ok() == Some(key) {
                 continue;
             }
-            if is_aside {
+            if is_quarantined {
                 remove(&dir, &path);
-            } else if dir.bare.exists(&path)? {
-                outdated.bytes += dir.bare.open(&path, Open::Read)?.len()?;
-                outdated.is_due |= current.as_ref() == Some(&path) || self.0.files.lock().found.contains(&path);
+            } else if dir.raw_disk.exists(&path)? {
+                stale.bytes += dir.raw_disk.open(&path, OpenMode::Read)?.len()?;
+                stale.needs_snapshot |=
+                    current.as_ref() == Some(&path) || self.0.files.lock().inherited.contains(&path);
             }
         }
-        Ok(outdated)
+        Ok(stale)
     }
 
     /// Whether openraft has been promised a file that is not there: one is due at once.
-    pub fn is_owed(&self) -> bool {
+    pub fn is_missing(&self) -> bool {
         self.current().is_some() && self.finished().is_none()
     }
 
@@ -505,20 +517,20 @@ impl Snapshots {
     ///
     /// # Errors
     /// The directory's.
-    pub fn owe(&self, applied_state: &AppliedState) -> io::Result<Snapshot> {
+    pub fn register_placeholder(&self, applied_state: &AppliedState) -> io::Result<Snapshot> {
         let dir = self.dir()?;
-        let snapshot = SnapshotFile::new(&dir, dir.named(applied_state), false);
-        snapshot.0.is_owed.store(true, Ordering::Release);
-        let owed = Snapshot { meta: meta_of(applied_state), snapshot };
-        self.0.files.lock().current = Some(owed.clone());
-        Ok(owed)
+        let snapshot = SnapshotFile::new(&dir, dir.path_for(applied_state), false);
+        snapshot.0.is_missing.store(true, Ordering::Release);
+        let placeholder = Snapshot { meta: meta_of(applied_state), snapshot };
+        self.0.files.lock().current = Some(placeholder.clone());
+        Ok(placeholder)
     }
 
     /// Whether there is room for a file with records of `bytes`, as far as anybody can tell.
-    pub fn has_room(&self, bytes: u64) -> bool {
+    pub fn has_space(&self, bytes: u64) -> bool {
         // Of a member in memory there may be no directory yet, which is no reason to make one here.
         let dir = self.0.dir.lock().clone();
-        dir.is_none_or(|dir| look_for_file(&*dir.disk, &dir.path, bytes).is_ok())
+        dir.is_none_or(|dir| check_snapshot_space(&*dir.disk, &dir.path, bytes).is_ok())
     }
 
     /// Whether long files are compressed.
@@ -535,17 +547,17 @@ impl Snapshots {
     /// The disk's.
     pub fn stored_bytes(&self) -> io::Result<u64> {
         let Some(Snapshot { snapshot, .. }) = self.finished() else { return Ok(0) };
-        snapshot.0.dir.bare.open(snapshot.path(), Open::Read)?.len()
+        snapshot.0.dir.raw_disk.open(snapshot.path(), OpenMode::Read)?.len()
     }
 
     /// Why the last attempt to write a snapshot failed, if it did.
-    pub fn trouble(&self) -> Option<String> {
-        self.0.trouble.lock().clone()
+    pub fn last_error(&self) -> Option<String> {
+        self.0.last_error.lock().clone()
     }
 
     /// Nothing is due any more that could not be written.
-    pub fn forget_trouble(&self) {
-        *self.0.trouble.lock() = None;
+    pub fn clear_last_error(&self) {
+        *self.0.last_error.lock() = None;
     }
 
     /// Ends what is being written.
@@ -554,14 +566,14 @@ impl Snapshots {
     }
 
     /// For who changes other files of the member on a helper thread.
-    pub fn workplace(&self) -> &Arc<Workplace> {
-        &self.0.workplace
+    pub fn write_gate(&self) -> &Arc<WriteGate> {
+        &self.0.write_gate
     }
 
     /// Waits until nobody writes any more, and lets nobody begin again. Blocks.
-    pub fn end(&self) {
+    pub fn close(&self) {
         self.stop();
-        self.0.workplace.close();
+        self.0.write_gate.close();
     }
 
     /// Writes and verifies a file, which becomes the current snapshot unless a newer one did meanwhile; gives back
@@ -570,18 +582,18 @@ impl Snapshots {
     /// # Errors
     /// The disk's; [`io::ErrorKind::Interrupted`] after [`Snapshots::stop`].
     pub fn save(&self, state: &StateView) -> io::Result<Snapshot> {
-        self.save_noting(state, |_| self.refuse_stopped())
+        self.save_with(state, |_| self.check_running())
     }
 
     /// As [`Snapshots::save`] for a member that has not started yet: it reads the file, and compares it, before anything else.
     ///
     /// # Errors
     /// The disk's.
-    pub fn save_first(&self, content: &impl Content) -> io::Result<Snapshot> {
+    pub fn save_initial(&self, content: &impl SnapshotContent) -> io::Result<Snapshot> {
         let (dir, applied_state) = (self.dir()?, content.applied_state());
-        let path = dir.named(applied_state);
+        let path = dir.path_for(applied_state);
         content.write(&dir.disk, &path)?;
-        Ok(self.keep(&dir, meta_of(applied_state), path))
+        Ok(self.set_current(&dir, meta_of(applied_state), path))
     }
 
     /// As [`Snapshots::save`] of a state with records of `bytes`, beside everything else that the member does: slowly, and
@@ -589,17 +601,17 @@ impl Snapshots {
     ///
     /// # Errors
     /// The disk's; [`io::ErrorKind::Interrupted`] after [`Snapshots::stop`].
-    pub fn save_beside(&self, state: &StateView, bytes: u64, clock: &Clock) -> io::Result<Snapshot> {
-        let _present = self.0.workplace.enter()?;
+    pub fn save_throttled(&self, state: &StateView, bytes: u64, clock: &Clock) -> io::Result<Snapshot> {
+        let _guard = self.0.write_gate.enter()?;
         let dir = self.dir()?;
         let has_stopped = || self.0.has_stopped.load(Ordering::Acquire);
-        if !self.has_room(bytes) {
+        if !self.has_space(bytes) {
             // A damaged file is kept for whoever wants to look, as long as there is room for it.
-            remove_set_aside(&dir);
+            remove_quarantined(&dir);
         }
-        let saved = Pace::begin(clock, &*dir.disk, &dir.path, bytes, &has_stopped)
-            .and_then(|mut pace| self.save_noting(state, |bytes| pace.note(bytes)));
-        *self.0.trouble.lock() = saved.as_ref().err().map(|error| format!("snapshot: {error}"));
+        let saved = Throttle::begin(clock, &*dir.disk, &dir.path, bytes, &has_stopped)
+            .and_then(|mut throttle| self.save_with(state, |bytes| throttle.consume(bytes)));
+        *self.0.last_error.lock() = saved.as_ref().err().map(|error| format!("snapshot: {error}"));
         saved
     }
 
@@ -607,7 +619,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// The same.
-    pub fn write_beside(
+    pub fn export_throttled(
         &self,
         state: &StateView,
         disk: &Arc<dyn Disk>,
@@ -616,51 +628,51 @@ impl Snapshots {
         clock: &Clock,
     ) -> io::Result<()> {
         let has_stopped = || self.0.has_stopped.load(Ordering::Acquire);
-        let mut pace = Pace::begin(clock, &**disk, parent_of(path), bytes, &has_stopped)?;
-        let mut look = look_at_files(self.0.shelf.get().cloned());
-        let noted = |record: &Record, bytes| look(record).and_then(|()| pace.note(bytes));
+        let mut throttle = Throttle::begin(clock, &**disk, parent_of(path), bytes, &has_stopped)?;
+        let mut verify_blob = blob_verifier(self.0.blob_store.get().cloned());
+        let on_record = |record: &Record, bytes| verify_blob(record).and_then(|()| throttle.consume(bytes));
         // Whoever has it may read it with etcd's tools.
-        state.write_noting(disk, path, Manner::default(), noted)?;
+        state.write_with(disk, path, WriteOptions::default(), on_record)?;
         Ok(())
     }
 
-    fn save_noting(&self, state: &StateView, mut note: impl FnMut(u64) -> io::Result<()>) -> io::Result<Snapshot> {
-        let _present = self.0.workplace.enter()?;
+    fn save_with(&self, state: &StateView, mut on_progress: impl FnMut(u64) -> io::Result<()>) -> io::Result<Snapshot> {
+        let _guard = self.0.write_gate.enter()?;
         let dir = self.dir()?;
-        let path = dir.named(&state.applied_state);
-        let mut look = look_at_files(self.0.shelf.get().cloned());
-        let noted = |record: &Record, bytes| look(record).and_then(|()| note(bytes));
-        let manner = Manner { is_compressed: dir.compresses, ..Manner::default() };
-        let finished = state.write_noting(&dir.disk, &path, manner, noted)?;
-        self.read_back(&dir, &path).inspect_err(|error| self.give_up(&dir, &path, error))?;
+        let path = dir.path_for(&state.applied_state);
+        let mut verify_blob = blob_verifier(self.0.blob_store.get().cloned());
+        let on_record = |record: &Record, bytes| verify_blob(record).and_then(|()| on_progress(bytes));
+        let options = WriteOptions { is_compressed: dir.compresses, ..WriteOptions::default() };
+        let finished = state.write_with(&dir.disk, &path, options, on_record)?;
+        self.verify_written(&dir, &path).inspect_err(|error| self.discard_unverified(&dir, &path, error))?;
         let index = state.applied_state.log_id.map_or(0, |id| id.index);
         tracing::info!("snapshot-index" = index, path = %path.display(), bytes = finished.bytes, "saved snapshot to disk");
-        Ok(self.keep(&dir, meta_of(&state.applied_state), path))
+        Ok(self.set_current(&dir, meta_of(&state.applied_state), path))
     }
 
     /// Compares a file with its hash, unless the member ends meanwhile.
-    fn read_back(&self, dir: &Dir, path: &Path) -> io::Result<()> {
-        let mut check = HashCheck::begin(&*dir.disk, path)?;
+    fn verify_written(&self, dir: &SnapshotDir, path: &Path) -> io::Result<()> {
+        let mut check = HashCheck::open(&*dir.disk, path)?;
         while !check.step(COPY_BYTES)? {
-            self.refuse_stopped()?;
+            self.check_running()?;
         }
         Ok(())
     }
 
     /// Removes a file that does not read back: it must not be the newest one at the next start. Where the state was written anew it has
     /// taken the current one's place, and another is due; if the member merely ends, the next start has it to look at.
-    fn give_up(&self, dir: &Dir, path: &Path, error: &io::Error) {
+    fn discard_unverified(&self, dir: &SnapshotDir, path: &Path, error: &io::Error) {
         let replaced = self.current().filter(|current| current.snapshot.path() == path);
         if replaced.is_none() || error.kind() != io::ErrorKind::Interrupted {
             remove(dir, path);
             if let Some(replaced) = replaced {
-                replaced.snapshot.0.is_owed.store(true, Ordering::Release);
+                replaced.snapshot.0.is_missing.store(true, Ordering::Release);
             }
         }
     }
 
     /// Ends what a member that ends need not finish.
-    fn refuse_stopped(&self) -> io::Result<()> {
+    fn check_running(&self) -> io::Result<()> {
         match self.0.has_stopped.load(Ordering::Acquire) {
             true => Err(io::Error::new(io::ErrorKind::Interrupted, "the member ends")),
             false => Ok(()),
@@ -672,10 +684,10 @@ impl Snapshots {
     ///
     /// # Errors
     /// The disk's.
-    pub fn room_bytes(&self) -> io::Result<Option<u64>> {
+    pub fn receivable_bytes(&self) -> io::Result<Option<u64>> {
         let dir = self.dir()?;
         let space = dir.disk.space(&dir.path)?;
-        Ok(space.map(|space| space.free_bytes.saturating_sub(reserve_of(DiskReserve::Usual, space))))
+        Ok(space.map(|space| space.free_bytes.saturating_sub(reserve_size_bytes(DiskReserve::Usual, space))))
     }
 
     /// A file in the snapshots' own directory for what a peer sends.
@@ -688,11 +700,11 @@ impl Snapshots {
     /// # Errors
     /// The disk's.
     pub fn receive(&self) -> io::Result<IncomingSnapshot> {
-        let _present = self.0.workplace.enter()?;
+        let _guard = self.0.write_gate.enter()?;
         let dir = self.dir()?;
         let number = self.0.received.fetch_add(1, Ordering::Relaxed);
-        let path = dir.path.join(format!("{RECEIVING}{number}"));
-        let file = dir.disk.open(&path, Open::Create)?;
+        let path = dir.path.join(format!("{RECEIVING_PREFIX}{number}"));
+        let file = dir.disk.open(&path, OpenMode::Create)?;
         Ok(IncomingSnapshot { snapshot: SnapshotFile::new(&dir, path, true), file, bytes: 0 })
     }
 
@@ -700,10 +712,10 @@ impl Snapshots {
     ///
     /// # Errors
     /// The disk's; [`io::ErrorKind::InvalidData`] when the file is damaged.
-    pub fn read_ahead(&self, received: &Snapshot) -> io::Result<()> {
-        let _present = self.0.workplace.enter()?;
+    pub fn preload(&self, received: &Snapshot) -> io::Result<()> {
+        let _guard = self.0.write_gate.enter()?;
         let file = &received.snapshot.0;
-        let loaded = load(&*file.dir.disk, &file.path, self.records_go_to())?;
+        let loaded = load(&*file.dir.disk, &file.path, self.record_sink())?;
         *file.state.lock() = Some(loaded);
         Ok(())
     }
@@ -717,24 +729,24 @@ impl Snapshots {
     /// # Errors
     /// The disk's; [`io::ErrorKind::InvalidData`] when the file is damaged or does not hold the state at `meta`.
     pub fn install(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> io::Result<LoadedState> {
-        let _present = self.0.workplace.enter()?;
+        let _guard = self.0.write_gate.enter()?;
         let read = file.0.state.lock().take();
-        let loaded = read.map_or_else(|| load(&*file.0.dir.disk, file.path(), self.records_go_to()), Ok)?;
+        let loaded = read.map_or_else(|| load(&*file.0.dir.disk, file.path(), self.record_sink()), Ok)?;
         if meta_of(&loaded.applied_state) != *meta {
             let reason = format!("{}: holds {}, not {meta}", file.path().display(), meta_of(&loaded.applied_state));
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         let dir = self.dir()?;
-        let path = dir.named(&loaded.applied_state);
+        let path = dir.path_for(&loaded.applied_state);
         if file.path() != path {
-            let mine = Arc::ptr_eq(&file.0.dir, &dir) && file.0.goes.load(Ordering::Acquire);
-            let file = if mine { file.clone() } else { self.copy(file)? };
+            let is_received = Arc::ptr_eq(&file.0.dir, &dir) && file.0.delete_on_drop.load(Ordering::Acquire);
+            let file = if is_received { file.clone() } else { self.copy(file)? };
             dir.disk.rename(file.path(), &path)?;
             // Under the name it had there is nothing left to remove.
-            file.0.goes.store(false, Ordering::Release);
+            file.0.delete_on_drop.store(false, Ordering::Release);
             dir.disk.sync_dir(&dir.path)?;
         }
-        self.keep(&dir, meta.clone(), path);
+        self.set_current(&dir, meta.clone(), path);
         Ok(loaded)
     }
 
@@ -753,20 +765,20 @@ impl Snapshots {
 
     /// Makes a durable file the current snapshot unless there is a newer one: a build may end after an install that
     /// began later. What is superseded goes when its last reader does.
-    fn keep(&self, dir: &Arc<Dir>, meta: SnapshotMeta, path: PathBuf) -> Snapshot {
+    fn set_current(&self, dir: &Arc<SnapshotDir>, meta: SnapshotMeta, path: PathBuf) -> Snapshot {
         let snapshot = SnapshotFile::new(dir, path, false);
-        let (current, superseded, found) = {
+        let (current, superseded, inherited) = {
             let mut files = self.0.files.lock();
-            let found = std::mem::take(&mut files.found);
+            let inherited = std::mem::take(&mut files.inherited);
             match files.current.take() {
                 Some(newer) if newer.meta.last_log_id > meta.last_log_id => {
                     files.current = Some(newer.clone());
-                    (newer, Some(snapshot), found)
+                    (newer, Some(snapshot), inherited)
                 }
                 older => {
                     let current = Snapshot { meta, snapshot };
                     files.current = Some(current.clone());
-                    (current, older.map(|older| older.snapshot), found)
+                    (current, older.map(|older| older.snapshot), inherited)
                 }
             }
         };
@@ -774,10 +786,10 @@ impl Snapshots {
         if let Some(SnapshotFile(superseded)) = superseded {
             // Of the same state there is a new file under the same name, which must neither be set aside nor removed for the old one.
             let is_replaced = is_current(&superseded.path);
-            let fate = if is_replaced { &superseded.is_owed } else { &superseded.goes };
-            fate.store(true, Ordering::Release);
+            let flag = if is_replaced { &superseded.is_missing } else { &superseded.delete_on_drop };
+            flag.store(true, Ordering::Release);
         }
-        found.iter().filter(|path| !is_current(path)).for_each(|path| remove(dir, path));
+        inherited.iter().filter(|path| !is_current(path)).for_each(|path| remove(dir, path));
         current
     }
 
@@ -785,30 +797,32 @@ impl Snapshots {
     ///
     /// # Errors
     /// The file's.
-    pub fn write_temporary(&self, state: StateView) -> io::Result<TemporaryFile> {
-        let (bytes, write) = state.stream(look_at_files(self.0.shelf.get().cloned()));
-        let _present = self.0.workplace.enter()?;
+    pub fn prepare_for_client(&self, state: StateView) -> io::Result<ClientSnapshot> {
+        let (bytes, write) = state.stream(blob_verifier(self.0.blob_store.get().cloned()));
+        let _guard = self.0.write_gate.enter()?;
         let dir = self.dir()?;
         let temporary = tempfile::Builder::new().prefix("sending-").tempdir_in(&dir.path)?;
         // What is sent in clear need not lie on the disk so.
-        let file = dir.disk.open(&temporary.path().join("db"), Open::Create)?;
-        let fill: Fill = Box::new(move |to| Ok(write(to)?));
-        Ok(TemporaryFile { bytes, file, fill })
+        let file = dir.disk.open(&temporary.path().join("db"), OpenMode::Create)?;
+        let produce: SnapshotProducer = Box::new(move |to| Ok(write(to)?));
+        Ok(ClientSnapshot { bytes, file, produce })
     }
 }
 
 /// Looks at each file on the shelf when the first of its records is written to a snapshot: what the disk has damaged there must not become
 /// what was written. The file is being read anyway, so that this costs a checksum, which is quicker than the snapshot's own.
-fn look_at_files(shelf: Option<Arc<Shelf>>) -> impl FnMut(&Record) -> io::Result<()> + Send + 'static {
+fn blob_verifier(blob_store: Option<Arc<BlobStore>>) -> impl FnMut(&Record) -> io::Result<()> + Send + 'static {
     let mut seen = BTreeSet::new();
-    move |record: &Record| match (&shelf, record.block()) {
-        (Some(shelf), Some(block)) if seen.insert(block.unread().as_ptr().addr()) => shelf.check(block.unread()),
+    move |record: &Record| match (&blob_store, record.block()) {
+        (Some(blob_store), Some(block)) if seen.insert(block.unverified_bytes().as_ptr().addr()) => {
+            blob_store.verify(block.unverified_bytes())
+        }
         _ => Ok(()),
     }
 }
 
-impl Dir {
-    fn named(&self, applied_state: &AppliedState) -> PathBuf {
+impl SnapshotDir {
+    fn path_for(&self, applied_state: &AppliedState) -> PathBuf {
         self.path.join(name_of(applied_state))
     }
 }
@@ -818,10 +832,10 @@ fn name_of(applied_state: &AppliedState) -> String {
 }
 
 /// The applied index in a file whose hash is not looked at; it must at least be the one that gave the file its name.
-fn read_named(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState> {
+fn read_and_check_name(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState> {
     let applied_state = read_applied_state(disk, path)?;
     let name = name_of(&applied_state);
-    if path.file_name().is_none_or(|found| *found != *name) {
+    if path.file_name().is_none_or(|actual| *actual != *name) {
         let reason = format!("{}: holds the applied index of {name}", path.display());
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
@@ -830,12 +844,12 @@ fn read_named(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState> {
 
 /// Whether a name belongs to a file that was being written, received or sent.
 fn is_leftover(name: &str) -> bool {
-    let was_sent = name.starts_with(SENDING) && !planted(Mutant::SendingKept);
-    was_sent || name.starts_with(RECEIVING) || name.ends_with(WRITING)
+    let was_sent = name.starts_with(SENDING_PREFIX) && !planted(Mutant::SendingKept);
+    was_sent || name.starts_with(RECEIVING_PREFIX) || name.ends_with(WRITING_SUFFIX)
 }
 
 /// Removes a file, or a directory with files.
-fn sweep(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+fn remove_leftover(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if disk.kind(path)? != Some(Kind::Dir) {
         return disk.remove(path);
     }

@@ -15,18 +15,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use build::SnapshotBuilder;
-pub use files::{IncomingSnapshot, Outdated, SnapshotFile, Snapshots};
+pub use files::{IncomingSnapshot, SnapshotFile, Snapshots, StaleSnapshots};
 
 use super::applied_state::{AppliedState, LoadedState};
 use super::raft_types::TypeConfig;
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::{Record, leasepb};
-use crate::raft::applier::Replica;
+use crate::raft::applier::Applier;
 use crate::state::meta::Meta;
-use crate::state::{Keep, Revision, Store, Use, View};
+use crate::state::{FlushFn, RecordAccess, Revision, Store, View};
 use crate::storage::backend::RevisionKey;
 use crate::storage::etcd_snapshot::{
-    self, Bucket, ConfState, Finished, Layout, Manner, SnapshotReader, SnapshotWriter,
+    self, Bucket, ConfState, FileSummary, Layout, SnapshotReader, SnapshotWriter, WriteOptions,
 };
 use crate::storage::fs::{Disk, File};
 
@@ -37,10 +37,10 @@ pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 const APPLIED_STATE_KEY: &[u8] = b"mark";
 const META_KEY: &[u8] = b"state";
 /// From this length on a file is compared with its hash while it is read, on a thread of its own.
-const VERIFIED_BESIDE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 8 << 20 };
+const PARALLEL_VERIFY_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 8 << 20 };
 
 /// What a snapshot file is made of.
-pub trait Content {
+pub trait SnapshotContent {
     /// How far the log is applied to it.
     fn applied_state(&self) -> &AppliedState;
 
@@ -48,7 +48,7 @@ pub trait Content {
     ///
     /// # Errors
     /// The file's.
-    fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<Finished, etcd_snapshot::Error>;
+    fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, etcd_snapshot::Error>;
 }
 
 /// A state of one instant, to be written to a file.
@@ -63,53 +63,53 @@ pub struct StateView {
 
 impl StateView {
     /// Of the state as it is now; waits for an entry that is being applied, which may take long.
-    pub fn of(replica: &Replica) -> Self {
-        let applied_state = replica.applied_state.lock();
-        let mut meta = replica.store.meta();
+    pub fn capture(applier: &Applier) -> Self {
+        let applied_state = applier.applied_state.lock();
+        let mut meta = applier.store.meta();
         if planted(Mutant::SnapshotWithoutLeases) {
             meta.leases.clear();
         }
-        Self { applied_state: applied_state.clone(), meta, view: replica.store.view() }
+        Self { applied_state: applied_state.clone(), meta, view: applier.store.view() }
     }
 
     /// Writes the file, where the process does nothing else; it appears under its name when it is whole and durable.
     ///
     /// # Errors
     /// The file's.
-    pub fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<Finished, etcd_snapshot::Error> {
-        self.write_noting(disk, path, Manner { is_alone: true, ..Manner::default() }, |_, _| Ok(()))
+    pub fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, etcd_snapshot::Error> {
+        self.write_with(disk, path, WriteOptions { hash_in_parallel: true, ..WriteOptions::default() }, |_, _| Ok(()))
     }
 
     /// As [`StateView::write`], in any manner; `note` is told of each record and of its bytes, and ends it with an error.
-    fn write_noting(
+    fn write_with(
         &self,
         disk: &Arc<dyn Disk>,
         path: &Path,
-        manner: Manner,
-        mut note: impl FnMut(&Record, u64) -> io::Result<()>,
-    ) -> Result<Finished, etcd_snapshot::Error> {
-        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.measure(), manner)?;
-        let write_error = etcd_snapshot::io("write", path);
-        self.put_into(&mut file, Use::Bytes, |record, bytes| note(record, bytes).map_err(&write_error))?;
+        options: WriteOptions,
+        mut on_record: impl FnMut(&Record, u64) -> io::Result<()>,
+    ) -> Result<FileSummary, etcd_snapshot::Error> {
+        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.measure(), options)?;
+        let write_error = etcd_snapshot::io_error("write", path);
+        self.write_to(&mut file, RecordAccess::Bytes, |record, bytes| on_record(record, bytes).map_err(&write_error))?;
         file.finish()
     }
 
     /// Writes everything, with the records that the view has, into a file or a stream, which may want only their sizes.
-    fn put_into(
+    fn write_to(
         &self,
         file: &mut SnapshotWriter,
-        wanted: Use,
-        mut note: impl FnMut(&Record, u64) -> Result<(), etcd_snapshot::Error>,
+        access: RecordAccess,
+        mut on_record: impl FnMut(&Record, u64) -> Result<(), etcd_snapshot::Error>,
     ) -> Result<(), etcd_snapshot::Error> {
-        put(file, &self.applied_state, &self.meta, |file| {
-            for (revision, tombstone, record) in self.view.in_order(wanted) {
+        write_buckets(file, &self.applied_state, &self.meta, |file| {
+            for (revision, tombstone, record) in self.view.iter_by_revision(access) {
                 let key = RevisionKey { main: revision.main, sub: revision.sub, tombstone };
                 // etcd's record of a deletion is the bare key.
-                let bare = tombstone.then(|| Record::tombstone(record.key(), 0));
-                let written = bare.as_ref().unwrap_or(&record);
-                let bytes = if wanted == Use::Sizes { written.unread() } else { written.as_bytes() };
-                file.record(key, bytes)?;
-                note(&record, bytes.len() as u64)?;
+                let key_only = tombstone.then(|| Record::tombstone(record.key(), 0));
+                let written = key_only.as_ref().unwrap_or(&record);
+                let bytes = if access == RecordAccess::Sizes { written.unverified_bytes() } else { written.as_bytes() };
+                file.put_record(key, bytes)?;
+                on_record(&record, bytes.len() as u64)?;
             }
             Ok(())
         })
@@ -119,14 +119,14 @@ impl StateView {
     /// record, and ends it with an error.
     fn stream(
         self,
-        mut look: impl FnMut(&Record) -> io::Result<()> + Send + 'static,
+        mut on_record: impl FnMut(&Record) -> io::Result<()> + Send + 'static,
     ) -> (u64, impl FnOnce(Box<dyn Write + Send>) -> Result<(), etcd_snapshot::Error>) {
         let layout = self.measure();
-        let write = move |to: Box<dyn Write + Send>| -> Result<(), etcd_snapshot::Error> {
-            let mut file = SnapshotWriter::streaming(to, &layout)?;
-            let read_error = etcd_snapshot::io("read", Path::new("records"));
-            self.put_into(&mut file, Use::Bytes, |record, _| look(record).map_err(&read_error))?;
-            let written = file.end()?;
+        let write = move |out: Box<dyn Write + Send>| -> Result<(), etcd_snapshot::Error> {
+            let mut file = SnapshotWriter::streaming(out, &layout)?;
+            let read_error = etcd_snapshot::io_error("read", Path::new("records"));
+            self.write_to(&mut file, RecordAccess::Bytes, |record, _| on_record(record).map_err(&read_error))?;
+            let written = file.finish_stream()?;
             assert_eq!(written, layout, "the same records were measured");
             Ok(())
         };
@@ -136,53 +136,54 @@ impl StateView {
     /// What the file looks like.
     fn measure(&self) -> Layout {
         let mut measured = SnapshotWriter::measuring();
-        let layout = self.put_into(&mut measured, Use::Sizes, |_, _| Ok(())).and_then(|()| measured.end());
+        let layout =
+            self.write_to(&mut measured, RecordAccess::Sizes, |_, _| Ok(())).and_then(|()| measured.finish_stream());
         layout.expect("nothing is written yet")
     }
 }
 
-impl Content for StateView {
+impl SnapshotContent for StateView {
     fn applied_state(&self) -> &AppliedState {
         &self.applied_state
     }
 
-    fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<Finished, etcd_snapshot::Error> {
+    fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, etcd_snapshot::Error> {
         StateView::write(self, disk, path)
     }
 }
 
 /// Writes everything into a file or a stream; `put_records` adds the records to their bucket.
-fn put(
+fn write_buckets(
     file: &mut SnapshotWriter,
     applied_state: &AppliedState,
     meta: &Meta,
     put_records: impl FnOnce(&mut SnapshotWriter) -> Result<(), etcd_snapshot::Error>,
 ) -> Result<(), etcd_snapshot::Error> {
-    file.alarms(&meta.alarms)?;
+    file.write_alarms(&meta.alarms)?;
     if let Some(auth) = &meta.auth {
-        file.auth(&etcd_snapshot::Auth {
+        file.write_auth(&etcd_snapshot::Auth {
             enabled: auth.enabled,
             revision: auth.revision,
             users: auth.users.iter().filter_map(|user| user.user.clone()).collect(),
             roles: auth.roles.clone(),
         })?;
     }
-    file.cluster(meta.cluster_version(), meta.downgrade.as_deref())?;
-    file.start(Bucket::Kelson)?;
+    file.write_cluster(meta.cluster_version(), meta.downgrade.as_deref())?;
+    file.start_bucket(Bucket::Kelson)?;
     file.put(APPLIED_STATE_KEY, &applied_state.encode())?;
     file.put(META_KEY, &meta.encode())?;
-    file.start(Bucket::Key)?;
+    file.start_bucket(Bucket::Key)?;
     put_records(file)?;
-    file.leases(meta.leases.iter().map(|lease| leasepb::Lease {
+    file.write_leases(meta.leases.iter().map(|lease| leasepb::Lease {
         id: lease.id,
         ttl: lease.ttl,
         remaining_ttl: lease.remaining_ttl,
     }))?;
-    file.members(&members(applied_state, meta))?;
+    file.write_members(&members(applied_state, meta))?;
     let compacted =
         (meta.compact_revision > 0).then_some(RevisionKey { main: meta.compact_revision, sub: 0, tombstone: false });
     let voters = applied_state.membership.voter_ids().collect();
-    file.meta(&etcd_snapshot::Meta {
+    file.write_meta(&etcd_snapshot::Meta {
         consistent_index: applied_state.log_id.map_or(0, |id| id.index),
         term: applied_state.log_id.map_or(0, |id| id.leader_id.term),
         conf_state: ConfState { voters, ..ConfState::default() },
@@ -211,18 +212,18 @@ fn members(applied_state: &AppliedState, meta: &Meta) -> Vec<etcd_snapshot::Memb
 ///
 /// # Errors
 /// When the hash does not fit or it is no snapshot of ours.
-pub fn load(disk: &dyn Disk, path: &Path, keep: Keep) -> io::Result<LoadedState> {
+pub fn load(disk: &dyn Disk, path: &Path, sink: FlushFn) -> io::Result<LoadedState> {
     let reader = SnapshotReader::open_on(disk, path).map_err(io::Error::other)?;
     let read = || {
-        let (applied_state, meta) = own_bucket(path, &reader)?;
-        Ok(LoadedState { store: restore(&reader, meta, keep)?, applied_state })
+        let (applied_state, meta) = read_kelson_bucket(path, &reader)?;
+        Ok(LoadedState { store: restore(&reader, meta, sink)?, applied_state })
     };
-    if reader.used_bytes() < VERIFIED_BESIDE_BYTES_MIN || cfg!(feature = "simulation") {
+    if reader.used_bytes() < PARALLEL_VERIFY_BYTES_MIN || cfg!(feature = "simulation") {
         reader.verify_hash().map_err(io::Error::other)?;
         return read();
     }
-    let (whole, loaded) = reader.while_verifying(disk, read).map_err(io::Error::other)?;
-    whole.map_err(io::Error::other)?;
+    let (verified, loaded) = reader.while_verifying(disk, read).map_err(io::Error::other)?;
+    verified.map_err(io::Error::other)?;
     loaded
 }
 
@@ -236,10 +237,10 @@ fn verify(disk: &dyn Disk, path: &Path) -> io::Result<SnapshotReader> {
 /// How far the log is applied to a file, whose hash and records are not looked at.
 pub(crate) fn read_applied_state(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState> {
     let reader = SnapshotReader::open_on(disk, path).map_err(io::Error::other)?;
-    own_bucket(path, &reader).map(|(applied_state, _)| applied_state)
+    read_kelson_bucket(path, &reader).map(|(applied_state, _)| applied_state)
 }
 
-fn own_bucket(path: &Path, reader: &SnapshotReader) -> io::Result<(AppliedState, Meta)> {
+fn read_kelson_bucket(path: &Path, reader: &SnapshotReader) -> io::Result<(AppliedState, Meta)> {
     let (mut applied_state, mut meta) = (None, None);
     if let Some(mut bucket) = reader.bucket(Bucket::Kelson).map_err(io::Error::other)? {
         while let Some((key, value)) = bucket.advance().map_err(io::Error::other)? {
@@ -260,25 +261,25 @@ fn own_bucket(path: &Path, reader: &SnapshotReader) -> io::Result<(AppliedState,
 ///
 /// # Errors
 /// When a record cannot be read or does not follow the one before.
-pub fn restore(reader: &SnapshotReader, meta: Meta, keep: Keep) -> io::Result<Store> {
+pub fn restore(reader: &SnapshotReader, meta: Meta, sink: FlushFn) -> io::Result<Store> {
     let records = reader.records().map_err(io::Error::other)?.map(|record| {
         record.map(|(key, record)| {
             let record = if key.tombstone { Record::tombstone(record.key(), key.main) } else { record };
             (Revision { main: key.main, sub: key.sub }, key.tombstone, record)
         })
     });
-    Store::restore_keeping(meta, keep, records).map_err(io::Error::other)
+    Store::restore_with(meta, sink, records).map_err(io::Error::other)
 }
 
 /// A snapshot without a hash, for clients, and a file without a name for what they do not take at once.
-pub struct TemporaryFile {
+pub struct ClientSnapshot {
     /// How long it will be.
     pub bytes: u64,
     /// Empty.
     pub file: Arc<dyn File>,
     /// Writes it.
-    pub fill: Fill,
+    pub produce: SnapshotProducer,
 }
 
 /// Writes an image to a stream, from its start to its end.
-pub type Fill = Box<dyn FnOnce(Box<dyn Write + Send>) -> io::Result<()> + Send>;
+pub type SnapshotProducer = Box<dyn FnOnce(Box<dyn Write + Send>) -> io::Result<()> + Send>;

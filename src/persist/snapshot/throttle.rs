@@ -6,36 +6,36 @@ use std::time::Duration;
 
 use crate::base::clock::Clock;
 use crate::storage::disk_space;
-use crate::storage::fs::{Disk, STEP_BYTES};
+use crate::storage::fs::{BACKGROUND_SYNC_BYTES, Disk};
 
 /// A file grows no faster than this, so that the log's disk keeps room for writes.
 const BYTES_PER_SECOND: u64 = 64 << 20;
 /// What a file adds to the records in it, at least.
-const FILE_BYTES_MIN: u64 = 1 << 20;
+const FILE_OVERHEAD_BYTES: u64 = 1 << 20;
 /// What a snapshot leaves free for the log.
-const LEFT_FREE_BYTES: u64 = 4 << 20;
+const WAL_HEADROOM_BYTES: u64 = 4 << 20;
 
 /// Looks for the room that a file takes with records of `bytes`.
 ///
 /// # Errors
 /// [`io::ErrorKind::StorageFull`]; the disk's.
-pub fn look_for_file(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
-    disk_space::look_for(disk, dir, bytes + bytes / 4 + FILE_BYTES_MIN + LEFT_FREE_BYTES)
+pub fn check_snapshot_space(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
+    disk_space::require_free_space(disk, dir, bytes + bytes / 4 + FILE_OVERHEAD_BYTES + WAL_HEADROOM_BYTES)
 }
 
 /// Keeps the writing of a file at its pace.
-pub struct Pace<'a> {
+pub struct Throttle<'a> {
     clock: &'a Clock,
     disk: &'a dyn Disk,
     dir: &'a Path,
     /// Whether the member ends.
     has_stopped: &'a dyn Fn() -> bool,
-    began: Duration,
+    started_at: Duration,
     bytes: u64,
-    looked_at_bytes: u64,
+    checked_bytes: u64,
 }
 
-impl<'a> Pace<'a> {
+impl<'a> Throttle<'a> {
     /// Begins a file in `dir` that will hold records of `bytes`.
     ///
     /// # Errors
@@ -47,25 +47,25 @@ impl<'a> Pace<'a> {
         bytes: u64,
         has_stopped: &'a dyn Fn() -> bool,
     ) -> io::Result<Self> {
-        look_for_file(disk, dir, bytes)?;
-        Ok(Self { clock, disk, dir, has_stopped, began: clock.now(), bytes: 0, looked_at_bytes: 0 })
+        check_snapshot_space(disk, dir, bytes)?;
+        Ok(Self { clock, disk, dir, has_stopped, started_at: clock.now(), bytes: 0, checked_bytes: 0 })
     }
 
     /// Notes bytes that were written, and waits when they came too fast.
     ///
     /// # Errors
     /// [`io::ErrorKind::StorageFull`] when others have taken the room; [`io::ErrorKind::Interrupted`] when the member ends.
-    pub fn note(&mut self, bytes: u64) -> io::Result<()> {
+    pub fn consume(&mut self, bytes: u64) -> io::Result<()> {
         self.bytes += bytes;
-        if self.bytes < self.looked_at_bytes + STEP_BYTES {
+        if self.bytes < self.checked_bytes + BACKGROUND_SYNC_BYTES {
             return Ok(());
         }
-        self.looked_at_bytes = self.bytes;
+        self.checked_bytes = self.bytes;
         if (self.has_stopped)() {
             return Err(io::Error::new(io::ErrorKind::Interrupted, "the member ends"));
         }
-        disk_space::look_for(self.disk, self.dir, LEFT_FREE_BYTES)?;
-        let ahead = (self.began + time_for(self.bytes)).saturating_sub(self.clock.now());
+        disk_space::require_free_space(self.disk, self.dir, WAL_HEADROOM_BYTES)?;
+        let ahead = (self.started_at + time_for(self.bytes)).saturating_sub(self.clock.now());
         // In a simulation nothing blocks.
         if !cfg!(feature = "simulation") && !ahead.is_zero() {
             std::thread::sleep(ahead);
@@ -85,7 +85,7 @@ mod tests {
 
     /// In nanoseconds the count ran over at 18 GB, and what was behind that had all of the disk.
     #[test]
-    fn the_largest_state_is_written_as_slowly_as_any_other() {
+    fn rate_limit_does_not_overflow_for_large_snapshots() {
         assert_eq!([1, 60, 3_600].map(|seconds| time_for(seconds * BYTES_PER_SECOND).as_secs()), [1, 60, 3_600]);
     }
 }

@@ -3,29 +3,29 @@
 use serde_json::{Map, Value as Json};
 
 /// Nothing.
-pub fn loggable(_: &str, _: &[u8]) -> String {
+pub fn to_text(_: &str, _: &[u8]) -> String {
     String::new()
 }
 
 /// Of a request: nothing.
 #[derive(Debug, Default)]
-pub struct Outline {
+pub struct RedactedRequest {
     /// Empty.
     pub fields: Map<String, Json>,
     /// Those that whoever logs has found himself.
     pub keys: Vec<(Vec<u8>, Vec<u8>)>,
     /// Whether there was more of it.
-    pub is_cut: bool,
+    pub is_truncated: bool,
 }
 
-impl Outline {
+impl RedactedRequest {
     /// None.
-    pub fn of(_: &str, _: &[u8]) -> Option<Self> {
+    pub fn decode(_: &str, _: &[u8]) -> Option<Self> {
         None
     }
 }
 
 /// A key as JSON.
-pub fn key(bytes: &[u8]) -> Json {
+pub fn key_to_json(bytes: &[u8]) -> Json {
     String::from_utf8_lossy(bytes).into()
 }

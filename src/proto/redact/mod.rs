@@ -12,7 +12,7 @@ use serde_json::{Map, Value as Json, json};
 use sha2::{Digest, Sha256};
 
 use super::DESCRIPTORS;
-use super::txn::put_head;
+use super::txn::put_field_header;
 
 /// A longer text ends here.
 const TEXT_BYTES_MAX: usize = 4 << 10;
@@ -23,13 +23,13 @@ const FIELDS_MAX: usize = 2000;
 const DEPTH_MAX: usize = 16;
 
 /// What the messages' fields are called; made for the first request that is logged, or comes as JSON.
-pub(crate) static POOL: LazyLock<DescriptorPool> =
+pub(crate) static DESCRIPTOR_POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("they were encoded by prost"));
 
 /// An encoded message of the type `name`, such as `etcdserverpb.PutRequest`: `key:"a" value_size:3`. Empty when it is none.
-pub fn loggable(name: &str, encoded: &[u8]) -> String {
+pub fn to_text(name: &str, encoded: &[u8]) -> String {
     let mut text = String::new();
-    if let Some(descriptor) = POOL.get_message_by_name(name)
+    if let Some(descriptor) = DESCRIPTOR_POOL.get_message_by_name(name)
         && let Ok(message) = DynamicMessage::decode(descriptor, encoded)
     {
         write_message(&mut text, &message);
@@ -38,8 +38,8 @@ pub fn loggable(name: &str, encoded: &[u8]) -> String {
 }
 
 /// As [`loggable`], of a message that is not encoded.
-pub fn loggable_message(name: &str, message: &impl Message) -> String {
-    loggable(name, &message.encode_to_vec())
+pub fn message_to_text(name: &str, message: &impl Message) -> String {
+    to_text(name, &message.encode_to_vec())
 }
 
 fn write_message(text: &mut String, message: &DynamicMessage) {
@@ -67,7 +67,7 @@ fn write_field(text: &mut String, field: &FieldDescriptor, value: &Value) {
     }
     let written = match value {
         Value::Bytes(bytes) if name == "value" => write!(text, "value_size:{}", bytes.len()),
-        Value::Bytes(bytes) => write!(text, "{name}:\"{}\"", cut(bytes).escape_ascii()),
+        Value::Bytes(bytes) => write!(text, "{name}:\"{}\"", truncate(bytes).escape_ascii()),
         Value::String(string) => write!(text, "{name}:{string:?}"),
         Value::EnumNumber(number) => match field.kind() {
             Kind::Enum(kind) => match kind.get_value(*number) {
@@ -98,46 +98,46 @@ fn is_secret(field: &str) -> bool {
 
 /// A request as JSON.
 #[derive(Debug, Default)]
-pub struct Outline {
+pub struct RedactedRequest {
     /// Its fields as the JSON gateway has them, values as length and hash.
     pub fields: Map<String, Json>,
     /// The keys that it is about, each with the end of its range.
     pub keys: Vec<(Vec<u8>, Vec<u8>)>,
     /// Whether there was more of it.
-    pub is_cut: bool,
+    pub is_truncated: bool,
 }
 
-impl Outline {
+impl RedactedRequest {
     /// Of what the method at `path`, such as `/etcdserverpb.KV/Put`, is asked; `None` if it is not that, or unknown. Of a message
     /// whose end is missing it has the keys that are there, and of very deeply nested transactions those of the outer ones.
-    pub fn of(path: &str, encoded: &[u8]) -> Option<Self> {
+    pub fn decode(path: &str, encoded: &[u8]) -> Option<Self> {
         let (service, method) = path.trim_start_matches('/').split_once('/')?;
-        let service = POOL.get_service_by_name(service)?;
-        let input = service.methods().find(|known| known.name() == method)?.input();
-        let (mut outline, mut fields_left) = (Self::default(), FIELDS_MAX);
+        let service = DESCRIPTOR_POOL.get_service_by_name(service)?;
+        let input = service.methods().find(|candidate| candidate.name() == method)?.input();
+        let (mut redacted, mut fields_left) = (Self::default(), FIELDS_MAX);
         let Ok(message) = DynamicMessage::decode(input.clone(), encoded) else {
-            let message = DynamicMessage::decode(input.clone(), &*beginning(&input, encoded, DEPTH_MAX)).ok()?;
-            outline.message(&message, &mut fields_left);
-            return Some(Self { is_cut: true, ..outline });
+            let message = DynamicMessage::decode(input.clone(), &*decodable_prefix(&input, encoded, DEPTH_MAX)).ok()?;
+            redacted.redact_message(&message, &mut fields_left);
+            return Some(Self { is_truncated: true, ..redacted });
         };
-        outline.fields = outline.message(&message, &mut fields_left);
-        outline.is_cut = fields_left == 0;
-        Some(outline)
+        redacted.fields = redacted.redact_message(&message, &mut fields_left);
+        redacted.is_truncated = fields_left == 0;
+        Some(redacted)
     }
 
-    fn message(&mut self, message: &DynamicMessage, fields_left: &mut usize) -> Map<String, Json> {
+    fn redact_message(&mut self, message: &DynamicMessage, fields_left: &mut usize) -> Map<String, Json> {
         let bytes = |name| message.get_field_by_name(name).and_then(|value| value.as_bytes().map(|key| key.to_vec()));
         if let Some(key) = bytes("key").or_else(|| bytes("name")) {
             self.keys.push((key, bytes("range_end").unwrap_or_default()));
         }
         let mut fields = Map::new();
         for (field, value) in message.fields().filter(|(field, _)| !is_secret(field.name())) {
-            fields.insert(field.name().to_owned(), self.value(&field, value, fields_left));
+            fields.insert(field.name().to_owned(), self.redact_value(&field, value, fields_left));
         }
         fields
     }
 
-    fn value(&mut self, field: &FieldDescriptor, value: &Value, fields_left: &mut usize) -> Json {
+    fn redact_value(&mut self, field: &FieldDescriptor, value: &Value, fields_left: &mut usize) -> Json {
         *fields_left = fields_left.saturating_sub(1);
         match value {
             Value::List(values) => {
@@ -146,14 +146,14 @@ impl Outline {
                     if *fields_left == 0 {
                         break;
                     }
-                    list.push(self.value(field, value, fields_left));
+                    list.push(self.redact_value(field, value, fields_left));
                 }
                 list.into()
             }
-            Value::Message(message) => self.message(message, fields_left).into(),
+            Value::Message(message) => self.redact_message(message, fields_left).into(),
             Value::Bytes(bytes) if field.name() == "value" => fingerprint(bytes),
-            Value::Bytes(bytes) => key(bytes),
-            Value::String(text) => key(text.as_bytes()),
+            Value::Bytes(bytes) => key_to_json(bytes),
+            Value::String(text) => key_to_json(text.as_bytes()),
             Value::EnumNumber(number) => match field.kind() {
                 Kind::Enum(kind) => kind.get_value(*number).map_or(json!(number), |value| json!(value.name())),
                 _ => json!(number),
@@ -173,37 +173,37 @@ impl Outline {
 
 /// What can be read of a message: fields that are whole, the last one as far as it goes, and nothing that is nested more deeply than
 /// `depth`.
-fn beginning(message: &MessageDescriptor, mut encoded: &[u8], depth: usize) -> Vec<u8> {
+fn decodable_prefix(message: &MessageDescriptor, mut encoded: &[u8], depth: usize) -> Vec<u8> {
     let mut fields = Vec::new();
     while let Ok((number, wire_type)) = decode_key(&mut encoded) {
         let kind = message.get_field(number).map(|field| field.kind());
         let has_length = wire_type == WireType::LengthDelimited;
         let Some(kind @ (Kind::Bytes | Kind::Message(_))) = kind.filter(|_| has_length) else {
-            let mut behind = encoded;
-            if skip_field(wire_type, number, &mut behind, DecodeContext::default()).is_err() {
+            let mut rest = encoded;
+            if skip_field(wire_type, number, &mut rest, DecodeContext::default()).is_err() {
                 break;
             }
             encode_key(number, wire_type, &mut fields);
-            fields.extend_from_slice(&encoded[..encoded.len() - behind.len()]);
-            encoded = behind;
+            fields.extend_from_slice(&encoded[..encoded.len() - rest.len()]);
+            encoded = rest;
             continue;
         };
         let Ok(len) = decode_varint(&mut encoded) else { break };
-        let (part, behind) = encoded.split_at(encoded.len().min(usize::try_from(len).unwrap_or(usize::MAX)));
-        encoded = behind;
-        let part = match kind {
+        let (payload, rest) = encoded.split_at(encoded.len().min(usize::try_from(len).unwrap_or(usize::MAX)));
+        encoded = rest;
+        let payload = match kind {
             Kind::Message(_) if depth == 0 => continue,
-            Kind::Message(inner) => beginning(&inner, part, depth - 1),
-            _ => part.to_vec(),
+            Kind::Message(inner) => decodable_prefix(&inner, payload, depth - 1),
+            _ => payload.to_vec(),
         };
-        put_head(number, part.len(), &mut fields);
-        fields.extend(part);
+        put_field_header(number, payload.len(), &mut fields);
+        fields.extend(payload);
     }
     fields
 }
 
 /// A key as JSON: text where it is one, and no longer than a text should be.
-pub fn key(bytes: &[u8]) -> Json {
+pub fn key_to_json(bytes: &[u8]) -> Json {
     match std::str::from_utf8(bytes) {
         Ok(text) if bytes.len() <= TEXT_BYTES_MAX => json!(text),
         Err(_) if bytes.len() <= TEXT_BYTES_MAX => json!({ "base64": STANDARD.encode(bytes) }),
@@ -217,7 +217,7 @@ fn fingerprint(bytes: &[u8]) -> Json {
 }
 
 /// A key may be as long as a request.
-fn cut(bytes: &[u8]) -> &[u8] {
+fn truncate(bytes: &[u8]) -> &[u8] {
     &bytes[..bytes.len().min(TEXT_BYTES_MAX)]
 }
 
@@ -228,88 +228,92 @@ mod tests {
     use pb::request_op::Request;
 
     #[test]
-    fn values_and_passwords_are_not_shown() {
+    fn values_and_passwords_are_redacted() {
         let put = pb::PutRequest { key: "a\0".into(), value: "secret".into(), lease: 7, ..Default::default() };
-        assert_eq!(loggable_message("etcdserverpb.PutRequest", &put), r#"key:"a\x00" value_size:6 lease:7"#);
+        assert_eq!(message_to_text("etcdserverpb.PutRequest", &put), r#"key:"a\x00" value_size:6 lease:7"#);
         let op = pb::RequestOp { request: Some(Request::RequestPut(put)) };
         let txn = pb::TxnRequest { success: vec![op.clone(), op], ..Default::default() };
         let put = r#"success:<request_put:<key:"a\x00" value_size:6 lease:7>>"#;
-        assert_eq!(loggable_message("etcdserverpb.TxnRequest", &txn), format!("{put} {put}"));
+        assert_eq!(message_to_text("etcdserverpb.TxnRequest", &txn), format!("{put} {put}"));
         let user = pb::AuthUserAddRequest { name: "alice".into(), password: "secret".into(), ..Default::default() };
-        assert_eq!(loggable_message("etcdserverpb.AuthUserAddRequest", &user), r#"name:"alice""#);
+        assert_eq!(message_to_text("etcdserverpb.AuthUserAddRequest", &user), r#"name:"alice""#);
     }
 
     #[test]
-    fn an_outline_has_all_keys_and_no_value() {
+    fn json_has_all_keys_and_no_values() {
         let put = pb::PutRequest { key: "a".into(), value: "secret".into(), lease: 7, ..Default::default() };
         let range = pb::DeleteRangeRequest { key: b"\xff"[..].into(), range_end: "\0".into(), ..Default::default() };
         let ops = [Request::RequestPut(put), Request::RequestDeleteRange(range)];
         let success = ops.map(|request| pb::RequestOp { request: Some(request) }).to_vec();
         let txn = pb::TxnRequest { success, ..Default::default() }.encode_to_vec();
-        let Outline { fields, keys, is_cut } = Outline::of("/etcdserverpb.KV/Txn", &txn).unwrap();
+        let RedactedRequest { fields, keys, is_truncated } =
+            RedactedRequest::decode("/etcdserverpb.KV/Txn", &txn).unwrap();
         assert_eq!(keys, [(b"a".to_vec(), vec![]), (b"\xff".to_vec(), b"\0".to_vec())]);
         let hash = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
         let put = json!({ "key": "a", "value": { "bytes": 6, "sha256": hash }, "lease": "7" });
         let delete = json!({ "key": { "base64": "/w==" }, "range_end": "\0" });
         let success = json!([{ "request_put": put }, { "request_delete_range": delete }]);
-        assert_eq!((Json::from(fields), is_cut), (json!({ "success": success }), false));
+        assert_eq!((Json::from(fields), is_truncated), (json!({ "success": success }), false));
         let user = pb::AuthUserAddRequest {
             name: "bob".into(),
             password: "x".into(),
             hashed_password: "y".into(),
             options: None,
         };
-        let outline = Outline::of("/etcdserverpb.Auth/UserAdd", &user.encode_to_vec()).unwrap();
-        assert_eq!(Json::from(outline.fields), json!({ "name": "bob" }));
-        assert!(outline.keys.is_empty());
+        let redacted = RedactedRequest::decode("/etcdserverpb.Auth/UserAdd", &user.encode_to_vec()).unwrap();
+        assert_eq!(Json::from(redacted.fields), json!({ "name": "bob" }));
+        assert!(redacted.keys.is_empty());
     }
 
     #[test]
-    fn of_a_message_without_its_end_the_keys_are_known_that_are_there() {
+    fn truncated_message_yields_the_keys_present() {
         let put = pb::PutRequest { key: "a/long/key".into(), value: vec![7; 100].into(), ..Default::default() };
         let op = pb::RequestOp { request: Some(Request::RequestPut(put.clone())) };
         let txn = pb::TxnRequest { success: vec![op.clone(), op], ..Default::default() };
         let keys = |path: &str, message: Vec<u8>| {
-            let outline = Outline::of(path, &message).unwrap();
-            assert!(outline.is_cut && outline.fields.is_empty());
-            outline.keys.into_iter().map(|(key, _)| String::from_utf8(key).unwrap()).collect::<Vec<_>>()
+            let redacted = RedactedRequest::decode(path, &message).unwrap();
+            assert!(redacted.is_truncated && redacted.fields.is_empty());
+            redacted.keys.into_iter().map(|(key, _)| String::from_utf8(key).unwrap()).collect::<Vec<_>>()
         };
-        let cut = |message: Vec<u8>, len: usize| message[..len].to_vec();
-        assert_eq!(keys("/etcdserverpb.KV/Put", cut(put.encode_to_vec(), 60)), ["a/long/key"]);
-        assert_eq!(keys("/etcdserverpb.KV/Put", cut(put.encode_to_vec(), 8)), ["a/long"]);
+        let truncate = |message: Vec<u8>, len: usize| message[..len].to_vec();
+        assert_eq!(keys("/etcdserverpb.KV/Put", truncate(put.encode_to_vec(), 60)), ["a/long/key"]);
+        assert_eq!(keys("/etcdserverpb.KV/Put", truncate(put.encode_to_vec(), 8)), ["a/long"]);
         let len = txn.encoded_len();
-        assert_eq!(keys("/etcdserverpb.KV/Txn", cut(txn.encode_to_vec(), len - 50)), ["a/long/key"; 2]);
+        assert_eq!(keys("/etcdserverpb.KV/Txn", truncate(txn.encode_to_vec(), len - 50)), ["a/long/key"; 2]);
     }
 
     /// Otherwise the audit log would take it for a request about nothing, and leave it out.
     #[test]
-    fn of_very_deep_transactions_it_is_known_that_there_is_more() {
+    fn deeply_nested_txn_is_marked_truncated() {
         let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
         let range = pb::RequestOp { request: Some(Request::RequestRange(range)) };
-        let txn = (0..100).fold(pb::TxnRequest::default(), |within, _| {
-            let within = pb::RequestOp { request: Some(Request::RequestTxn(within)) };
-            pb::TxnRequest { success: vec![range.clone(), within], ..Default::default() }
+        let txn = (0..100).fold(pb::TxnRequest::default(), |inner, _| {
+            let inner = pb::RequestOp { request: Some(Request::RequestTxn(inner)) };
+            pb::TxnRequest { success: vec![range.clone(), inner], ..Default::default() }
         });
-        let outline = Outline::of("/etcdserverpb.KV/Txn", &txn.encode_to_vec()).unwrap();
-        assert!(outline.is_cut && outline.fields.is_empty());
-        assert_eq!(outline.keys[0], (b"k".to_vec(), vec![]));
+        let redacted = RedactedRequest::decode("/etcdserverpb.KV/Txn", &txn.encode_to_vec()).unwrap();
+        assert!(redacted.is_truncated && redacted.fields.is_empty());
+        assert_eq!(redacted.keys[0], (b"k".to_vec(), vec![]));
     }
 
     #[test]
-    fn an_outline_has_an_end() {
+    fn json_length_is_bounded() {
         let put = |_| pb::RequestOp { request: Some(Request::RequestPut(pb::PutRequest::default())) };
         let txn = pb::TxnRequest { success: (0..100_000).map(put).collect(), ..Default::default() };
-        let outline = Outline::of("/etcdserverpb.KV/Txn", &txn.encode_to_vec()).unwrap();
-        assert!(outline.is_cut && Json::from(outline.fields).to_string().len() < 100_000);
-        assert_eq!(key(&vec![b'k'; TEXT_BYTES_MAX + 1])["bytes"], TEXT_BYTES_MAX + 1);
-        assert!(Outline::of("/etcdserverpb.KV/Nope", b"").is_none() && Outline::of("/x", b"").is_none());
+        let redacted = RedactedRequest::decode("/etcdserverpb.KV/Txn", &txn.encode_to_vec()).unwrap();
+        assert!(redacted.is_truncated && Json::from(redacted.fields).to_string().len() < 100_000);
+        assert_eq!(key_to_json(&vec![b'k'; TEXT_BYTES_MAX + 1])["bytes"], TEXT_BYTES_MAX + 1);
+        assert!(
+            RedactedRequest::decode("/etcdserverpb.KV/Nope", b"").is_none()
+                && RedactedRequest::decode("/x", b"").is_none()
+        );
     }
 
     #[test]
-    fn a_text_has_an_end() {
+    fn text_length_is_bounded() {
         let range = pb::RangeRequest { key: vec![0; 1 << 20].into(), limit: 7, ..Default::default() };
-        let text = loggable_message("etcdserverpb.RangeRequest", &range);
+        let text = message_to_text("etcdserverpb.RangeRequest", &range);
         assert!(text.len() < 5 * TEXT_BYTES_MAX && text.ends_with('…'), "{}", text.len());
-        assert_eq!(loggable("etcdserverpb.RangeRequest", b"\xff"), "");
+        assert_eq!(to_text("etcdserverpb.RangeRequest", b"\xff"), "");
     }
 }

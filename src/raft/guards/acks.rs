@@ -34,11 +34,11 @@ impl Ack {
     /// Compares a member's vote term and last log id with this acknowledgement.
     ///
     /// A log whose last id is at least a committed id contains that entry (Raft thesis, §3.6.1).
-    pub fn missing_from(&self, term: u64, last: Option<LogId>) -> Option<Lost> {
+    pub fn missing_from(&self, term: u64, last: Option<LogId>) -> Option<RollbackEvidence> {
         let required = if term <= self.term { self.matching.max(self.committed) } else { self.committed };
         match required {
-            Some(acknowledged) if last < required => Some(Lost::Entries { acknowledged, last }),
-            _ => (term < self.term).then_some(Lost::Vote { acknowledged: self.term, term }),
+            Some(acknowledged) if last < required => Some(RollbackEvidence::Entries { acknowledged, last }),
+            _ => (term < self.term).then_some(RollbackEvidence::Vote { acknowledged: self.term, term }),
         }
     }
 
@@ -50,7 +50,7 @@ impl Ack {
 
 /// The evidence that a member was rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lost {
+pub enum RollbackEvidence {
     /// Its log ends before an entry that it acknowledged.
     Entries {
         /// That entry.
@@ -67,7 +67,7 @@ pub enum Lost {
     },
 }
 
-impl std::fmt::Display for Lost {
+impl std::fmt::Display for RollbackEvidence {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let parts = |id: LogId| (id.index, id.leader_id.term);
         match *self {
@@ -91,7 +91,7 @@ pub struct Acks {
     pub recorded: Notify,
     /// Notified when a member, this one included, turns out to be rolled back.
     pub detected: Notify,
-    own_loss: OnceLock<Lost>,
+    own_rollback: OnceLock<RollbackEvidence>,
 }
 
 #[derive(Default)]
@@ -127,13 +127,13 @@ impl Acks {
     }
 
     /// The newest acknowledgement of `member`; the default if there is none.
-    pub fn of(&self, member: u64) -> Ack {
+    pub fn get(&self, member: u64) -> Ack {
         self.state.lock().by_member.get(&member).copied().unwrap_or_default()
     }
 
     /// The last entry that `member` has acknowledged to the leader of `term`.
     pub fn matching(&self, member: u64, term: u64) -> Option<LogId> {
-        let ack = self.of(member);
+        let ack = self.get(member);
         ack.matching.filter(|_| ack.term == term)
     }
 
@@ -145,7 +145,8 @@ impl Acks {
             if committed.is_some_and(|id| id.leader_id.term == ack.term) {
                 ack.committed = ack.committed.max(ack.matching.min(committed));
             }
-            let (matching, committed) = (ack.matching.map(codec::id), ack.committed.map(codec::id));
+            let (matching, committed) =
+                (ack.matching.map(codec::encode_log_id), ack.committed.map(codec::encode_log_id));
             peer::Acknowledgement { member_id, term: ack.term, matching, committed }
         });
         report.collect()
@@ -158,7 +159,8 @@ impl Acks {
             if by_member.len() >= MEMBERS_MAX && !by_member.contains_key(&reported.member_id) {
                 continue;
             }
-            let (matching, committed) = (reported.matching.map(codec::to_id), reported.committed.map(codec::to_id));
+            let (matching, committed) =
+                (reported.matching.map(codec::decode_log_id), reported.committed.map(codec::decode_log_id));
             let ack = Ack { term: reported.term, matching, committed };
             by_member.entry(reported.member_id).or_default().merge(ack);
         }
@@ -172,7 +174,7 @@ impl Acks {
     }
 
     /// Notes that another member was rolled back, and logs it once.
-    pub fn note_rolled_back(&self, member: u64) {
+    pub fn mark_rolled_back(&self, member: u64) {
         if self.state.lock().rolled_back.insert(member) {
             tracing::error!(
                 member = format!("{member:x}"),
@@ -189,15 +191,15 @@ impl Acks {
     }
 
     /// Notes that this member was rolled back. The first evidence stays.
-    pub fn note_own_loss(&self, lost: Lost) {
-        if self.own_loss.set(lost).is_ok() {
+    pub fn record_own_rollback(&self, evidence: RollbackEvidence) {
+        if self.own_rollback.set(evidence).is_ok() {
             self.detected.notify_one();
         }
     }
 
     /// The evidence, if this member was rolled back.
-    pub fn own_loss(&self) -> Option<Lost> {
-        self.own_loss.get().copied()
+    pub fn own_rollback(&self) -> Option<RollbackEvidence> {
+        self.own_rollback.get().copied()
     }
 }
 
@@ -207,7 +209,7 @@ mod tests {
     use crate::persist::raft_types::log_id;
 
     #[test]
-    fn a_later_leader_may_truncate_an_acknowledged_entry_unless_it_is_committed() {
+    fn later_leader_may_truncate_only_uncommitted_entries() {
         let ack = Ack { term: 3, matching: Some(log_id(3, 9)), committed: Some(log_id(3, 7)) };
         let is_lost = |term, last| ack.missing_from(term, last).is_some();
         assert!(!is_lost(3, Some(log_id(3, 9))));
@@ -220,9 +222,9 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_vote_is_detected_without_lost_entries() {
+    fn lost_vote_is_detected_without_lost_entries() {
         let ack = Ack { term: 3, matching: Some(log_id(2, 9)), committed: None };
-        assert_eq!(ack.missing_from(2, Some(log_id(2, 9))), Some(Lost::Vote { acknowledged: 3, term: 2 }));
+        assert_eq!(ack.missing_from(2, Some(log_id(2, 9))), Some(RollbackEvidence::Vote { acknowledged: 3, term: 2 }));
         assert_eq!(Ack::default().missing_from(0, None), None);
     }
 
@@ -238,7 +240,7 @@ mod tests {
         for reports in [[&old, &new], [&new, &old]] {
             let follower = Acks::default();
             reports.into_iter().for_each(|report| follower.merge(report));
-            assert_eq!(follower.of(2), Ack { term: 4, matching: Some(log_id(4, 8)), committed: Some(log_id(3, 7)) });
+            assert_eq!(follower.get(2), Ack { term: 4, matching: Some(log_id(4, 8)), committed: Some(log_id(3, 7)) });
         }
     }
 }

@@ -26,19 +26,19 @@ use std::sync::{Arc, OnceLock};
 use openraft::raft::AppendEntriesRequest;
 
 use crate::persist::raft_types::{LogId, TypeConfig, Vote};
-use crate::raft::applier::Replica;
+use crate::raft::applier::Applier;
 use crate::raft::log_store::LogStore;
 
 /// Terms between a snapshot and the first leader of the cluster that begins from it now: as many as minutes have passed since 1970.
 /// That is more than anybody was elected in since it was taken, and more than the last time that somebody began from it.
-pub fn terms_left_out(unix_millis: u64) -> u64 {
+pub fn restore_term_gap(unix_millis: u64) -> u64 {
     unix_millis / 60_000
 }
 
 /// This member and a leader do not go on from the same past.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("member {leader:x} leads with another entry {index} than this one has applied")]
-pub struct Parted {
+pub struct Divergence {
     /// Who leads.
     pub leader: u64,
     /// The entry by which it was noticed.
@@ -47,48 +47,48 @@ pub struct Parted {
 
 /// What this member has applied, to be compared with what leaders have. Clones share it.
 #[derive(Clone)]
-pub struct Past {
-    replica: Arc<Replica>,
+pub struct DivergenceGuard {
+    applier: Arc<Applier>,
     log_store: LogStore,
-    parted: Arc<OnceLock<Parted>>,
+    divergence: Arc<OnceLock<Divergence>>,
 }
 
-impl Past {
+impl DivergenceGuard {
     /// Of a member that may yet apply more.
-    pub fn new(replica: Arc<Replica>, log_store: LogStore) -> Self {
-        Self { replica, log_store, parted: Arc::default() }
+    pub fn new(applier: Arc<Applier>, log_store: LogStore) -> Self {
+        Self { applier, log_store, divergence: Arc::default() }
     }
 
     /// Compares everything that a leader's message speaks of.
     ///
     /// # Errors
     /// [`Parted`]; the member must end, and openraft must not see the message.
-    pub fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Parted> {
-        let told = [request.prev_log_id, request.leader_commit].into_iter().flatten();
-        self.check(&request.vote, told.chain(request.entries.iter().map(|entry| entry.log_id)))
+    pub fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Divergence> {
+        let referenced = [request.prev_log_id, request.leader_commit].into_iter().flatten();
+        self.check(&request.vote, referenced.chain(request.entries.iter().map(|entry| entry.log_id)))
     }
 
     /// Compares entries that are in the log of the leader with this vote.
     ///
     /// # Errors
     /// As [`Past::check_append`].
-    pub fn check(&self, vote: &Vote, entries: impl IntoIterator<Item = LogId>) -> Result<(), Parted> {
+    pub fn check(&self, vote: &Vote, entries: impl IntoIterator<Item = LogId>) -> Result<(), Divergence> {
         // The index first: then the term is that of the entry there, or a later one.
-        let index = self.replica.applied_index();
-        let term = self.replica.applied_term();
+        let index = self.applier.applied_index();
+        let term = self.applier.applied_term();
         // At 0 a log begins, or nothing is applied yet.
-        let is_other = |id: &LogId| (1..=index).contains(&id.index) && id.leader_id.term > term;
-        let Some(other) = entries.into_iter().find(is_other) else { return Ok(()) };
+        let conflicts = |id: &LogId| (1..=index).contains(&id.index) && id.leader_id.term > term;
+        let Some(conflict) = entries.into_iter().find(conflicts) else { return Ok(()) };
         // Read behind the above: whoever had it committed was elected in this term, or before.
         if self.log_store.vote().is_some_and(|own| own.leader_id.term > vote.leader_id.term) {
             return Ok(());
         }
-        let parted = Parted { leader: vote.leader_id.voted_for, index: other.index };
-        Err(*self.parted.get_or_init(|| parted))
+        let divergence = Divergence { leader: vote.leader_id.voted_for, index: conflict.index };
+        Err(*self.divergence.get_or_init(|| divergence))
     }
 
     /// Whether any leader has gone on from another past.
-    pub fn parted(&self) -> Option<Parted> {
-        self.parted.get().copied()
+    pub fn divergence(&self) -> Option<Divergence> {
+        self.divergence.get().copied()
     }
 }

@@ -22,23 +22,23 @@ impl Node {
         // This member may be the last to hear of a new one.
         self.read_barrier().await?;
         let others = self.members().into_iter().map(|member| member.id).filter(|id| *id != self.identity.member_id);
-        let told = join_all(others.map(|id| async move { (id, self.entry_format_of(id).await) })).await;
-        check(format, &told)
+        let reports = join_all(others.map(|id| async move { (id, self.query_entry_format(id).await) })).await;
+        check(format, &reports)
     }
 
     /// What a member says that it reads; `None` when it does not answer.
-    async fn entry_format_of(&self, id: u64) -> Option<u32> {
+    async fn query_entry_format(&self, id: u64) -> Option<u32> {
         let peer = self.peers.get(id)?;
         let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
-        let answer = peer.control(peer.answer_deadline * 2, &request).await;
-        answer.ok().map(|answer| answer.entry_format)
+        let response = peer.call_control(peer.response_timeout * 2, &request).await;
+        response.ok().map(|response| response.entry_format)
     }
 }
 
 /// Whether all members read a format, by what each has told. A build from before members told it says 0.
-fn check(format: u32, told: &[(u64, Option<u32>)]) -> Result<(), Error> {
-    let reads = |said: Option<u32>| said.is_some_and(|said| said >= format);
-    told.iter().find(|(_, said)| !reads(*said)).map_or(Ok(()), |(id, _)| Err(Error::Unreadable(*id)))
+fn check(format: u32, reports: &[(u64, Option<u32>)]) -> Result<(), Error> {
+    let can_decode = |supported: Option<u32>| supported.is_some_and(|supported| supported >= format);
+    reports.iter().find(|(_, supported)| !can_decode(*supported)).map_or(Ok(()), |(id, _)| Err(Error::Unreadable(*id)))
 }
 
 #[cfg(test)]
@@ -46,11 +46,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_format_is_used_when_every_member_has_said_that_it_reads_it() {
+    fn format_requires_support_from_every_member() {
         assert_eq!(check(2, &[]), Ok(()));
         assert_eq!(check(2, &[(7, Some(2)), (8, Some(3))]), Ok(()));
-        for said in [None, Some(0), Some(1)] {
-            assert_eq!(check(2, &[(7, Some(2)), (8, said)]), Err(Error::Unreadable(8)), "{said:?}");
+        for supported in [None, Some(0), Some(1)] {
+            assert_eq!(check(2, &[(7, Some(2)), (8, supported)]), Err(Error::Unreadable(8)), "{supported:?}");
         }
         assert_eq!(check(3, &[(7, Some(2)), (8, Some(3))]), Err(Error::Unreadable(7)));
     }

@@ -15,8 +15,8 @@ use crate::raft::{Node, read_index};
 
 impl Node {
     /// Makes the handshake with every member that responds in time.
-    pub(crate) async fn shake_hands(&self) {
-        join_all(self.peers.all().iter().map(|peer| peer.shake_hands())).await;
+    pub(crate) async fn handshake_all(&self) {
+        join_all(self.peers.all().iter().map(|peer| peer.handshake())).await;
         self.detect_own_rollback();
     }
 
@@ -24,9 +24,9 @@ impl Node {
     pub(crate) async fn run_handshakes(self: Arc<Self>) {
         // A new member has nothing to compare, and most of a new cluster may not be up yet.
         if self.log_store.vote().is_some() {
-            self.shake_hands().await;
+            self.handshake_all().await;
         }
-        self.has_shaken_hands.send_replace(true);
+        self.handshakes_done.send_replace(true);
         let mut leadership = self.watch_leadership();
         while self.identity.origin.get().is_none() {
             if let Some(origin) = self.leader_peer().and_then(|leader| leader.origin()) {
@@ -51,8 +51,8 @@ impl Node {
         if others.is_empty() {
             return None;
         }
-        let roster = self.replica.roster();
-        let membership = roster.membership.membership();
+        let cluster_members = self.applier.cluster_members();
+        let membership = cluster_members.membership.membership();
         let rest = membership.voter_ids().filter(|id| !others.contains(id)).collect();
         if read_index::is_quorum(membership, &rest) {
             return None;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::{self, Disk};
-use crate::storage::write_gate::Workplace;
+use crate::storage::write_gate::WriteGate;
 
 /// Exists from the detection of a rollback until its repair. Only its existence counts; it holds
 /// the evidence as text for the operator.
@@ -20,7 +20,7 @@ pub const ORIGIN_FILE: &str = "member/origin";
 pub struct MemberFiles {
     disk: Arc<dyn Disk>,
     root: PathBuf,
-    workplace: Arc<Workplace>,
+    write_gate: Arc<WriteGate>,
 }
 
 impl std::fmt::Debug for MemberFiles {
@@ -31,8 +31,8 @@ impl std::fmt::Debug for MemberFiles {
 
 impl MemberFiles {
     /// The files of this directory.
-    pub fn of(dir: &DataDir) -> Self {
-        Self { disk: dir.disk().clone(), root: dir.root().to_owned(), workplace: dir.workplace().clone() }
+    pub fn new(dir: &DataDir) -> Self {
+        Self { disk: dir.disk().clone(), root: dir.root().to_owned(), write_gate: dir.write_gate().clone() }
     }
 
     /// Reads a file; `None` if it does not exist. Blocks.
@@ -67,8 +67,8 @@ impl MemberFiles {
         })
     }
 
-    fn with_path<T>(&self, name: &str, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
-        let (_present, path) = (self.workplace.enter()?, self.root.join(name));
-        act(&path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+    fn with_path<T>(&self, name: &str, operation: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+        let (_guard, path) = (self.write_gate.enter()?, self.root.join(name));
+        operation(&path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     }
 }

@@ -40,9 +40,9 @@ use crate::raft::transport::codec::Malformed;
 use crate::raft::transport::{self, CallError, GROUP, Peer};
 
 /// How often others are asked who is in the cluster, because somebody unknown speaks; each time all of them are learnt.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const MEMBER_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Members that one answer may make known.
-const LISTED_MAX: usize = 64;
+const MEMBERS_PER_RESPONSE_MAX: usize = 64;
 
 impl Node {
     /// Whether a message is for this member, of this cluster, and from the member that it names;
@@ -56,7 +56,7 @@ impl Node {
             return Ok(());
         }
         if self.authenticate(envelope).await?.has_other_origin() {
-            return Err(Rejection::Origin);
+            return Err(Rejection::OriginMismatch);
         }
         self.detect_own_rollback();
         if self.is_rolled_back() { Err(Rejection::RolledBack) } else { Ok(()) }
@@ -65,21 +65,21 @@ impl Node {
     /// The sender of a message, if the message is its own.
     async fn authenticate(&self, envelope: &Envelope) -> Result<Arc<Peer>, Rejection> {
         let sender = match self.peers.get(envelope.from) {
-            Some(known) if known.has_proven(envelope.secret) => return Ok(known),
+            Some(known) if known.is_secret_verified(envelope.secret) => return Ok(known),
             Some(known) => Some(known),
             None => self.find_member(envelope.from).await,
         };
-        let stranger = Rejection::Stranger(envelope.from);
-        let sender = sender.ok_or_else(|| stranger.clone())?;
-        match sender.prove(envelope.secret).await {
+        let rejection = Rejection::Unauthenticated(envelope.from);
+        let sender = sender.ok_or_else(|| rejection.clone())?;
+        match sender.verify_secret(envelope.secret).await {
             Ok(true) => return Ok(sender),
             Ok(false) => {}
             Err(failure) => {
                 tracing::debug!(%failure, "a member does not say whether a message is its own");
-                self.look_for(sender.id).await;
+                self.refresh_peer_urls(sender.id).await;
             }
         }
-        Err(stranger)
+        Err(rejection)
     }
 
     /// Whether an envelope is addressed to this member, and not by one that was removed. It may lie about its sender.
@@ -89,17 +89,17 @@ impl Node {
     pub fn check_envelope<'e>(&self, envelope: Option<&'e Envelope>) -> Result<&'e Envelope, Rejection> {
         let envelope = envelope.ok_or_else(|| Malformed("no envelope".to_owned()))?;
         if envelope.group != GROUP {
-            return Err(Rejection::Group(envelope.group));
+            return Err(Rejection::UnknownGroup(envelope.group));
         }
         if envelope.cluster_id != self.identity.cluster_id {
-            return Err(Rejection::Cluster);
+            return Err(Rejection::ClusterMismatch);
         }
         if envelope.to != self.identity.member_id {
-            return Err(Rejection::Member { found: self.identity.member_id, wanted: envelope.to });
+            return Err(Rejection::MemberMismatch { actual: self.identity.member_id, expected: envelope.to });
         }
         if envelope.from == self.identity.member_id {
             // It does not speak to itself, and must not come to count itself among the others.
-            return Err(Rejection::Stranger(envelope.from));
+            return Err(Rejection::Unauthenticated(envelope.from));
         }
         if self.is_removed(envelope.from) && !planted(Mutant::RemovedReturns) {
             return Err(Rejection::Removed);
@@ -110,76 +110,77 @@ impl Node {
     /// The way to a member that is not in the membership applied here.
     async fn find_member(&self, id: u64) -> Option<Arc<Peer>> {
         // One at a time: the others find what the first has learnt.
-        let mut next_ask = self.next_ask.lock().await;
+        let mut next_query = self.next_member_query.lock().await;
         if let Some(known) = self.peers.get(id) {
             return Some(known);
         }
         let newest = self.raft.with_raft_state(move |state| state.membership_state.effective().get_node(&id).cloned());
         if let Some(info) = newest.await.ok()? {
-            self.peers.introduce(id, info.peer_urls, true);
+            self.peers.add_discovered(id, info.peer_urls, true);
             return self.peers.get(id);
         }
         let now = self.meter().clock.now();
-        if now >= *next_ask {
-            *next_ask = now + ASK_INTERVAL;
+        if now >= *next_query {
+            *next_query = now + MEMBER_QUERY_INTERVAL;
             // On its own, for whoever speaks may give up before the slowest has answered, and nobody would learn anything.
-            if let Err(error) = tokio::spawn(self.ask_around(id)).await {
+            if let Err(error) = tokio::spawn(self.query_member_lists(id)).await {
                 tracing::warn!(%error, "asking who is in the cluster ended early");
             }
         }
-        let found = self.peers.get(id);
-        if found.is_none() {
+        let peer = self.peers.get(id);
+        if peer.is_none() {
             tracing::warn!(
                 from = format!("{id:x}"),
                 "somebody speaks as a member that nobody here knows, and is refused; if it is one, start this member again \
                  with an --initial-cluster that names a member that runs"
             );
         }
-        found
+        peer
     }
 
     /// Learns where a member may be that is not found where it was, for its next message.
-    async fn look_for(&self, id: u64) {
+    async fn refresh_peer_urls(&self, id: u64) {
         let newest = self.raft.with_raft_state(move |state| state.membership_state.effective().get_node(&id).cloned());
         if let Ok(Some(info)) = newest.await {
-            self.peers.introduce(id, info.peer_urls, true);
+            self.peers.add_discovered(id, info.peer_urls, true);
         }
         let now = self.meter().clock.now();
         // Whoever asks at this moment learns it for all.
-        if let Ok(mut next_ask) = self.next_ask.try_lock()
-            && now >= *next_ask
+        if let Ok(mut next_query) = self.next_member_query.try_lock()
+            && now >= *next_query
         {
-            *next_ask = now + ASK_INTERVAL;
-            tokio::spawn(self.ask_around(id));
+            *next_query = now + MEMBER_QUERY_INTERVAL;
+            tokio::spawn(self.query_member_lists(id));
         }
     }
 
     /// Learns who is in the cluster from all who answer at addresses known to be members', from each as soon as it does; most of all
     /// where the one is who is `sought`.
-    fn ask_around(&self, sought: u64) -> impl Future<Output = ()> + Send + 'static {
-        let (peers, identity, roster) = (self.peers.clone(), self.identity.clone(), self.replica.roster());
+    fn query_member_lists(&self, sender_id: u64) -> impl Future<Output = ()> + Send + 'static {
+        let (peers, identity, cluster_members) =
+            (self.peers.clone(), self.identity.clone(), self.applier.cluster_members());
         let known = peers.all();
-        let asked: BTreeSet<Vec<String>> = known.iter().map(|peer| peer.urls().to_vec()).collect();
-        let by_operator: Vec<Vec<String>> =
-            self.options.contacts.iter().filter(|urls| !asked.contains(*urls)).cloned().collect();
+        let known_urls: BTreeSet<Vec<String>> = known.iter().map(|peer| peer.urls().to_vec()).collect();
+        let contacts: Vec<Vec<String>> =
+            self.options.contacts.iter().filter(|urls| !known_urls.contains(*urls)).cloned().collect();
         async move {
-            let learn = |answer: Result<MembersResponse, CallError>| {
-                let Ok(answer) = answer else { return };
-                if answer.cluster_id != identity.cluster_id {
+            let merge = |response: Result<MembersResponse, CallError>| {
+                let Ok(response) = response else { return };
+                if response.cluster_id != identity.cluster_id {
                     return;
                 }
-                for member in answer.members.into_iter().take(LISTED_MAX) {
-                    if member.id != identity.member_id && !roster.removed.contains(&member.id) {
-                        peers.introduce(member.id, member.peer_ur_ls, member.id == sought);
+                for member in response.members.into_iter().take(MEMBERS_PER_RESPONSE_MAX) {
+                    if member.id != identity.member_id && !cluster_members.removed.contains(&member.id) {
+                        peers.add_discovered(member.id, member.peer_ur_ls, member.id == sender_id);
                     }
                 }
             };
-            let by_members = known.iter().map(async |peer| learn(peer.members(false, peer.answer_deadline).await));
-            let deadline = transport::answer_deadline(&*peers.dial());
-            let by_operator = by_operator
+            let peer_queries = known.iter().map(async |peer| merge(peer.members(false, peer.response_timeout).await));
+            let timeout = transport::response_timeout(&*peers.dial());
+            let contact_queries = contacts
                 .into_iter()
-                .map(async |urls| learn(transport::ask_members(peers.dial(), urls, false, deadline).await));
-            tokio::join!(join_all(by_members), join_all(by_operator));
+                .map(async |urls| merge(transport::fetch_members(peers.dial(), urls, false, timeout).await));
+            tokio::join!(join_all(peer_queries), join_all(contact_queries));
         }
     }
 }

@@ -34,7 +34,7 @@ impl Origin {
     ///
     /// # Errors
     /// Those of [`Store::hash_kv`].
-    pub fn of(store: &Store, first: LogId) -> Result<Self, state::Error> {
+    pub fn compute(store: &Store, first: LogId) -> Result<Self, state::Error> {
         let digest = Sha256::new()
             .chain_update(first.leader_id.term.to_be_bytes())
             .chain_update(first.index.to_be_bytes())
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
     use crate::persist::raft_types::log_id;
     use crate::proto::etcdserverpb as pb;
-    use crate::state::{Answers, Command};
+    use crate::state::{Command, ResponseMode};
 
     /// The file of a member of three that was restored to one key, `k = v`.
     const FIXTURE: &str = "1 1e66f1c694ef168fb922baef1da905c2 0cacce36\n";
@@ -86,12 +86,12 @@ mod tests {
     fn origin(value: &'static str, first: LogId) -> Origin {
         let (store, put) =
             (Store::new(), pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() });
-        store.apply_answering(&Command::Put(put), Answers::Unheard);
-        Origin::of(&store, first).unwrap()
+        store.apply_with_mode(&Command::Put(put), ResponseMode::StatusOnly);
+        Origin::compute(&store, first).unwrap()
     }
 
     #[test]
-    fn the_digest_and_the_file_format_are_stable() {
+    fn digest_and_file_format_are_stable() {
         let origin = origin("v", log_id(1, 3));
         assert_eq!(origin.to_file(), FIXTURE);
         assert_eq!(Origin::from_file(FIXTURE.as_bytes()), Some(origin));
@@ -100,13 +100,13 @@ mod tests {
     }
 
     #[test]
-    fn another_value_or_position_at_the_same_revision_is_another_origin() {
+    fn origin_depends_on_values_and_raft_position() {
         assert_ne!(origin("v", log_id(1, 3)), origin("w", log_id(1, 3)));
         assert_ne!(origin("v", log_id(1, 3)), origin("v", log_id(1, 4)));
     }
 
     #[test]
-    fn a_corrupt_file_is_not_read_as_another_origin() {
+    fn corrupt_file_is_rejected() {
         for at in 0..FIXTURE.len() {
             let mut flipped = FIXTURE.as_bytes().to_vec();
             flipped[at] ^= 1;

@@ -15,39 +15,39 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Nothing is forgotten.
-const NOTHING: u64 = 0;
+const DISARMED: u64 = 0;
 /// Something may be, and nobody who was asked remembers it.
-const PERHAPS: u64 = u64::MAX;
+const ARMED: u64 = u64::MAX;
 
 /// Whether this member may have forgotten what it had promised: nothing, perhaps, or else the id of the member that remembers.
 #[derive(Debug, Default)]
-pub struct Amnesia(AtomicU64);
+pub struct RestoreGuard(AtomicU64);
 
-impl Amnesia {
+impl RestoreGuard {
     /// Of a member that was restored from a snapshot and has not taken part since.
-    pub fn of_restored() -> Self {
-        Self(AtomicU64::new(PERHAPS))
+    pub fn armed() -> Self {
+        Self(AtomicU64::new(ARMED))
     }
 
     /// Whether nobody need be asked.
-    pub fn is_over(&self) -> bool {
-        self.0.load(Ordering::Acquire) == NOTHING
+    pub fn is_disarmed(&self) -> bool {
+        self.0.load(Ordering::Acquire) == DISARMED
     }
 
     /// Notes that a member knows this one by name; unless it is over, for then everybody does.
-    pub fn note(&self, other: u64) {
-        self.0.compare_exchange(PERHAPS, other, Ordering::AcqRel, Ordering::Acquire).ok();
+    pub fn trip(&self, peer_id: u64) {
+        self.0.compare_exchange(ARMED, peer_id, Ordering::AcqRel, Ordering::Acquire).ok();
     }
 
     /// Who remembers this member, which must end then.
-    pub fn noted(&self) -> Option<u64> {
-        Some(self.0.load(Ordering::Acquire)).filter(|other| ![NOTHING, PERHAPS].contains(other))
+    pub fn tripped_by(&self) -> Option<u64> {
+        Some(self.0.load(Ordering::Acquire)).filter(|peer_id| ![DISARMED, ARMED].contains(peer_id))
     }
 
     /// Says that this member takes part from now on; `false` when somebody remembers it, and it must not.
-    pub fn end(&self) -> bool {
-        let ended = self.0.compare_exchange(PERHAPS, NOTHING, Ordering::AcqRel, Ordering::Acquire);
-        ended.is_ok() || ended == Err(NOTHING)
+    pub fn disarm(&self) -> bool {
+        let previous = self.0.compare_exchange(ARMED, DISARMED, Ordering::AcqRel, Ordering::Acquire);
+        previous.is_ok() || previous == Err(DISARMED)
     }
 }
 
@@ -56,16 +56,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_takes_part_is_remembered_by_nobody_and_who_is_remembered_takes_no_part() {
-        let amnesia = Amnesia::of_restored();
-        assert!(!amnesia.is_over() && amnesia.end() && amnesia.is_over());
-        amnesia.note(7);
-        assert!(amnesia.noted().is_none() && amnesia.end(), "by then everybody knows its name");
-        let amnesia = Amnesia::of_restored();
-        amnesia.note(7);
-        amnesia.note(8);
-        assert!(!amnesia.end() && !amnesia.is_over());
-        assert_eq!(amnesia.noted(), Some(7));
-        assert!(Amnesia::default().is_over() && Amnesia::default().end());
+    fn tripping_and_disarming_are_mutually_exclusive() {
+        let guard = RestoreGuard::armed();
+        assert!(!guard.is_disarmed() && guard.disarm() && guard.is_disarmed());
+        guard.trip(7);
+        assert!(guard.tripped_by().is_none() && guard.disarm(), "by then everybody knows its name");
+        let guard = RestoreGuard::armed();
+        guard.trip(7);
+        guard.trip(8);
+        assert!(!guard.disarm() && !guard.is_disarmed());
+        assert_eq!(guard.tripped_by(), Some(7));
+        assert!(RestoreGuard::default().is_disarmed() && RestoreGuard::default().disarm());
     }
 }

@@ -32,7 +32,7 @@ use crate::raft::transport::Peer;
 impl Node {
     /// Whether this member is known to be rolled back. [`Node::failed`] follows.
     pub fn is_rolled_back(&self) -> bool {
-        self.peers.acks().own_loss().is_some()
+        self.peers.acks().own_rollback().is_some()
     }
 
     /// Tracks the voters, and the learners that have published their names. Any other member is
@@ -49,14 +49,14 @@ impl Node {
     /// Compares this member's log with what it is known to have acknowledged.
     pub(super) fn detect_own_rollback(&self) {
         let acks = self.peers.acks();
-        let ack = acks.of(self.identity.member_id);
+        let ack = acks.get(self.identity.member_id);
         // An installed snapshot is applied before the log is purged up to it.
-        let applied = log_id(self.replica.applied_term(), self.replica.applied_index());
+        let applied = log_id(self.applier.applied_term(), self.applier.applied_index());
         let last = self.log_store.last().max(Some(applied));
         // Read last: a new leader's vote is saved before that leader truncates the log.
         let term = self.log_store.vote().map_or(0, |vote| vote.leader_id.term);
-        if let Some(lost) = ack.missing_from(term, last) {
-            acks.note_own_loss(lost);
+        if let Some(evidence) = ack.missing_from(term, last) {
+            acks.record_own_rollback(evidence);
         }
     }
 
@@ -72,10 +72,10 @@ impl Node {
     }
 
     /// Takes what an admitted `Confirm` request says about acknowledgements.
-    pub fn hear_of_acks(&self, request: &peer::ConfirmRequest) {
+    pub fn handle_ack_report(&self, request: &peer::ConfirmRequest) {
         let acks = self.peers.acks();
         if let Some(envelope) = request.envelope.filter(|_| request.is_rolled_back) {
-            acks.note_rolled_back(envelope.from);
+            acks.mark_rolled_back(envelope.from);
         }
         if !request.acknowledgements.is_empty() {
             acks.merge(&request.acknowledgements);
@@ -99,7 +99,7 @@ impl Node {
         let sent = self.peers.all().into_iter().filter(|peer| is_recipient(peer)).map(|peer| {
             let request = peer::ConfirmRequest { envelope: peer.envelope(), ..request.clone() };
             async move {
-                if let Err(failure) = peer.control(peer.answer_deadline * 2, &request).await {
+                if let Err(failure) = peer.call_control(peer.response_timeout * 2, &request).await {
                     tracing::debug!(%failure, "acknowledgements were not passed on");
                 }
             }
@@ -110,10 +110,10 @@ impl Node {
     /// Acts on each detected rollback, and returns after this member's own.
     pub(crate) async fn run_rollbacks(self: Arc<Self>) {
         let acks = self.peers.acks();
-        let lost = loop {
+        let evidence = loop {
             acks.detected.notified().await;
-            if let Some(lost) = acks.own_loss() {
-                break lost;
+            if let Some(evidence) = acks.own_rollback() {
+                break evidence;
             }
             for member in acks.rolled_back() {
                 self.withdraw_ack_of(member).await;
@@ -123,7 +123,7 @@ impl Node {
         };
         self.raft.runtime_config().elect(false);
         let me = self.identity.member_id;
-        let cause = format!("member {me:x} was rolled back: {lost}");
+        let cause = format!("member {me:x} was rolled back: {evidence}");
         let marked = async {
             let Some(files) = &self.identity.files else { return };
             if let Err(error) = files.write(ROLLED_BACK_FILE, format!("{cause}\n")).await {
@@ -131,7 +131,7 @@ impl Node {
             }
         };
         tokio::join!(marked, self.send_acks(true, |_| true));
-        self.end_with(format!(
+        self.fail_with(format!(
             "{cause}. Its data directory is an older copy, or its WAL has lost its tail, so it must not vote. Start it with \
              --resync-from-peers, or remove it from the cluster (etcdctl member remove {me:x}) and add it again without data"
         ));
@@ -139,7 +139,7 @@ impl Node {
 
     /// Steps down if a lost acknowledgement of `member` could still count towards a commit.
     async fn withdraw_ack_of(&self, member: u64) {
-        let ack = self.peers.acks().of(member);
+        let ack = self.peers.acks().get(member);
         let is_counted_here = self.log_store.vote() == Some(Vote::new_committed(ack.term, self.identity.member_id));
         if !is_counted_here || ack.matching <= self.log_store.committed() {
             return;

@@ -10,74 +10,74 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// For so long after a question of its clients a follower is taken to have more of them.
-const ASKS_AGAIN: Duration = Duration::from_secs(1);
+const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
 /// How much one follower hurries, as its leader knows.
 #[derive(Default)]
-pub struct Haste {
+pub struct ClientActivity {
     /// All that it asks for clients.
-    calls: Calls,
-    reads: Calls,
-    is_watched: AtomicBool,
+    requests: RequestTracker,
+    reads: RequestTracker,
+    has_watchers: AtomicBool,
 }
 
 /// Calls of one kind.
 #[derive(Default)]
-struct Calls {
+struct RequestTracker {
     /// When the last one came, milliseconds of the clock, plus one; 0 = never.
     last_ms: AtomicU64,
     /// Told of each.
-    next: Notify,
+    arrived: Notify,
 }
 
-impl Calls {
-    fn note(&self, now: Duration) {
+impl RequestTracker {
+    fn record(&self, now: Duration) {
         self.last_ms.store(now.as_millis() as u64 + 1, Ordering::Relaxed);
-        self.next.notify_waiters();
+        self.arrived.notify_waiters();
     }
 
     /// Whether there are probably more.
-    fn go_on(&self, now: Duration) -> bool {
+    fn is_active(&self, now: Duration) -> bool {
         let last = self.last_ms.load(Ordering::Relaxed);
-        last > 0 && now.saturating_sub(Duration::from_millis(last)) < ASKS_AGAIN
+        last > 0 && now.saturating_sub(Duration::from_millis(last)) < ACTIVITY_WINDOW
     }
 }
 
-impl Haste {
+impl ClientActivity {
     /// It sends what a client writes, at `now` by the clock.
-    pub fn note_write(&self, now: Duration) {
-        self.calls.note(now);
+    pub fn record_write(&self, now: Duration) {
+        self.requests.record(now);
     }
 
     /// It asks for a client that reads.
-    pub fn note_read(&self, now: Duration) {
-        self.calls.note(now);
-        self.reads.note(now);
+    pub fn record_read(&self, now: Duration) {
+        self.requests.record(now);
+        self.reads.record(now);
     }
 
     /// Whether clients watch keys there.
-    pub fn note_watched(&self, is_watched: bool) {
-        self.is_watched.store(is_watched, Ordering::Relaxed);
+    pub fn set_has_watchers(&self, has_watchers: bool) {
+        self.has_watchers.store(has_watchers, Ordering::Relaxed);
     }
 
     /// Whether somebody waits there at `now`.
-    pub fn is_great(&self, now: Duration) -> bool {
-        self.calls.go_on(now) || self.is_watched.load(Ordering::Relaxed)
+    pub fn needs_entries(&self, now: Duration) -> bool {
+        self.requests.is_active(now) || self.has_watchers.load(Ordering::Relaxed)
     }
 
     /// Whether somebody waits there for the news of a commit.
-    pub fn wants_news(&self, now: Duration) -> bool {
-        self.reads.go_on(now) || self.is_watched.load(Ordering::Relaxed)
+    pub fn needs_commit_index(&self, now: Duration) -> bool {
+        self.reads.is_active(now) || self.has_watchers.load(Ordering::Relaxed)
     }
 
     /// Returns when it asks something next.
-    pub async fn comes(&self) {
-        self.calls.next.notified().await;
+    pub async fn next_request(&self) {
+        self.requests.arrived.notified().await;
     }
 
     /// Returns when a client reads there next.
-    pub async fn reads(&self) {
-        self.reads.next.notified().await;
+    pub async fn next_read(&self) {
+        self.reads.arrived.notified().await;
     }
 }
 
@@ -88,23 +88,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_asks_or_is_watched_hurries_for_a_while() {
-        let haste = Haste::default();
+    async fn recent_requests_and_watchers_make_follower_active() {
+        let activity = ClientActivity::default();
         let second = Duration::from_secs(1);
-        assert!(!haste.is_great(second * 9) && !haste.wants_news(second * 9));
-        let (mut comes, mut reads) = (Box::pin(haste.comes()), Box::pin(haste.reads()));
-        assert!(poll!(&mut comes).is_pending() && poll!(&mut reads).is_pending());
-        haste.note_write(second * 9);
-        comes.await;
-        assert!(poll!(&mut reads).is_pending());
-        assert!(haste.is_great(second * 9) && !haste.is_great(second * 11));
-        assert!(!haste.wants_news(second * 9), "it has them from the answer");
-        haste.note_read(second * 9);
-        reads.await;
-        assert!(haste.wants_news(second * 9) && !haste.wants_news(second * 11));
-        haste.note_watched(true);
-        assert!(haste.is_great(second * 11) && haste.wants_news(second * 11));
-        haste.note_watched(false);
-        assert!(!haste.is_great(second * 11) && !haste.wants_news(second * 11));
+        assert!(!activity.needs_entries(second * 9) && !activity.needs_commit_index(second * 9));
+        let (mut next_request, mut next_read) = (Box::pin(activity.next_request()), Box::pin(activity.next_read()));
+        assert!(poll!(&mut next_request).is_pending() && poll!(&mut next_read).is_pending());
+        activity.record_write(second * 9);
+        next_request.await;
+        assert!(poll!(&mut next_read).is_pending());
+        assert!(activity.needs_entries(second * 9) && !activity.needs_entries(second * 11));
+        assert!(!activity.needs_commit_index(second * 9), "it has them from the answer");
+        activity.record_read(second * 9);
+        next_read.await;
+        assert!(activity.needs_commit_index(second * 9) && !activity.needs_commit_index(second * 11));
+        activity.set_has_watchers(true);
+        assert!(activity.needs_entries(second * 11) && activity.needs_commit_index(second * 11));
+        activity.set_has_watchers(false);
+        assert!(!activity.needs_entries(second * 11) && !activity.needs_commit_index(second * 11));
     }
 }

@@ -23,14 +23,14 @@ use parking_lot::Mutex;
 use crate::persist::raft_types::{LogId, Membership};
 
 /// For so long entries for a member wait that is not needed.
-pub const REST: Duration = Duration::from_millis(5);
+pub const LAZY_DELAY: Duration = Duration::from_millis(5);
 /// Whoever answers so much later than a member does so about as soon. It is twice as much once the member rests, so that two that are
 /// equally quick do not take turns.
-const LATER_MAX: Duration = Duration::from_micros(250);
+const LATENCY_TOLERANCE: Duration = Duration::from_micros(250);
 
 /// What a leader knows of how quick the others are.
 #[derive(Default)]
-pub struct Quickest {
+pub struct LazyReplication {
     // Guards all of it; locked for a moment by each message with entries, and by its answer.
     state: Mutex<State>,
 }
@@ -38,7 +38,7 @@ pub struct Quickest {
 #[derive(Default)]
 struct State {
     /// So many voters are a quorum; `None` while the membership changes, for then anybody may be needed.
-    needed: Option<usize>,
+    quorum_size: Option<usize>,
     voters: BTreeSet<u64>,
     /// The leader's own disk, too, under its id.
     followers: BTreeMap<u64, Follower>,
@@ -47,123 +47,124 @@ struct State {
 #[derive(Default)]
 struct Follower {
     /// Streams of entries to it: two for a moment, when one takes the place of another.
-    feeds: usize,
-    pace: Pace,
+    streams: usize,
+    mode: Mode,
     /// Some entries that it has yet to answer, and since when.
-    asked: Option<(LogId, Duration)>,
+    outstanding: Option<(LogId, Duration)>,
     /// How long it took to answer such, smoothed.
-    took: Duration,
+    latency: Duration,
 }
 
 /// When a member gets the next entries.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Pace {
+enum Mode {
     /// It has yet to get those before.
     #[default]
-    Behind,
-    AtOnce,
-    Rests,
+    CatchingUp,
+    Eager,
+    Lazy,
 }
 
 /// A stream of entries to a member, for as long as it lives.
-pub struct Feed {
-    quickest: Arc<Quickest>,
-    to: u64,
+pub struct StreamTracker {
+    policy: Arc<LazyReplication>,
+    member_id: u64,
 }
 
-impl Quickest {
+impl LazyReplication {
     /// Goes by this membership from now on.
-    pub fn follow(&self, membership: &Membership) {
-        let (needed, voters) = match &membership.get_joint_config()[..] {
+    pub fn set_membership(&self, membership: &Membership) {
+        let (quorum_size, voters) = match &membership.get_joint_config()[..] {
             [voters] => (Some(voters.len() / 2 + 1), voters.clone()),
             _ => (None, BTreeSet::new()),
         };
         let mut state = self.state.lock();
-        (state.needed, state.voters) = (needed, voters);
+        (state.quorum_size, state.voters) = (quorum_size, voters);
     }
 
     /// A stream to a member begins.
-    pub fn feed(self: &Arc<Self>, to: u64) -> Feed {
-        let feed = Feed { quickest: self.clone(), to };
-        feed.note(|follower| {
-            follower.feeds += 1;
-            (follower.pace, follower.asked) = (Pace::Behind, None);
+    pub fn track_stream(self: &Arc<Self>, member_id: u64) -> StreamTracker {
+        let stream = StreamTracker { policy: self.clone(), member_id };
+        stream.update(|follower| {
+            follower.streams += 1;
+            (follower.mode, follower.outstanding) = (Mode::CatchingUp, None);
         });
-        feed
+        stream
     }
 
     /// The disk of this member, which gets everything at once.
-    pub fn disk(self: &Arc<Self>, me: u64) -> Feed {
-        let disk = self.feed(me);
-        disk.note(|disk| disk.pace = Pace::AtOnce);
+    pub fn track_local_disk(self: &Arc<Self>, me: u64) -> StreamTracker {
+        let disk = self.track_stream(me);
+        disk.update(|disk| disk.mode = Mode::Eager);
         disk
     }
 }
 
 impl State {
     /// Whether there is a quorum without this member that answers about as soon.
-    fn is_quorum_without(&self, id: u64, now: Duration) -> bool {
-        let (Some(needed), Some(own)) = (self.needed, self.followers.get(&id)) else { return false };
-        let later_max = if own.pace == Pace::Rests { LATER_MAX * 2 } else { LATER_MAX };
-        let latest = own.takes(now) + later_max;
+    fn has_fast_quorum_without(&self, id: u64, now: Duration) -> bool {
+        let (Some(quorum_size), Some(own)) = (self.quorum_size, self.followers.get(&id)) else { return false };
+        let tolerance = if own.mode == Mode::Lazy { LATENCY_TOLERANCE * 2 } else { LATENCY_TOLERANCE };
+        let latency_max = own.estimated_latency(now) + tolerance;
         let others = self.followers.iter().filter(|(other, follower)| {
             **other != id
                 && self.voters.contains(*other)
-                && follower.feeds > 0
-                && follower.pace == Pace::AtOnce
-                && follower.takes(now) <= latest
+                && follower.streams > 0
+                && follower.mode == Mode::Eager
+                && follower.estimated_latency(now) <= latency_max
         });
-        others.count() >= needed
+        others.count() >= quorum_size
     }
 }
 
 impl Follower {
     /// How long it takes to answer, as far as that is known at `now`.
-    fn takes(&self, now: Duration) -> Duration {
-        let waited = self.asked.map(|(_, asked)| now.saturating_sub(asked));
-        self.took.max(waited.unwrap_or_default())
+    fn estimated_latency(&self, now: Duration) -> Duration {
+        let waited = self.outstanding.map(|(_, sent_at)| now.saturating_sub(sent_at));
+        self.latency.max(waited.unwrap_or_default())
     }
 }
 
-impl Feed {
-    fn note(&self, change: impl FnOnce(&mut Follower)) {
-        change(self.quickest.state.lock().followers.entry(self.to).or_default());
+impl StreamTracker {
+    fn update(&self, change: impl FnOnce(&mut Follower)) {
+        change(self.policy.state.lock().followers.entry(self.member_id).or_default());
     }
 
     /// Entries up to `last` are sent.
-    pub fn sent(&self, last: LogId, now: Duration) {
-        self.note(|follower| {
-            follower.asked.get_or_insert((last, now));
+    pub fn on_sent(&self, last: LogId, now: Duration) {
+        self.update(|follower| {
+            follower.outstanding.get_or_insert((last, now));
         });
     }
 
     /// The member says that it has the log up to `matching`.
-    pub fn answered(&self, matching: Option<LogId>, now: Duration) {
-        self.note(|follower| {
-            if let Some((_, asked)) = follower.asked.take_if(|(last, _)| matching >= Some(*last)) {
-                let took = now.saturating_sub(asked);
-                follower.took = if follower.took.is_zero() { took } else { (follower.took * 7 + took) / 8 };
+    pub fn on_ack(&self, matching: Option<LogId>, now: Duration) {
+        self.update(|follower| {
+            if let Some((_, sent_at)) = follower.outstanding.take_if(|(last, _)| matching >= Some(*last)) {
+                let latency = now.saturating_sub(sent_at);
+                follower.latency =
+                    if follower.latency.is_zero() { latency } else { (follower.latency * 7 + latency) / 8 };
             }
         });
     }
 
     /// There are entries that the member was not sent, and perhaps will not be.
-    pub fn note_behind(&self) {
-        self.note(|follower| follower.pace = Pace::Behind);
+    pub fn mark_catching_up(&self) {
+        self.update(|follower| follower.mode = Mode::CatchingUp);
     }
 
     /// Whether the next entries wait for [`REST`], where the member was sent all that there are. Never if clients wait there.
-    pub fn rests(&self, is_waited_for: bool, now: Duration) -> bool {
-        let mut state = self.quickest.state.lock();
-        let rests = !is_waited_for && state.is_quorum_without(self.to, now);
-        state.followers.entry(self.to).or_default().pace = if rests { Pace::Rests } else { Pace::AtOnce };
-        rests
+    pub fn should_delay(&self, has_clients: bool, now: Duration) -> bool {
+        let mut state = self.policy.state.lock();
+        let is_lazy = !has_clients && state.has_fast_quorum_without(self.member_id, now);
+        state.followers.entry(self.member_id).or_default().mode = if is_lazy { Mode::Lazy } else { Mode::Eager };
+        is_lazy
     }
 }
 
-impl Drop for Feed {
+impl Drop for StreamTracker {
     fn drop(&mut self) {
-        self.note(|follower| follower.feeds -= 1);
+        self.update(|follower| follower.streams -= 1);
     }
 }
 
@@ -175,91 +176,91 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     /// Member 1 leads these; its disk, and a stream to each of the others.
-    fn led(configs: &[&[u64]]) -> (Feed, Vec<Feed>) {
+    fn trackers(configs: &[&[u64]]) -> (StreamTracker, Vec<StreamTracker>) {
         let configs: Vec<BTreeSet<u64>> = configs.iter().map(|ids| ids.iter().copied().collect()).collect();
         let nodes: BTreeMap<u64, MemberInfo> =
             configs.iter().flatten().map(|id| (*id, MemberInfo::default())).collect();
         let others: Vec<u64> = nodes.keys().copied().filter(|id| *id != 1).collect();
-        let quickest = Arc::<Quickest>::default();
-        quickest.follow(&Membership::new(configs, nodes).unwrap());
-        (quickest.disk(1), others.into_iter().map(|id| quickest.feed(id)).collect())
+        let policy = Arc::<LazyReplication>::default();
+        policy.set_membership(&Membership::new(configs, nodes).unwrap());
+        (policy.track_local_disk(1), others.into_iter().map(|id| policy.track_stream(id)).collect())
     }
 
     /// It answers an entry after so long, at `now`.
-    fn answer(feed: &Feed, index: u64, took: Duration, now: Duration) {
-        feed.sent(log_id(1, index), now - took);
-        feed.answered(Some(log_id(1, index - 1)), now - took / 2);
-        feed.answered(Some(log_id(1, index)), now);
+    fn acknowledge(stream: &StreamTracker, index: u64, latency: Duration, now: Duration) {
+        stream.on_sent(log_id(1, index), now - latency);
+        stream.on_ack(Some(log_id(1, index - 1)), now - latency / 2);
+        stream.on_ack(Some(log_id(1, index)), now);
     }
 
     #[test]
-    fn of_three_the_slower_follower_rests() {
-        let ((_disk, feeds), now) = (led(&[&[1, 2, 3]]), MS * 100);
-        answer(&feeds[0], 5, MS, now);
-        answer(&feeds[1], 5, MS * 2, now);
-        assert!(!feeds[0].rests(false, now), "the other one may be behind");
-        assert!(feeds[1].rests(false, now));
-        assert!(!feeds[0].rests(false, now), "the other one rests");
-        assert!(!feeds[1].rests(true, now), "its clients wait");
-        assert!(!feeds[0].rests(false, now), "it is quicker");
-        assert!(feeds[1].rests(false, now));
+    fn slower_of_two_followers_is_lazy() {
+        let ((_disk, streams), now) = (trackers(&[&[1, 2, 3]]), MS * 100);
+        acknowledge(&streams[0], 5, MS, now);
+        acknowledge(&streams[1], 5, MS * 2, now);
+        assert!(!streams[0].should_delay(false, now), "the other one may be behind");
+        assert!(streams[1].should_delay(false, now));
+        assert!(!streams[0].should_delay(false, now), "the other one rests");
+        assert!(!streams[1].should_delay(true, now), "its clients wait");
+        assert!(!streams[0].should_delay(false, now), "it is quicker");
+        assert!(streams[1].should_delay(false, now));
     }
 
     #[test]
-    fn nobody_rests_beside_one_that_hangs_is_behind_or_is_gone() {
-        let ((_disk, mut feeds), now) = (led(&[&[1, 2, 3]]), MS * 100);
-        for feed in &feeds {
-            answer(feed, 5, MS, now);
+    fn follower_is_eager_if_other_hangs_lags_or_disconnects() {
+        let ((_disk, mut streams), now) = (trackers(&[&[1, 2, 3]]), MS * 100);
+        for stream in &streams {
+            acknowledge(stream, 5, MS, now);
         }
-        assert!(!feeds[0].rests(false, now) && feeds[1].rests(false, now));
-        feeds[0].sent(log_id(1, 6), now);
-        assert!(feeds[1].rests(false, now + MS), "it has yet to answer");
-        assert!(!feeds[1].rests(false, now + MS * 5));
-        assert!(feeds[0].rests(false, now + MS * 5), "now the other one gets everything at once");
-        answer(&feeds[0], 6, MS, now + MS * 6);
-        assert!(!feeds[1].rests(false, now + MS * 6));
+        assert!(!streams[0].should_delay(false, now) && streams[1].should_delay(false, now));
+        streams[0].on_sent(log_id(1, 6), now);
+        assert!(streams[1].should_delay(false, now + MS), "it has yet to answer");
+        assert!(!streams[1].should_delay(false, now + MS * 5));
+        assert!(streams[0].should_delay(false, now + MS * 5), "now the other one gets everything at once");
+        acknowledge(&streams[0], 6, MS, now + MS * 6);
+        assert!(!streams[1].should_delay(false, now + MS * 6));
 
-        let (now, quick) = (now + MS * 1000, MS / 4);
-        (0..50).for_each(|index| answer(&feeds[0], 7 + index, quick, now));
-        assert!(!feeds[0].rests(false, now) && feeds[1].rests(false, now));
-        feeds[0].note_behind();
-        assert!(!feeds[1].rests(false, now));
-        assert!(!feeds[0].rests(false, now) && feeds[1].rests(false, now));
-        drop(feeds.remove(0));
-        assert!(!feeds[0].rests(false, now));
+        let (now, fast) = (now + MS * 1000, MS / 4);
+        (0..50).for_each(|index| acknowledge(&streams[0], 7 + index, fast, now));
+        assert!(!streams[0].should_delay(false, now) && streams[1].should_delay(false, now));
+        streams[0].mark_catching_up();
+        assert!(!streams[1].should_delay(false, now));
+        assert!(!streams[0].should_delay(false, now) && streams[1].should_delay(false, now));
+        drop(streams.remove(0));
+        assert!(!streams[0].should_delay(false, now));
     }
 
     /// Two that answered before it committed each entry, and now each waited until the second one's rest was over.
     #[test]
-    fn nobody_rests_while_the_leaders_disk_is_the_slowest() {
-        let ((disk, feeds), now) = (led(&[&[1, 2, 3]]), MS * 100);
-        for feed in &feeds {
-            answer(feed, 5, MS, now);
+    fn all_followers_are_eager_while_leader_disk_is_slowest() {
+        let ((disk, streams), now) = (trackers(&[&[1, 2, 3]]), MS * 100);
+        for stream in &streams {
+            acknowledge(stream, 5, MS, now);
         }
-        assert!(!feeds[0].rests(false, now) && feeds[1].rests(false, now));
-        answer(&disk, 5, MS * 10, now);
-        assert!(!feeds[0].rests(false, now) && !feeds[1].rests(false, now));
-        (0..50).for_each(|index| answer(&disk, 6 + index, MS, now));
-        assert!(feeds[1].rests(false, now));
-        disk.sent(log_id(1, 60), now);
-        assert!(!feeds[1].rests(false, now + MS * 5), "it has yet to write");
+        assert!(!streams[0].should_delay(false, now) && streams[1].should_delay(false, now));
+        acknowledge(&disk, 5, MS * 10, now);
+        assert!(!streams[0].should_delay(false, now) && !streams[1].should_delay(false, now));
+        (0..50).for_each(|index| acknowledge(&disk, 6 + index, MS, now));
+        assert!(streams[1].should_delay(false, now));
+        disk.on_sent(log_id(1, 60), now);
+        assert!(!streams[1].should_delay(false, now + MS * 5), "it has yet to write");
     }
 
     #[test]
-    fn as_many_get_everything_at_once_as_a_quorum_takes() {
-        let rest = |configs: &[&[u64]]| {
-            let ((_disk, feeds), now) = (led(configs), MS * 100);
-            for feed in &feeds {
-                answer(feed, 5, MS, now);
-                feed.rests(true, now);
+    fn exactly_a_quorum_stays_eager() {
+        let count_lazy = |configs: &[&[u64]]| {
+            let ((_disk, streams), now) = (trackers(configs), MS * 100);
+            for stream in &streams {
+                acknowledge(stream, 5, MS, now);
+                stream.should_delay(true, now);
             }
-            feeds.iter().filter(|feed| feed.rests(false, now)).count()
+            streams.iter().filter(|stream| stream.should_delay(false, now)).count()
         };
-        assert_eq!(rest(&[&[1, 2]]), 0);
-        assert_eq!(rest(&[&[1, 2, 3]]), 1);
-        assert_eq!(rest(&[&[1, 2, 3, 4]]), 1);
-        assert_eq!(rest(&[&[1, 2, 3, 4, 5]]), 2);
-        assert_eq!(rest(&[&[2, 3, 4]]), 1, "the leader has no vote any more");
-        assert_eq!(rest(&[&[1, 2, 3], &[1, 2, 3, 4]]), 0, "while the membership changes");
+        assert_eq!(count_lazy(&[&[1, 2]]), 0);
+        assert_eq!(count_lazy(&[&[1, 2, 3]]), 1);
+        assert_eq!(count_lazy(&[&[1, 2, 3, 4]]), 1);
+        assert_eq!(count_lazy(&[&[1, 2, 3, 4, 5]]), 2);
+        assert_eq!(count_lazy(&[&[2, 3, 4]]), 1, "the leader has no vote any more");
+        assert_eq!(count_lazy(&[&[1, 2, 3], &[1, 2, 3, 4]]), 0, "while the membership changes");
     }
 }

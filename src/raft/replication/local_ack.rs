@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::persist::raft_types::LogId;
 
 /// The receipts of one log; `R` is how Raft is told of one.
-pub struct Receipts<R> {
+pub struct LocalAcks<R> {
     // Guards how far everybody is, and the receipt that waits. Locked for a moment by the log's thread and by Raft's.
     state: Mutex<State<R>>,
 }
@@ -26,64 +26,65 @@ struct State<R> {
     /// That of the newest vote since the start.
     term: Option<u64>,
     /// Whether an entry takes others to be committed.
-    needs_others: bool,
+    needs_followers: bool,
     /// The last entry that another member has answered to have.
-    answered: Option<LogId>,
+    follower_acked: Option<LogId>,
     /// The last entry that Raft knows to be on the own disk.
-    told: Option<LogId>,
+    delivered: Option<LogId>,
     /// The newest receipt that Raft has not heard of, which stands for those before it.
-    waiting: Option<(LogId, R)>,
+    deferred: Option<(LogId, R)>,
 }
 
-impl<R> Default for Receipts<R> {
+impl<R> Default for LocalAcks<R> {
     fn default() -> Self {
-        let state = State { term: None, needs_others: false, answered: None, told: None, waiting: None };
+        let state = State { term: None, needs_followers: false, follower_acked: None, delivered: None, deferred: None };
         Self { state: Mutex::new(state) }
     }
 }
 
-impl<R> Receipts<R> {
+impl<R> LocalAcks<R> {
     /// The disk has all entries up to `last`. Gives the receipt back if Raft is to hear of it now.
-    pub fn written(&self, last: LogId, receipt: R) -> Option<R> {
+    pub fn on_flushed(&self, last: LogId, ack: R) -> Option<R> {
         let mut state = self.state.lock();
         let term = Some(last.leader_id.term);
         // Others answer only whom they follow, and a term has one leader.
-        let leads = state.term == term && state.answered.map(|answered| answered.leader_id.term) == term;
-        if leads && state.needs_others && state.answered <= state.told {
-            state.waiting = Some((last, receipt));
+        let is_leader =
+            state.term == term && state.follower_acked.map(|follower_acked| follower_acked.leader_id.term) == term;
+        if is_leader && state.needs_followers && state.follower_acked <= state.delivered {
+            state.deferred = Some((last, ack));
             return None;
         }
-        (state.told, state.waiting) = (Some(last), None);
-        Some(receipt)
+        (state.delivered, state.deferred) = (Some(last), None);
+        Some(ack)
     }
 
     /// Another member has the log of this one, its leader, up to `matching`. Gives the receipt that waited for that.
-    pub fn answered(&self, matching: Option<LogId>) -> Option<R> {
+    pub fn on_follower_ack(&self, matching: Option<LogId>) -> Option<R> {
         let mut state = self.state.lock();
-        state.answered = state.answered.max(matching);
-        if state.answered > state.told { state.release() } else { None }
+        state.follower_acked = state.follower_acked.max(matching);
+        if state.follower_acked > state.delivered { state.release() } else { None }
     }
 
     /// This member's newest vote is of `term`, and it may lead no more. Gives the receipt that waited.
-    pub fn voted(&self, term: u64) -> Option<R> {
+    pub fn on_vote(&self, term: u64) -> Option<R> {
         let mut state = self.state.lock();
         state.term = Some(term);
         state.release()
     }
 
     /// Whether an entry takes others to be committed, by the newest membership. Gives the receipt that waited.
-    pub fn need_others(&self, needs_others: bool) -> Option<R> {
+    pub fn set_needs_followers(&self, needs_followers: bool) -> Option<R> {
         let mut state = self.state.lock();
-        state.needs_others = needs_others;
+        state.needs_followers = needs_followers;
         state.release()
     }
 }
 
 impl<R> State<R> {
     fn release(&mut self) -> Option<R> {
-        let (last, receipt) = self.waiting.take()?;
-        self.told = Some(last);
-        Some(receipt)
+        let (last, ack) = self.deferred.take()?;
+        self.delivered = Some(last);
+        Some(ack)
     }
 }
 
@@ -93,80 +94,80 @@ mod tests {
     use crate::persist::raft_types::log_id;
 
     /// Of the leader of term 3, whom others have answered up to entry 5, as has its disk.
-    fn leading() -> Receipts<u64> {
-        let receipts = Receipts::default();
-        assert_eq!(receipts.need_others(true), None);
-        assert_eq!(receipts.voted(3), None);
-        assert_eq!(receipts.written(log_id(3, 5), 5), Some(5), "nobody has shown yet that this member leads");
-        assert_eq!(receipts.answered(Some(log_id(3, 5))), None);
-        receipts
+    fn leader_acks() -> LocalAcks<u64> {
+        let acks = LocalAcks::default();
+        assert_eq!(acks.set_needs_followers(true), None);
+        assert_eq!(acks.on_vote(3), None);
+        assert_eq!(acks.on_flushed(log_id(3, 5), 5), Some(5), "nobody has shown yet that this member leads");
+        assert_eq!(acks.on_follower_ack(Some(log_id(3, 5))), None);
+        acks
     }
 
     #[test]
-    fn a_leaders_receipt_waits_for_the_next_answer() {
-        let receipts = leading();
-        assert_eq!(receipts.written(log_id(3, 6), 6), None);
-        assert_eq!(receipts.answered(Some(log_id(3, 5))), None, "the second follower's, of the entry before");
-        assert_eq!(receipts.answered(Some(log_id(3, 6))), Some(6));
-        assert_eq!(receipts.answered(Some(log_id(3, 6))), None);
+    fn local_ack_waits_for_next_follower_ack() {
+        let acks = leader_acks();
+        assert_eq!(acks.on_flushed(log_id(3, 6), 6), None);
+        assert_eq!(acks.on_follower_ack(Some(log_id(3, 5))), None, "the second follower's, of the entry before");
+        assert_eq!(acks.on_follower_ack(Some(log_id(3, 6))), Some(6));
+        assert_eq!(acks.on_follower_ack(Some(log_id(3, 6))), None);
     }
 
     #[test]
-    fn one_that_may_commit_an_entry_waits_for_nothing() {
-        let receipts = leading();
-        assert_eq!(receipts.answered(Some(log_id(3, 7))), None);
-        assert_eq!(receipts.written(log_id(3, 6), 6), Some(6));
-        assert_eq!(receipts.written(log_id(3, 9), 9), Some(9), "it has entry 7");
-        assert_eq!(receipts.written(log_id(3, 10), 10), None);
+    fn local_ack_that_may_commit_is_immediate() {
+        let acks = leader_acks();
+        assert_eq!(acks.on_follower_ack(Some(log_id(3, 7))), None);
+        assert_eq!(acks.on_flushed(log_id(3, 6), 6), Some(6));
+        assert_eq!(acks.on_flushed(log_id(3, 9), 9), Some(9), "it has entry 7");
+        assert_eq!(acks.on_flushed(log_id(3, 10), 10), None);
     }
 
     #[test]
-    fn the_newest_stands_for_those_before_it() {
-        let receipts = leading();
-        assert_eq!(receipts.written(log_id(3, 6), 6), None);
-        assert_eq!(receipts.written(log_id(3, 7), 7), None);
-        assert_eq!(receipts.answered(Some(log_id(3, 6))), Some(7));
-        assert_eq!(receipts.answered(Some(log_id(3, 7))), None);
+    fn newest_ack_covers_earlier_acks() {
+        let acks = leader_acks();
+        assert_eq!(acks.on_flushed(log_id(3, 6), 6), None);
+        assert_eq!(acks.on_flushed(log_id(3, 7), 7), None);
+        assert_eq!(acks.on_follower_ack(Some(log_id(3, 6))), Some(7));
+        assert_eq!(acks.on_follower_ack(Some(log_id(3, 7))), None);
     }
 
     #[test]
-    fn nothing_waits_where_nobody_else_is_needed_nor_where_this_member_follows() {
-        let receipts = leading();
-        assert_eq!(receipts.written(log_id(3, 6), 6), None);
-        assert_eq!(receipts.need_others(false), Some(6), "the others were removed");
-        assert_eq!(receipts.written(log_id(3, 7), 7), Some(7));
-        let receipts = leading();
-        assert_eq!(receipts.written(log_id(3, 6), 6), None);
-        assert_eq!(receipts.voted(4), Some(6), "somebody else may lead");
-        assert_eq!(receipts.written(log_id(4, 7), 7), Some(7));
-        assert_eq!(receipts.written(log_id(3, 7), 8), Some(8), "what a later leader has of this one's term");
+    fn sole_voter_and_follower_do_not_defer() {
+        let acks = leader_acks();
+        assert_eq!(acks.on_flushed(log_id(3, 6), 6), None);
+        assert_eq!(acks.set_needs_followers(false), Some(6), "the others were removed");
+        assert_eq!(acks.on_flushed(log_id(3, 7), 7), Some(7));
+        let acks = leader_acks();
+        assert_eq!(acks.on_flushed(log_id(3, 6), 6), None);
+        assert_eq!(acks.on_vote(4), Some(6), "somebody else may lead");
+        assert_eq!(acks.on_flushed(log_id(4, 7), 7), Some(7));
+        assert_eq!(acks.on_flushed(log_id(3, 7), 8), Some(8), "what a later leader has of this one's term");
     }
 
     /// In whatever order disk and answers come, as much is committed as if Raft heard of each receipt at once, and never more.
     #[test]
-    fn what_is_committed_depends_on_no_receipt_that_waits() {
+    fn deferral_never_changes_commit_index() {
         const STEPS: u32 = 7;
         for members in 2..=4_usize {
             for order in 0..members.pow(STEPS) {
-                let receipts = leading();
+                let acks = leader_acks();
                 // How far each member has the log; the first is this one.
-                let (mut logs, mut told) = (vec![5; members], 5);
+                let (mut logs, mut delivered) = (vec![5; members], 5);
                 for member in (0..STEPS).map(|step| order / members.pow(step) % members) {
                     logs[member] += 1;
                     let last = log_id(3, logs[member]);
-                    let receipt = match member {
-                        0 => receipts.written(last, logs[0]),
-                        _ => receipts.answered(Some(last)),
+                    let ack = match member {
+                        0 => acks.on_flushed(last, logs[0]),
+                        _ => acks.on_follower_ack(Some(last)),
                     };
-                    told = receipt.unwrap_or(told);
+                    delivered = ack.unwrap_or(delivered);
                     let committed = |own: u64| {
                         let mut logs = logs.clone();
                         logs[0] = own;
                         logs.sort_unstable();
                         logs[(members - 1) / 2]
                     };
-                    assert!(told <= logs[0], "only what is on the disk counts");
-                    assert_eq!(committed(told), committed(logs[0]), "order {order}: {told}, {logs:?}");
+                    assert!(delivered <= logs[0], "only what is on the disk counts");
+                    assert_eq!(committed(delivered), committed(logs[0]), "order {order}: {delivered}, {logs:?}");
                 }
             }
         }

@@ -30,37 +30,37 @@ use tokio::time::{Instant, Sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use super::lazy_replication::{Feed, REST};
-use crate::base::blocking::Later;
+use super::lazy_replication::{LAZY_DELAY, StreamTracker};
+use crate::base::blocking::DeferredDrop;
 use crate::base::memory_budget;
 use crate::persist::raft_types::{LogId, MemberInfo, TypeConfig, Vote};
 use crate::persist::snapshot::SnapshotFile;
 use crate::proto::peer;
 use crate::raft::log_store::LogStore;
 use crate::raft::transport::codec::{self, Malformed};
-use crate::raft::transport::connection::Answers;
+use crate::raft::transport::connection::ResponseStream;
 use crate::raft::transport::{CallError, Peer, Peers};
 use crate::storage::fs::File;
 
 /// Requests sent to one follower and not answered yet.
-const UNANSWERED_REQUESTS_MAX: usize = 64;
+const IN_FLIGHT_REQUESTS_MAX: usize = 64;
 /// A follower that answers nothing for so long, with requests under way, is taken to be out of reach.
-const APPEND_DEADLINE: Duration = Duration::from_secs(5);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// A snapshot goes in pieces of this size …
 const CHUNK_BYTES: usize = 256 << 10;
 /// … of which so many wait for the network …
-const CHUNKS_WAITING_MAX: usize = 4;
+const QUEUED_CHUNKS_MAX: usize = 4;
 /// … and not faster than this, so that the log's disk and the network keep room for writes.
 const SNAPSHOT_BYTES_PER_SECOND: u64 = 128 << 20;
 /// A way that is slower than this is too slow for files. That a member is gone is noticed long before their deadline.
 const SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// How long a file may take beyond what its size explains, with its installation.
-const INSTALL_DEADLINE: Duration = Duration::from_secs(600);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// For so long Raft need not hear how far a follower is, where that commits nothing.
-const PROGRESS_PATIENCE: Duration = Duration::from_millis(10);
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
-type Rpc<T> = Result<T, RPCError<TypeConfig>>;
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 /// Makes a [`Connection`] for each other member, whose answers this log hears of.
 pub struct Network(pub Arc<Peers>, pub LogStore);
@@ -68,13 +68,13 @@ pub struct Network(pub Arc<Peers>, pub LogStore);
 /// openraft's way to one other member; it makes several for one.
 ///
 /// The last field is this member's term when it was made.
-pub struct Connection(Arc<Peer>, LogStore, u64);
+pub struct RaftClient(Arc<Peer>, LogStore, u64);
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Connection;
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, target: u64, node: &MemberInfo) -> Connection {
-        Connection(self.0.peer(target, node), self.1.clone(), term_of(&self.1))
+    async fn new_client(&mut self, target: u64, node: &MemberInfo) -> RaftClient {
+        RaftClient(self.0.get_or_add(target, node), self.1.clone(), term_of(&self.1))
     }
 }
 
@@ -96,24 +96,24 @@ fn within_term<S: Stream + Unpin>(mut input: S, log_store: LogStore, term: u64) 
 /// What a follower had acknowledged when a request, or a stream of them, began. A conflict is
 /// judged by that, because a later acknowledgement may overtake the response.
 #[derive(Clone, Copy)]
-struct Acknowledged {
+struct AckBaseline {
     term: u64,
     matching: Option<LogId>,
 }
 
-impl Acknowledged {
-    fn by(peer: &Peer, vote: &Vote) -> Self {
+impl AckBaseline {
+    fn capture(peer: &Peer, vote: &Vote) -> Self {
         let term = vote.leader_id.term;
         Self { term, matching: peer.acks.matching(peer.id, term) }
     }
 
     /// Records an acknowledgement. A conflict at an acknowledged entry is a
     /// [rollback](super::rollback), which openraft would retry without a pause, so it becomes an error.
-    fn check(self, peer: &Peer, result: StreamAppendResult<TypeConfig>) -> Rpc<StreamAppendResult<TypeConfig>> {
+    fn check(self, peer: &Peer, result: StreamAppendResult<TypeConfig>) -> RpcResult<StreamAppendResult<TypeConfig>> {
         match result {
             Ok(matching) => peer.acks.record(peer.id, self.term, matching),
             Err(StreamAppendError::Conflict(at)) if Some(at) <= self.matching => {
-                peer.acks.note_rolled_back(peer.id);
+                peer.acks.mark_rolled_back(peer.id);
                 return Err(RPCError::Unreachable(unreachable(&"it has lost entries that it acknowledged")));
             }
             Err(_) => {}
@@ -126,7 +126,7 @@ fn unreachable(reason: &dyn std::fmt::Display) -> Unreachable<TypeConfig> {
     Unreachable::from_string(reason.to_string())
 }
 
-fn failed(failure: CallError) -> RPCError<TypeConfig> {
+fn to_rpc_error(failure: CallError) -> RPCError<TypeConfig> {
     RPCError::Unreachable(unreachable(&failure))
 }
 
@@ -135,22 +135,22 @@ fn malformed(error: Malformed) -> RPCError<TypeConfig> {
 }
 
 /// What a follower answers to requests that went up to `newest`. Whatever it is, the leader must be able to go by it.
-fn to_appended(
+fn validate_response(
     peer: &Peer,
-    answer: peer::AppendResponse,
+    response: peer::AppendResponse,
     newest: Option<LogId>,
-) -> Rpc<StreamAppendResult<TypeConfig>> {
-    peer.check_term(answer.higher.as_ref()).map_err(malformed)?;
-    peer.haste.note_watched(answer.watched);
-    let result = codec::to_appended(answer).map_err(malformed)?;
-    let told = match &result {
+) -> RpcResult<StreamAppendResult<TypeConfig>> {
+    peer.check_term(response.higher.as_ref()).map_err(malformed)?;
+    peer.activity.set_has_watchers(response.watched);
+    let result = codec::decode_append_response(response).map_err(malformed)?;
+    let reported = match &result {
         Ok(matching) => *matching,
         Err(StreamAppendError::Conflict(at)) => Some(*at),
         Err(StreamAppendError::HigherVote(_)) => None,
     };
-    if told > newest {
+    if reported > newest {
         return Err(malformed(Malformed(format!(
-            "an answer about {told:?}, when the newest entry sent is {newest:?}"
+            "an answer about {reported:?}, when the newest entry sent is {newest:?}"
         ))));
     }
     Ok(result)
@@ -158,120 +158,125 @@ fn to_appended(
 
 /// Requests under way to one follower, by size.
 #[derive(Default)]
-struct UnderWay {
+struct InFlight {
     // Guards the sizes; held to add or take one.
-    sizes: Mutex<Sizes>,
-    answered: Notify,
+    window: Mutex<Window>,
+    drained: Notify,
 }
 
 #[derive(Default)]
-struct Sizes {
-    each: VecDeque<usize>,
-    sum: usize,
+struct Window {
+    request_sizes: VecDeque<usize>,
+    total_bytes: usize,
     /// How far the furthest request went.
     newest: Option<LogId>,
     /// What the follower was told to be committed.
     committed: Option<LogId>,
     /// No request follows.
-    is_over: bool,
+    is_closed: bool,
 }
 
-impl UnderWay {
-    fn has_room(&self) -> bool {
-        let sizes = self.sizes.lock();
+impl InFlight {
+    fn has_capacity(&self) -> bool {
+        let window = self.window.lock();
         // A request that is larger than the share goes alone.
-        sizes.each.is_empty()
-            || (sizes.sum < memory_budget::UNANSWERED.bytes() && sizes.each.len() < UNANSWERED_REQUESTS_MAX)
+        window.request_sizes.is_empty()
+            || (window.total_bytes < memory_budget::IN_FLIGHT_ENTRIES.bytes()
+                && window.request_sizes.len() < IN_FLIGHT_REQUESTS_MAX)
     }
 
-    async fn room(&self) {
-        while !self.has_room() {
-            let answered = self.answered.notified();
-            if self.has_room() {
+    async fn await_capacity(&self) {
+        while !self.has_capacity() {
+            let drained = self.drained.notified();
+            if self.has_capacity() {
                 return;
             }
-            answered.await;
+            drained.await;
         }
     }
 
-    fn sent(&self, request: &peer::AppendRequest) {
+    fn on_sent(&self, request: &peer::AppendRequest) {
         let bytes = codec::payload_bytes(request);
-        let mut sizes = self.sizes.lock();
-        sizes.each.push_back(bytes);
-        sizes.sum += bytes;
-        sizes.newest = sizes.newest.max(codec::last(request));
-        sizes.committed = sizes.committed.max(request.committed.map(codec::to_id));
+        let mut window = self.window.lock();
+        window.request_sizes.push_back(bytes);
+        window.total_bytes += bytes;
+        window.newest = window.newest.max(codec::last_log_id(request));
+        window.committed = window.committed.max(request.committed.map(codec::decode_log_id));
     }
 
     /// Whether the log was sent up to here.
     fn has_sent(&self, index: u64) -> bool {
-        self.sizes.lock().newest.is_some_and(|newest| newest.index >= index)
+        self.window.lock().newest.is_some_and(|newest| newest.index >= index)
     }
 
     /// Notes that there is no other request.
-    fn end(&self) {
-        self.sizes.lock().is_over = true;
+    fn close(&self) {
+        self.window.lock().is_closed = true;
     }
 
     /// Whether another answer is to come when so much is committed: to a request under way, or to the one that will tell of that.
     fn expects_more(&self, committed: Option<LogId>) -> bool {
-        let sizes = self.sizes.lock();
-        !sizes.each.is_empty() || (!sizes.is_over && sizes.committed < committed)
+        let window = self.window.lock();
+        !window.request_sizes.is_empty() || (!window.is_closed && window.committed < committed)
     }
 
     /// Notes an answer; gives how far the furthest request went.
-    fn received(&self) -> Option<LogId> {
-        let mut sizes = self.sizes.lock();
-        if let Some(bytes) = sizes.each.pop_front() {
-            sizes.sum -= bytes;
+    fn on_response(&self) -> Option<LogId> {
+        let mut window = self.window.lock();
+        if let Some(bytes) = window.request_sizes.pop_front() {
+            window.total_bytes -= bytes;
         }
-        let newest = sizes.newest;
-        drop(sizes);
-        self.answered.notify_one();
+        let newest = window.newest;
+        drop(window);
+        self.drained.notify_one();
         newest
     }
 
     fn is_empty(&self) -> bool {
-        self.sizes.lock().each.is_empty()
+        self.window.lock().request_sizes.is_empty()
     }
 }
 
 /// Sends a request without entries. openraft gives up a heartbeat when the next one is due. A member on another site, or a busy one, may
 /// answer each of them later than that, and still follow. So an answer counts for whichever heartbeat waits when it comes.
-async fn heartbeat(peer: &Arc<Peer>, request: AppendEntriesRequest<TypeConfig>) -> Rpc<StreamAppendResult<TypeConfig>> {
-    let (vote, started, acknowledged) = (request.vote, peer.now(), Acknowledged::by(peer, &request.vote));
-    let request = codec::append(peer.envelope(), request);
-    let last = codec::last(&request);
-    peer.beats(started);
-    let (asking, mut answers) = (peer.clone(), peer.followed.subscribe());
-    let asked = tokio::spawn(async move {
-        let answer = asking.control(asking.patience(), &request).await.map_err(failed)?;
-        asking.went_round(started);
-        let result = acknowledged.check(&asking, to_appended(&asking, answer, last)?)?;
+async fn heartbeat(
+    peer: &Arc<Peer>,
+    request: AppendEntriesRequest<TypeConfig>,
+) -> RpcResult<StreamAppendResult<TypeConfig>> {
+    let (vote, started, baseline) = (request.vote, peer.now(), AckBaseline::capture(peer, &request.vote));
+    let request = codec::encode_append(peer.envelope(), request);
+    let last = codec::last_log_id(&request);
+    peer.record_heartbeat(started);
+    let (target, mut responses) = (peer.clone(), peer.heartbeat_ack.subscribe());
+    let call = tokio::spawn(async move {
+        let response = target.call_control(target.heartbeat_timeout(), &request).await.map_err(to_rpc_error)?;
+        target.record_round_trip(started);
+        let result = baseline.check(&target, validate_response(&target, response, last)?)?;
         // One that has lain here while this process slept says nothing of now.
         if let Ok(matching) = result
-            && asking.now().saturating_sub(started) < asking.patience()
+            && target.now().saturating_sub(started) < target.heartbeat_timeout()
         {
-            asking.followed.send_replace(Some((vote, matching)));
+            target.heartbeat_ack.send_replace(Some((vote, matching)));
         }
         Ok::<_, RPCError<TypeConfig>>(result)
     });
     tokio::select! {
         biased;
-        answer = asked => answer.map_err(|error| RPCError::Unreachable(unreachable(&error)))?,
-        matching = next_followed(&mut answers, vote, last) => Ok(Ok(matching)),
+        response = call => response.map_err(|error| RPCError::Unreachable(unreachable(&error)))?,
+        matching = next_heartbeat_ack(&mut responses, vote, last) => Ok(Ok(matching)),
     }
 }
 
 /// Returns when the follower is next heard to have the log of the leader with this vote, at least up to `last`; how far it has it.
-async fn next_followed(
-    answers: &mut watch::Receiver<Option<(Vote, Option<LogId>)>>,
+async fn next_heartbeat_ack(
+    responses: &mut watch::Receiver<Option<(Vote, Option<LogId>)>>,
     vote: Vote,
     last: Option<LogId>,
 ) -> Option<LogId> {
-    while answers.changed().await.is_ok() {
-        let answer = *answers.borrow();
-        if let Some((_, matching)) = answer.filter(|(followed, matching)| *followed == vote && *matching >= last) {
+    while responses.changed().await.is_ok() {
+        let response = *responses.borrow();
+        if let Some((_, matching)) = response.filter(|(acked_vote, matching)| *acked_vote == vote && *matching >= last)
+        {
             return matching;
         }
     }
@@ -280,9 +285,9 @@ async fn next_followed(
 
 /// Turns in which the entries come that a commit has let go: so many tasks run one after the other, on this thread, from the
 /// one that commits a batch to the one that has written the next.
-const TURNS_BEHIND_COMMIT: u32 = 6;
+const PIGGYBACK_YIELDS: u32 = 6;
 /// For so long nobody minds whether a follower hears of a commit, where no client waits for it.
-const COMMIT_PATIENCE: Duration = Duration::from_millis(10);
+const COMMIT_NOTIFY_DELAY: Duration = Duration::from_millis(10);
 
 /// What is sent next. openraft gives the news of a commit as soon as there are any, in a request without entries, and the next
 /// entries, which know of it too, a moment later in another; the first is left out when the second comes in time.
@@ -290,7 +295,7 @@ const COMMIT_PATIENCE: Duration = Duration::from_millis(10);
 /// `patience` is the stream's own. A timer that is new and due before all others has the runtime wake itself, for each commit.
 async fn next_request<S>(
     input: &mut S,
-    mut patience: Pin<&mut Sleep>,
+    mut commit_timer: Pin<&mut Sleep>,
     peer: &Peer,
 ) -> Option<AppendEntriesRequest<TypeConfig>>
 where
@@ -298,17 +303,17 @@ where
 {
     let mut request = input.next().await?;
     if request.entries.is_empty() {
-        patience.as_mut().reset(Instant::now() + COMMIT_PATIENCE);
+        commit_timer.as_mut().reset(Instant::now() + COMMIT_NOTIFY_DELAY);
     }
     while request.entries.is_empty() {
-        let next = if peer.haste.wants_news(peer.now()) {
-            within_turns(input, TURNS_BEHIND_COMMIT).await
+        let next = if peer.activity.needs_commit_index(peer.now()) {
+            next_within_yields(input, PIGGYBACK_YIELDS).await
         } else {
             tokio::select! {
                 biased;
                 next = input.next() => next,
-                () = peer.haste.reads() => None,
-                () = &mut patience => None,
+                () = peer.activity.next_read() => None,
+                () = &mut commit_timer => None,
             }
         };
         let Some(next) = next else { break };
@@ -318,11 +323,11 @@ where
 }
 
 /// The next of `input`, if it comes while so many turns of this thread pass.
-async fn within_turns<T>(input: &mut (impl Stream<Item = T> + Unpin), turns: u32) -> Option<T> {
-    let mut turns_left = turns;
+async fn next_within_yields<T>(input: &mut (impl Stream<Item = T> + Unpin), yields: u32) -> Option<T> {
+    let mut yields_left = yields;
     poll_fn(|context| match input.poll_next_unpin(context) {
-        Poll::Pending if turns_left > 0 => {
-            turns_left -= 1;
+        Poll::Pending if yields_left > 0 => {
+            yields_left -= 1;
             context.waker().wake_by_ref();
             Poll::Pending
         }
@@ -333,152 +338,154 @@ async fn within_turns<T>(input: &mut (impl Stream<Item = T> + Unpin), turns: u32
 }
 
 /// Lets a moment pass where nobody waits for the next entries, so that more go together.
-async fn rest(peer: &Peer, feed: &Feed) {
+async fn delay_if_lazy(peer: &Peer, tracker: &StreamTracker) {
     let now = peer.now();
-    if feed.rests(peer.haste.is_great(now), now) {
+    if tracker.should_delay(peer.activity.needs_entries(now), now) {
         tokio::select! {
             biased;
-            () = peer.haste.comes() => {}
-            () = tokio::time::sleep(REST) => {}
+            () = peer.activity.next_request() => {}
+            () = tokio::time::sleep(LAZY_DELAY) => {}
         }
     }
 }
 
-type Appended<'s> = BoxStream<'s, Rpc<StreamAppendResult<TypeConfig>>>;
+type AppendResults<'s> = BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>;
 
 /// Opens a stream that carries all of `input`.
-async fn append<S>(peer: Arc<Peer>, log_store: LogStore, mut input: S) -> Rpc<Appended<'static>>
+async fn append<S>(peer: Arc<Peer>, log_store: LogStore, mut input: S) -> RpcResult<AppendResults<'static>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
-    let acknowledged = Acknowledged::by(&peer, &first.vote);
+    let baseline = AckBaseline::capture(&peer, &first.vote);
     // That was about another stream.
-    peer.is_left_behind.store(false, Ordering::Relaxed);
-    let (under_way, feed) = (Arc::new(UnderWay::default()), Arc::new(peer.quickest.feed(peer.id)));
+    peer.needs_snapshot.store(false, Ordering::Relaxed);
+    let (in_flight, tracker) = (Arc::new(InFlight::default()), Arc::new(peer.lazy_replication.track_stream(peer.id)));
     let requests = {
-        let (peer, under_way, feed, log_store) = (peer.clone(), under_way.clone(), feed.clone(), log_store.clone());
+        let (peer, in_flight, tracker, log_store) =
+            (peer.clone(), in_flight.clone(), tracker.clone(), log_store.clone());
         let input = stream::once(ready(first)).chain(input).fuse();
-        let patience = Box::pin(tokio::time::sleep(COMMIT_PATIENCE));
-        stream::unfold((input, patience, true), move |(mut input, mut patience, is_first)| {
-            let (peer, under_way, feed) = (peer.clone(), under_way.clone(), feed.clone());
-            let has_all = under_way.has_sent(log_store.last_index());
+        let commit_timer = Box::pin(tokio::time::sleep(COMMIT_NOTIFY_DELAY));
+        stream::unfold((input, commit_timer, true), move |(mut input, mut commit_timer, is_first)| {
+            let (peer, in_flight, tracker) = (peer.clone(), in_flight.clone(), tracker.clone());
+            let is_caught_up = in_flight.has_sent(log_store.last_index());
             async move {
-                under_way.room().await;
-                if has_all {
-                    rest(&peer, &feed).await;
+                in_flight.await_capacity().await;
+                if is_caught_up {
+                    delay_if_lazy(&peer, &tracker).await;
                 } else {
-                    feed.note_behind();
+                    tracker.mark_catching_up();
                 }
-                let next = next_request(&mut input, patience.as_mut(), &peer).await;
-                let Some(request) = next.filter(|_| peer.reaches()) else {
-                    under_way.end();
-                    feed.note_behind();
+                let next = next_request(&mut input, commit_timer.as_mut(), &peer).await;
+                let Some(request) = next.filter(|_| peer.is_outbound_open()) else {
+                    in_flight.close();
+                    tracker.mark_catching_up();
                     return None;
                 };
-                let request = codec::append(peer.envelope().filter(|_| is_first), request);
-                under_way.sent(&request);
-                if let Some(last) = codec::last(&request).filter(|_| !request.entries.is_empty()) {
-                    feed.sent(last, peer.now());
+                let request = codec::encode_append(peer.envelope().filter(|_| is_first), request);
+                in_flight.on_sent(&request);
+                if let Some(last) = codec::last_log_id(&request).filter(|_| !request.entries.is_empty()) {
+                    tracker.on_sent(last, peer.now());
                 }
-                Some((request, (input, patience, false)))
+                Some((request, (input, commit_timer, false)))
             }
         })
     };
-    let answers = peer.append(APPEND_DEADLINE, requests).await.map_err(failed)?;
-    let progress = Progress { answers, peer, under_way, feed, log_store, acknowledged, told: None };
+    let responses = peer.append(APPEND_TIMEOUT, requests).await.map_err(to_rpc_error)?;
+    let progress = FollowerProgress { responses, peer, in_flight, tracker, log_store, baseline, reported_at: None };
     let results = stream::unfold(Some(progress), |progress| async {
         let mut progress = progress?;
         let result = progress.next().await?;
-        let goes_on = matches!(result, Ok(Ok(_)));
-        Some((result, goes_on.then_some(progress)))
+        let succeeded = matches!(result, Ok(Ok(_)));
+        Some((result, succeeded.then_some(progress)))
     });
     Ok(results.boxed())
 }
 
 /// How far a follower is, by what it answers.
-struct Progress {
-    answers: Answers<peer::AppendResponse>,
+struct FollowerProgress {
+    responses: ResponseStream<peer::AppendResponse>,
     peer: Arc<Peer>,
-    under_way: Arc<UnderWay>,
-    feed: Arc<Feed>,
+    in_flight: Arc<InFlight>,
+    tracker: Arc<StreamTracker>,
     log_store: LogStore,
-    acknowledged: Acknowledged,
+    baseline: AckBaseline,
     /// When Raft was last told.
-    told: Option<Duration>,
+    reported_at: Option<Duration>,
 }
 
-impl Progress {
+impl FollowerProgress {
     /// What Raft is to hear of next.
     ///
     /// Most entries are committed before the last member has answered. For such an answer alone Raft would go through a turn, and make all its
     /// metrics anew. It is passed over when another one is sure to come, which says as much; but Raft hears of some every few milliseconds.
-    async fn next(&mut self) -> Option<Rpc<StreamAppendResult<TypeConfig>>> {
+    async fn next(&mut self) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
         loop {
-            let result = next_answer(&mut self.answers, &self.peer, &self.under_way).await?;
-            let result = result.and_then(|result| self.acknowledged.check(&self.peer, result));
+            let result = next_response(&mut self.responses, &self.peer, &self.in_flight).await?;
+            let result = result.and_then(|result| self.baseline.check(&self.peer, result));
             let Ok(Ok(matching)) = result else { return Some(result) };
-            self.log_store.note_answer(matching);
+            self.log_store.on_follower_ack(matching);
             let (now, committed) = (self.peer.now(), self.log_store.committed());
-            self.feed.answered(matching, now);
-            let is_news = self.told.is_none_or(|told| now.saturating_sub(told) >= PROGRESS_PATIENCE);
-            if is_news || matching > committed || !self.under_way.expects_more(committed) {
-                self.told = Some(now);
+            self.tracker.on_ack(matching, now);
+            let is_report_due =
+                self.reported_at.is_none_or(|reported_at| now.saturating_sub(reported_at) >= PROGRESS_REPORT_INTERVAL);
+            if is_report_due || matching > committed || !self.in_flight.expects_more(committed) {
+                self.reported_at = Some(now);
                 return Some(Ok(Ok(matching)));
             }
         }
     }
 }
 
-async fn next_answer(
-    answers: &mut Answers<peer::AppendResponse>,
+async fn next_response(
+    responses: &mut ResponseStream<peer::AppendResponse>,
     peer: &Peer,
-    under_way: &UnderWay,
-) -> Option<Rpc<StreamAppendResult<TypeConfig>>> {
+    in_flight: &InFlight,
+) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
     loop {
-        let waited_for = !under_way.is_empty();
-        let answer = match tokio::time::timeout(APPEND_DEADLINE, answers.next()).await {
-            Ok(answer) => answer?,
-            Err(_) if waited_for => {
+        let has_in_flight = !in_flight.is_empty();
+        let response = match tokio::time::timeout(APPEND_TIMEOUT, responses.next()).await {
+            Ok(response) => response?,
+            Err(_) if has_in_flight => {
                 peer.metrics.sent_failures.inc();
                 return Some(Err(RPCError::Unreachable(unreachable(&format!(
-                    "member {:x} answered nothing for {APPEND_DEADLINE:?}",
+                    "member {:x} answered nothing for {APPEND_TIMEOUT:?}",
                     peer.id
                 )))));
             }
             Err(_) => continue,
         };
-        if !peer.hears() {
+        if !peer.is_inbound_open() {
             return Some(Err(RPCError::Unreachable(unreachable(&"the answers are cut off"))));
         }
-        if peer.is_left_behind.swap(false, Ordering::Relaxed) {
+        if peer.needs_snapshot.swap(false, Ordering::Relaxed) {
             let member = format!("{:x}", peer.id);
             tracing::info!(member, "it takes entries more slowly than they come, and gets a snapshot");
             return Some(Err(RPCError::Unreachable(unreachable(&"the log is not kept for it any longer"))));
         }
-        return Some(match answer {
-            Ok(answer) => {
-                let newest = under_way.received();
-                peer.answered();
-                to_appended(peer, answer, newest)
+        return Some(match response {
+            Ok(response) => {
+                let newest = in_flight.on_response();
+                peer.record_response();
+                validate_response(peer, response, newest)
             }
             Err(status) => {
                 let failure = CallError::Unknown(status);
-                peer.note(&failure);
-                Err(failed(failure))
+                peer.record_failure(&failure);
+                Err(to_rpc_error(failure))
             }
         });
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Connection {
+impl RaftNetworkV2<TypeConfig> for RaftClient {
     type SnapshotData = SnapshotFile;
 
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         let result = heartbeat(&self.0, rpc).await?;
         Ok(match result {
             Ok(_) => AppendEntriesResponse::Success,
@@ -491,7 +498,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> futures_util::future::BoxFuture<'s, Rpc<Appended<'s>>>
+    ) -> futures_util::future::BoxFuture<'s, RpcResult<AppendResults<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -504,28 +511,32 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             }
             let result = heartbeat(&peer, first).await?;
             if let Ok(matching) = &result {
-                log_store.note_answer(*matching);
+                log_store.on_follower_ack(*matching);
             }
-            let goes_on = result.is_ok();
+            let succeeded = result.is_ok();
             let head = stream::once(ready(Ok(result)));
-            if !goes_on {
+            if !succeeded {
                 return Ok(head.boxed());
             }
             // Opened when openraft asks for more, which for a heartbeat is never.
             let rest = stream::once(append(peer, log_store, input)).flat_map(|opened| match opened {
-                Ok(answers) => answers,
+                Ok(responses) => responses,
                 Err(error) => stream::once(ready(Err(error))).boxed(),
             });
             Ok(head.chain(rest).boxed())
         })
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
-        self.ballot(rpc, false, ballot_deadline(&option)).await
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
+        self.request_vote(rpc, false, vote_timeout(&option)).await
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
-        self.ballot(rpc, true, ballot_deadline(&option)).await
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        self.request_vote(rpc, true, vote_timeout(&option)).await
     }
 
     async fn full_snapshot(
@@ -545,30 +556,30 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
-        let request = codec::transfer(self.0.envelope(), &request);
-        let answer = self.0.control(option.soft_ttl(), &request).await.map_err(failed)?;
-        if answer.refusal.is_empty() {
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
+        let request = codec::encode_transfer(self.0.envelope(), &request);
+        let response = self.0.call_control(option.soft_ttl(), &request).await.map_err(to_rpc_error)?;
+        if response.refusal.is_empty() {
             return Ok(Ok(()));
         }
-        Err(RPCError::Network(NetworkError::from_string(answer.refusal)))
+        Err(RPCError::Network(NetworkError::from_string(response.refusal)))
     }
 }
 
-impl Connection {
-    async fn ballot(
+impl RaftClient {
+    async fn request_vote(
         &self,
         request: VoteRequest<TypeConfig>,
         pre_vote: bool,
-        deadline: Duration,
-    ) -> Rpc<VoteResponse<TypeConfig>> {
-        if self.0.acks.own_loss().is_some() {
+        timeout: Duration,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        if self.0.acks.own_rollback().is_some() {
             return Err(RPCError::Unreachable(unreachable(&"a rolled-back member does not campaign")));
         }
-        let request = codec::vote_request(self.0.envelope(), request, pre_vote);
-        let answer = self.0.control(deadline, &request).await.map_err(failed)?;
-        self.0.check_term(answer.vote.as_ref()).map_err(malformed)?;
-        codec::to_vote_response(answer).map_err(malformed)
+        let request = codec::encode_vote_request(self.0.envelope(), request, pre_vote);
+        let response = self.0.call_control(timeout, &request).await.map_err(to_rpc_error)?;
+        self.0.check_term(response.vote.as_ref()).map_err(malformed)?;
+        codec::decode_vote_response(response).map_err(malformed)
     }
 
     async fn send_snapshot(
@@ -577,41 +588,42 @@ impl Connection {
         snapshot: openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         // There may be a newer one when it has arrived, and this file goes with its last reader.
-        let snapshot = Later::new(snapshot);
+        let snapshot = DeferredDrop::new(snapshot);
         // All of the file is read before any of it is sent, and openraft tries again twice a second for as long as a member is away.
         let request = peer::ConfirmRequest { envelope: self.0.envelope(), ..peer::ConfirmRequest::default() };
-        if let Err(failure) = self.0.control(self.0.answer_deadline * 2, &request).await {
+        if let Err(failure) = self.0.call_control(self.0.response_timeout * 2, &request).await {
             return Err(StreamingError::Unreachable(unreachable(&failure)));
         }
         let unreadable = |error: io::Error| {
             StreamingError::Unreachable(unreachable(&format!("{}: {error}", snapshot.snapshot.path().display())))
         };
-        let head = |bytes| {
-            let (envelope, vote) = (self.0.envelope(), Some(codec::vote(&vote)));
-            let head = peer::SnapshotHead { envelope, vote, last: snapshot.meta.last_log_id.map(codec::id), bytes };
+        let header = |bytes| {
+            let (envelope, vote) = (self.0.envelope(), Some(codec::encode_vote(&vote)));
+            let head =
+                peer::SnapshotHead { envelope, vote, last: snapshot.meta.last_log_id.map(codec::encode_log_id), bytes };
             peer::SnapshotRequest { head: Some(head), chunk: Bytes::new() }
         };
-        if self.0.lacks_room.load(Ordering::Relaxed) {
+        if self.0.is_out_of_space.load(Ordering::Relaxed) {
             let file = snapshot.snapshot.clone();
             let bytes = crate::base::blocking::spawn(move || file.open()?.len()).await.map_err(io::Error::other);
-            self.ask_for_room(head(bytes.and_then(|bytes| bytes).map_err(unreadable)?)).await?;
+            self.probe_free_space(header(bytes.and_then(|bytes| bytes).map_err(unreadable)?)).await?;
         }
-        let file = snapshot.snapshot.open_checked().await.map_err(unreadable)?;
+        let file = snapshot.snapshot.open_verified().await.map_err(unreadable)?;
         let bytes = file.len().map_err(unreadable)?;
         tracing::info!(to = format!("{:x}", self.0.id), bytes, "sending a snapshot");
         let (transfer, started) = (self.0.metrics.snapshots_sent.begin(), self.0.now());
-        let (reading, parts) = stream_file(file);
-        let requests = stream::once(ready(head(bytes))).chain(parts);
-        let answer = self.0.send_file(file_deadline(bytes), requests).await;
-        self.0.lacks_room.store(is_refused_with(&answer, Code::ResourceExhausted), Ordering::Relaxed);
+        let (reader, chunks) = stream_file(file);
+        let requests = stream::once(ready(header(bytes))).chain(chunks);
+        let response = self.0.send_file(snapshot_timeout(bytes), requests).await;
+        self.0.is_out_of_space.store(is_rejected_with(&response, Code::ResourceExhausted), Ordering::Relaxed);
         // Ends with the stream, whichever way that ended; an unreadable file cut the stream short.
-        reading.await.map_err(io::Error::other).and_then(|read| read).map_err(unreadable)?;
-        let answer = answer.map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))?;
-        let own = vote;
-        let vote = self.0.check_term(answer.vote.as_ref()).and_then(|()| codec::to_vote(answer.vote));
+        reader.await.map_err(io::Error::other).and_then(|read| read).map_err(unreadable)?;
+        let response = response.map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))?;
+        let leader_vote = vote;
+        let vote = self.0.check_term(response.vote.as_ref()).and_then(|()| codec::decode_vote(response.vote));
         let vote = vote.map_err(|error| StreamingError::Network(NetworkError::new(&AnyError::new(&error))))?;
-        if vote == own {
-            self.0.acks.record(self.0.id, own.leader_id.term, snapshot.meta.last_log_id);
+        if vote == leader_vote {
+            self.0.acks.record(self.0.id, leader_vote.leader_id.term, snapshot.meta.last_log_id);
         }
         transfer.succeeded(self.0.now().saturating_sub(started).as_secs_f64());
         tracing::info!(to = format!("{:x}", self.0.id), bytes, "snapshot sent");
@@ -619,41 +631,41 @@ impl Connection {
     }
 
     /// Announces a file to a member that had no room for the one before, and sends nothing of it: all of it would be read for that.
-    async fn ask_for_room(&self, head: peer::SnapshotRequest) -> Result<(), StreamingError<TypeConfig>> {
-        let answer = self.0.send_file(self.0.answer_deadline * 2, stream::once(ready(head))).await;
-        if is_refused_with(&answer, Code::InvalidArgument) {
+    async fn probe_free_space(&self, header: peer::SnapshotRequest) -> Result<(), StreamingError<TypeConfig>> {
+        let response = self.0.send_file(self.0.response_timeout * 2, stream::once(ready(header))).await;
+        if is_rejected_with(&response, Code::InvalidArgument) {
             // It has room, and waited for the rest.
             return Ok(());
         }
-        answer.map(drop).map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))
+        response.map(drop).map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))
     }
 }
 
-fn is_refused_with<T>(answer: &Result<T, CallError>, code: Code) -> bool {
-    matches!(answer, Err(CallError::Unknown(status)) if status.code() == code)
+fn is_rejected_with<T>(response: &Result<T, CallError>, code: Code) -> bool {
+    matches!(response, Err(CallError::Unknown(status)) if status.code() == code)
 }
 
 /// How long a vote may take, with the way there and back and the voter's disk: nearly as long as Raft waits, so that one which is lost is
 /// still counted.
-fn ballot_deadline(option: &RPCOption) -> Duration {
+fn vote_timeout(option: &RPCOption) -> Duration {
     option.hard_ttl() / 20 * 19
 }
 
 /// By when a member has a file of so many bytes, and has answered.
-fn file_deadline(bytes: u64) -> Duration {
-    INSTALL_DEADLINE + Duration::from_secs(bytes / SNAPSHOT_BYTES_PER_SECOND_MIN)
+fn snapshot_timeout(bytes: u64) -> Duration {
+    INSTALL_TIMEOUT + Duration::from_secs(bytes / SNAPSHOT_BYTES_PER_SECOND_MIN)
 }
 
 /// The bytes of a file, no faster than a snapshot may go, and the work that reads it.
 pub(crate) fn stream_file(
     file: Arc<dyn File>,
 ) -> (JoinHandle<io::Result<()>>, impl Stream<Item = peer::SnapshotRequest> + Send + 'static) {
-    let (sender, chunks) = mpsc::channel(CHUNKS_WAITING_MAX);
+    let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
     #[cfg(not(feature = "simulation"))]
-    let reading = tokio::task::spawn_blocking(move || read_chunks(&*file, &sender));
+    let reader = tokio::task::spawn_blocking(move || read_chunks(&*file, &sender));
     #[cfg(feature = "simulation")]
-    let reading = tokio::spawn(async move { read_chunks(&*file, &sender).await });
-    (reading, throttled(ReceiverStream::new(chunks)))
+    let reader = tokio::spawn(async move { read_chunks(&*file, &sender).await });
+    (reader, throttled(ReceiverStream::new(chunks)))
 }
 
 /// Reads a file to its end, or until nobody wants it any more.
@@ -714,13 +726,13 @@ mod tests {
     use crate::metrics::Metrics;
     use crate::persist::raft_types::log_id;
     use crate::raft::Identity;
-    use crate::raft::transport::{Dial, Dialled, Io, Tcp};
+    use crate::raft::transport::{Dial, DialFuture, Io, TcpDialer};
     use crate::storage::fs::{Disk as _, SimDisk};
-    use crate::storage::wal::{Log, LogOptions};
+    use crate::storage::wal::{Wal, WalOptions};
 
     /// Answers each request when the next one has come.
-    async fn answer_late(far: DuplexStream, asked: mpsc::Sender<()>) {
-        let (mut connection, mut waiting) = (h2::server::handshake(far).await.unwrap(), None);
+    async fn respond_late(server_io: DuplexStream, received: mpsc::Sender<()>) {
+        let (mut connection, mut waiting) = (h2::server::handshake(server_io).await.unwrap(), None);
         while let Some(Ok((_, respond))) = connection.accept().await {
             if let Some(mut before) = waiting.replace(respond) {
                 let mut body = before.send_response(http::Response::new(()), false).unwrap();
@@ -729,41 +741,42 @@ mod tests {
                 let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from_static("0"))]);
                 body.send_trailers(trailers).unwrap();
             }
-            asked.send(()).await.unwrap();
+            received.send(()).await.unwrap();
         }
     }
 
     /// The way to a member that is further away than heartbeats are apart; told of each request there.
-    struct Far(mpsc::Sender<()>);
+    struct HighLatencyDialer(mpsc::Sender<()>);
 
-    impl Dial for Far {
-        fn dial<'a>(&'a self, _: &'a Url) -> Dialled<'a> {
-            let (near, far) = duplex(1 << 16);
-            tokio::spawn(answer_late(far, self.0.clone()));
-            Box::pin(async move { Ok(Box::new(near) as Box<dyn Io>) })
+    impl Dial for HighLatencyDialer {
+        fn dial<'a>(&'a self, _: &'a Url) -> DialFuture<'a> {
+            let (client_io, server_io) = duplex(1 << 16);
+            tokio::spawn(respond_late(server_io, self.0.clone()));
+            Box::pin(async move { Ok(Box::new(client_io) as Box<dyn Io>) })
         }
     }
 
     /// A leader whose followers were that far away had no quorum in its own eyes when there was nothing to write, and fell silent, so that
     /// others were elected without end.
     #[tokio::test]
-    async fn an_answer_counts_also_when_the_next_heartbeat_is_under_way() {
-        let (asked, mut requests) = mpsc::channel(9);
+    async fn late_response_completes_next_heartbeat() {
+        let (received, mut requests) = mpsc::channel(9);
         let peers = Peers::new(
             Arc::new(Identity::new(1, 1)),
-            Arc::new(Far(asked)),
+            Arc::new(HighLatencyDialer(received)),
             None,
             Arc::new(Metrics::new(&Config::for_test())),
             Clock::system(),
             Duration::from_secs(60),
         );
-        let peer = peers.peer(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], becomes_voter: false });
+        let peer =
+            peers.get_or_add(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], becomes_voter: false });
         let beat = || {
             let vote = Vote::new_committed(1, 1);
             heartbeat(&peer, AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() })
         };
         tokio::select! {
-            answer = beat() => panic!("{answer:?}"),
+            response = beat() => panic!("{response:?}"),
             Some(()) = requests.recv() => {}
         }
         assert!(matches!(beat().await, Ok(Ok(None))));
@@ -771,12 +784,12 @@ mod tests {
 
     /// A follower of an older release reports its rollback only by a conflict.
     #[tokio::test]
-    async fn a_conflict_is_a_rollback_only_at_an_entry_acknowledged_before_the_request() {
+    async fn conflict_is_rollback_only_at_previously_acknowledged_entry() {
         let (identity, metrics) = (Arc::new(Identity::new(1, 1)), Arc::new(Metrics::new(&Config::for_test())));
-        let peers = Peers::new(identity, Arc::new(Tcp), None, metrics, Clock::system(), Duration::from_secs(60));
-        let peer = peers.peer(2, &MemberInfo::default());
+        let peers = Peers::new(identity, Arc::new(TcpDialer), None, metrics, Clock::system(), Duration::from_secs(60));
+        let peer = peers.get_or_add(2, &MemberInfo::default());
         peers.acks().track([2].into());
-        let begin = |term| Acknowledged::by(&peer, &Vote::new_committed(term, 1));
+        let begin = |term| AckBaseline::capture(&peer, &Vote::new_committed(term, 1));
         let conflict = |index| Err(StreamAppendError::Conflict(log_id(3, index)));
         let overtaken = begin(3);
         assert!(begin(3).check(&peer, Ok(Some(log_id(3, 9)))).is_ok());
@@ -790,14 +803,14 @@ mod tests {
 
     /// openraft panicked with "read_log_entries received reversed range" when it was polled.
     #[tokio::test]
-    async fn a_deposed_leader_does_not_poll_its_replication_stream() {
+    async fn deposed_leader_does_not_poll_replication_stream() {
         let disk = Arc::new(SimDisk::new());
         disk.create_dir_all(Path::new("/log")).unwrap();
-        let (log, recovered) = Log::open(disk, Path::new("/log"), LogOptions::in_memory(Clock::system())).unwrap();
-        let mut log_store = LogStore::new(Arc::new(log), &recovered).unwrap();
+        let (wal, recovered) = Wal::open(disk, Path::new("/log"), WalOptions::in_memory(Clock::system())).unwrap();
+        let mut log_store = LogStore::new(Arc::new(wal), &recovered).unwrap();
         log_store.save_vote(&Vote::new_committed(4, 1)).await.unwrap();
         let (identity, metrics) = (Arc::new(Identity::new(1, 1)), Arc::new(Metrics::new(&Config::for_test())));
-        let peers = Peers::new(identity, Arc::new(Tcp), None, metrics, Clock::system(), Duration::from_secs(60));
+        let peers = Peers::new(identity, Arc::new(TcpDialer), None, metrics, Clock::system(), Duration::from_secs(60));
         let mut connection = Network(Arc::new(peers), log_store.clone()).new_client(2, &MemberInfo::default()).await;
         log_store.save_vote(&Vote::new_committed(5, 3)).await.unwrap();
         let input = stream::poll_fn(|_| -> Poll<Option<AppendEntriesRequest<TypeConfig>>> { panic!("it is polled") });
@@ -807,44 +820,44 @@ mod tests {
 
     /// Whoever was to get one by a slow way was cut off after half an hour, each time.
     #[test]
-    fn a_large_snapshot_has_the_time_that_ten_megabits_a_second_take() {
+    fn snapshot_timeout_allows_ten_megabits_per_second() {
         let bytes = 8 << 30;
-        assert!(file_deadline(bytes) >= Duration::from_secs(bytes / (10_000_000 / 8)));
+        assert!(snapshot_timeout(bytes) >= Duration::from_secs(bytes / (10_000_000 / 8)));
     }
 
     /// A quarter of the time was left unused, and behind a slow disk or a long way nobody was elected.
     #[test]
-    fn a_vote_has_nearly_all_the_time_that_raft_waits_for_it() {
-        let waits = Duration::from_millis(400);
-        let deadline = ballot_deadline(&RPCOption::new(waits));
-        assert!(deadline < waits && deadline > waits / 10 * 9, "{deadline:?}");
+    fn vote_timeout_is_just_below_raft_timeout() {
+        let raft_timeout = Duration::from_millis(400);
+        let timeout = vote_timeout(&RPCOption::new(raft_timeout));
+        assert!(timeout < raft_timeout && timeout > raft_timeout / 10 * 9, "{timeout:?}");
     }
 
     #[test]
-    fn an_answer_is_to_come_while_something_is_under_way_or_has_yet_to_be_told() {
-        let (under_way, id) = (UnderWay::default(), |index| Some(log_id(1, index)));
-        assert!(!under_way.expects_more(None));
-        under_way.sent(&peer::AppendRequest { committed: id(4).map(codec::id), ..Default::default() });
-        assert!(under_way.expects_more(id(4)), "to this one");
-        under_way.received();
-        assert!(!under_way.expects_more(id(4)));
-        assert!(under_way.expects_more(id(5)), "it does not know of that");
-        under_way.end();
-        assert!(!under_way.expects_more(id(5)), "nor will it by this stream");
+    fn response_is_expected_for_in_flight_request_or_unsent_commit() {
+        let (in_flight, id) = (InFlight::default(), |index| Some(log_id(1, index)));
+        assert!(!in_flight.expects_more(None));
+        in_flight.on_sent(&peer::AppendRequest { committed: id(4).map(codec::encode_log_id), ..Default::default() });
+        assert!(in_flight.expects_more(id(4)), "to this one");
+        in_flight.on_response();
+        assert!(!in_flight.expects_more(id(4)));
+        assert!(in_flight.expects_more(id(5)), "it does not know of that");
+        in_flight.close();
+        assert!(!in_flight.expects_more(id(5)), "nor will it by this stream");
     }
 
     #[tokio::test]
-    async fn what_comes_a_few_turns_later_is_waited_for() {
-        let (commit, news) = watch::channel(0);
-        let mut requests = WatchStream::from_changes(news);
-        assert_eq!(within_turns(&mut requests, 6).await, None);
-        let teller = tokio::spawn(async move {
+    async fn item_arriving_within_yield_limit_is_returned() {
+        let (commit, updates) = watch::channel(0);
+        let mut requests = WatchStream::from_changes(updates);
+        assert_eq!(next_within_yields(&mut requests, 6).await, None);
+        let producer = tokio::spawn(async move {
             tokio::task::yield_now().await;
             commit.send_replace(1);
             commit
         });
-        assert_eq!(within_turns(&mut requests, 6).await, Some(1));
-        drop(teller.await.unwrap());
-        assert_eq!(within_turns(&mut requests, 6).await, None, "it has ended");
+        assert_eq!(next_within_yields(&mut requests, 6).await, Some(1));
+        drop(producer.await.unwrap());
+        assert_eq!(next_within_yields(&mut requests, 6).await, None, "it has ended");
     }
 }

@@ -6,22 +6,22 @@ use std::thread::{self, ThreadId};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::storage::fs::{Disk, File, Kind, Lock, Open};
+use crate::storage::fs::{Disk, File, Kind, Lock, OpenMode};
 
 /// Notes which names are changed on the thread that made it.
 #[derive(Clone)]
-struct Watched {
+struct RecordingDisk {
     disk: SimDisk,
     thread: ThreadId,
     changed: Arc<Mutex<Vec<PathBuf>>>,
 }
 
-impl Watched {
+impl RecordingDisk {
     fn new() -> Self {
         Self { disk: SimDisk::new(), thread: thread::current().id(), changed: Arc::default() }
     }
 
-    fn change(&self, path: &Path) -> &SimDisk {
+    fn record(&self, path: &Path) -> &SimDisk {
         if thread::current().id() == self.thread {
             self.changed.lock().push(path.to_owned());
         }
@@ -29,9 +29,9 @@ impl Watched {
     }
 }
 
-impl Disk for Watched {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
-        if how == Open::Create { self.change(path).open(path, how) } else { self.disk.open(path, how) }
+impl Disk for RecordingDisk {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        if mode == OpenMode::Create { self.record(path).open(path, mode) } else { self.disk.open(path, mode) }
     }
 
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
@@ -43,51 +43,51 @@ impl Disk for Watched {
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.change(path).create_dir(path)
+        self.record(path).create_dir(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.change(from).rename(from, to)
+        self.record(from).rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.change(path).remove(path)
+        self.record(path).remove(path)
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.change(path).remove_dir(path)
+        self.record(path).remove_dir(path)
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.change(path).sync_dir(path)
+        self.record(path).sync_dir(path)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
-        self.change(path).lock(path)
+        self.record(path).lock(path)
     }
 }
 
 #[tokio::test]
-async fn the_thread_that_runs_raft_changes_no_names_of_files() {
-    let disk = Watched::new();
+async fn raft_thread_makes_no_directory_changes() {
+    let disk = RecordingDisk::new();
     let snapshots = Snapshots::open(Arc::new(disk.clone()), "/snapshots".into()).unwrap();
     let node = node_with(Arc::new(SimDisk::new()), 1, snapshots.clone(), |_| ()).await;
     disk.changed.lock().clear();
 
     let vote = Some(peer::Ballot { term: 1, member_id: 9, committed: true });
-    let head = peer::SnapshotHead { vote, bytes: 8, ..peer::SnapshotHead::default() };
-    let half = futures_util::stream::iter([bytes::Bytes::from_static(b"half")]);
-    node.install(head, Box::pin(half)).await.unwrap_err();
-    until("what broke off is gone", || disk.read_dir(Path::new("/snapshots")).unwrap().is_empty()).await;
+    let header = peer::SnapshotHead { vote, bytes: 8, ..peer::SnapshotHead::default() };
+    let truncated = futures_util::stream::iter([bytes::Bytes::from_static(b"half")]);
+    node.handle_snapshot(header, Box::pin(truncated)).await.unwrap_err();
+    wait_until("what broke off is gone", || disk.read_dir(Path::new("/snapshots")).unwrap().is_empty()).await;
 
     node.propose(put("k", "v")).await.unwrap();
     node.snapshot_now().await.unwrap();
-    until("one is written", || snapshots.finished().is_some()).await;
-    let damaged = snapshots.finished().unwrap().snapshot.path().to_owned();
-    disk.disk.flip_bit(&damaged, 9000, 3).unwrap();
+    wait_until("one is written", || snapshots.finished().is_some()).await;
+    let corrupt_path = snapshots.finished().unwrap().snapshot.path().to_owned();
+    disk.disk.flip_bit(&corrupt_path, 9000, 3).unwrap();
     node.scrub().await;
     let names = || disk.read_dir(Path::new("/snapshots")).unwrap();
-    until("it is set aside", || names().iter().any(|name| name.ends_with(".bad"))).await;
+    wait_until("it is set aside", || names().iter().any(|name| name.ends_with(".bad"))).await;
     node.shutdown().await;
     let changed = disk.changed.lock();
     assert!(changed.is_empty(), "{changed:?}");

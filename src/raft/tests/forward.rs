@@ -8,26 +8,26 @@ use tokio::sync::mpsc;
 use super::*;
 
 /// A member of a former version that takes every call and answers none; gives its URL, and the methods that it is asked for.
-async fn hanging() -> (String, mpsc::Receiver<String>) {
+async fn spawn_hung_peer() -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let (asked, methods) = mpsc::channel(1000);
+    let (method_tx, methods) = mpsc::channel(1000);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let asked = asked.clone();
+            let method_tx = method_tx.clone();
             tokio::spawn(async move {
                 let Ok(mut connection) = h2::server::handshake(stream).await else { return };
-                let mut unanswered = Vec::new();
-                while let Some(Ok((request, mut answer))) = connection.accept().await {
+                let mut pending = Vec::new();
+                while let Some(Ok((request, mut respond))) = connection.accept().await {
                     let method = request.uri().path().trim_start_matches("/kelson_peer.Peer/").to_owned();
                     if method == "Talk" {
-                        let unknown = http::Response::builder().header("grpc-status", "12").body(()).unwrap();
-                        answer.send_response(unknown, true).unwrap();
+                        let unimplemented = http::Response::builder().header("grpc-status", "12").body(()).unwrap();
+                        respond.send_response(unimplemented, true).unwrap();
                         continue;
                     }
-                    unanswered.push((request, answer));
+                    pending.push((request, respond));
                     // Whoever listens may have heard enough.
-                    asked.try_send(method).ok();
+                    method_tx.try_send(method).ok();
                 }
             });
         }
@@ -35,8 +35,8 @@ async fn hanging() -> (String, mpsc::Receiver<String>) {
     (url, methods)
 }
 
-async fn until_asked(mut methods: mpsc::Receiver<String>, wanted: &[&str]) {
-    let mut missing: BTreeSet<&str> = wanted.iter().copied().collect();
+async fn await_calls(mut methods: mpsc::Receiver<String>, expected: &[&str]) {
+    let mut missing: BTreeSet<&str> = expected.iter().copied().collect();
     while !missing.is_empty() {
         let next = tokio::time::timeout(Duration::from_secs(60), methods.recv()).await;
         let method = next.unwrap_or_else(|_| panic!("nobody asks for {missing:?}")).unwrap();
@@ -46,9 +46,9 @@ async fn until_asked(mut methods: mpsc::Receiver<String>, wanted: &[&str]) {
 
 /// What was under way went to the next leader when its deadline had passed, which is twice the time that an election takes.
 #[tokio::test]
-async fn a_leader_that_hangs_is_waited_for_until_another_leads() {
-    let ((old, asked_of_old), (new, asked_of_new)) = (hanging().await, hanging().await);
-    let node = started(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
+async fn requests_fail_over_from_hung_leader() {
+    let ((old, old_calls), (new, new_calls)) = (spawn_hung_peer().await, spawn_hung_peer().await);
+    let node = start_node(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
         // No deadline passes while this runs.
         options.election_timeout_ms = 1_000_000;
         for (id, url) in [(5, old), (6, new)] {
@@ -56,21 +56,21 @@ async fn a_leader_that_hangs_is_waited_for_until_another_leads() {
         }
     })
     .await;
-    let lead = async |term: u64, member_id: u64| {
+    let set_leader = async |term: u64, member_id: u64| {
         let vote = Some(peer::Ballot { term, member_id, committed: true });
-        node.heartbeat(peer::AppendRequest { vote, ..Default::default() }).await.unwrap();
-        until("it follows", || node.leadership().leader == Some(member_id)).await;
+        node.handle_heartbeat(peer::AppendRequest { vote, ..Default::default() }).await.unwrap();
+        wait_until("it follows", || node.leadership().leader == Some(member_id)).await;
     };
-    lead(1, 5).await;
+    set_leader(1, 5).await;
     let (writer, reader) = (node.clone(), node.clone());
     let write = tokio::spawn(async move { drop(writer.propose(put("k", "v")).await) });
     let read = tokio::spawn(async move { drop(reader.read_barrier().await) });
     let changer = node.clone();
-    let change = tokio::spawn(async move { drop(changer.change(membership::Change::Remove(5)).await) });
+    let change = tokio::spawn(async move { drop(changer.change_membership(membership::Change::Remove(5)).await) });
     let all = ["Propose", "ReadIndex", "Change"];
-    until_asked(asked_of_old, &all).await;
-    lead(2, 6).await;
-    until_asked(asked_of_new, &all).await;
+    await_calls(old_calls, &all).await;
+    set_leader(2, 6).await;
+    await_calls(new_calls, &all).await;
     change.abort();
     node.shutdown().await;
     write.await.unwrap();
@@ -79,21 +79,21 @@ async fn a_leader_that_hangs_is_waited_for_until_another_leads() {
 
 /// Whoever had sent the batch waited for the leader's next message.
 #[tokio::test]
-async fn the_answer_to_a_batch_says_that_it_is_committed() {
+async fn propose_response_carries_commit_index() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
-    let (before, others) = (node.status().applied_index, Batcher::new(99));
-    let waiting = others.add(&put("k", "v"), 1).unwrap();
-    let (_, proposal) = others.next().await.unwrap();
+    let (before, peer_batcher) = (node.status().applied_index, Batcher::new(99));
+    let waiting = peer_batcher.add(&put("k", "v"), 1).unwrap();
+    let (_, proposal) = peer_batcher.next().await.unwrap();
     let request = peer::ProposeRequest { envelope: None, proposal: proposal.bytes().clone() };
-    let answer = node.propose_for_peer(request).await.unwrap();
-    assert!(answer.accepted && answer.committed.is_some_and(|committed| committed.index > before), "{answer:?}");
+    let response = node.handle_propose(request).await.unwrap();
+    assert!(response.accepted && response.committed.is_some_and(|committed| committed.index > before), "{response:?}");
     drop(waiting);
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_follower_applies_what_its_leader_says_to_be_committed_in_an_answer() {
-    let node = started(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
+async fn follower_applies_commit_index_from_leader_response() {
+    let node = start_node(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
         // It stands for no election while this runs.
         options.election_timeout_ms = 1_000_000;
         options.initial_members.insert(5, MemberInfo::default());
@@ -101,20 +101,20 @@ async fn a_follower_applies_what_its_leader_says_to_be_committed_in_an_answer() 
     .await;
     let vote = Some(peer::Ballot { term: 1, member_id: 5, committed: true });
     let entries = (0..3).map(|index| peer::Entry { term: 1, index, ..Default::default() }).collect();
-    node.heartbeat(peer::AppendRequest { vote, entries, ..Default::default() }).await.unwrap();
+    node.handle_heartbeat(peer::AppendRequest { vote, entries, ..Default::default() }).await.unwrap();
     let committed = async || {
         let committed = node.raft.with_raft_state(|state| state.cluster_committed().map(|id| id.index));
         committed.await.unwrap()
     };
     let id = |term, index| Some(peer::LogId { term, index });
-    node.hear_of_commit(5, None);
-    node.hear_of_commit(5, id(2, 1));
-    node.hear_of_commit(6, id(1, 1));
+    node.advance_commit(5, None);
+    node.advance_commit(5, id(2, 1));
+    node.advance_commit(6, id(1, 1));
     assert_eq!(committed().await, None, "of another term, and of somebody who does not lead");
-    node.hear_of_commit(5, id(1, 1));
+    node.advance_commit(5, id(1, 1));
     assert_eq!(committed().await, Some(1));
-    until("it is applied", || node.replica.applied_index() == 1).await;
-    node.hear_of_commit(5, id(1, u64::MAX));
+    wait_until("it is applied", || node.applier.applied_index() == 1).await;
+    node.advance_commit(5, id(1, u64::MAX));
     assert_eq!(committed().await, Some(1), "no log comes so far");
     node.shutdown().await;
 }

@@ -24,10 +24,10 @@ fn noise() -> impl FnMut() -> u8 {
 
 /// Whether a snapshot is written when a lull begins. Too little is written in these tests for the member to see one by itself.
 async fn is_written_in_lull(member: &Node) -> bool {
-    let mut attempts = retention::Attempts::default();
+    let mut attempts = retention::RetentionState::default();
     let before = member.snapshot_index();
     member.use_lull(&mut attempts).await;
-    member.keep_short(&mut attempts, false).await;
+    member.enforce_retention(&mut attempts, false).await;
     member.snapshot_index() > before
 }
 
@@ -35,7 +35,7 @@ async fn is_written_in_lull(member: &Node) -> bool {
 async fn a_member_that_has_become_quiet_gives_the_room_of_its_log_back() {
     let member = node(Arc::new(SimDisk::new()), 1).await;
     fill(&member, 66, || b'v').await;
-    until("the log is purged", || member.log().sizes().entry_bytes < 8 * VALUE_BYTES as u64).await;
+    wait_until("the log is purged", || member.wal().sizes().entry_bytes < 8 * VALUE_BYTES as u64).await;
     assert!(member.snapshot_index() > 0);
     member.shutdown().await;
 }
@@ -56,12 +56,12 @@ async fn the_last_room_goes_to_a_snapshot_only_if_that_makes_more() {
     let snapshots = Snapshots::open(Arc::new(disk), "/snapshots".into()).unwrap();
     let member = node_with(Arc::new(SimDisk::new()), 1, snapshots, |_| ()).await;
     fill(&member, 20, noise()).await;
-    member.keep_short(&mut retention::Attempts::default(), false).await;
+    member.enforce_retention(&mut retention::RetentionState::default(), false).await;
     assert_eq!(member.snapshot_index(), 0, "the store has only grown");
     fill(&member, 10, noise()).await;
     let request = pb::CompactionRequest { revision: member.store().revision(), physical: true };
     assert!(member.propose(Command::Compact(request)).await.unwrap().response.is_ok());
-    until("a third of the log is garbage", || member.snapshot_index() > 0).await;
+    wait_until("a third of the log is garbage", || member.snapshot_index() > 0).await;
     member.shutdown().await;
 }
 
@@ -85,7 +85,7 @@ async fn the_log_stays_for_backups_and_for_other_members() {
             let with_learner = raft_types::Membership::new(vec![[7].into()], both).unwrap();
             member.raft.append_membership(with_learner, openraft::EntryPayload::Blank, []).await.unwrap();
         } else {
-            member.keep_log_for_backups();
+            member.retain_wal_for_backups();
         }
         fill(&member, 20, || b'v').await;
         assert!(!is_written_in_lull(&member).await);
@@ -98,6 +98,6 @@ async fn behind_any_snapshot_little_is_kept_of_a_log_that_nobody_reads() {
     let member = node(Arc::new(SimDisk::new()), 1).await;
     fill(&member, 5, || b'v').await;
     member.snapshot_now().await.unwrap();
-    until("the log is purged", || member.log().sizes().entry_bytes < 3 * VALUE_BYTES as u64).await;
+    wait_until("the log is purged", || member.wal().sizes().entry_bytes < 3 * VALUE_BYTES as u64).await;
     member.shutdown().await;
 }

@@ -10,17 +10,17 @@ use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine as _};
 use super::*;
 use crate::persist::raft_types::{Entry, Membership, Payload, Proposal, SnapshotMeta, StoredMembership, log_id};
 use crate::persist::snapshot::{Snapshot, SnapshotFile, StateView};
-use crate::state::{LeaseChange, Packing};
-use crate::storage::blob_store::{Blob, Shelf};
-use crate::storage::fs::{Faults, Open};
+use crate::state::{BlobBuilder, LeaseChange};
+use crate::storage::blob_store::{BlobMeta, BlobStore};
+use crate::storage::fs::{Faults, OpenMode};
 
 /// Bytes sent at a time: no divisor of a page.
-const PIECE_BYTES: usize = 777;
+const CHUNK_BYTES: usize = 777;
 
 /// A member's state machine and what it is tied to.
 struct Member {
     machine: StateMachine,
-    replica: Arc<Replica>,
+    applier: Arc<Applier>,
     snapshots: Snapshots,
     batcher: Arc<Batcher>,
     leases: Receiver<LeaseChange>,
@@ -31,9 +31,9 @@ impl Member {
         let store = Arc::new(Store::new());
         let checkpoint = Checkpoint::memory_only(&store, Clock::system());
         let batcher = Arc::new(Batcher::new(id));
-        let (told, leases) = sync_channel(100);
-        let on_lease = Box::new(move |change| told.try_send(change).unwrap());
-        let replica = Replica::new(
+        let (lease_tx, leases) = sync_channel(100);
+        let on_lease = Box::new(move |change| lease_tx.try_send(change).unwrap());
+        let applier = Applier::new(
             id,
             store.clone(),
             hub(&store),
@@ -42,10 +42,10 @@ impl Member {
             on_lease,
             meter(),
         );
-        let replica = Arc::new(replica);
-        checkpoint.attach(replica.clone());
-        let machine = StateMachine::new(replica.clone(), snapshots.clone(), checkpoint);
-        Self { machine, replica, snapshots, batcher, leases }
+        let applier = Arc::new(applier);
+        checkpoint.attach(applier.clone());
+        let machine = StateMachine::new(applier.clone(), snapshots.clone(), checkpoint);
+        Self { machine, applier, snapshots, batcher, leases }
     }
 
     async fn apply(&mut self, index: u64, payload: Payload) {
@@ -53,22 +53,22 @@ impl Member {
         self.machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();
     }
 
-    async fn command(&mut self, index: u64, command: &Command) {
+    async fn apply_command(&mut self, index: u64, command: &Command) {
         self.apply(index, EntryPayload::Normal(proposal(99, index, command))).await;
     }
 
-    async fn build(&mut self) -> Snapshot {
+    async fn build_snapshot(&mut self) -> Snapshot {
         self.machine.get_snapshot_builder().await.build_snapshot().await.unwrap()
     }
 
     fn store(&self) -> &Store {
-        &self.replica.store
+        &self.applier.store
     }
 }
 
-fn proposal(origin: u64, sequence: u64, command: &Command) -> Proposal {
+fn proposal(session: u64, sequence: u64, command: &Command) -> Proposal {
     let mut payload = BytesMut::new();
-    Proposal::begin(origin, &mut payload);
+    Proposal::begin(session, &mut payload);
     Command::begin_batch(&mut payload);
     command.encode(&mut payload);
     Proposal::finish(payload, sequence)
@@ -81,7 +81,7 @@ fn membership() -> Membership {
 }
 
 /// A member at entry 7 with everything that a state can hold, some of it compacted.
-async fn ahead(snapshots: Snapshots) -> Member {
+async fn populated_member(snapshots: Snapshots) -> Member {
     let mut member = Member::new(1, snapshots);
     member.apply(1, EntryPayload::Membership(membership())).await;
     let leased = pb::PutRequest { key: "leased".into(), lease: 5, ..pb::PutRequest::default() };
@@ -97,7 +97,7 @@ async fn ahead(snapshots: Snapshots) -> Member {
         Command::Alarm(alarm),
     ];
     for (index, command) in (2..).zip(&commands) {
-        member.command(index, command).await;
+        member.apply_command(index, command).await;
     }
     member
 }
@@ -106,12 +106,12 @@ async fn ahead(snapshots: Snapshots) -> Member {
 fn send(snapshot: &Snapshot, to: &Snapshots) -> io::Result<Snapshot> {
     let file = snapshot.snapshot.open()?;
     let mut incoming = to.receive()?;
-    let mut piece = vec![0; PIECE_BYTES];
-    let mut at = 0;
-    while at < file.len()? {
-        let read = file.read_at(at, &mut piece)?;
-        incoming.write_all(&piece[..read])?;
-        at += read as u64;
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut offset = 0;
+    while offset < file.len()? {
+        let read = file.read_at(offset, &mut chunk)?;
+        incoming.write_all(&chunk[..read])?;
+        offset += read as u64;
     }
     let snapshot = incoming.finish()?;
     Ok(Snapshot { meta: snapshot.meta()?, snapshot })
@@ -121,11 +121,11 @@ fn on_disk(dir: &Path) -> Snapshots {
     Snapshots::open(Arc::new(RealDisk), dir.to_owned()).unwrap()
 }
 
-fn names(dir: &Path) -> Vec<String> {
+fn file_names(dir: &Path) -> Vec<String> {
     RealDisk.read_dir(dir).unwrap()
 }
 
-fn name(index: u64) -> String {
+fn file_name(index: u64) -> String {
     format!("{index:016x}.db")
 }
 
@@ -140,19 +140,21 @@ fn save(snapshots: &Snapshots, index: u64) -> Snapshot {
 }
 
 #[tokio::test]
-async fn an_installed_state_is_the_senders_and_goes_on_as_it_does() {
-    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+async fn installed_state_matches_sender_and_keeps_applying() {
+    let (leader_dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let both_in_memory = (Snapshots::memory_only(), Snapshots::memory_only());
-    for (of_leader, of_follower) in [(on_disk(here.path()), on_disk(there.path())), both_in_memory] {
-        let mut leader = ahead(of_leader).await;
-        let mut follower = Member::new(2, of_follower);
+    for (leader_snapshots, follower_snapshots) in
+        [(on_disk(leader_dir.path()), on_disk(follower_dir.path())), both_in_memory]
+    {
+        let mut leader = populated_member(leader_snapshots).await;
+        let mut follower = Member::new(2, follower_snapshots);
         follower.apply(1, EntryPayload::Membership(membership())).await;
-        follower.command(2, &put("lost", "by the new state")).await;
+        follower.apply_command(2, &put("lost", "by the new state")).await;
         let pinned = follower.store().view();
         let put_bytes = follower.store().sizes().put_bytes;
-        let applied = follower.replica.progress.notified();
+        let applied = follower.applier.progress.notified();
 
-        leader.build().await;
+        leader.build_snapshot().await;
         let current = leader.machine.get_current_snapshot().await.unwrap().unwrap();
         let Snapshot { meta, snapshot } = send(&current, &follower.snapshots).unwrap();
         assert_eq!(meta, current.meta);
@@ -160,74 +162,74 @@ async fn an_installed_state_is_the_senders_and_goes_on_as_it_does() {
         applied.await;
 
         assert_eq!(follower.machine.applied_state().await.unwrap(), leader.machine.applied_state().await.unwrap());
-        assert_eq!(follower.replica.applied_index.load(Ordering::Acquire), 8);
-        assert!(!follower.replica.sole_voter.load(Ordering::Acquire), "member 1 is that");
+        assert_eq!(follower.applier.applied_index.load(Ordering::Acquire), 8);
+        assert!(!follower.applier.sole_voter.load(Ordering::Acquire), "member 1 is that");
         assert_eq!(follower.store().meta(), leader.store().meta(), "alarms, leases and members too");
         assert_eq!(follower.store().hash_kv(0), leader.store().hash_kv(0));
         assert_eq!(follower.store().lease(5), leader.store().lease(5));
         let keys = |store: &Store| (store.sizes().keys, store.sizes().live_bytes);
         assert_eq!(keys(follower.store()), keys(leader.store()));
         assert_eq!(follower.store().sizes().put_bytes, put_bytes);
-        assert_eq!(follower.replica.hub.published(), leader.store().revision());
+        assert_eq!(follower.applier.hub.published(), leader.store().revision());
         assert_eq!(pinned.count(b"lost", b""), 1, "who reads the old state reads on");
         assert_eq!(follower.leases.try_iter().collect::<Vec<_>>(), [LeaseChange::Replaced { leases: vec![(5, 60)] }]);
 
         for member in [&mut leader, &mut follower] {
-            member.command(9, &Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 5 })).await;
+            member.apply_command(9, &Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 5 })).await;
         }
         assert_eq!((follower.store().lease(5), follower.store().view().count(b"leased", b"")), (None, 0));
         assert_eq!(follower.store().meta(), leader.store().meta());
         assert_eq!(follower.store().hash_kv(0), leader.store().hash_kv(0));
-        let onward = follower.machine.get_current_snapshot().await.unwrap().unwrap();
-        assert_eq!(onward.meta, meta, "whoever was sent a snapshot can send it on");
-        assert_eq!(send(&onward, &Snapshots::memory_only()).unwrap().meta, meta);
+        let installed = follower.machine.get_current_snapshot().await.unwrap().unwrap();
+        assert_eq!(installed.meta, meta, "whoever was sent a snapshot can send it on");
+        assert_eq!(send(&installed, &Snapshots::memory_only()).unwrap().meta, meta);
     }
-    assert_eq!(names(there.path()), [name(8)], "under its final name, and nothing beside it");
-    assert_eq!(names(here.path()), [name(8)]);
+    assert_eq!(file_names(follower_dir.path()), [file_name(8)], "under its final name, and nothing beside it");
+    assert_eq!(file_names(leader_dir.path()), [file_name(8)]);
 }
 
 /// While one is written the one before is there, too, and each took as much room as the member's data.
 #[test]
-fn a_long_snapshot_is_short_on_the_disk_and_is_sent_as_it_was() {
-    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+fn large_snapshot_is_stored_compressed_and_sent_uncompressed() {
+    let (leader_dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let store = Store::new();
     for key in 0..30 {
         assert!(store.apply(&put(&key.to_string(), &"v".repeat(100 << 10))).0.response.is_ok());
     }
     let state = StateView { applied_state: applied_state(7), meta: store.meta(), view: store.view() };
-    let saved = on_disk(here.path()).save(&state).unwrap();
+    let saved = on_disk(leader_dir.path()).save(&state).unwrap();
     let stored = std::fs::metadata(saved.snapshot.path()).unwrap().len();
     let sent_bytes = saved.snapshot.open().unwrap().len().unwrap();
     assert!(sent_bytes > 2 << 20 && stored < sent_bytes / 10, "{stored} bytes for {sent_bytes}");
-    saved.snapshot.check().unwrap();
+    saved.snapshot.verify().unwrap();
 
-    let follower = on_disk(there.path());
+    let follower = on_disk(follower_dir.path());
     let sent = send(&saved, &follower).unwrap();
     let loaded = follower.install(&sent.meta, &sent.snapshot).unwrap();
     assert_eq!((sent.meta, loaded.store.hash_kv(0)), (saved.meta, store.hash_kv(0)));
-    let again = on_disk(here.path()).load().unwrap().unwrap();
-    assert_eq!(again.store.hash_kv(0), store.hash_kv(0), "a start reads it, too");
+    let reopened = on_disk(leader_dir.path()).load().unwrap().unwrap();
+    assert_eq!(reopened.store.hash_kv(0), store.hash_kv(0), "a start reads it, too");
 }
 
 #[tokio::test]
-async fn proposals_on_their_way_are_unknown_after_an_install() {
-    let mut leader = ahead(Snapshots::memory_only()).await;
-    let built = leader.build().await;
+async fn in_flight_proposals_have_unknown_outcome_after_install() {
+    let mut leader = populated_member(Snapshots::memory_only()).await;
+    let built = leader.build_snapshot().await;
     let mut follower = Member::new(2, Snapshots::memory_only());
-    let mut on_its_way = follower.batcher.add(&put("proposed", "1"), 1).unwrap();
+    let mut in_flight = follower.batcher.add(&put("proposed", "1"), 1).unwrap();
     follower.batcher.next().await.unwrap();
-    let mut waits = follower.batcher.add(&put("open", "1"), 1).unwrap();
+    let mut queued = follower.batcher.add(&put("open", "1"), 1).unwrap();
     let Snapshot { meta, snapshot } = send(&built, &follower.snapshots).unwrap();
     follower.machine.install_snapshot(&meta, snapshot).await.unwrap();
-    assert_eq!(on_its_way.try_recv().unwrap(), Err(Error::LeaderChanged));
-    assert!(waits.try_recv().is_err(), "what was not proposed yet waits on");
+    assert_eq!(in_flight.try_recv().unwrap(), Err(Error::LeaderChanged));
+    assert!(queued.try_recv().is_err(), "what was not proposed yet waits on");
 }
 
 #[tokio::test]
-async fn what_does_not_lie_ahead_or_is_not_what_raft_says_is_not_installed() {
-    let mut leader = ahead(Snapshots::memory_only()).await;
-    let early = leader.build().await;
-    leader.command(9, &Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 5 })).await;
+async fn stale_or_mismatched_snapshot_is_not_installed() {
+    let mut leader = populated_member(Snapshots::memory_only()).await;
+    let early = leader.build_snapshot().await;
+    leader.apply_command(9, &Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 5 })).await;
     let before = leader.store().meta();
     let error = leader.machine.install_snapshot(&early.meta, early.snapshot.clone()).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
@@ -243,162 +245,165 @@ async fn what_does_not_lie_ahead_or_is_not_what_raft_says_is_not_installed() {
 }
 
 #[tokio::test]
-async fn a_file_changed_or_cut_on_its_way_is_refused_where_it_can_be_sent_again() {
+async fn corrupt_or_truncated_transfer_is_rejected_on_receipt() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = on_disk(dir.path());
-    let built = ahead(Snapshots::memory_only()).await.build().await;
+    let built = populated_member(Snapshots::memory_only()).await.build_snapshot().await;
     let file = built.snapshot.open().unwrap();
-    let mut whole = vec![0; file.len().unwrap() as usize];
-    file.read_at(0, &mut whole).unwrap();
+    let mut intact = vec![0; file.len().unwrap() as usize];
+    file.read_at(0, &mut intact).unwrap();
     let receive = |bytes: &[u8]| -> io::Result<SnapshotFile> {
         let mut incoming = snapshots.receive()?;
         incoming.write_all(bytes)?;
         incoming.finish()
     };
-    let mut changed = whole.clone();
-    changed[whole.len() / 2] ^= 1;
-    receive(&changed).unwrap_err();
-    for cut in [0, 1, 4096, whole.len() / 2, whole.len() - 33, whole.len() - 32, whole.len() - 1] {
-        assert!(receive(&whole[..cut]).is_err(), "{cut} of {} bytes", whole.len());
+    let mut corrupted = intact.clone();
+    corrupted[intact.len() / 2] ^= 1;
+    receive(&corrupted).unwrap_err();
+    for length in [0, 1, 4096, intact.len() / 2, intact.len() - 33, intact.len() - 32, intact.len() - 1] {
+        assert!(receive(&intact[..length]).is_err(), "{length} of {} bytes", intact.len());
     }
-    assert_eq!(names(dir.path()), [""; 0], "what was refused is gone");
-    let finished = receive(&whole).unwrap();
+    assert_eq!(file_names(dir.path()), [""; 0], "what was refused is gone");
+    let finished = receive(&intact).unwrap();
     assert_eq!(finished.meta().unwrap(), built.meta);
-    assert_eq!(names(dir.path()).len(), 1);
+    assert_eq!(file_names(dir.path()).len(), 1);
     drop(finished);
-    assert_eq!(names(dir.path()), [""; 0], "and so is what Raft did not want");
+    assert_eq!(file_names(dir.path()), [""; 0], "and so is what Raft did not want");
     drop(snapshots.receive().unwrap());
-    assert_eq!(names(dir.path()), [""; 0], "and what was given up");
+    assert_eq!(file_names(dir.path()), [""; 0], "and what was given up");
 }
 
 /// What failed once the file had come and fitted its hash was an error of Raft's, and the end of the member.
 #[tokio::test]
-async fn a_snapshot_is_refused_whichever_read_of_it_fails_and_taken_when_it_comes_again() {
-    let Snapshot { meta, snapshot } = ahead(Snapshots::memory_only()).await.build().await;
+async fn read_error_rejects_snapshot_and_retry_succeeds() {
+    let Snapshot { meta, snapshot } = populated_member(Snapshots::memory_only()).await.build_snapshot().await;
     let file = snapshot.open().unwrap();
     let mut sent = vec![0; file.len().unwrap() as usize];
     assert_eq!(file.read_at(0, &mut sent).unwrap(), sent.len());
-    let (last, sent) = (meta.last_log_id.map(codec::id), bytes::Bytes::from(sent));
+    let (last, sent) = (meta.last_log_id.map(codec::encode_log_id), bytes::Bytes::from(sent));
     let vote = Some(peer::Ballot { term: 3, member_id: 1, committed: true });
-    let head = peer::SnapshotHead { envelope: None, vote, last, bytes: sent.len() as u64 };
+    let header = peer::SnapshotHead { envelope: None, vote, last, bytes: sent.len() as u64 };
 
     for reads in 0.. {
         let disk = SimDisk::new();
         let snapshots = Snapshots::open(Arc::new(disk.clone()), "/snapshot".into()).unwrap();
         // It cannot elect itself.
-        let both = |options: &mut Options| drop(options.initial_members.insert(1, MemberInfo::default()));
-        let node = started(Arc::new(SimDisk::new()), 1, snapshots, both).await;
-        let install = || node.install(head, Box::pin(stream::iter([sent.clone()])));
+        let add_voter = |options: &mut Options| drop(options.initial_members.insert(1, MemberInfo::default()));
+        let node = start_node(Arc::new(SimDisk::new()), 1, snapshots, add_voter).await;
+        let install = || node.handle_snapshot(header, Box::pin(stream::iter([sent.clone()])));
         disk.set_faults(Faults { fail_read_after: Some(reads), ..Faults::default() });
         if install().await.is_err() {
             assert!(install().await.is_ok(), "ended by read {reads}");
         }
         assert_eq!((node.status().applied_index, node.store().revision()), (8, 4));
         node.shutdown().await;
-        let other = disk.open(Path::new("/other"), Open::Create).unwrap();
-        let was_not_met = (0..=reads).any(|_| other.read_at(0, &mut [0]).is_err());
-        if was_not_met {
+        let other = disk.open(Path::new("/other"), OpenMode::Create).unwrap();
+        let fault_is_unused = (0..=reads).any(|_| other.read_at(0, &mut [0]).is_err());
+        if fault_is_unused {
             return assert!(reads > 3, "it is hashed, and read");
         }
     }
 }
 
 #[test]
-fn what_a_killed_process_left_is_removed_at_the_next_start() {
+fn crash_leftovers_are_removed_at_startup() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = on_disk(dir.path());
     save(&snapshots, 7);
     std::mem::forget(snapshots.receive().unwrap());
-    RealDisk.open(&dir.path().join("0000000000000009.db.tmp"), crate::storage::fs::Open::Create).unwrap();
-    assert_eq!(names(dir.path()).len(), 3);
-    let again = on_disk(dir.path());
-    assert_eq!(names(dir.path()), [name(7)]);
-    assert_eq!(again.newest_applied_state().unwrap().unwrap().log_id, applied_state(7).log_id);
+    RealDisk.open(&dir.path().join("0000000000000009.db.tmp"), crate::storage::fs::OpenMode::Create).unwrap();
+    assert_eq!(file_names(dir.path()).len(), 3);
+    let reopened = on_disk(dir.path());
+    assert_eq!(file_names(dir.path()), [file_name(7)]);
+    assert_eq!(reopened.newest_applied_state().unwrap().unwrap().log_id, applied_state(7).log_id);
 }
 
 #[test]
-fn a_file_stays_under_whoever_sends_it_and_goes_with_the_last_one() {
+fn superseded_file_is_removed_with_last_reference() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = on_disk(dir.path());
     let built = save(&snapshots, 7);
     let (sending, sending_too) = (snapshots.current().unwrap(), snapshots.current().unwrap());
     drop(built);
     save(&snapshots, 8);
-    assert_eq!(names(dir.path()), [name(7), name(8)]);
+    assert_eq!(file_names(dir.path()), [file_name(7), file_name(8)]);
     send(&sending, &Snapshots::memory_only()).unwrap();
     drop(sending);
-    assert_eq!(names(dir.path()), [name(7), name(8)]);
+    assert_eq!(file_names(dir.path()), [file_name(7), file_name(8)]);
     save(&snapshots, 9);
-    assert_eq!(names(dir.path()), [name(7), name(9)], "nobody read the one in between");
+    assert_eq!(file_names(dir.path()), [file_name(7), file_name(9)], "nobody read the one in between");
     drop(sending_too);
-    assert_eq!(names(dir.path()), [name(9)]);
+    assert_eq!(file_names(dir.path()), [file_name(9)]);
 
     // The same after a restart, where the file was found and not written.
-    let again = on_disk(dir.path());
-    again.recall(&applied_state(9), 0).unwrap();
-    let sending = again.current().unwrap();
-    save(&again, 10);
-    assert_eq!(names(dir.path()), [name(9), name(10)]);
+    let reopened = on_disk(dir.path());
+    reopened.adopt_newest(&applied_state(9), 0).unwrap();
+    let sending = reopened.current().unwrap();
+    save(&reopened, 10);
+    assert_eq!(file_names(dir.path()), [file_name(9), file_name(10)]);
     drop(sending);
-    assert_eq!(names(dir.path()), [name(10)]);
-    save(&again, 10);
-    drop(again);
-    assert_eq!(names(dir.path()), [name(10)], "the current one outlives the process, written twice or not");
+    assert_eq!(file_names(dir.path()), [file_name(10)]);
+    save(&reopened, 10);
+    drop(reopened);
+    assert_eq!(file_names(dir.path()), [file_name(10)], "the current one outlives the process, written twice or not");
 }
 
 /// As a member does whose encryption has changed. What had become of the old file cost it the new one, and it relied on what was not there.
 #[test]
-fn a_snapshot_that_is_written_anew_under_its_name_is_there_or_due() {
+fn rewritten_snapshot_exists_or_is_due() {
     let disk = SimDisk::new();
     let open = || Snapshots::open(Arc::new(disk.clone()), "/snapshots".into()).unwrap();
     let names = || disk.read_dir(Path::new("/snapshots")).unwrap();
     let snapshots = open();
     let old = save(&snapshots, 7).snapshot;
     disk.flip_bit(old.path(), 9000, 3).unwrap();
-    let mut check = old.begin_check().unwrap();
+    let mut check = old.begin_verify().unwrap();
     save(&snapshots, 7);
-    let damage = loop {
+    let corruption = loop {
         match check.step(1 << 20) {
             Ok(is_done) => assert!(!is_done, "it is damaged"),
             Err(error) => break error,
         }
     };
-    old.condemn(&damage);
+    old.quarantine_if_corrupt(&corruption);
     drop(old);
-    assert_eq!(names(), [name(7)]);
-    snapshots.finished().unwrap().snapshot.check().unwrap();
+    assert_eq!(names(), [file_name(7)]);
+    snapshots.finished().unwrap().snapshot.verify().unwrap();
 
     let store = Store::new();
     let same = StateView { applied_state: applied_state(7), meta: store.meta(), view: store.view() };
     snapshots.stop();
     assert_eq!(snapshots.save(&same).unwrap_err().kind(), io::ErrorKind::Interrupted);
-    assert_eq!(names(), [name(7)], "nobody had time to read it");
+    assert_eq!(names(), [file_name(7)], "nobody had time to read it");
 
     let snapshots = open();
-    snapshots.recall(&applied_state(7), 0).unwrap();
+    snapshots.adopt_newest(&applied_state(7), 0).unwrap();
     assert!(snapshots.finished().is_some());
     disk.set_faults(Faults { fail_read_after: Some(0), ..Faults::default() });
     snapshots.save(&same).unwrap_err();
-    assert!(names().is_empty() && snapshots.is_owed());
-    assert!(snapshots.outdated(0).unwrap().is_due, "the checkpoint, which is all there is, is not renewed before");
+    assert!(names().is_empty() && snapshots.is_missing());
+    assert!(
+        snapshots.stale_files(0).unwrap().needs_snapshot,
+        "the checkpoint, which is all there is, is not renewed before"
+    );
 }
 
 /// Such a file was whole, and had the damage for what had been written.
 #[test]
-fn no_snapshot_is_made_of_records_that_the_disk_has_damaged() {
+fn snapshot_of_corrupt_records_fails() {
     let snapshots = Snapshots::memory_only();
-    let shelf = Arc::new(Shelf::open(Arc::new(SimDisk::new()), "/records".into()).unwrap());
-    snapshots.read_to(shelf.clone());
+    let blob_store = Arc::new(BlobStore::open(Arc::new(SimDisk::new()), "/records".into()).unwrap());
+    snapshots.set_blob_store(blob_store.clone());
     let save = |flipped: u32| {
         let store = Store::new();
         store.apply(&put("k", "v"));
-        let mut keep = |packing: Packing| {
-            let put = shelf.put(packing.as_bytes()).unwrap();
-            let blob = shelf.name_of(&put).unwrap();
-            let bytes = shelf.take(Blob { crc: blob.crc ^ flipped, ..blob }, false).unwrap();
-            Some(packing.at(bytes))
+        let mut write_blob = |packing: BlobBuilder| {
+            let put = blob_store.put(packing.as_bytes()).unwrap();
+            let blob = blob_store.meta_of(&put).unwrap();
+            let bytes = blob_store.map_inherited(BlobMeta { crc: blob.crc ^ flipped, ..blob }, false).unwrap();
+            Some(packing.finish_mapped(bytes))
         };
-        assert!(store.put_all_away(1 << 10, &mut keep));
+        assert!(store.flush_all(1 << 10, &mut write_blob));
         snapshots.save(&StateView { applied_state: applied_state(7), meta: store.meta(), view: store.view() })
     };
     assert_eq!(save(1).unwrap_err().kind(), io::ErrorKind::InvalidData);
@@ -408,32 +413,32 @@ fn no_snapshot_is_made_of_records_that_the_disk_has_damaged() {
 
 /// It would have been set aside.
 #[test]
-fn a_snapshot_is_not_damaged_because_too_many_files_are_open() {
+fn open_file_limit_is_not_treated_as_corruption() {
     let disk = SimDisk::new();
     let open = || Snapshots::open(Arc::new(disk.clone()), "/snapshots".into()).unwrap();
     save(&open(), 7);
     let snapshots = open();
     disk.set_faults(Faults { fail_open_after: Some(0), ..Faults::default() });
-    assert!(snapshots.newest_applied_state().is_err() && snapshots.damage().is_empty());
+    assert!(snapshots.newest_applied_state().is_err() && snapshots.corruption_errors().is_empty());
     assert_eq!(snapshots.newest_applied_state().unwrap().unwrap().log_id, applied_state(7).log_id);
 }
 
 #[tokio::test]
-async fn a_build_that_ends_after_an_install_does_not_take_its_place() {
+async fn late_build_does_not_replace_installed_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let mut follower = Member::new(2, on_disk(dir.path()));
-    follower.command(1, &put("a", "1")).await;
-    let late = StateView::of(&follower.replica);
-    let built = ahead(Snapshots::memory_only()).await.build().await;
+    follower.apply_command(1, &put("a", "1")).await;
+    let late = StateView::capture(&follower.applier);
+    let built = populated_member(Snapshots::memory_only()).await.build_snapshot().await;
     let Snapshot { meta, snapshot } = send(&built, &follower.snapshots).unwrap();
     follower.machine.install_snapshot(&meta, snapshot).await.unwrap();
     assert_eq!(follower.snapshots.save(&late).unwrap().meta, meta);
     assert_eq!(follower.snapshots.current().unwrap().meta, meta);
-    assert_eq!(names(dir.path()), [name(8)]);
+    assert_eq!(file_names(dir.path()), [file_name(8)]);
 }
 
 #[test]
-fn a_member_that_ends_neither_finishes_a_snapshot_nor_removes_what_another_may_have_set_aside() {
+fn stopping_member_aborts_snapshot_and_keeps_quarantined_files() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = on_disk(dir.path());
     let store = Store::new();
@@ -441,21 +446,21 @@ fn a_member_that_ends_neither_finishes_a_snapshot_nor_removes_what_another_may_h
     let state = StateView { applied_state: applied_state(7), meta: store.meta(), view: store.view() };
     snapshots.stop();
     assert_eq!(snapshots.save(&state).unwrap_err().kind(), io::ErrorKind::Interrupted);
-    assert_eq!(names(dir.path()), [""; 0]);
+    assert_eq!(file_names(dir.path()), [""; 0]);
 
-    let bad = name(6) + ".bad";
+    let bad = file_name(6) + ".bad";
     std::fs::write(dir.path().join(&bad), b"damaged").unwrap();
-    snapshots.end();
+    snapshots.close();
     // No disk has room for that.
-    let saved = snapshots.save_beside(&state, 1 << 60, &Clock::system());
+    let saved = snapshots.save_throttled(&state, 1 << 60, &Clock::system());
     assert_eq!(saved.unwrap_err().kind(), io::ErrorKind::Interrupted);
-    assert_eq!(names(dir.path()), [bad]);
+    assert_eq!(file_names(dir.path()), [bad]);
 }
 
 #[tokio::test]
-async fn a_snapshot_in_memory_outlives_the_member_that_made_it_while_it_is_sent() {
-    let mut member = ahead(Snapshots::memory_only()).await;
-    let built = member.build().await;
+async fn in_memory_snapshot_outlives_member_while_referenced() {
+    let mut member = populated_member(Snapshots::memory_only()).await;
+    let built = member.build_snapshot().await;
     drop(member);
     send(&built, &Snapshots::memory_only()).unwrap();
     let path = built.snapshot.path().to_owned();

@@ -10,90 +10,90 @@ use super::*;
 use crate::raft::replication::{lazy_replication, network};
 
 /// The way to a member at this URL, and a snapshot in this directory that it is to be sent.
-async fn snapshot_for(url: String, dir: &Path) -> (network::Connection, snapshot::Snapshot) {
-    let (log, recovered) = open(Arc::new(SimDisk::new()));
-    let log_store = LogStore::new(log, &recovered).unwrap();
-    let (identity, tcp) = (Arc::new(Identity::new(7, 8)), Arc::new(transport::Tcp));
+async fn client_and_snapshot(url: String, dir: &Path) -> (network::RaftClient, snapshot::Snapshot) {
+    let (wal, recovered) = open_wal(Arc::new(SimDisk::new()));
+    let log_store = LogStore::new(wal, &recovered).unwrap();
+    let (identity, tcp) = (Arc::new(Identity::new(7, 8)), Arc::new(transport::TcpDialer));
     let peers = Peers::new(identity, tcp, None, metrics(), Clock::system(), Duration::from_millis(100));
     let member = MemberInfo { peer_urls: vec![url], ..MemberInfo::default() };
-    let connection = Network(Arc::new(peers), log_store).new_client(9, &member).await;
+    let client = Network(Arc::new(peers), log_store).new_client(9, &member).await;
     let snapshots = Snapshots::open(Arc::new(RealDisk), dir.to_owned()).unwrap();
     let store = Store::new();
     let applied_state = AppliedState { log_id: Some(raft_types::log_id(1, 7)), ..AppliedState::default() };
     let state = snapshot::StateView { applied_state, meta: store.meta(), view: store.view() };
-    (connection, snapshots.save(&state).unwrap())
+    (client, snapshots.save(&state).unwrap())
 }
 
-async fn send(connection: &mut network::Connection, snapshot: &snapshot::Snapshot) -> bool {
+async fn send(client: &mut network::RaftClient, snapshot: &snapshot::Snapshot) -> bool {
     let (vote, option) = (raft_types::Vote::new_committed(1, 7), RPCOption::new(Duration::from_secs(1)));
-    connection.full_snapshot(vote, snapshot.clone(), std::future::pending(), option).await.is_ok()
+    client.full_snapshot(vote, snapshot.clone(), std::future::pending(), option).await.is_ok()
 }
 
 /// For as long as a member was away, a leader read its whole snapshot again twice a second.
 #[tokio::test]
-async fn no_snapshot_is_read_for_a_member_that_is_not_there() {
+async fn snapshot_is_not_read_for_unreachable_member() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut connection, snapshot) = snapshot_for("http://127.0.0.1:1".to_owned(), dir.path()).await;
+    let (mut client, snapshot) = client_and_snapshot("http://127.0.0.1:1".to_owned(), dir.path()).await;
     let path = snapshot.snapshot.path().to_owned();
     std::fs::write(&path, "damaged").unwrap();
-    assert!(!send(&mut connection, &snapshot).await);
+    assert!(!send(&mut client, &snapshot).await);
     assert!(path.exists(), "whoever reads it sets it aside");
 }
 
 /// The same for as long as it had no room.
 #[tokio::test]
-async fn no_snapshot_is_read_again_for_a_member_that_still_has_no_room() {
+async fn snapshot_is_not_reread_for_member_with_full_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let (url, offered) = full().await;
-    let (mut connection, snapshot) = snapshot_for(url, dir.path()).await;
+    let (url, offers) = spawn_full_peer().await;
+    let (mut client, snapshot) = client_and_snapshot(url, dir.path()).await;
     let path = snapshot.snapshot.path().to_owned();
-    assert!(!send(&mut connection, &snapshot).await);
-    assert!(offered.load(Ordering::Relaxed) > 0);
+    assert!(!send(&mut client, &snapshot).await);
+    assert!(offers.load(Ordering::Relaxed) > 0);
     std::fs::write(&path, "damaged").unwrap();
-    assert!(!send(&mut connection, &snapshot).await);
+    assert!(!send(&mut client, &snapshot).await);
     assert!(path.exists(), "whoever reads it sets it aside");
 }
 
 /// A leader sent one eighteen times, 1.2 GB in all, and was refused each time.
 #[tokio::test]
-async fn no_snapshot_is_sent_that_the_disk_has_damaged() {
+async fn corrupt_snapshot_is_not_sent() {
     let dir = tempfile::tempdir().unwrap();
-    let (url, offered) = full().await;
-    let (mut connection, snapshot) = snapshot_for(url, dir.path()).await;
+    let (url, offers) = spawn_full_peer().await;
+    let (mut client, snapshot) = client_and_snapshot(url, dir.path()).await;
     let path = snapshot.snapshot.path().to_owned();
     let mut bytes = std::fs::read(&path).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&path, bytes).unwrap();
-    assert!(!send(&mut connection, &snapshot).await);
-    assert_eq!(offered.load(Ordering::Relaxed), 0);
+    assert!(!send(&mut client, &snapshot).await);
+    assert_eq!(offers.load(Ordering::Relaxed), 0);
     assert!(!path.exists(), "it is set aside");
 }
 
 /// A member that has no room for a snapshot, and else says yes; gives its URL, and how often it was offered one.
-async fn full() -> (String, Arc<AtomicU64>) {
+async fn spawn_full_peer() -> (String, Arc<AtomicU64>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let offered = Arc::<AtomicU64>::default();
-    let counted = offered.clone();
+    let offers = Arc::<AtomicU64>::default();
+    let counter = offers.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let counted = counted.clone();
+            let counter = counter.clone();
             tokio::spawn(async move {
-                let Ok(mut connection) = h2::server::handshake(stream).await else { return };
-                while let Some(Ok((request, mut respond))) = connection.accept().await {
+                let Ok(mut server) = h2::server::handshake(stream).await else { return };
+                while let Some(Ok((request, mut respond))) = server.accept().await {
                     let is_offer = request.uri().path().ends_with("/Snapshot");
-                    counted.fetch_add(u64::from(is_offer), Ordering::Relaxed);
+                    counter.fetch_add(u64::from(is_offer), Ordering::Relaxed);
                     let code = if is_offer { "8" } else { "0" };
-                    let mut answer = respond.send_response(http::Response::new(()), false).unwrap();
+                    let mut response = respond.send_response(http::Response::new(()), false).unwrap();
                     // A message without any field.
-                    answer.send_data(Bytes::from_static(&[0; 5]), false).unwrap();
-                    answer.send_trailers(status(code)).unwrap();
+                    response.send_data(Bytes::from_static(&[0; 5]), false).unwrap();
+                    response.send_trailers(status(code)).unwrap();
                 }
             });
         }
     });
-    (url, offered)
+    (url, offers)
 }
 
 fn status(code: &'static str) -> http::HeaderMap {
@@ -103,52 +103,54 @@ fn status(code: &'static str) -> http::HeaderMap {
 
 /// It counted on that, and left a member without entries that was quicker.
 #[tokio::test]
-async fn a_leader_knows_what_its_own_disk_has_yet_to_write() {
+async fn lazy_replication_tracks_pending_local_writes() {
     const SECOND: i64 = 1_000_000_000;
-    let ((log, recovered), clock) = (open(Arc::new(SimDisk::new())), Clock::system());
-    let quickest = Arc::<lazy_replication::Quickest>::default();
-    quickest.follow(&raft_types::Membership::new_with_defaults(vec![[1].into()], []));
-    let mut log_store = LogStore::new(log.clone(), &recovered).unwrap().timed_by(quickest.disk(1), clock.clone());
-    let (other, first) = (quickest.feed(2), raft_types::log_id(1, 0));
-    other.sent(first, clock.now());
+    let ((wal, recovered), clock) = (open_wal(Arc::new(SimDisk::new())), Clock::system());
+    let policy = Arc::<lazy_replication::LazyReplication>::default();
+    policy.set_membership(&raft_types::Membership::new_with_defaults(vec![[1].into()], []));
+    let mut log_store = LogStore::new(wal.clone(), &recovered)
+        .unwrap()
+        .with_latency_tracking(policy.track_local_disk(1), clock.clone());
+    let (other, first) = (policy.track_stream(2), raft_types::log_id(1, 0));
+    other.on_sent(first, clock.now());
     clock.skew(1000 * SECOND);
-    other.answered(Some(first), clock.now());
-    assert!(other.rests(false, clock.now()));
+    other.on_ack(Some(first), clock.now());
+    assert!(other.should_delay(false, clock.now()));
 
-    let (go_on, may_go_on) = std::sync::mpsc::sync_channel::<()>(0);
-    let hold_up = move |_| {
-        may_go_on.recv().ok();
+    let (unblock, unblocked) = std::sync::mpsc::sync_channel::<()>(0);
+    let block_wal = move |_| {
+        unblocked.recv().ok();
     };
-    log.save_vote(Bytes::new(), Box::new(hold_up));
+    wal.save_vote(Bytes::new(), Box::new(block_wal));
     let entry = raft_types::Entry { log_id: first, payload: openraft::EntryPayload::Blank };
     log_store.append([entry], IOFlushed::noop()).await.unwrap();
     clock.skew(5000 * SECOND);
-    assert!(!other.rests(false, clock.now()), "the log's thread is held up");
+    assert!(!other.should_delay(false, clock.now()), "the log's thread is held up");
     clock.skew(-5000 * SECOND);
-    drop(go_on);
-    log_store::vote_for_itself(&log, 1, 1).unwrap();
+    drop(unblock);
+    log_store::save_self_vote(&wal, 1, 1).unwrap();
     clock.skew(5000 * SECOND);
-    assert!(other.rests(false, clock.now()), "it has written the entry");
+    assert!(other.should_delay(false, clock.now()), "it has written the entry");
 }
 
 /// The last entry that the slow member takes.
-const TAKEN_MAX: u64 = 20;
+const ACKED_INDEX_MAX: u64 = 20;
 
 /// A member that answers to entries alone, and has never more than a few; gives its URL.
-async fn slow() -> String {
+async fn spawn_slow_peer() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(async move {
-                let Ok(mut connection) = h2::server::handshake(stream).await else { return };
-                let mut unanswered = Vec::new();
-                while let Some(Ok((request, mut respond))) = connection.accept().await {
+                let Ok(mut server) = h2::server::handshake(stream).await else { return };
+                let mut pending = Vec::new();
+                while let Some(Ok((request, mut respond))) = server.accept().await {
                     if request.uri().path().ends_with("/Append") {
-                        let answers = respond.send_response(http::Response::new(()), false).unwrap();
-                        tokio::spawn(take_few(request.into_body(), answers));
+                        let responses = respond.send_response(http::Response::new(()), false).unwrap();
+                        tokio::spawn(serve_append(request.into_body(), responses));
                     } else {
-                        unanswered.push((request, respond));
+                        pending.push((request, respond));
                     }
                 }
             });
@@ -157,49 +159,50 @@ async fn slow() -> String {
     url
 }
 
-async fn take_few(mut requests: h2::RecvStream, mut answers: h2::SendStream<Bytes>) {
-    let (mut read, mut taken) = (BytesMut::new(), None::<raft_types::LogId>);
+async fn serve_append(mut requests: h2::RecvStream, mut responses: h2::SendStream<Bytes>) {
+    let (mut buffer, mut acked) = (BytesMut::new(), None::<raft_types::LogId>);
     while let Some(Ok(bytes)) = requests.data().await {
         requests.flow_control().release_capacity(bytes.len()).unwrap();
-        read.extend_from_slice(&bytes);
+        buffer.extend_from_slice(&bytes);
         // Each message comes behind a byte and its length.
-        while let Some([_, len @ ..]) = read.first_chunk::<5>().copied()
-            && read.len() >= 5 + u32::from_be_bytes(len) as usize
+        while let Some([_, len @ ..]) = buffer.first_chunk::<5>().copied()
+            && buffer.len() >= 5 + u32::from_be_bytes(len) as usize
         {
-            read.advance(5);
-            let request = peer::AppendRequest::decode(read.split_to(u32::from_be_bytes(len) as usize)).unwrap();
-            let told = [request.previous.map(codec::to_id), codec::last(&request)].into_iter().flatten();
-            taken = taken.max(told.filter(|id| id.index <= TAKEN_MAX).max());
-            let answer = codec::appended(Ok(taken), false);
+            buffer.advance(5);
+            let request = peer::AppendRequest::decode(buffer.split_to(u32::from_be_bytes(len) as usize)).unwrap();
+            let log_ids =
+                [request.previous.map(codec::decode_log_id), codec::last_log_id(&request)].into_iter().flatten();
+            acked = acked.max(log_ids.filter(|id| id.index <= ACKED_INDEX_MAX).max());
+            let response = codec::encode_append_response(Ok(acked), false);
             let mut framed = BytesMut::new();
             framed.put_u8(0);
-            framed.put_u32(answer.encoded_len() as u32);
-            answer.encode(&mut framed).unwrap();
-            if answers.send_data(framed.freeze(), false).is_err() {
+            framed.put_u32(response.encoded_len() as u32);
+            response.encode(&mut framed).unwrap();
+            if responses.send_data(framed.freeze(), false).is_err() {
                 return;
             }
         }
     }
     // Whoever asked may have gone.
-    answers.send_trailers(status("0")).ok();
+    responses.send_trailers(status("0")).ok();
 }
 
 /// openraft purges nothing that a member is still to be sent. One that was always behind had the leader keep all of its log, until the
 /// disk was full and nobody could write any more.
 #[tokio::test]
-async fn the_log_does_not_grow_for_a_member_that_never_catches_up() {
+async fn log_is_purged_despite_permanently_lagging_follower() {
     let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
         options.snapshot_log_bytes = 1000;
         options.snapshot_catchup_entries = 5;
     })
     .await;
-    let peer_urls = vec![slow().await];
-    member.change(membership::Change::Add { peer_urls, is_learner: true }).await.unwrap();
+    let peer_urls = vec![spawn_slow_peer().await];
+    member.change_membership(membership::Change::Add { peer_urls, is_learner: true }).await.unwrap();
     let purged = async {
-        while member.log().state().first_index <= TAKEN_MAX {
+        while member.wal().state().first_index <= ACKED_INDEX_MAX {
             // Much log, and no state.
-            let nothing = pb::DeleteRangeRequest { key: vec![b'k'; 500].into(), ..pb::DeleteRangeRequest::default() };
-            member.propose(Command::DeleteRange(nothing)).await.unwrap();
+            let no_op = pb::DeleteRangeRequest { key: vec![b'k'; 500].into(), ..pb::DeleteRangeRequest::default() };
+            member.propose(Command::DeleteRange(no_op)).await.unwrap();
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };

@@ -15,7 +15,7 @@ use std::time::Duration;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
-use super::applier::Replica;
+use super::applier::Applier;
 use super::batcher::Batcher;
 use super::log_store::LogStore;
 use super::state_machine::StateMachine;
@@ -29,23 +29,23 @@ use crate::persist::snapshot::Snapshots;
 use crate::proto::peer;
 use crate::state::Response;
 use crate::storage::fs::{Disk as _, Faults, RealDisk, SimDisk};
-use crate::storage::wal::{LogOptions, Recovered};
+use crate::storage::wal::{WalOptions, WalState};
 use crate::watch;
 
-struct InMemory;
+struct InMemoryBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for InMemory {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for InMemoryBuilder {
     async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<TypeConfig>> {
-        let (log, recovered) = open(Arc::new(SimDisk::new()));
+        let (wal, recovered) = open_wal(Arc::new(SimDisk::new()));
         let store = Arc::new(Store::new());
         let checkpoint = Checkpoint::memory_only(&store, Clock::system());
         let batchers = [Arc::new(Batcher::new(1)), Arc::new(Batcher::new(2))];
         let applied_state = AppliedState::default();
-        let replica = Replica::new(0, store.clone(), hub(&store), applied_state, batchers, Box::new(|_| ()), meter());
-        let replica = Arc::new(replica);
-        checkpoint.attach(replica.clone());
-        let log_store = LogStore::new(log, &recovered).expect("an empty log");
-        Ok(((), log_store, StateMachine::new(replica, Snapshots::memory_only(), checkpoint)))
+        let applier = Applier::new(0, store.clone(), hub(&store), applied_state, batchers, Box::new(|_| ()), meter());
+        let applier = Arc::new(applier);
+        checkpoint.attach(applier.clone());
+        let log_store = LogStore::new(wal, &recovered).expect("an empty log");
+        Ok(((), log_store, StateMachine::new(applier, Snapshots::memory_only(), checkpoint)))
     }
 }
 
@@ -57,10 +57,10 @@ fn meter() -> Meter {
     Meter::new(metrics(), Clock::system(), Duration::MAX)
 }
 
-fn open(disk: Arc<SimDisk>) -> (Arc<Log>, Recovered) {
+fn open_wal(disk: Arc<SimDisk>) -> (Arc<Wal>, WalState) {
     disk.create_dir_all(Path::new("/log")).unwrap();
-    let (log, recovered) = Log::open(disk, Path::new("/log"), LogOptions::in_memory(Clock::system())).unwrap();
-    (Arc::new(log), recovered)
+    let (wal, recovered) = Wal::open(disk, Path::new("/log"), WalOptions::in_memory(Clock::system())).unwrap();
+    (Arc::new(wal), recovered)
 }
 
 fn hub(store: &Arc<Store>) -> Arc<Hub> {
@@ -70,16 +70,16 @@ fn hub(store: &Arc<Store>) -> Arc<Hub> {
 /// Runs openraft's conformance tests, each on stores of its own.
 macro_rules! conform {
     ($($test:ident)*) => {$(
-        let ((), log_store, state_machine) = InMemory.build().await.unwrap();
+        let ((), log_store, state_machine) = InMemoryBuilder.build().await.unwrap();
         OpenraftSuite::$test(log_store, state_machine).await.expect(stringify!($test));
     )*};
 }
 
-type OpenraftSuite = Suite<TypeConfig, LogStore, StateMachine, InMemory, ()>;
+type OpenraftSuite = Suite<TypeConfig, LogStore, StateMachine, InMemoryBuilder, ()>;
 
 /// All of openraft's suite; `transfer_snapshot` alone takes the builder, for it needs two members.
 #[tokio::test]
-async fn openrafts_suite_holds_on_our_stores() {
+async fn openraft_conformance_suite_passes() {
     conform! {
         last_membership_in_log_initial
         last_membership_in_log
@@ -126,32 +126,42 @@ async fn openrafts_suite_holds_on_our_stores() {
         apply_single
         apply_multiple
     }
-    OpenraftSuite::transfer_snapshot(&InMemory).await.expect("transfer_snapshot");
+    OpenraftSuite::transfer_snapshot(&InMemoryBuilder).await.expect("transfer_snapshot");
 }
 
-async fn node(disk: Arc<SimDisk>, origin: u64) -> Arc<Node> {
-    node_with(disk, origin, Snapshots::memory_only(), |_| ()).await
+async fn node(disk: Arc<SimDisk>, session: u64) -> Arc<Node> {
+    node_with(disk, session, Snapshots::memory_only(), |_| ()).await
 }
 
-async fn node_with(disk: Arc<SimDisk>, origin: u64, snapshots: Snapshots, set: impl FnOnce(&mut Options)) -> Arc<Node> {
-    let node = started(disk, origin, snapshots, set).await;
+async fn node_with(
+    disk: Arc<SimDisk>,
+    session: u64,
+    snapshots: Snapshots,
+    configure: impl FnOnce(&mut Options),
+) -> Arc<Node> {
+    let node = start_node(disk, session, snapshots, configure).await;
     node.ready().await.unwrap();
     node
 }
 
 /// It may have no leader.
-async fn started(disk: Arc<SimDisk>, origin: u64, snapshots: Snapshots, set: impl FnOnce(&mut Options)) -> Arc<Node> {
-    started_with(disk, origin, snapshots, set, Box::new(|_| ())).await
+async fn start_node(
+    disk: Arc<SimDisk>,
+    session: u64,
+    snapshots: Snapshots,
+    configure: impl FnOnce(&mut Options),
+) -> Arc<Node> {
+    start_node_with_lease_observer(disk, session, snapshots, configure, Box::new(|_| ())).await
 }
 
-async fn started_with(
+async fn start_node_with_lease_observer(
     disk: Arc<SimDisk>,
-    origin: u64,
+    session: u64,
     snapshots: Snapshots,
-    set: impl FnOnce(&mut Options),
+    configure: impl FnOnce(&mut Options),
     on_lease: LeaseObserver,
 ) -> Arc<Node> {
-    let (log, recovered) = open(disk);
+    let (wal, recovered) = open_wal(disk);
     let store = Arc::new(Store::new());
     let mut options = Options {
         initial_members: BTreeMap::from([(7, MemberInfo::default())]),
@@ -169,24 +179,24 @@ async fn started_with(
         quota_bytes: None,
         history_bytes: None,
     };
-    set(&mut options);
-    let parts = Parts {
+    configure(&mut options);
+    let parts = NodeParts {
         identity: Arc::new(Identity::new(7, 8)),
-        log,
+        wal,
         recovered,
         hub: hub(&store),
         checkpoint: Checkpoint::memory_only(&store, Clock::system()),
         store,
         applied_state: AppliedState::default(),
         snapshots,
-        room: Arc::new(Room::new(Arc::new(SimDisk::new()), Vec::new(), DiskReserve::Off)),
-        dial: Arc::new(transport::Tcp),
+        disk_space: Arc::new(DiskSpace::new(Arc::new(SimDisk::new()), Vec::new(), DiskReserve::Off)),
+        dial: Arc::new(transport::TcpDialer),
         links: None,
         on_lease,
         metrics: metrics(),
         clock: Clock::system(),
     };
-    Node::start(options, origin, parts).await.unwrap()
+    Node::start(options, session, parts).await.unwrap()
 }
 
 fn put(key: &str, value: &str) -> Command {
@@ -198,7 +208,7 @@ fn put(key: &str, value: &str) -> Command {
 }
 
 #[tokio::test]
-async fn commands_proposed_at_once_are_each_applied_and_answered() {
+async fn concurrent_proposals_are_batched_and_applied() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
     let proposals = (0..1000).map(|n| node.propose(put(&format!("k{n}"), "v")));
     let results = futures_util::future::join_all(proposals).await;
@@ -216,17 +226,17 @@ async fn commands_proposed_at_once_are_each_applied_and_answered() {
 
 /// They used to wait for their deadline, and were cut off with their connections.
 #[tokio::test]
-async fn reads_that_wait_for_an_entry_are_refused_when_the_member_stops() {
+async fn pending_reads_fail_on_shutdown() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
     let mut waiting = Box::pin(node.await_applied_index(u64::MAX));
     assert!(futures_util::poll!(&mut waiting).is_pending());
     node.shutdown().await;
-    let told = tokio::time::timeout(Duration::from_secs(30), waiting).await.expect("nothing comes any more");
-    assert_eq!(told, Err(Error::Stopped));
+    let result = tokio::time::timeout(Duration::from_secs(30), waiting).await.expect("nothing comes any more");
+    assert_eq!(result, Err(Error::Stopped));
 }
 
 #[tokio::test]
-async fn what_was_answered_is_there_after_the_log_is_all_that_is_left() {
+async fn acknowledged_write_is_recovered_from_wal_alone() {
     let disk = Arc::new(SimDisk::new());
     let first = node(disk.clone(), 1).await;
     let applied = first.propose(put("a", "1")).await.unwrap();
@@ -234,43 +244,43 @@ async fn what_was_answered_is_there_after_the_log_is_all_that_is_left() {
     first.shutdown().await;
     drop(first);
     tokio::time::sleep(Duration::from_millis(1)).await;
-    let again = node(disk, 2).await;
-    assert_eq!(again.store().revision(), applied.revision);
-    assert_eq!(again.store().view().count(b"a", b""), 1);
-    again.shutdown().await;
+    let restarted = node(disk, 2).await;
+    assert_eq!(restarted.store().revision(), applied.revision);
+    assert_eq!(restarted.store().view().count(b"a", b""), 1);
+    restarted.shutdown().await;
 }
 
 /// Its clock ran over, and every leader spun for ever, after restarts, too.
 #[tokio::test]
-async fn a_lease_without_end_that_a_peer_asks_for_has_one_here_and_after_a_restart() {
+async fn forwarded_lease_ttl_is_clamped_across_restart() {
     let disk = Arc::new(SimDisk::new());
     let first = node(disk.clone(), 1).await;
-    let others = Batcher::new(99);
-    let endless = Command::LeaseGrant(pb::LeaseGrantRequest { id: 5, ttl: i64::MAX });
-    let waiting = others.add(&endless, 1).unwrap();
-    let (_, proposal) = others.next().await.unwrap();
+    let peer_batcher = Batcher::new(99);
+    let grant = Command::LeaseGrant(pb::LeaseGrantRequest { id: 5, ttl: i64::MAX });
+    let waiting = peer_batcher.add(&grant, 1).unwrap();
+    let (_, proposal) = peer_batcher.next().await.unwrap();
     let request = peer::ProposeRequest { envelope: None, proposal: proposal.bytes().clone() };
-    assert!(first.propose_for_peer(request).await.unwrap().accepted);
+    assert!(first.handle_propose(request).await.unwrap().accepted);
     drop(waiting);
-    until("it is granted", || !first.store().leases().is_empty()).await;
+    wait_until("it is granted", || !first.store().leases().is_empty()).await;
     let longest = [(5, crate::state::TTL_SECONDS_MAX)];
     assert_eq!(first.store().leases(), longest);
     first.shutdown().await;
     drop(first);
     tokio::time::sleep(Duration::from_millis(1)).await;
-    let again = node(disk, 2).await;
-    assert_eq!(again.store().leases(), longest);
-    again.shutdown().await;
+    let restarted = node(disk, 2).await;
+    assert_eq!(restarted.store().leases(), longest);
+    restarted.shutdown().await;
 }
 
 /// A leader sends entries before its own disk has them. One that was killed in between came back as the leader of its old
 /// term and gave the ids of the entries that it had lost to others: members that held the lost ones differed for ever.
 #[tokio::test]
-async fn a_leader_that_restarts_leads_only_in_a_term_of_its_own() {
+async fn restarted_leader_starts_new_term() {
     let disk = Arc::new(SimDisk::new());
     let mut last_term = 0;
-    for origin in 1..4 {
-        let member = node(disk.clone(), origin).await;
+    for session in 1..4 {
+        let member = node(disk.clone(), session).await;
         let term = member.status().term;
         assert!(term > last_term, "term {term} after {last_term}");
         last_term = term;
@@ -282,7 +292,7 @@ async fn a_leader_that_restarts_leads_only_in_a_term_of_its_own() {
 
 /// It used to live on, and answer nobody.
 #[tokio::test]
-async fn a_member_whose_raft_has_panicked_fails() {
+async fn raft_panic_fails_node() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
     drop(node.raft.with_raft_state(|_| -> () { panic!("planted") }).await);
     let reason = tokio::time::timeout(Duration::from_secs(30), node.failed()).await.expect("it fails");
@@ -292,7 +302,7 @@ async fn a_member_whose_raft_has_panicked_fails() {
 
 /// What it writes when it is idle nobody waits for; it used to go on until the next write of a client, which failed.
 #[tokio::test]
-async fn a_member_whose_log_fails_while_it_is_idle_fails() {
+async fn wal_failure_on_idle_member_fails_node() {
     let disk = Arc::new(SimDisk::new());
     let node = node(disk.clone(), 1).await;
     // The put's own write passes; the one behind it says how far the log is durable and committed.
@@ -305,52 +315,52 @@ async fn a_member_whose_log_fails_while_it_is_idle_fails() {
 
 /// Far fewer entries than `--snapshot-count` and `--snapshot-catchup-entries`, but many bytes.
 #[tokio::test]
-async fn a_log_of_few_large_entries_is_purged_behind_a_snapshot() {
+async fn few_large_entries_trigger_snapshot_and_purge() {
     const LOG_BYTES: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(Arc::new(RealDisk), dir.path().to_owned()).unwrap();
     let member =
         node_with(Arc::new(SimDisk::new()), 1, snapshots, |options| options.snapshot_log_bytes = LOG_BYTES).await;
     let value = "v".repeat(256 << 10);
-    let log = member.log().clone();
+    let wal = member.wal().clone();
     for _ in 0..40 {
         let revision = member.propose(put("k", &value)).await.unwrap().revision;
         member.propose(Command::Compact(pb::CompactionRequest { revision, physical: false })).await.unwrap();
         assert!(member.compaction_done(revision).await.is_ok());
     }
     let purged = async {
-        while log.sizes().entry_bytes > 2 * LOG_BYTES {
+        while wal.sizes().entry_bytes > 2 * LOG_BYTES {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(60), purged).await.expect("it is purged");
-    assert!(log.state().first_index > 0 && log.state().last.unwrap().0 < 5_000);
+    assert!(wal.state().first_index > 0 && wal.state().last.unwrap().0 < 5_000);
     member.shutdown().await;
 }
 
 /// Nothing takes the history from the heap here, so that the checkpoint is as far behind as it can be.
 #[tokio::test]
-async fn writes_wait_the_longer_the_more_the_checkpoint_has_to_put_away_and_are_done() {
+async fn write_stall_grows_with_unflushed_history() {
     const ALLOWED: usize = 100_000;
     let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
         options.history_bytes = Some(ALLOWED)
     })
     .await;
     let value = "v".repeat(ALLOWED / 4);
-    let mut pauses = Vec::new();
+    let mut delays = Vec::new();
     for n in 0..12 {
-        pauses.push(member.pace());
+        delays.push(member.write_stall());
         assert!(member.propose(put(&n.to_string(), &value)).await.unwrap().response.is_ok());
     }
-    assert!(pauses[..3].iter().all(Option::is_none), "{pauses:?}");
-    assert!(pauses.is_sorted());
-    assert_eq!(pauses[11], Some(PACE_MAX));
+    assert!(delays[..3].iter().all(Option::is_none), "{delays:?}");
+    assert!(delays.is_sorted());
+    assert_eq!(delays[11], Some(WRITE_STALL_MAX));
     member.shutdown().await;
 }
 
 /// Nothing held back a member that catches up, and it was killed for want of memory.
 #[tokio::test]
-async fn an_entry_waits_before_it_is_applied_where_the_checkpoint_is_far_behind_and_is_applied_then() {
+async fn apply_stalls_while_checkpoint_is_far_behind() {
     use futures_util::{FutureExt, stream};
     use openraft::storage::RaftStateMachine;
 
@@ -358,32 +368,32 @@ async fn an_entry_waits_before_it_is_applied_where_the_checkpoint_is_far_behind_
     let store = Arc::new(Store::new());
     let batchers = [Arc::new(Batcher::new(1)), Arc::new(Batcher::new(2))];
     let applied_state = AppliedState::default();
-    let replica = Replica::new(0, store.clone(), hub(&store), applied_state, batchers, Box::new(|_| ()), meter());
-    let (replica, value) = (Arc::new(replica), "v".repeat(MIB));
+    let applier = Applier::new(0, store.clone(), hub(&store), applied_state, batchers, Box::new(|_| ()), meter());
+    let (applier, value) = (Arc::new(applier), "v".repeat(MIB));
     // MiB of history on the heap, from how many on writes wait, and whether an entry does.
     let cases = [(60, Some(1), false), (70, None, false), (70, Some(40), false), (70, Some(30), true)];
-    for ((history, allowed, waits), index) in cases.into_iter().zip(1..) {
+    for ((history, allowed, stalls), index) in cases.into_iter().zip(1..) {
         while store.history_heap_bytes() < history * MIB {
             store.apply(&put("k", &value));
         }
         // Its thread does not run.
         let checkpoint = Checkpoint::memory_only(&store, Clock::system());
-        let mut machine = StateMachine::new(replica.clone(), Snapshots::memory_only(), checkpoint)
-            .paced(allowed.map(|allowed| allowed * MIB));
+        let mut machine = StateMachine::new(applier.clone(), Snapshots::memory_only(), checkpoint)
+            .with_history_limit(allowed.map(|allowed| allowed * MIB));
         let entry = raft_types::Entry { log_id: raft_types::log_id(1, index), payload: openraft::EntryPayload::Blank };
         let mut applying = Box::pin(machine.apply(stream::iter([Ok((entry, None))])));
-        assert_eq!((&mut applying).now_or_never().is_none(), waits, "entry {index}");
-        if waits {
-            assert_eq!(replica.applied_index(), index - 1);
+        assert_eq!((&mut applying).now_or_never().is_none(), stalls, "entry {index}");
+        if stalls {
+            assert_eq!(applier.applied_index(), index - 1);
             applying.await.unwrap();
         }
-        assert_eq!(replica.applied_index(), index);
+        assert_eq!(applier.applied_index(), index);
     }
 }
 
 /// Whoever sets the flags to see a snapshot, as etcd's own tests do, has little data.
 #[tokio::test]
-async fn a_small_state_is_written_by_the_number_of_entries() {
+async fn snapshot_count_triggers_snapshot_of_small_state() {
     let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
         options.snapshot_count = 10;
         options.snapshot_catchup_entries = 5;
@@ -397,21 +407,21 @@ async fn a_small_state_is_written_by_the_number_of_entries() {
     for n in 0..12 {
         member.propose(put("k", &n.to_string())).await.unwrap();
     }
-    until("it is written", || member.snapshot_index() > 10).await;
-    until("the log is purged", || member.log().state().first_index > 5).await;
+    wait_until("it is written", || member.snapshot_index() > 10).await;
+    wait_until("the log is purged", || member.wal().state().first_index > 5).await;
     member.shutdown().await;
 }
 
 /// Whoever wants no snapshots names the largest number there is. The sum with it ran over, and there was one each second.
 #[tokio::test]
-async fn no_log_comes_to_a_snapshot_count_without_end() {
-    let set = |options: &mut Options| options.snapshot_count = u64::MAX;
-    let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), set).await;
+async fn maximum_snapshot_count_disables_automatic_snapshots() {
+    let configure = |options: &mut Options| options.snapshot_count = u64::MAX;
+    let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), configure).await;
     let mut written = 0;
     for n in 0..2 {
         member.propose(put("k", &n.to_string())).await.unwrap();
         member.snapshot_now().await.unwrap();
-        until("the one that was asked for is written", || member.snapshot_index() > written).await;
+        wait_until("the one that was asked for is written", || member.snapshot_index() > written).await;
         written = member.snapshot_index();
         member.propose(put("k", "more")).await.unwrap();
         tokio::time::sleep(Duration::from_millis(1500)).await;
@@ -423,7 +433,7 @@ async fn no_log_comes_to_a_snapshot_count_without_end() {
 /// All members hold the same log, and would write at the same time. Here another one comes first, and this one when there is half as much
 /// log again.
 #[tokio::test]
-async fn members_write_their_first_snapshots_one_after_the_other() {
+async fn first_snapshots_are_staggered_across_members() {
     const LOG_BYTES: u64 = 100_000;
     let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
         options.snapshot_log_bytes = LOG_BYTES;
@@ -435,29 +445,29 @@ async fn members_write_their_first_snapshots_one_after_the_other() {
     member.raft.append_membership(with_learner, openraft::EntryPayload::Blank, []).await.unwrap();
     let value = "v".repeat(LOG_BYTES as usize / 10);
     let write_up_to = async |bytes: u64| {
-        while member.log().bytes_behind(0) < bytes {
+        while member.wal().bytes_after(0) < bytes {
             member.propose(put("k", &value)).await.unwrap();
         }
     };
     write_up_to(LOG_BYTES * 5 / 4).await;
-    member.keep_short(&mut retention::Attempts::default(), false).await;
+    member.enforce_retention(&mut retention::RetentionState::default(), false).await;
     assert_eq!(member.snapshot_index(), 0, "its time has not come");
     write_up_to(LOG_BYTES * 7 / 4).await;
-    until("it is written", || member.snapshot_index() > 0).await;
+    wait_until("it is written", || member.snapshot_index() > 0).await;
     member.shutdown().await;
 }
 
 /// A member that is being sent entries keeps a purge waiting. The next snapshot then asked for less of the log to be
 /// purged than had been asked for, which broke an invariant of openraft and ended the member.
 #[tokio::test]
-async fn snapshots_may_follow_each_other_while_a_purge_waits() {
+async fn snapshots_succeed_while_purge_is_pending() {
     let node = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
         options.snapshot_log_bytes = 1;
         options.snapshot_catchup_entries = 3;
     })
     .await;
-    let nobody_there = vec!["http://127.0.0.1:1".to_owned()];
-    node.change(membership::Change::Add { peer_urls: nobody_there, is_learner: true }).await.unwrap();
+    let unreachable_urls = vec!["http://127.0.0.1:1".to_owned()];
+    node.change_membership(membership::Change::Add { peer_urls: unreachable_urls, is_learner: true }).await.unwrap();
     for n in 0..20 {
         let applied = node.propose(put("k", &n.to_string())).await.unwrap();
         assert!(applied.response.is_ok());
@@ -466,86 +476,86 @@ async fn snapshots_may_follow_each_other_while_a_purge_waits() {
         while node.snapshot_index() < index {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        node.purge(&mut retention::Attempts::default()).await;
+        node.purge(&mut retention::RetentionState::default()).await;
     }
     node.propose(put("k", "last")).await.unwrap();
     node.shutdown().await;
 }
 
-async fn until(what: &str, is_so: impl Fn() -> bool) {
-    let patience = async {
-        while !is_so() {
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let poll = async {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), patience).await.unwrap_or_else(|_| panic!("{what}"));
+    tokio::time::timeout(Duration::from_secs(60), poll).await.unwrap_or_else(|_| panic!("{description}"));
 }
 
 /// openraft takes an error of its builder for the end: the member ended, and again a second after each start.
 #[tokio::test]
-async fn a_snapshot_that_finds_no_room_is_written_when_there_is_some() {
+async fn snapshot_succeeds_after_disk_space_is_freed() {
     let disk = SimDisk::new();
     let snapshots = Snapshots::open(Arc::new(disk.clone()), "/snapshots".into()).unwrap();
     let member = node_with(Arc::new(SimDisk::new()), 1, snapshots.clone(), |_| ()).await;
     member.propose(put("k", "v")).await.unwrap();
     disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
     member.snapshot_now().await.unwrap();
-    until("it is noticed", || !member.warnings().is_empty()).await;
+    wait_until("it is noticed", || !member.warnings().is_empty()).await;
     assert!(member.warnings()[0].contains("disk full: the file system of /snapshots"), "{:?}", member.warnings());
-    until("it is counted", || member.meter().metrics.disk.snapshot_failures.get() == 1).await;
+    wait_until("it is counted", || member.meter().metrics.disk.snapshot_failures.get() == 1).await;
     member.propose(put("k", "w")).await.unwrap();
 
     disk.set_faults(Faults::default());
     member.snapshot_now().await.unwrap();
-    until("it is written", || snapshots.finished().is_some()).await;
-    until("it is well again", || member.warnings().is_empty()).await;
+    wait_until("it is written", || snapshots.finished().is_some()).await;
+    wait_until("it is well again", || member.warnings().is_empty()).await;
     member.shutdown().await;
 }
 
 /// The member warned of it until the next snapshot was due, which may be never.
 #[tokio::test]
-async fn a_member_that_has_room_again_does_not_warn_of_a_snapshot_that_is_not_due() {
+async fn disk_full_warning_clears_without_new_snapshot() {
     let disk = SimDisk::new();
     let snapshots = Snapshots::open(Arc::new(disk.clone()), "/snapshots".into()).unwrap();
     let member = node_with(Arc::new(SimDisk::new()), 1, snapshots.clone(), |_| ()).await;
     member.propose(put("k", "v")).await.unwrap();
     disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
     member.snapshot_now().await.unwrap();
-    until("it is noticed", || !member.warnings().is_empty()).await;
+    wait_until("it is noticed", || !member.warnings().is_empty()).await;
     disk.set_faults(Faults::default());
-    until("it is well again", || member.warnings().is_empty()).await;
+    wait_until("it is well again", || member.warnings().is_empty()).await;
     assert!(snapshots.finished().is_none());
     member.shutdown().await;
 }
 
 /// A leader sent a damaged file again and again, and nobody said so.
 #[tokio::test]
-async fn a_snapshot_that_the_disk_has_damaged_is_noticed_and_written_anew() {
+async fn corrupt_snapshot_is_detected_and_rewritten() {
     let disk = SimDisk::new();
     let snapshots = Snapshots::open(Arc::new(disk.clone()), "/snapshots".into()).unwrap();
     let member = node_with(Arc::new(SimDisk::new()), 1, snapshots.clone(), |_| ()).await;
     member.propose(put("k", "v")).await.unwrap();
     member.snapshot_now().await.unwrap();
-    until("it is written", || snapshots.finished().is_some()).await;
-    for found in 1..=2 {
+    wait_until("it is written", || snapshots.finished().is_some()).await;
+    for corruptions in 1..=2 {
         let first = snapshots.finished().unwrap().snapshot;
-        first.check().unwrap();
-        if found == 1 {
+        first.verify().unwrap();
+        if corruptions == 1 {
             disk.flip_bit(first.path(), 9000, 3).unwrap();
         } else {
             disk.remove(first.path()).unwrap();
         }
         member.scrub().await;
-        assert_eq!(member.meter().metrics.disk.scrub_damage.get(), found);
-        assert!(first.check().is_err());
-        until("there is another", || snapshots.finished().is_some()).await;
-        snapshots.finished().unwrap().snapshot.check().unwrap();
+        assert_eq!(member.meter().metrics.disk.scrub_corruptions.get(), corruptions);
+        assert!(first.verify().is_err());
+        wait_until("there is another", || snapshots.finished().is_some()).await;
+        snapshots.finished().unwrap().snapshot.verify().unwrap();
     }
     member.shutdown().await;
 }
 
 #[test]
-fn what_a_killed_process_was_writing_is_swept_at_the_start() {
+fn partial_snapshot_files_are_removed_at_startup() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     std::fs::create_dir(at("sending-a1b2")).unwrap();
@@ -557,7 +567,7 @@ fn what_a_killed_process_was_writing_is_swept_at_the_start() {
 }
 
 /// Such an entry is found, and purged behind a new snapshot. How many there were.
-async fn purge_damaged_entries(damage: impl FnOnce(&SimDisk)) -> u64 {
+async fn purge_corrupt_entries(corrupt: impl FnOnce(&SimDisk)) -> u64 {
     let disk = SimDisk::new();
     let snapshots = Snapshots::memory_only();
     let member = node_with(Arc::new(disk.clone()), 1, snapshots.clone(), |_| ()).await;
@@ -565,45 +575,50 @@ async fn purge_damaged_entries(damage: impl FnOnce(&SimDisk)) -> u64 {
     for n in 0..10 {
         member.propose(put(&n.to_string(), &"v".repeat(256 << 10))).await.unwrap();
     }
-    damage(&disk);
+    corrupt(&disk);
     member.scrub().await;
-    let found = member.meter().metrics.disk.scrub_damage.get();
-    let damaged = member.damaged_index.load(Ordering::Acquire);
-    assert!(damaged > 0);
-    until("it is purged", || member.log().state().first_index > damaged).await;
-    assert!(snapshots.finished().is_some() && member.log().failure().is_none());
+    let corruptions = member.meter().metrics.disk.scrub_corruptions.get();
+    let corrupt_index = member.corrupt_index.load(Ordering::Acquire);
+    assert!(corrupt_index > 0);
+    wait_until("it is purged", || member.wal().state().first_index > corrupt_index).await;
+    assert!(snapshots.finished().is_some() && member.wal().failure().is_none());
     member.shutdown().await;
-    member.log().end();
+    member.wal().close();
     // The damaged file stayed for the entries behind the damaged one, and the next start refused it.
     disk.set_faults(Faults::default());
-    open(Arc::new(disk));
-    found
+    open_wal(Arc::new(disk));
+    corruptions
 }
 
 #[tokio::test]
-async fn an_entry_that_the_disk_has_damaged_is_purged_behind_a_new_snapshot() {
-    let damage = |disk: &SimDisk| disk.flip_bit(Path::new("/log/0000000001.log"), 300_000, 0).unwrap();
-    assert_eq!(purge_damaged_entries(damage).await, 1);
+async fn corrupt_entry_is_purged_after_new_snapshot() {
+    let corrupt = |disk: &SimDisk| disk.flip_bit(Path::new("/log/0000000001.log"), 300_000, 0).unwrap();
+    assert_eq!(purge_corrupt_entries(corrupt).await, 1);
 }
 
 /// It was a line for who debugs, until the next start failed for it.
 #[tokio::test]
-async fn so_is_one_that_the_disk_cannot_read() {
-    let damage = |disk: &SimDisk| disk.set_faults(Faults { bad_page: Some(73), ..Faults::default() });
-    assert!(purge_damaged_entries(damage).await > 0);
+async fn unreadable_entry_is_purged_after_new_snapshot() {
+    let corrupt = |disk: &SimDisk| disk.set_faults(Faults { bad_page: Some(73), ..Faults::default() });
+    assert!(purge_corrupt_entries(corrupt).await > 0);
 }
 
 /// The leader waited for it to be elected, took no writes meanwhile, and could not give it its vote, which is a write too.
 #[tokio::test]
-async fn the_leadership_does_not_go_to_a_member_that_has_no_vote_yet() {
+async fn transfer_to_unpromoted_member_is_rejected() {
     use super::membership::{Change, ChangeError, Error as Refusal};
     let node = node(Arc::new(SimDisk::new()), 1).await;
     let me = pb::Member { id: 7, name: "seven".to_owned(), ..pb::Member::default() };
     node.propose(Command::Publish(me)).await.unwrap();
-    let nobody_there = vec!["http://127.0.0.1:1".to_owned()];
-    let added = node.change(Change::Add { peer_urls: nobody_there, is_learner: false }).await.unwrap().added.unwrap();
+    let unreachable_urls = vec!["http://127.0.0.1:1".to_owned()];
+    let added = node
+        .change_membership(Change::Add { peer_urls: unreachable_urls, is_learner: false })
+        .await
+        .unwrap()
+        .added
+        .unwrap();
     assert!(!added.is_learner, "to clients it is a voter");
-    let moved = node.change(Change::MoveLeader(added.id)).await;
+    let moved = node.change_membership(Change::MoveLeader(added.id)).await;
     assert!(matches!(moved, Err(ChangeError::Refused(Refusal::BadTransferee))), "{moved:?}");
     node.propose(put("a", "1")).await.unwrap();
     node.shutdown().await;
@@ -612,21 +627,21 @@ async fn the_leadership_does_not_go_to_a_member_that_has_no_vote_yet() {
 /// Its id is made of its URLs and the second in which it is added. One that was removed within that second took it along, and
 /// nobody listened to whoever had it next.
 #[tokio::test]
-async fn a_new_member_has_no_id_that_a_removed_one_had() {
+async fn removed_member_id_is_not_reused() {
     use super::membership::Change;
     let node = node(Arc::new(SimDisk::new()), 1).await;
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..5 {
         let peer_urls = vec!["http://127.0.0.1:1".to_owned()];
-        let added = node.change(Change::Add { peer_urls, is_learner: true }).await.unwrap().added.unwrap();
+        let added = node.change_membership(Change::Add { peer_urls, is_learner: true }).await.unwrap().added.unwrap();
         assert!(seen.insert(added.id), "{:x} again", added.id);
-        node.change(Change::Remove(added.id)).await.unwrap();
+        node.change_membership(Change::Remove(added.id)).await.unwrap();
     }
     node.shutdown().await;
 }
 
 #[test]
-fn no_message_brings_the_terms_near_their_end() {
+fn implausible_term_jump_is_rejected() {
     let identity = Identity::new(1, 2);
     let check = |term| identity.check_term(Some(&peer::Ballot { term, ..Default::default() }));
     assert!(check(0).is_ok() && check(1 << 40).is_ok(), "whoever was away for long has much to learn");
@@ -637,17 +652,18 @@ fn no_message_brings_the_terms_near_their_end() {
 
 /// It used to run on the thread of heartbeats and connections, which then stood still for as long.
 #[tokio::test]
-async fn a_command_that_takes_long_holds_up_nothing_but_the_commands_behind_it() {
-    let (begun, mut begins) = tokio::sync::mpsc::channel(1);
-    let (end, ends) = std::sync::mpsc::sync_channel(1);
-    let ends = parking_lot::Mutex::new(ends);
+async fn slow_command_blocks_only_later_commands() {
+    let (started_tx, mut started_rx) = tokio::sync::mpsc::channel(1);
+    let (finish_tx, finish_rx) = std::sync::mpsc::sync_channel(1);
+    let finish_rx = parking_lot::Mutex::new(finish_rx);
     let on_lease = Box::new(move |change| {
         if matches!(change, crate::state::LeaseChange::Revoked { .. }) {
-            begun.try_send(()).unwrap();
-            ends.lock().recv_timeout(Duration::from_secs(60)).expect("the others go on meanwhile");
+            started_tx.try_send(()).unwrap();
+            finish_rx.lock().recv_timeout(Duration::from_secs(60)).expect("the others go on meanwhile");
         }
     });
-    let node = started_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |_| (), on_lease).await;
+    let node =
+        start_node_with_lease_observer(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |_| (), on_lease).await;
     node.ready().await.unwrap();
     node.propose(Command::LeaseGrant(pb::LeaseGrantRequest { id: 5, ttl: 100 })).await.unwrap();
     let keys = (0..6_000).map(|n| {
@@ -658,31 +674,31 @@ async fn a_command_that_takes_long_holds_up_nothing_but_the_commands_behind_it()
     let revision = node.store().revision();
     let term = node.status().term;
 
-    let (long, behind) = (node.clone(), node.clone());
-    let long = tokio::spawn(async move { long.propose(Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 5 })).await });
-    begins.recv().await.unwrap();
-    let behind = tokio::spawn(async move { behind.propose(put("a", "1")).await });
+    let (slow, queued) = (node.clone(), node.clone());
+    let slow = tokio::spawn(async move { slow.propose(Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 5 })).await });
+    started_rx.recv().await.unwrap();
+    let queued = tokio::spawn(async move { queued.propose(put("a", "1")).await });
     for _ in 0..20 {
         node.raft.with_raft_state(|_| ()).await.expect("raft answers");
         assert_eq!((node.members().len(), node.status().term, node.is_leader()), (1, term, true));
         assert!(node.store().view().revision() >= revision);
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert!(!long.is_finished() && !behind.is_finished());
-    end.send(()).unwrap();
-    assert_eq!(long.await.unwrap().unwrap().revision, revision + 1);
-    assert_eq!(behind.await.unwrap().unwrap().revision, revision + 2);
+    assert!(!slow.is_finished() && !queued.is_finished());
+    finish_tx.send(()).unwrap();
+    assert_eq!(slow.await.unwrap().unwrap().revision, revision + 1);
+    assert_eq!(queued.await.unwrap().unwrap().revision, revision + 2);
     node.shutdown().await;
 }
 
 /// It used to wait for the disk, and who led was deposed when those of the others took a second for a write.
 #[tokio::test]
-async fn a_heartbeat_is_answered_while_the_disk_is_busy_with_entries() {
+async fn heartbeat_response_does_not_wait_for_disk() {
     // It cannot elect itself.
-    let both = |options: &mut Options| drop(options.initial_members.insert(9, MemberInfo::default()));
-    let node = started(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), both).await;
-    until("the log begins", || node.log().state().last.is_some()).await;
-    let (index, term) = node.log().state().last.unwrap();
+    let add_voter = |options: &mut Options| drop(options.initial_members.insert(9, MemberInfo::default()));
+    let node = start_node(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), add_voter).await;
+    wait_until("the log begins", || node.wal().state().last.is_some()).await;
+    let (index, term) = node.wal().state().last.unwrap();
     let leader_term = term + 1;
     let vote = Some(peer::Ballot { term: leader_term, member_id: 9, committed: true });
     // An entry of the new leader behind the one at `index`; none is a heartbeat.
@@ -691,25 +707,26 @@ async fn a_heartbeat_is_answered_while_the_disk_is_busy_with_entries() {
         let (previous, entries) = (Some(peer::LogId { term, index }), has_entry.then_some(entry).into_iter().collect());
         peer::AppendRequest { vote, previous, entries, ..Default::default() }
     };
-    node.heartbeat(request(index, term, true)).await.unwrap();
+    node.handle_heartbeat(request(index, term, true)).await.unwrap();
 
-    let (free, is_free) = std::sync::mpsc::sync_channel::<()>(0);
-    node.log().rekey(Box::new(move |_| assert!(is_free.recv().is_err())));
+    let (unblock, unblocked) = std::sync::mpsc::sync_channel::<()>(0);
+    node.wal().rekey(Box::new(move |_| assert!(unblocked.recv().is_err())));
     let (follower, next) = (node.clone(), request(index + 1, leader_term, true));
-    let entry = tokio::spawn(async move { follower.heartbeat(next).await });
-    until("Raft has the entry", || node.log_store.last_index() == index + 2).await;
-    let answer = tokio::time::timeout(Duration::from_secs(30), node.heartbeat(request(index + 1, leader_term, false)));
-    let answer = answer.await.expect("it waits for no disk").unwrap();
-    assert_eq!(answer.matching, Some(peer::LogId { term: leader_term, index: index + 1 }));
+    let entry = tokio::spawn(async move { follower.handle_heartbeat(next).await });
+    wait_until("Raft has the entry", || node.log_store.last_index() == index + 2).await;
+    let response =
+        tokio::time::timeout(Duration::from_secs(30), node.handle_heartbeat(request(index + 1, leader_term, false)));
+    let response = response.await.expect("it waits for no disk").unwrap();
+    assert_eq!(response.matching, Some(peer::LogId { term: leader_term, index: index + 1 }));
     assert!(!entry.is_finished(), "an entry is answered when the disk has it");
-    drop(free);
+    drop(unblock);
     assert_eq!(entry.await.unwrap().unwrap().matching, Some(peer::LogId { term: leader_term, index: index + 2 }));
     node.shutdown().await;
 }
 
 /// Most members were restored without it. It took what it had applied for theirs, and differed from them from then on.
 #[tokio::test]
-async fn a_member_ends_when_a_leader_has_other_entries_than_it_has_applied() {
+async fn diverged_leader_fails_node() {
     use super::peer_handler::{Rejection, RequestError};
     let node = node(Arc::new(SimDisk::new()), 1).await;
     for n in 0..3 {
@@ -721,25 +738,28 @@ async fn a_member_ends_when_a_leader_has_other_entries_than_it_has_applied() {
         peer::AppendRequest { vote, committed: Some(committed), ..Default::default() }
     };
     let other = peer::LogId { term: term + 1, index };
-    let answer = node.heartbeat(request(0, other)).await.unwrap();
-    assert!(answer.higher.is_some() && node.past.parted().is_none(), "nobody follows one that was deposed");
+    let response = node.handle_heartbeat(request(0, other)).await.unwrap();
+    assert!(
+        response.higher.is_some() && node.divergence_guard.divergence().is_none(),
+        "nobody follows one that was deposed"
+    );
 
-    let refused = node.heartbeat(request(term + 1, other)).await.unwrap_err();
-    assert!(matches!(refused, RequestError::Rejected(Rejection::Parted(_))), "{refused}");
-    let head = peer::SnapshotHead {
+    let error = node.handle_heartbeat(request(term + 1, other)).await.unwrap_err();
+    assert!(matches!(error, RequestError::Rejected(Rejection::Diverged(_))), "{error}");
+    let header = peer::SnapshotHead {
         vote: Some(peer::Ballot { term: term + 1, member_id: 9, committed: true }),
         last: Some(other),
         ..Default::default()
     };
-    let refused = node.install(head, Box::pin(futures_util::stream::empty())).await.unwrap_err();
-    assert!(matches!(refused, RequestError::Rejected(Rejection::Parted(_))), "{refused}");
+    let error = node.handle_snapshot(header, Box::pin(futures_util::stream::empty())).await.unwrap_err();
+    assert!(matches!(error, RequestError::Rejected(Rejection::Diverged(_))), "{error}");
     let reason = tokio::time::timeout(Duration::from_secs(30), node.failed()).await.expect("it fails");
-    assert!(reason.starts_with("member 9 leads with another entry") && node.has_another_past(), "{reason}");
+    assert!(reason.starts_with("member 9 leads with another entry") && node.has_diverged(), "{reason}");
     node.shutdown().await;
 }
 
 #[test]
-fn a_snapshot_ahead_of_the_checkpoint_is_passed_over() {
+fn snapshot_ahead_of_checkpoint_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = || Snapshots::open(Arc::new(RealDisk), dir.path().to_owned()).unwrap();
     let applied_state = |index| AppliedState { log_id: Some(raft_types::log_id(1, index)), ..AppliedState::default() };
@@ -747,11 +767,11 @@ fn a_snapshot_ahead_of_the_checkpoint_is_passed_over() {
     let state = snapshot::StateView { applied_state: applied_state(7), meta: store.meta(), view: store.view() };
     snapshots().save(&state).unwrap();
 
-    let behind = snapshots();
-    behind.recall(&applied_state(6), 0).unwrap();
-    assert!(behind.current().is_none(), "the log holds what lies between");
-    let level = snapshots();
-    level.recall(&applied_state(7), 0).unwrap();
-    assert_eq!(level.current().unwrap().meta.last_log_id, applied_state(7).log_id);
+    let lagging = snapshots();
+    lagging.adopt_newest(&applied_state(6), 0).unwrap();
+    assert!(lagging.current().is_none(), "the log holds what lies between");
+    let caught_up = snapshots();
+    caught_up.adopt_newest(&applied_state(7), 0).unwrap();
+    assert_eq!(caught_up.current().unwrap().meta.last_log_id, applied_state(7).log_id);
     assert_eq!(snapshots().load().unwrap().unwrap().applied_state.log_id, applied_state(7).log_id);
 }

@@ -13,46 +13,46 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::base::clock::Clock;
-use crate::metrics::peers::Peer as Series;
+use crate::metrics::peers::PeerMetrics as Series;
 
 /// A byte stream to a peer.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// All open connections to a peer, and what they carry, before it is encrypted.
-pub struct Wires {
+pub struct ConnStats {
     /// Whom they lead to.
     id: u64,
-    open: AtomicU64,
+    open_count: AtomicU64,
     /// Since when there is one without a break, milliseconds of the clock, plus one; 0 = there is none.
-    since_ms: AtomicU64,
+    connected_since_ms: AtomicU64,
     clock: Clock,
     metrics: Arc<Series>,
 }
 
-impl Wires {
+impl ConnStats {
     /// None yet.
     pub fn new(id: u64, clock: Clock, metrics: Arc<Series>) -> Self {
-        Self { id, open: AtomicU64::new(0), since_ms: AtomicU64::new(0), clock, metrics }
+        Self { id, open_count: AtomicU64::new(0), connected_since_ms: AtomicU64::new(0), clock, metrics }
     }
 
     /// For how long there has been one without a break; `None` when there is none.
-    pub fn open_for(&self) -> Option<Duration> {
-        let since = self.since_ms.load(Ordering::Acquire).checked_sub(1)?;
+    pub fn connected_for(&self) -> Option<Duration> {
+        let since = self.connected_since_ms.load(Ordering::Acquire).checked_sub(1)?;
         Some(self.clock.now().saturating_sub(Duration::from_millis(since)))
     }
 
-    fn opened(&self) {
-        if self.open.fetch_add(1, Ordering::AcqRel) == 0 {
-            self.since_ms.store(self.clock.now().as_millis() as u64 + 1, Ordering::Release);
+    fn on_open(&self) {
+        if self.open_count.fetch_add(1, Ordering::AcqRel) == 0 {
+            self.connected_since_ms.store(self.clock.now().as_millis() as u64 + 1, Ordering::Release);
             tracing::info!("peer-id" = format!("{:x}", self.id), "peer became active");
             self.metrics.active.set(1);
         }
     }
 
-    fn closed(&self) {
-        if self.open.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.since_ms.store(0, Ordering::Release);
+    fn on_close(&self) {
+        if self.open_count.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.connected_since_ms.store(0, Ordering::Release);
             tracing::warn!("peer-id" = format!("{:x}", self.id), "peer became inactive (message send to peer failed)");
             self.metrics.active.set(0);
             self.metrics.disconnected.inc();
@@ -61,50 +61,50 @@ impl Wires {
 }
 
 /// One connection; counted while it is open, with the bytes on it if it is to somebody known.
-pub struct Wire {
+pub struct MeteredStream {
     io: Box<dyn Io>,
-    wires: Option<Arc<Wires>>,
+    stats: Option<Arc<ConnStats>>,
 }
 
-impl Wire {
+impl MeteredStream {
     /// Counts a connection among `wires`, for as long as it lives.
-    pub fn new(io: Box<dyn Io>, wires: Option<Arc<Wires>>) -> Self {
-        if let Some(wires) = &wires {
-            wires.opened();
+    pub fn new(io: Box<dyn Io>, stats: Option<Arc<ConnStats>>) -> Self {
+        if let Some(stats) = &stats {
+            stats.on_open();
         }
-        Self { io, wires }
+        Self { io, stats }
     }
 
-    fn sent(&self, bytes: usize) {
-        if let Some(wires) = &self.wires {
-            wires.metrics.sent_bytes.inc_by(bytes as u64);
+    fn record_sent(&self, bytes: usize) {
+        if let Some(stats) = &self.stats {
+            stats.metrics.sent_bytes.inc_by(bytes as u64);
         }
     }
 }
 
-impl Drop for Wire {
+impl Drop for MeteredStream {
     fn drop(&mut self) {
-        if let Some(wires) = &self.wires {
-            wires.closed();
+        if let Some(stats) = &self.stats {
+            stats.on_close();
         }
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for MeteredStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
-        if let Some(wires) = &self.wires {
-            wires.metrics.received_bytes.inc_by((buffer.filled().len() - before) as u64);
+        if let Some(stats) = &self.stats {
+            stats.metrics.received_bytes.inc_by((buffer.filled().len() - before) as u64);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for MeteredStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.io).poll_write(cx, bytes))?;
-        self.sent(written);
+        self.record_sent(written);
         Poll::Ready(Ok(written))
     }
 
@@ -114,7 +114,7 @@ impl AsyncWrite for Wire {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.io).poll_write_vectored(cx, slices))?;
-        self.sent(written);
+        self.record_sent(written);
         Poll::Ready(Ok(written))
     }
 
@@ -140,12 +140,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_written_waits_for_no_other_turn() {
-        let (near, mut far) = duplex(1 << 10);
-        let mut wire = Wire::new(Box::new(near), None);
-        wire.write_all(b"message").await.unwrap();
-        assert!(poll_fn(|cx| Poll::Ready(Pin::new(&mut wire).poll_flush(cx).is_ready())).await);
-        let mut got = [0; 16];
-        assert_eq!(far.read(&mut got).await.unwrap(), 7);
+    async fn writes_are_not_buffered() {
+        let (local, mut remote) = duplex(1 << 10);
+        let mut stream = MeteredStream::new(Box::new(local), None);
+        stream.write_all(b"message").await.unwrap();
+        assert!(poll_fn(|cx| Poll::Ready(Pin::new(&mut stream).poll_flush(cx).is_ready())).await);
+        let mut received = [0; 16];
+        assert_eq!(remote.read(&mut received).await.unwrap(), 7);
     }
 }

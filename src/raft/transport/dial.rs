@@ -14,16 +14,16 @@ use super::conn_stats::Io;
 use crate::config::{Address, Url};
 
 /// However short elections are, a member has so long to answer from memory.
-pub(super) const ANSWER_DEADLINE_MIN: Duration = Duration::from_millis(500);
+pub(super) const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// How long an address of a name is tried alone.
-const ADDRESS_PATIENCE: Duration = Duration::from_millis(300);
+const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 /// What [`Dial::dial`] gives.
-pub type Dialled<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Io>>> + Send + 'a>>;
+pub type DialFuture<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Io>>> + Send + 'a>>;
 
 /// Opens byte streams to peers, encrypted or not.
 pub trait Dial: Send + Sync + 'static {
     /// A stream to a peer URL.
-    fn dial<'a>(&'a self, url: &'a Url) -> Dialled<'a>;
+    fn dial<'a>(&'a self, url: &'a Url) -> DialFuture<'a>;
 
     /// `--election-timeout`, by which the operator says how far away members may be.
     fn election_timeout(&self) -> Duration {
@@ -33,25 +33,25 @@ pub trait Dial: Send + Sync + 'static {
 
 /// How long a member may take for what it answers from memory: half an election timeout, which is five times the way there and back where
 /// that was chosen as etcd advises.
-pub fn answer_deadline(dial: &dyn Dial) -> Duration {
-    (dial.election_timeout() / 2).max(ANSWER_DEADLINE_MIN)
+pub fn response_timeout(dial: &dyn Dial) -> Duration {
+    (dial.election_timeout() / 2).max(RESPONSE_TIMEOUT_MIN)
 }
 
 /// After so long a connection that is not there counts as refused. With TLS it takes the way there and back three times.
-fn connect_deadline(dial: &dyn Dial) -> Duration {
-    answer_deadline(dial) * 2
+fn connect_timeout(dial: &dyn Dial) -> Duration {
+    response_timeout(dial) * 2
 }
 
 /// As [`answer_deadline`], where there is no connection yet, and the member may have more than one address.
-pub fn first_answer_deadline(dial: &dyn Dial) -> Duration {
-    connect_deadline(dial) * 2
+pub fn first_response_timeout(dial: &dyn Dial) -> Duration {
+    connect_timeout(dial) * 2
 }
 
 /// Without TLS, whatever the URL's scheme.
-pub struct Tcp;
+pub struct TcpDialer;
 
-impl Dial for Tcp {
-    fn dial<'a>(&'a self, url: &'a Url) -> Dialled<'a> {
+impl Dial for TcpDialer {
+    fn dial<'a>(&'a self, url: &'a Url) -> DialFuture<'a> {
         Box::pin(connect(url))
     }
 }
@@ -85,19 +85,19 @@ pub async fn connect_from(source: Option<IpAddr>, url: &Url) -> io::Result<Box<d
 /// The network's.
 pub async fn connect_tcp(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
     let mut addresses = tokio::net::lookup_host((host, port)).await?.collect::<Vec<_>>().into_iter();
-    let (mut attempts, mut trouble) = (FuturesUnordered::new(), io::Error::from(io::ErrorKind::NotFound));
+    let (mut attempts, mut last_error) = (FuturesUnordered::new(), io::Error::from(io::ErrorKind::NotFound));
     loop {
         match addresses.next() {
             Some(address) => attempts.push(connect_address(source, address)),
-            None if attempts.is_empty() => return Err(trouble),
+            None if attempts.is_empty() => return Err(last_error),
             None => {}
         }
         tokio::select! {
             Some(connected) = attempts.next() => match connected {
                 Ok(stream) => return Ok(stream),
-                Err(error) => trouble = error,
+                Err(error) => last_error = error,
             },
-            () = tokio::time::sleep(ADDRESS_PATIENCE), if addresses.len() > 0 => {}
+            () = tokio::time::sleep(FALLBACK_DELAY), if addresses.len() > 0 => {}
         }
     }
 }
@@ -113,19 +113,19 @@ async fn connect_address(source: Option<IpAddr>, address: SocketAddr) -> io::Res
 
 /// The first of a member's URLs that can be reached.
 pub(super) async fn dial_any(dial: &dyn Dial, urls: &[String]) -> io::Result<Box<dyn Io>> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the member has no peer URL");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the member has no peer URL");
     for text in urls {
-        let dialled = match Url::parse(text) {
-            Ok(url) => tokio::time::timeout(connect_deadline(dial), dial.dial(&url)).await,
+        let result = match Url::parse(text) {
+            Ok(url) => tokio::time::timeout(connect_timeout(dial), dial.dial(&url)).await,
             Err(error) => Ok(Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{text}: {error}")))),
         };
-        match dialled {
+        match result {
             Ok(Ok(io)) => return Ok(io),
-            Ok(Err(error)) => last = io::Error::new(error.kind(), format!("{text}: {error}")),
-            Err(_) => last = io::Error::new(io::ErrorKind::TimedOut, format!("{text}: no connection in time")),
+            Ok(Err(error)) => last_error = io::Error::new(error.kind(), format!("{text}: {error}")),
+            Err(_) => last_error = io::Error::new(io::ErrorKind::TimedOut, format!("{text}: no connection in time")),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 #[cfg(test)]
@@ -133,14 +133,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_comes_from_the_address_that_is_asked_for() {
+    async fn connection_uses_requested_source_address() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = Url::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
         // All of 127.0.0.0/8 is the machine itself on Linux, and nowhere else.
         let source = IpAddr::from(if cfg!(target_os = "linux") { [127, 0, 0, 2] } else { [127, 0, 0, 1] });
-        for (asked, seen) in [(Some(source), source), (None, [127, 0, 0, 1].into())] {
-            let _stream = connect_from(asked, &url).await.unwrap();
-            assert_eq!(listener.accept().await.unwrap().1.ip(), seen);
+        for (requested, expected) in [(Some(source), source), (None, [127, 0, 0, 1].into())] {
+            let _stream = connect_from(requested, &url).await.unwrap();
+            assert_eq!(listener.accept().await.unwrap().1.ip(), expected);
         }
     }
 }

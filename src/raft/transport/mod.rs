@@ -24,7 +24,7 @@ use tonic::Code;
 
 use super::Identity;
 use super::guards::acks::Acks;
-use super::replication::lazy_replication::{Feed, Quickest};
+use super::replication::lazy_replication::{LazyReplication, StreamTracker};
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 use crate::metrics::Metrics;
@@ -32,22 +32,24 @@ use crate::persist::raft_types::{MemberInfo, Membership};
 use crate::proto::peer::{ConfirmRequest, ConfirmResponse, MembersResponse};
 pub use conn_stats::Io;
 pub use connection::{CallError, MESSAGE_BYTES_MAX};
-pub use dial::{Dial, Dialled, Tcp, answer_deadline, connect, connect_from, connect_tcp, first_answer_deadline};
-pub use peer::{Peer, ask_members, line_to};
+pub use dial::{
+    Dial, DialFuture, TcpDialer, connect, connect_from, connect_tcp, first_response_timeout, response_timeout,
+};
+pub use peer::{Peer, connection_to, fetch_members};
 
 /// The Raft group that every message names; there is one.
 pub const GROUP: u32 = 0;
 /// What a removed member is told, and why it ends, in etcd's words.
 pub const REMOVED: &str = "the member has been permanently removed from the cluster";
 /// Members that are known by others' word alone. A cluster has a few at a time, after changes that this member has yet to apply.
-const TOLD_MAX: usize = 64;
+const UNCONFIRMED_PEERS_MAX: usize = 64;
 
 /// Which ways between the members of one process are cut, for tests; each direction by itself.
 #[derive(Clone, Debug, Default)]
 pub struct Links {
     cut: Arc<RwLock<BTreeSet<(u64, u64)>>>,
     /// Members start at once, and the first find nobody yet.
-    are_new: Arc<AtomicBool>,
+    is_quiet: Arc<AtomicBool>,
 }
 
 impl Links {
@@ -67,8 +69,8 @@ impl Links {
     }
 
     /// While it is so, nobody is warned of members that cannot be reached.
-    pub fn set_new(&self, are_new: bool) {
-        self.are_new.store(are_new, Ordering::Relaxed);
+    pub fn set_quiet(&self, is_quiet: bool) {
+        self.is_quiet.store(is_quiet, Ordering::Relaxed);
     }
 }
 
@@ -83,10 +85,10 @@ pub struct Peers {
     /// What this process's secrets are made of.
     secrets: RandomState,
     /// Whether the others have said that this member was removed.
-    expelled: AtomicBool,
+    removal_confirmed: AtomicBool,
     /// Told of each member that becomes known.
-    newcomers: channel::Sender<()>,
-    quickest: Arc<Quickest>,
+    peer_added: channel::Sender<()>,
+    lazy_replication: Arc<LazyReplication>,
     acks: Arc<Acks>,
     // Guards the list, which changes with the membership; read once a call.
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
@@ -110,9 +112,9 @@ impl Peers {
             clock,
             heartbeat_interval,
             secrets: RandomState::new(),
-            expelled: AtomicBool::new(false),
-            newcomers: channel::Sender::new(()),
-            quickest: Arc::default(),
+            removal_confirmed: AtomicBool::new(false),
+            peer_added: channel::Sender::new(()),
+            lazy_replication: Arc::default(),
             acks: Arc::default(),
             peers: RwLock::default(),
         }
@@ -129,8 +131,8 @@ impl Peers {
     }
 
     /// This member's own disk, which is as quick as others or not.
-    pub fn own_disk(&self) -> Feed {
-        self.quickest.disk(self.identity.member_id)
+    pub fn track_local_disk(&self) -> StreamTracker {
+        self.lazy_replication.track_local_disk(self.identity.member_id)
     }
 
     /// What this process shows to a member, and to no other; never 0.
@@ -139,8 +141,8 @@ impl Peers {
     }
 
     /// Whether the other members have said that this one was removed from the cluster, as many as it takes.
-    pub fn have_expelled(&self) -> bool {
-        self.expelled.load(Ordering::Acquire)
+    pub fn is_removal_confirmed(&self) -> bool {
+        self.removal_confirmed.load(Ordering::Acquire)
     }
 
     /// Asks every member whether this one still belongs to the cluster; for when it hears of no leader.
@@ -150,25 +152,25 @@ impl Peers {
     ///
     /// A new member may be removed before its log has named anybody. It asks those of whom it has heard, and stays if one of them has it in
     /// its list.
-    pub async fn ask_for_belonging(&self, deadline: Duration) {
-        let (me, listed) = (self.identity.member_id, self.listed());
+    pub async fn check_still_member(&self, timeout: Duration) {
+        let (me, listed) = (self.identity.member_id, self.confirmed_peers());
         let is_new = listed.is_empty();
         let others = if is_new { self.all() } else { listed };
-        let answers = futures_util::future::join_all(others.iter().map(|peer| peer.members(true, deadline))).await;
+        let responses = futures_util::future::join_all(others.iter().map(|peer| peer.members(true, timeout))).await;
         let is_confirmed =
-            |answer: &&MembersResponse| answer.confirmed && answer.cluster_id == self.identity.cluster_id;
-        let lists: Vec<&MembersResponse> = answers.iter().flatten().filter(is_confirmed).collect();
-        let refusals = lists.iter().filter(|list| list.members.iter().all(|member| member.id != me)).count();
-        let is_refused = refusals > others.len() / 2 && (!is_new || refusals == lists.len());
-        let is_denied = |answer: &Result<MembersResponse, CallError>| match answer {
+            |response: &&MembersResponse| response.confirmed && response.cluster_id == self.identity.cluster_id;
+        let lists: Vec<&MembersResponse> = responses.iter().flatten().filter(is_confirmed).collect();
+        let removal_reports = lists.iter().filter(|list| list.members.iter().all(|member| member.id != me)).count();
+        let is_removed = removal_reports > others.len() / 2 && (!is_new || removal_reports == lists.len());
+        let is_denied = |response: &Result<MembersResponse, CallError>| match response {
             Err(CallError::Unknown(status)) => status.code() == Code::PermissionDenied,
             _ => false,
         };
-        if is_refused || planted(Mutant::RemovedByAnyone) && answers.iter().any(is_denied) {
-            self.expelled.store(true, Ordering::Release);
-        } else if refusals > 0 {
+        if is_removed || planted(Mutant::RemovedByAnyone) && responses.iter().any(is_denied) {
+            self.removal_confirmed.store(true, Ordering::Release);
+        } else if removal_reports > 0 {
             tracing::warn!(
-                refusals,
+                removal_reports,
                 asked = others.len(),
                 "some say that this member was removed from the cluster, which is believed when most do"
             );
@@ -180,18 +182,18 @@ impl Peers {
     /// No leader has to confirm it then: one of three may be removed, and of the other two one be gone. Whoever has applied it
     /// listens to nobody of that name ever again, so that one word is enough, unless another member still listens. What has come to
     /// be at the address of one that is down ends nobody whose removal no leader has begun, nor one that others count on.
-    pub async fn ask_for_removal(&self) {
-        let asked = self.listed().into_iter().map(|peer| async move {
+    pub async fn check_removal_applied(&self) {
+        let calls = self.confirmed_peers().into_iter().map(|peer| async move {
             let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
-            peer.control(peer.answer_deadline, &request).await
+            peer.call_control(peer.response_timeout, &request).await
         });
-        let answers = futures_util::future::join_all(asked).await;
-        let is_refusal = |answer: &Result<ConfirmResponse, CallError>| match answer {
+        let responses = futures_util::future::join_all(calls).await;
+        let reports_removal = |response: &Result<ConfirmResponse, CallError>| match response {
             Err(CallError::Unknown(status)) => status.code() == Code::PermissionDenied && status.message() == REMOVED,
             _ => false,
         };
-        if answers.iter().any(is_refusal) && !answers.iter().any(Result::is_ok) {
-            self.expelled.store(true, Ordering::Release);
+        if responses.iter().any(reports_removal) && !responses.iter().any(Result::is_ok) {
+            self.removal_confirmed.store(true, Ordering::Release);
         }
     }
 
@@ -201,8 +203,8 @@ impl Peers {
         let probes = self.all().into_iter().map(|peer| async move {
             let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
             let started = self.clock.now();
-            match peer.control(peer.answer_deadline * 2, &request).await {
-                Ok(_) => peer.went_round(started),
+            match peer.call_control(peer.response_timeout * 2, &request).await {
+                Ok(_) => peer.record_round_trip(started),
                 Err(failure) => tracing::debug!(%failure, "no answer to a probe"),
             }
         });
@@ -210,22 +212,22 @@ impl Peers {
     }
 
     /// The way to a member at `info`'s URLs. Must be called on the runtime that is to drive the connections.
-    pub fn peer(&self, id: u64, info: &MemberInfo) -> Arc<Peer> {
+    pub fn get_or_add(&self, id: u64, info: &MemberInfo) -> Arc<Peer> {
         if let Some(peer) = self.peers.read().get(&id) {
-            peer.is_told.store(false, Ordering::Release);
-            peer.addresses.list(&info.peer_urls);
+            peer.is_unconfirmed.store(false, Ordering::Release);
+            peer.addresses.set_advertised(&info.peer_urls);
             return peer.clone();
         }
-        let made = || Arc::new(Peer::new(self, id, &info.peer_urls));
-        let peer = self.peers.write().entry(id).or_insert_with(made).clone();
-        peer.is_told.store(false, Ordering::Release);
-        self.newcomers.send_replace(());
+        let create = || Arc::new(Peer::new(self, id, &info.peer_urls));
+        let peer = self.peers.write().entry(id).or_insert_with(create).clone();
+        peer.is_unconfirmed.store(false, Ordering::Release);
+        self.peer_added.send_replace(());
         peer
     }
 
     /// Changes whenever a member becomes known.
-    pub fn newcomers(&self) -> channel::Receiver<()> {
-        self.newcomers.subscribe()
+    pub fn watch_new_peers(&self) -> channel::Receiver<()> {
+        self.peer_added.subscribe()
     }
 
     /// The way to a member that others have told of. It is kept until the membership applied here has it, or `update` hears
@@ -233,30 +235,32 @@ impl Peers {
     ///
     /// Whoever tells may be nobody of the cluster, and make up members without end. Of those that only others have named there are never
     /// more than `TOLD_MAX`: one who `is_sought` takes the place of whoever has been silent for longest, and the others find none.
-    pub fn introduce(&self, id: u64, peer_urls: Vec<String>, is_sought: bool) {
+    pub fn add_discovered(&self, id: u64, peer_urls: Vec<String>, is_sender: bool) {
         if let Some(known) = self.get(id) {
-            known.addresses.tell(peer_urls);
-            known.is_introduced.store(true, Ordering::Release);
+            known.addresses.add_discovered(peer_urls);
+            known.is_discovered.store(true, Ordering::Release);
             return;
         }
         {
             let mut peers = self.peers.write();
-            let told = || peers.values().filter(|peer| peer.is_told.load(Ordering::Acquire));
-            if told().count() >= TOLD_MAX {
-                let silent = told().max_by_key(|peer| peer.silence().unwrap_or(Duration::MAX)).map(|peer| peer.id);
-                let Some(silent) = silent.filter(|_| is_sought) else { return };
-                peers.remove(&silent);
-                self.metrics.peers.forget(self.identity.member_id, silent);
+            let unconfirmed = || peers.values().filter(|peer| peer.is_unconfirmed.load(Ordering::Acquire));
+            if unconfirmed().count() >= UNCONFIRMED_PEERS_MAX {
+                let idlest = unconfirmed()
+                    .max_by_key(|peer| peer.time_since_response().unwrap_or(Duration::MAX))
+                    .map(|peer| peer.id);
+                let Some(idlest) = idlest.filter(|_| is_sender) else { return };
+                peers.remove(&idlest);
+                self.metrics.peers.remove(self.identity.member_id, idlest);
             }
             // It may have become known a moment ago, by the membership.
             let peer = peers.entry(id).or_insert_with(|| {
                 let peer = Peer::new(self, id, &peer_urls);
-                peer.is_told.store(true, Ordering::Release);
+                peer.is_unconfirmed.store(true, Ordering::Release);
                 Arc::new(peer)
             });
-            peer.is_introduced.store(true, Ordering::Release);
+            peer.is_discovered.store(true, Ordering::Release);
         }
-        self.newcomers.send_replace(());
+        self.peer_added.send_replace(());
     }
 
     /// The way to a member that is known.
@@ -275,8 +279,8 @@ impl Peers {
     }
 
     /// Those whom this member's own log has named. Whoever is where one of them was can make up others.
-    fn listed(&self) -> Vec<Arc<Peer>> {
-        self.all().into_iter().filter(|peer| !peer.is_told.load(Ordering::Acquire)).collect()
+    fn confirmed_peers(&self) -> Vec<Arc<Peer>> {
+        self.all().into_iter().filter(|peer| !peer.is_unconfirmed.load(Ordering::Acquire)).collect()
     }
 
     /// Follows the membership: makes new members known, forgets those that are gone, takes over changed URLs. Must be
@@ -287,9 +291,9 @@ impl Peers {
     /// not be two ways to one member, of which only one hears of its answers and of its new URLs.
     pub fn update(&self, membership: &Membership, is_removed: impl Fn(u64) -> bool) {
         let me = self.identity.member_id;
-        self.quickest.follow(membership);
+        self.lazy_replication.set_membership(membership);
         for (&id, info) in membership.nodes().filter(|(id, _)| **id != me) {
-            self.peer(id, info);
+            self.get_or_add(id, info);
         }
         if membership.nodes().next().is_some() {
             self.peers.write().retain(|id, peer| {
@@ -297,9 +301,9 @@ impl Peers {
                 if !is_member {
                     peer.metrics.known.set(0);
                 }
-                let is_introduced = peer.is_introduced.load(Ordering::Acquire) && !is_member && !is_removed(*id);
-                peer.is_introduced.store(is_introduced, Ordering::Release);
-                is_member || is_introduced || Arc::strong_count(peer) > 1
+                let is_discovered = peer.is_discovered.load(Ordering::Acquire) && !is_member && !is_removed(*id);
+                peer.is_discovered.store(is_discovered, Ordering::Release);
+                is_member || is_discovered || Arc::strong_count(peer) > 1
             });
             self.acks.retain(|id| !is_removed(id));
         }
@@ -309,7 +313,7 @@ impl Peers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logging::logged;
+    use crate::logging::capture_logs;
 
     fn membership(ids: &[u64]) -> Membership {
         let voters: BTreeSet<u64> = ids.iter().copied().collect();
@@ -329,31 +333,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_leader_that_is_late_with_its_heartbeats_says_so_in_etcds_words() {
-        let peers = peers(Tcp);
-        let member = peers.peer(2, &MemberInfo::default());
-        let beat = |ms| logged(|| member.beats(Duration::from_millis(ms)));
+    async fn late_heartbeat_logs_etcd_warning() {
+        let peers = peers(TcpDialer);
+        let member = peers.get_or_add(2, &MemberInfo::default());
+        let beat = |ms| capture_logs(|| member.record_heartbeat(Duration::from_millis(ms)));
         // Every 100 ms there should be one. After a second there was another leader.
         assert_eq!([1000, 1290, 3000].map(beat).concat(), "");
         assert!(beat(3500).contains("leader failed to send out heartbeat on time"));
     }
 
     #[tokio::test]
-    async fn there_is_one_way_to_a_member_for_as_long_as_anybody_holds_it() {
-        let peers = peers(Tcp);
-        let held = peers.peer(2, &MemberInfo::default());
-        drop(peers.peer(3, &MemberInfo::default()));
+    async fn referenced_peer_survives_membership_update() {
+        let peers = peers(TcpDialer);
+        let held = peers.get_or_add(2, &MemberInfo::default());
+        drop(peers.get_or_add(3, &MemberInfo::default()));
         peers.update(&Membership::default(), |_| false);
         assert_eq!(peers.all().len(), 2, "the cluster has not begun");
         peers.update(&membership(&[1]), |_| false);
         assert!(peers.get(3).is_none() && peers.get(2).is_some_and(|peer| Arc::ptr_eq(&peer, &held)));
         let info = MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() };
-        peers.peer(2, &info);
+        peers.get_or_add(2, &info);
         assert_eq!(*held.urls(), info.peer_urls, "whoever holds it hears of its URLs");
         drop(held);
         peers.update(&membership(&[1]), |_| false);
         assert!(peers.get(2).is_none());
-        peers.introduce(2, info.peer_urls, false);
+        peers.add_discovered(2, info.peer_urls, false);
         peers.update(&membership(&[1]), |_| false);
         assert!(peers.get(2).is_some(), "others know it; this member's log will");
         peers.update(&membership(&[1]), |id| id == 2);
@@ -362,20 +366,20 @@ mod tests {
 
     /// Somebody at a dead member's address had each member keep as many as he told of, with three connections' worth of memory each.
     #[tokio::test]
-    async fn only_so_many_members_are_known_by_others_word() {
-        let peers = peers(Tcp);
+    async fn unconfirmed_peers_are_limited() {
+        let peers = peers(TcpDialer);
         peers.update(&membership(&[1, 2]), |_| false);
-        (100..100 + 2 * TOLD_MAX as u64).for_each(|id| peers.introduce(id, Vec::new(), false));
-        assert_eq!(peers.all().len(), 1 + TOLD_MAX);
-        peers.get(100).unwrap().answered();
-        (1000..1000 + 2 * TOLD_MAX as u64).for_each(|id| {
-            peers.introduce(id, Vec::new(), true);
+        (100..100 + 2 * UNCONFIRMED_PEERS_MAX as u64).for_each(|id| peers.add_discovered(id, Vec::new(), false));
+        assert_eq!(peers.all().len(), 1 + UNCONFIRMED_PEERS_MAX);
+        peers.get(100).unwrap().record_response();
+        (1000..1000 + 2 * UNCONFIRMED_PEERS_MAX as u64).for_each(|id| {
+            peers.add_discovered(id, Vec::new(), true);
             assert!(peers.get(id).is_some(), "whoever speaks is looked for");
         });
-        assert_eq!(peers.all().len(), 1 + TOLD_MAX);
+        assert_eq!(peers.all().len(), 1 + UNCONFIRMED_PEERS_MAX);
         assert!(peers.get(2).is_some() && peers.get(100).is_some(), "members stay, and whoever answers");
         peers.update(&membership(&[1, 2, 100]), |_| false);
-        peers.introduce(3, Vec::new(), false);
+        peers.add_discovered(3, Vec::new(), false);
         assert!(peers.get(3).is_some(), "a member takes no place from those");
     }
 }

@@ -10,7 +10,7 @@ use prometheus::IntCounter;
 use tokio::sync::watch as channel;
 use tonic::{Code, Status};
 
-use super::{CallError, Dial, GROUP, Links, Peers, answer_deadline};
+use super::{CallError, Dial, GROUP, Links, Peers, response_timeout};
 use crate::base::clock::Clock;
 use crate::metrics;
 use crate::persist::raft_types::{LogId, Vote};
@@ -19,81 +19,81 @@ use crate::proto::peer::{self, Envelope};
 use crate::raft::Identity;
 use crate::raft::guards::acks::Acks;
 use crate::raft::guards::restore_digest::Origin;
-use crate::raft::replication::commit_notify::Haste;
-use crate::raft::replication::lazy_replication::Quickest;
+use crate::raft::replication::commit_notify::ClientActivity;
+use crate::raft::replication::lazy_replication::LazyReplication;
 use crate::raft::transport::addresses::Addresses;
 use crate::raft::transport::codec::Malformed;
-use crate::raft::transport::conn_stats::{Wire, Wires};
-use crate::raft::transport::connection::{Answers, Ask, Line};
+use crate::raft::transport::conn_stats::{ConnStats, MeteredStream};
+use crate::raft::transport::connection::{Connection, ResponseStream, UnaryRequest};
 use crate::raft::transport::dial::dial_any;
 
 /// How often a member is looked for anew while somebody else is where it was.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// So many heartbeat intervals a member may take to answer one. For as long a leader that has just lost its quorum may think that it has it.
-const ANSWER_INTERVALS: u32 = 3;
+const HEARTBEAT_TIMEOUT_INTERVALS: u32 = 3;
 /// Secrets that wait until a member is asked which of them is its own. A restart shows one new one, and a stranger as many as he likes.
-const SHOWN_MAX: usize = 1024;
+const UNVERIFIED_SECRETS_MAX: usize = 1024;
 /// How often it is asked.
-const QUESTION_INTERVAL: Duration = Duration::from_millis(10);
+const VERIFY_INTERVAL: Duration = Duration::from_millis(10);
 /// A heartbeat that comes so many intervals after the one before is late …
 const LATE_INTERVALS: u128 = 3;
 /// … and one after so many is the first after a pause, of a new leader or one without a quorum.
-const LED_INTERVALS: u128 = 10;
+const RESUMED_INTERVALS: u128 = 10;
 
 /// The way to one other member.
 pub struct Peer {
     /// Its id.
     pub id: u64,
     /// What is counted of it.
-    pub metrics: Arc<metrics::peers::Peer>,
+    pub metrics: Arc<metrics::peers::PeerMetrics>,
     /// Of all peers together.
     heartbeats_late: IntCounter,
     heartbeat_interval: Duration,
     /// How long it may take for what it answers from memory.
-    pub answer_deadline: Duration,
+    pub response_timeout: Duration,
     /// When the last heartbeat was sent, and one; 0 before.
-    beaten_ms: AtomicU64,
+    last_heartbeat_ms: AtomicU64,
     /// Who speaks to it.
     identity: Arc<Identity>,
     /// By which it knows that.
     secret: u64,
     /// By which it is known itself, once it has said so.
-    proven: Mutex<Option<u64>>,
+    verified_secret: Mutex<Option<u64>>,
     // Guards the secrets that were shown in its name, and that it has yet to be asked about.
-    shown: Mutex<Vec<u64>>,
+    unverified_secrets: Mutex<Vec<u64>>,
     /// When it may be asked about them; held while it is.
-    next_question: tokio::sync::Mutex<Duration>,
+    next_verify_at: tokio::sync::Mutex<Duration>,
     /// Whether others have told of it since a membership was applied that has it.
-    pub(super) is_introduced: AtomicBool,
+    pub(super) is_discovered: AtomicBool,
     /// Whether nothing but others' word has named it yet.
-    pub(super) is_told: AtomicBool,
+    pub(super) is_unconfirmed: AtomicBool,
     /// Whether it has said that it knows nothing of this member that this one may have forgotten.
-    is_stranger: AtomicBool,
+    is_restore_checked: AtomicBool,
     pub(super) addresses: Arc<Addresses>,
     // Guards when somebody there refused to listen.
-    refused_at: Mutex<Option<Duration>>,
+    last_redial_at: Mutex<Option<Duration>>,
     links: Option<Links>,
     clock: Clock,
-    control: Line,
-    entries: Line,
-    files: Line,
-    wires: Arc<Wires>,
+    control: Connection,
+    entries: Connection,
+    files: Connection,
+    stats: Arc<ConnStats>,
     /// When it last answered, milliseconds of the clock, plus one; 0 = never.
-    answered_ms: AtomicU64,
+    last_response_ms: AtomicU64,
     /// Whether it is to hear of a commit at once.
-    pub haste: Haste,
+    pub activity: ClientActivity,
     /// Whether it is to get entries at once.
-    pub quickest: Arc<Quickest>,
+    pub lazy_replication: Arc<LazyReplication>,
     /// Its last answer to a heartbeat, if it follows: whom, and how far it has that leader's log.
-    pub followed: channel::Sender<Option<(Vote, Option<LogId>)>>,
+    pub heartbeat_ack: channel::Sender<Option<(Vote, Option<LogId>)>>,
     /// Whether the log is not to be kept for it any longer, so that it gets a snapshot.
-    pub is_left_behind: AtomicBool,
+    pub needs_snapshot: AtomicBool,
     /// What all members have acknowledged.
     pub acks: Arc<Acks>,
     /// Its origin, as of the last handshake.
     origin: Mutex<Option<Origin>>,
     /// Whether it had no room for the last one.
-    pub lacks_room: AtomicBool,
+    pub is_out_of_space: AtomicBool,
 }
 
 impl Peer {
@@ -101,45 +101,46 @@ impl Peer {
         let addresses = Arc::new(Addresses::new(urls.to_vec()));
         let metrics = Arc::new(peers.metrics.peers.peer(peers.identity.member_id, id));
         metrics.known.set(1);
-        let wires = Arc::new(Wires::new(id, peers.clock.clone(), metrics.clone()));
-        let line = || line(peers.dial.clone(), addresses.clone(), Some(wires.clone()), peers.links.clone());
+        let stats = Arc::new(ConnStats::new(id, peers.clock.clone(), metrics.clone()));
+        let connection =
+            || new_connection(peers.dial.clone(), addresses.clone(), Some(stats.clone()), peers.links.clone());
         Self {
             id,
             metrics,
             heartbeats_late: peers.metrics.server.heartbeat_send_failures.clone(),
             heartbeat_interval: peers.heartbeat_interval,
-            answer_deadline: answer_deadline(&*peers.dial),
-            beaten_ms: AtomicU64::new(0),
+            response_timeout: response_timeout(&*peers.dial),
+            last_heartbeat_ms: AtomicU64::new(0),
             identity: peers.identity.clone(),
             secret: peers.secret_for(id),
-            proven: Mutex::new(None),
-            shown: Mutex::default(),
-            next_question: tokio::sync::Mutex::default(),
-            is_introduced: AtomicBool::new(false),
-            is_told: AtomicBool::new(false),
-            is_stranger: AtomicBool::new(false),
-            control: line(),
-            entries: line(),
-            files: line(),
-            wires,
+            verified_secret: Mutex::new(None),
+            unverified_secrets: Mutex::default(),
+            next_verify_at: tokio::sync::Mutex::default(),
+            is_discovered: AtomicBool::new(false),
+            is_unconfirmed: AtomicBool::new(false),
+            is_restore_checked: AtomicBool::new(false),
+            control: connection(),
+            entries: connection(),
+            files: connection(),
+            stats,
             addresses,
-            refused_at: Mutex::new(None),
+            last_redial_at: Mutex::new(None),
             links: peers.links.clone(),
             clock: peers.clock.clone(),
-            answered_ms: AtomicU64::new(0),
-            haste: Haste::default(),
-            quickest: peers.quickest.clone(),
-            followed: channel::Sender::new(None),
-            is_left_behind: AtomicBool::new(false),
+            last_response_ms: AtomicU64::new(0),
+            activity: ClientActivity::default(),
+            lazy_replication: peers.lazy_replication.clone(),
+            heartbeat_ack: channel::Sender::new(None),
+            needs_snapshot: AtomicBool::new(false),
             acks: peers.acks.clone(),
             origin: Mutex::new(None),
-            lacks_room: AtomicBool::new(false),
+            is_out_of_space: AtomicBool::new(false),
         }
     }
 
     /// Where the membership has it.
     pub fn urls(&self) -> Arc<Vec<String>> {
-        self.addresses.listed()
+        self.addresses.advertised()
     }
 
     /// What every message begins with.
@@ -149,8 +150,8 @@ impl Peer {
     }
 
     /// Whether a secret is known to be this member's.
-    pub fn has_proven(&self, secret: u64) -> bool {
-        *self.proven.lock() == Some(secret)
+    pub fn is_secret_verified(&self, secret: u64) -> bool {
+        *self.verified_secret.lock() == Some(secret)
     }
 
     /// Asks the member itself whether a secret that was shown in its name is its own.
@@ -160,69 +161,69 @@ impl Peer {
     ///
     /// # Errors
     /// It does not say.
-    pub async fn prove(self: &Arc<Self>, secret: u64) -> Result<bool, CallError> {
+    pub async fn verify_secret(self: &Arc<Self>, secret: u64) -> Result<bool, CallError> {
         {
-            let mut shown = self.shown.lock();
-            if !shown.contains(&secret) {
-                if shown.len() >= SHOWN_MAX {
+            let mut unverified_secrets = self.unverified_secrets.lock();
+            if !unverified_secrets.contains(&secret) {
+                if unverified_secrets.len() >= UNVERIFIED_SECRETS_MAX {
                     return Ok(false);
                 }
-                shown.push(secret);
+                unverified_secrets.push(secret);
             }
         }
         // On its own, for others wait for the same answer, and whoever has shown this one may give up.
         let peer = self.clone();
-        let asked = tokio::spawn(async move { peer.ask_whose(secret).await });
-        asked.await.unwrap_or_else(|_| Err(CallError::NotSent("this member stops".to_owned())))
+        let task = tokio::spawn(async move { peer.verify_queued_secrets(secret).await });
+        task.await.unwrap_or_else(|_| Err(CallError::NotSent("this member stops".to_owned())))
     }
 
     /// Asks about everything that was shown by now, unless somebody has asked about this secret meanwhile.
-    async fn ask_whose(&self, secret: u64) -> Result<bool, CallError> {
-        let mut next_question = self.next_question.lock().await;
-        if self.has_proven(secret) || !self.shown.lock().contains(&secret) {
-            return Ok(self.has_proven(secret));
+    async fn verify_queued_secrets(&self, secret: u64) -> Result<bool, CallError> {
+        let mut next_verify_at = self.next_verify_at.lock().await;
+        if self.is_secret_verified(secret) || !self.unverified_secrets.lock().contains(&secret) {
+            return Ok(self.is_secret_verified(secret));
         }
-        let pause = next_question.saturating_sub(self.clock.now()).min(QUESTION_INTERVAL);
-        if !pause.is_zero() {
-            tokio::time::sleep(pause).await;
+        let delay = next_verify_at.saturating_sub(self.clock.now()).min(VERIFY_INTERVAL);
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
         }
-        let shown = std::mem::take(&mut *self.shown.lock());
-        let (first, others) = (shown[0], shown[1..].to_vec());
+        let secrets = std::mem::take(&mut *self.unverified_secrets.lock());
+        let (first, others) = (secrets[0], secrets[1..].to_vec());
         let request =
             peer::ConfirmRequest { envelope: self.envelope(), shown: Some(first), others, ..Default::default() };
-        let answer = self.control(self.answer_deadline, &request).await;
-        if let Ok(answer) = &answer {
+        let response = self.call_control(self.response_timeout, &request).await;
+        if let Ok(response) = &response {
             // Before the secret is proven, so that no message is admitted without it.
-            self.note_handshake(answer);
+            self.record_handshake(response);
         }
-        *next_question = self.clock.now() + QUESTION_INTERVAL;
-        let own = match answer? {
+        *next_verify_at = self.clock.now() + VERIFY_INTERVAL;
+        let own = match response? {
             // Of a version that shows none; it has voted, if it has anything to say.
             peer::ConfirmResponse { is_own: None, vote, .. } => vote.map(|_| 0),
             peer::ConfirmResponse { is_own: Some(true), .. } => Some(first),
             peer::ConfirmResponse { own, .. } => Some(own).filter(|own| *own != 0),
         };
-        if let Some(own) = own.filter(|own| shown.contains(own)) {
-            *self.proven.lock() = Some(own);
+        if let Some(own) = own.filter(|own| secrets.contains(own)) {
+            *self.verified_secret.lock() = Some(own);
         }
-        Ok(self.has_proven(secret))
+        Ok(self.is_secret_verified(secret))
     }
 
     /// Makes a [handshake](crate::raft::handshake) without a secret to prove.
-    pub(in crate::raft) async fn shake_hands(&self) {
+    pub(in crate::raft) async fn handshake(&self) {
         let request = peer::ConfirmRequest { envelope: self.envelope(), shown: Some(0), ..Default::default() };
-        match self.control(self.answer_deadline, &request).await {
-            Ok(answer) => self.note_handshake(&answer),
+        match self.call_control(self.response_timeout, &request).await {
+            Ok(response) => self.record_handshake(&response),
             Err(failure) => tracing::debug!(%failure, "no response to a handshake"),
         }
     }
 
-    fn note_handshake(&self, answer: &peer::ConfirmResponse) {
-        let origin = Origin::from_wire(&answer.origin);
-        let is_news = std::mem::replace(&mut *self.origin.lock(), origin) != origin;
+    fn record_handshake(&self, response: &peer::ConfirmResponse) {
+        let origin = Origin::from_wire(&response.origin);
+        let has_changed = std::mem::replace(&mut *self.origin.lock(), origin) != origin;
         if !self.has_other_origin() {
-            self.acks.merge(&answer.acknowledgements);
-        } else if is_news {
+            self.acks.merge(&response.acknowledgements);
+        } else if has_changed {
             tracing::error!(
                 member = format!("{:x}", self.id),
                 "a member was not restored from the same snapshot as this one, and its messages are rejected; restore every \
@@ -245,8 +246,8 @@ impl Peer {
     ///
     /// # Errors
     /// No answer.
-    pub async fn members(&self, linearizable: bool, deadline: Duration) -> Result<peer::MembersResponse, CallError> {
-        self.control(deadline, &members_request(linearizable)).await
+    pub async fn members(&self, linearizable: bool, timeout: Duration) -> Result<peer::MembersResponse, CallError> {
+        self.call_control(timeout, &members_request(linearizable)).await
     }
 
     /// Whether a vote that it answers may be true; see [`Identity::check_term`].
@@ -258,40 +259,40 @@ impl Peer {
     }
 
     /// How long ago it last answered anything; `None` = never.
-    pub fn silence(&self) -> Option<Duration> {
-        let answered = self.answered_ms.load(Ordering::Relaxed).checked_sub(1)?;
-        Some(self.clock.now().saturating_sub(Duration::from_millis(answered)))
+    pub fn time_since_response(&self) -> Option<Duration> {
+        let response_ms = self.last_response_ms.load(Ordering::Relaxed).checked_sub(1)?;
+        Some(self.clock.now().saturating_sub(Duration::from_millis(response_ms)))
     }
 
     /// For how long it has been connected without a break; `None` when it is not.
     pub fn connected_for(&self) -> Option<Duration> {
-        self.wires.open_for().filter(|_| self.reaches() && self.hears())
+        self.stats.connected_for().filter(|_| self.is_outbound_open() && self.is_inbound_open())
     }
 
     /// Whether there is a connection to it. One that is killed has none at once, one that hangs has it for a while.
     pub fn is_connected(&self) -> bool {
-        self.wires.open_for().is_some()
+        self.stats.connected_for().is_some()
     }
 
     /// Notes that it answered.
-    pub fn answered(&self) {
-        self.answered_ms.store(self.clock.now().as_millis() as u64 + 1, Ordering::Relaxed);
+    pub fn record_response(&self) {
+        self.last_response_ms.store(self.clock.now().as_millis() as u64 + 1, Ordering::Relaxed);
     }
 
     /// Notes how long it took to answer what was sent at `started`.
-    pub fn went_round(&self, started: Duration) {
+    pub fn record_round_trip(&self, started: Duration) {
         let took = self.clock.now().saturating_sub(started);
         self.metrics.round_trip_seconds.observe(took.as_secs_f64());
     }
 
     /// Notes that a heartbeat is sent, and whether that is late: then this member is overloaded, and not the other one.
-    pub fn beats(&self, now: Duration) {
-        let before = self.beaten_ms.swap(now.as_millis() as u64 + 1, Ordering::Relaxed);
-        let pause = now.saturating_sub(Duration::from_millis(before.saturating_sub(1)));
+    pub fn record_heartbeat(&self, now: Duration) {
+        let before = self.last_heartbeat_ms.swap(now.as_millis() as u64 + 1, Ordering::Relaxed);
+        let gap = now.saturating_sub(Duration::from_millis(before.saturating_sub(1)));
         // After a longer one it has not led meanwhile.
         if before > 0
-            && (LATE_INTERVALS..LED_INTERVALS)
-                .contains(&(pause.as_millis() / self.heartbeat_interval.as_millis().max(1)))
+            && (LATE_INTERVALS..RESUMED_INTERVALS)
+                .contains(&(gap.as_millis() / self.heartbeat_interval.as_millis().max(1)))
         {
             self.heartbeats_late.inc();
             let expected = self.heartbeat_interval * 2;
@@ -299,15 +300,15 @@ impl Peer {
                 to = format!("{:x}", self.id),
                 "heartbeat-interval" = ?self.heartbeat_interval,
                 "expected-duration" = ?expected,
-                "exceeded-duration" = ?pause.saturating_sub(expected),
+                "exceeded-duration" = ?gap.saturating_sub(expected),
                 "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
             );
         }
     }
 
     /// How long it may take to answer a heartbeat.
-    pub fn patience(&self) -> Duration {
-        self.heartbeat_interval * ANSWER_INTERVALS
+    pub fn heartbeat_timeout(&self) -> Duration {
+        self.heartbeat_interval * HEARTBEAT_TIMEOUT_INTERVALS
     }
 
     /// The time, for [`Peer::went_round`].
@@ -316,12 +317,12 @@ impl Peer {
     }
 
     /// Whether messages reach it, as far as tests have their say.
-    pub fn reaches(&self) -> bool {
+    pub fn is_outbound_open(&self) -> bool {
         self.links.as_ref().is_none_or(|links| links.is_open(self.identity.member_id, self.id))
     }
 
     /// Whether its answers come back, as far as tests have their say.
-    pub fn hears(&self) -> bool {
+    pub fn is_inbound_open(&self) -> bool {
         self.links.as_ref().is_none_or(|links| links.is_open(self.id, self.identity.member_id))
     }
 
@@ -329,16 +330,24 @@ impl Peer {
     ///
     /// # Errors
     /// No answer by the deadline, or a refusal.
-    pub async fn control<Q: Ask>(&self, deadline: Duration, request: &Q) -> Result<Q::Answer, CallError> {
-        self.answered_in(deadline, self.control.talk(request)).await
+    pub async fn call_control<Q: UnaryRequest>(
+        &self,
+        timeout: Duration,
+        request: &Q,
+    ) -> Result<Q::Response, CallError> {
+        self.tracked_call(timeout, self.control.unary_multiplexed(request)).await
     }
 
     /// A call that carries commands.
     ///
     /// # Errors
     /// As [`Peer::control`].
-    pub async fn entries<Q: Ask>(&self, deadline: Duration, request: &Q) -> Result<Q::Answer, CallError> {
-        self.answered_in(deadline, self.entries.ask(request)).await
+    pub async fn call_entries<Q: UnaryRequest>(
+        &self,
+        timeout: Duration,
+        request: &Q,
+    ) -> Result<Q::Response, CallError> {
+        self.tracked_call(timeout, self.entries.unary(request)).await
     }
 
     /// Sends log entries for as long as there are any, once there is a connection. Whether it answers is for the caller to see.
@@ -347,12 +356,12 @@ impl Peer {
     /// There is none by the deadline.
     pub async fn append(
         &self,
-        deadline: Duration,
+        timeout: Duration,
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
-    ) -> Result<Answers<peer::AppendResponse>, CallError> {
-        self.in_time(deadline, self.entries.exchange("Append", requests))
+    ) -> Result<ResponseStream<peer::AppendResponse>, CallError> {
+        self.guarded_call(timeout, self.entries.streaming("Append", requests))
             .await
-            .inspect_err(|failure| self.note(failure))
+            .inspect_err(|failure| self.record_failure(failure))
     }
 
     /// Sends a file, which may wait for the network and the other end's disk.
@@ -361,48 +370,49 @@ impl Peer {
     /// As [`Peer::control`].
     pub async fn send_file(
         &self,
-        deadline: Duration,
-        parts: impl Stream<Item = peer::SnapshotRequest> + Send + 'static,
+        timeout: Duration,
+        chunks: impl Stream<Item = peer::SnapshotRequest> + Send + 'static,
     ) -> Result<peer::SnapshotResponse, CallError> {
-        let answer = async { self.files.exchange("Snapshot", parts).await?.only().await.map_err(CallError::Unknown) };
-        self.answered_in(deadline, answer).await
+        let response =
+            async { self.files.streaming("Snapshot", chunks).await?.single().await.map_err(CallError::Unknown) };
+        self.tracked_call(timeout, response).await
     }
 
     /// The answer of a call; counts and notes it.
-    async fn answered_in<A>(
+    async fn tracked_call<A>(
         &self,
-        deadline: Duration,
-        answer: impl Future<Output = Result<A, CallError>>,
+        timeout: Duration,
+        response: impl Future<Output = Result<A, CallError>>,
     ) -> Result<A, CallError> {
-        let answer = self.in_time(deadline, answer).await.and_then(|answer| match self.hears() {
-            true => Ok(answer),
+        let response = self.guarded_call(timeout, response).await.and_then(|response| match self.is_inbound_open() {
+            true => Ok(response),
             false => Err(CallError::Unknown(Status::deadline_exceeded("the answer is cut off"))),
         });
-        match &answer {
-            Ok(_) => self.answered(),
-            Err(failure) => self.note(failure),
+        match &response {
+            Ok(_) => self.record_response(),
+            Err(failure) => self.record_failure(failure),
         }
-        answer
+        response
     }
 
-    async fn in_time<A>(
+    async fn guarded_call<A>(
         &self,
-        deadline: Duration,
-        answer: impl Future<Output = Result<A, CallError>>,
+        timeout: Duration,
+        response: impl Future<Output = Result<A, CallError>>,
     ) -> Result<A, CallError> {
-        if !self.reaches() {
+        if !self.is_outbound_open() {
             return Err(CallError::NotSent(format!("the link to member {:x} is cut", self.id)));
         }
-        if !self.identity.amnesia.is_over() {
+        if !self.identity.restore_guard.is_disarmed() {
             // Boxed: it is seldom, and would make every call's future larger.
-            let asked = Box::pin(tokio::time::timeout(deadline, self.ask_for_past())).await;
-            asked.unwrap_or_else(|_| {
+            let checked = Box::pin(tokio::time::timeout(timeout, self.check_restore_guard())).await;
+            checked.unwrap_or_else(|_| {
                 Err(CallError::NotSent(format!("member {:x} does not say whom it knows", self.id)))
             })?;
         }
-        tokio::time::timeout(deadline, answer).await.unwrap_or_else(|_| {
+        tokio::time::timeout(timeout, response).await.unwrap_or_else(|_| {
             Err(CallError::Unknown(Status::deadline_exceeded(format!(
-                "member {:x} did not answer within {deadline:?}",
+                "member {:x} did not answer within {timeout:?}",
                 self.id
             ))))
         })
@@ -410,32 +420,32 @@ impl Peer {
 
     /// Asks it, before anything else is said, whether it remembers this member; see [`crate::raft::amnesia`]. Whatever it says itself is
     /// not listened to before either, for it takes a call to find out that it is who it says ([`Peer::prove`]).
-    async fn ask_for_past(&self) -> Result<(), CallError> {
-        let Identity { member_id: me, cluster_id, amnesia, .. } = &*self.identity;
-        if !self.is_stranger.load(Ordering::Acquire) {
-            let answer = self.control.ask(&members_request(false)).await?;
+    async fn check_restore_guard(&self) -> Result<(), CallError> {
+        let Identity { member_id: me, cluster_id, restore_guard, .. } = &*self.identity;
+        if !self.is_restore_checked.load(Ordering::Acquire) {
+            let response = self.control.unary(&members_request(false)).await?;
             // Whoever else is there refuses to listen.
-            let is_itself = (answer.cluster_id, answer.member_id) == (*cluster_id, self.id);
+            let is_expected_peer = (response.cluster_id, response.member_id) == (*cluster_id, self.id);
             let is_me = |member: &pb::Member| member.id == *me && !member.name.is_empty();
-            if is_itself && answer.members.iter().any(is_me) {
-                amnesia.note(self.id);
+            if is_expected_peer && response.members.iter().any(is_me) {
+                restore_guard.trip(self.id);
             }
-            self.is_stranger.store(is_itself, Ordering::Release);
+            self.is_restore_checked.store(is_expected_peer, Ordering::Release);
         }
-        match amnesia.noted() {
+        match restore_guard.tripped_by() {
             Some(other) => Err(CallError::NotSent(format!("member {other:x} remembers what this one has forgotten"))),
             None => Ok(()),
         }
     }
 
     /// Counts a message that got lost, and says who does not listen.
-    pub fn note(&self, failure: &CallError) {
-        if failure.is_the_ways() {
+    pub fn record_failure(&self, failure: &CallError) {
+        if failure.is_transport_error() {
             self.metrics.sent_failures.inc();
         }
         if let CallError::Unknown(status) = failure
             && status.code() == Code::FailedPrecondition
-            && self.look_again()
+            && self.try_redial()
         {
             let (member, reason) = (format!("{:x}", self.id), status.message());
             tracing::warn!(member, urls = self.urls().join(","), reason, "a member refuses to listen to this one");
@@ -444,34 +454,39 @@ impl Peer {
 
     /// Lets go of the connections, once in a while: most often another member has come to be where this one was, which is at another of
     /// its URLs by now, or where its name leads now. That other one would answer for as long as it runs.
-    fn look_again(&self) -> bool {
+    fn try_redial(&self) -> bool {
         let now = self.clock.now();
         {
-            let mut refused_at = self.refused_at.lock();
-            if refused_at.is_some_and(|last| now.saturating_sub(last) < LOOK_INTERVAL) {
+            let mut last_redial_at = self.last_redial_at.lock();
+            if last_redial_at.is_some_and(|last| now.saturating_sub(last) < REDIAL_INTERVAL) {
                 return false;
             }
-            *refused_at = Some(now);
+            *last_redial_at = Some(now);
         }
-        self.addresses.miss();
-        [&self.control, &self.entries, &self.files].into_iter().for_each(Line::hang_up);
+        self.addresses.record_miss();
+        [&self.control, &self.entries, &self.files].into_iter().for_each(Connection::reset);
         true
     }
 }
 
 /// A connection to whatever is at these addresses when it is made.
-fn line(dial: Arc<dyn Dial>, addresses: Arc<Addresses>, wires: Option<Arc<Wires>>, links: Option<Links>) -> Line {
-    Line::new(Box::new(move || {
-        let (dial, urls, wires) = (dial.clone(), addresses.to_try(), wires.clone());
-        let are_new = links.as_ref().is_some_and(|links| links.are_new.load(Ordering::Relaxed));
+fn new_connection(
+    dial: Arc<dyn Dial>,
+    addresses: Arc<Addresses>,
+    stats: Option<Arc<ConnStats>>,
+    links: Option<Links>,
+) -> Connection {
+    Connection::new(Box::new(move || {
+        let (dial, urls, stats) = (dial.clone(), addresses.dial_order(), stats.clone());
+        let is_quiet = links.as_ref().is_some_and(|links| links.is_quiet.load(Ordering::Relaxed));
         Box::pin(async move {
             let io = dial_any(&*dial, &urls).await.map_err(|error| {
-                if !are_new {
+                if !is_quiet {
                     tracing::warn!(%error, "no connection to a member");
                 }
                 error.to_string()
             })?;
-            Ok(Wire::new(io, wires))
+            Ok(MeteredStream::new(io, stats))
         })
     }))
 }
@@ -481,25 +496,25 @@ fn line(dial: Arc<dyn Dial>, addresses: Arc<Addresses>, wires: Option<Arc<Wires>
 ///
 /// # Errors
 /// Nobody answers there, or what answers is no member.
-pub async fn ask_members(
+pub async fn fetch_members(
     dial: Arc<dyn Dial>,
     urls: Vec<String>,
     linearizable: bool,
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<peer::MembersResponse, CallError> {
     // Who asks so expects that nobody may be there, and says himself when that matters.
-    let unwarned = Links::default();
-    unwarned.set_new(true);
-    let line = line(dial, Arc::new(Addresses::new(urls)), None, Some(unwarned));
+    let quiet_links = Links::default();
+    quiet_links.set_quiet(true);
+    let connection = new_connection(dial, Arc::new(Addresses::new(urls)), None, Some(quiet_links));
     let request = members_request(linearizable);
-    tokio::time::timeout(deadline, line.ask(&request)).await.unwrap_or_else(|_| {
-        Err(CallError::Unknown(Status::deadline_exceeded(format!("no answer within {deadline:?}"))))
-    })
+    tokio::time::timeout(timeout, connection.unary(&request))
+        .await
+        .unwrap_or_else(|_| Err(CallError::Unknown(Status::deadline_exceeded(format!("no answer within {timeout:?}")))))
 }
 
 /// A connection to the member behind `urls`, for one that does not take part yet.
-pub fn line_to(dial: Arc<dyn Dial>, urls: Vec<String>) -> Line {
-    line(dial, Arc::new(Addresses::new(urls)), None, None)
+pub fn connection_to(dial: Arc<dyn Dial>, urls: Vec<String>) -> Connection {
+    new_connection(dial, Arc::new(Addresses::new(urls)), None, None)
 }
 
 /// Of nobody in particular: who asks may know nothing of the cluster yet, or be of it no more.
@@ -521,33 +536,33 @@ mod tests {
     use super::*;
     use crate::config::Url;
     use crate::persist::raft_types::MemberInfo;
-    use crate::raft::transport::connection::framed;
-    use crate::raft::transport::dial::ANSWER_DEADLINE_MIN;
+    use crate::raft::transport::connection::encode_frame;
+    use crate::raft::transport::dial::RESPONSE_TIMEOUT_MIN;
     use crate::raft::transport::tests::peers;
-    use crate::raft::transport::{Dialled, Io, Tcp};
+    use crate::raft::transport::{DialFuture, Io, TcpDialer};
 
     /// Answers every request with a message without fields, and this code.
-    async fn answer_all(far: DuplexStream, code: &'static str) {
-        answer_all_with(far, Bytes::from_static(&[0; 5]), code).await;
+    async fn serve_empty(server_io: DuplexStream, code: &'static str) {
+        serve_fixed(server_io, Bytes::from_static(&[0; 5]), code).await;
     }
 
     /// A member of a former version.
-    async fn answer_all_with(far: DuplexStream, message: Bytes, code: &'static str) {
-        let mut connection = h2::server::handshake(far).await.unwrap();
+    async fn serve_fixed(server_io: DuplexStream, message: Bytes, code: &'static str) {
+        let mut connection = h2::server::handshake(server_io).await.unwrap();
         while let Some(Ok((request, respond))) = connection.accept().await {
             match request.uri().path().ends_with("/Talk") {
-                true => know_nothing_of(respond),
-                false => answer(respond, message.clone(), code),
+                true => send_unimplemented(respond),
+                false => send_reply(respond, message.clone(), code),
             }
         }
     }
 
-    fn know_nothing_of(mut respond: SendResponse<Bytes>) {
-        let unknown = http::Response::builder().header("grpc-status", "12").body(()).unwrap();
-        respond.send_response(unknown, true).unwrap();
+    fn send_unimplemented(mut respond: SendResponse<Bytes>) {
+        let unimplemented = http::Response::builder().header("grpc-status", "12").body(()).unwrap();
+        respond.send_response(unimplemented, true).unwrap();
     }
 
-    fn answer(mut respond: SendResponse<Bytes>, message: Bytes, code: &'static str) {
+    fn send_reply(mut respond: SendResponse<Bytes>, message: Bytes, code: &'static str) {
         let mut body = respond.send_response(http::Response::new(()), false).unwrap();
         body.send_data(message, false).unwrap();
         let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from_static(code))]);
@@ -556,41 +571,41 @@ mod tests {
 
     /// Leads to somebody else at first, as a name does for a while that had been another member's.
     #[derive(Default)]
-    struct Astray(AtomicUsize);
+    struct MisroutedDialer(AtomicUsize);
 
-    impl Dial for Astray {
-        fn dial<'a>(&'a self, _: &'a Url) -> Dialled<'a> {
-            let (near, far) = duplex(1 << 16);
+    impl Dial for MisroutedDialer {
+        fn dial<'a>(&'a self, _: &'a Url) -> DialFuture<'a> {
+            let (client_io, server_io) = duplex(1 << 16);
             let is_first = self.0.fetch_add(1, Ordering::Relaxed) == 0;
-            tokio::spawn(answer_all(far, if is_first { "9" } else { "0" }));
-            Box::pin(async move { Ok(Box::new(near) as Box<dyn Io>) })
+            tokio::spawn(serve_empty(server_io, if is_first { "9" } else { "0" }));
+            Box::pin(async move { Ok(Box::new(client_io) as Box<dyn Io>) })
         }
     }
 
     /// Its connection was kept for as long as the other one ran.
     #[tokio::test]
-    async fn a_member_in_whose_place_somebody_else_is_found_is_looked_for_anew() {
-        let peers = peers(Astray::default());
+    async fn peer_is_redialed_after_reaching_wrong_member() {
+        let peers = peers(MisroutedDialer::default());
         let member =
-            peers.peer(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() });
+            peers.get_or_add(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() });
         let request = peer::ConfirmRequest::default();
-        let ask = || member.control(Duration::from_secs(60), &request);
-        let refused = ask().await.unwrap_err();
-        assert!(matches!(refused, CallError::Unknown(status) if status.code() == Code::FailedPrecondition));
-        assert!(ask().await.is_ok());
+        let call = || member.call_control(Duration::from_secs(60), &request);
+        let error = call().await.unwrap_err();
+        assert!(matches!(error, CallError::Unknown(status) if status.code() == Code::FailedPrecondition));
+        assert!(call().await.is_ok());
     }
 
     /// On the other side of the world.
-    struct Far;
+    struct HighLatencyDialer;
 
-    impl Dial for Far {
-        fn dial<'a>(&'a self, _: &'a Url) -> Dialled<'a> {
-            let (near, far) = duplex(1 << 16);
+    impl Dial for HighLatencyDialer {
+        fn dial<'a>(&'a self, _: &'a Url) -> DialFuture<'a> {
+            let (client_io, server_io) = duplex(1 << 16);
             tokio::spawn(async move {
-                tokio::time::sleep(ANSWER_DEADLINE_MIN * 3 / 2).await;
-                answer_all(far, "0").await;
+                tokio::time::sleep(RESPONSE_TIMEOUT_MIN * 3 / 2).await;
+                serve_empty(server_io, "0").await;
             });
-            Box::pin(async move { Ok(Box::new(near) as Box<dyn Io>) })
+            Box::pin(async move { Ok(Box::new(client_io) as Box<dyn Io>) })
         }
 
         fn election_timeout(&self) -> Duration {
@@ -600,83 +615,91 @@ mod tests {
 
     /// Whatever the operator had set, an answer that took more than half a second came too late, so that nobody listened to anybody.
     #[tokio::test]
-    async fn members_may_be_as_far_away_as_the_election_timeout_says() {
-        let peers = peers(Far);
+    async fn response_timeout_scales_with_election_timeout() {
+        let peers = peers(HighLatencyDialer);
         let member =
-            peers.peer(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() });
-        assert!(matches!(member.prove(7).await, Ok(false)), "it has answered, though it knows nothing of that secret");
-        assert_eq!(answer_deadline(&Tcp), ANSWER_DEADLINE_MIN);
+            peers.get_or_add(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() });
+        assert!(
+            matches!(member.verify_secret(7).await, Ok(false)),
+            "it has answered, though it knows nothing of that secret"
+        );
+        assert_eq!(response_timeout(&TcpDialer), RESPONSE_TIMEOUT_MIN);
     }
 
     /// Whoever is at port 1 says that a leader has confirmed a list without member 1, and everybody else that it is in there.
-    struct Lists;
+    struct MemberListDialer;
 
-    impl Dial for Lists {
-        fn dial<'a>(&'a self, url: &'a Url) -> Dialled<'a> {
-            let (near, far) = duplex(1 << 16);
-            let itself = pb::Member { id: 1, ..pb::Member::default() };
-            let members = if url.port() == Some(1) { Vec::new() } else { vec![itself] };
+    impl Dial for MemberListDialer {
+        fn dial<'a>(&'a self, url: &'a Url) -> DialFuture<'a> {
+            let (client_io, server_io) = duplex(1 << 16);
+            let local_member = pb::Member { id: 1, ..pb::Member::default() };
+            let members = if url.port() == Some(1) { Vec::new() } else { vec![local_member] };
             let list =
                 peer::MembersResponse { cluster_id: 1, members, confirmed: true, ..peer::MembersResponse::default() };
-            tokio::spawn(answer_all_with(far, framed(&list), "0"));
-            Box::pin(async move { Ok(Box::new(near) as Box<dyn Io>) })
+            tokio::spawn(serve_fixed(server_io, encode_frame(&list), "0"));
+            Box::pin(async move { Ok(Box::new(client_io) as Box<dyn Io>) })
         }
     }
 
     /// Whoever was at the address of one that was down made up others, all of whom said so.
     #[tokio::test]
-    async fn only_members_that_the_log_names_have_a_say_in_who_was_removed() {
-        let peers = peers(Lists);
-        let at = |port: u16| vec![format!("http://127.0.0.1:{port}")];
-        let list = |id, port| peers.peer(id, &MemberInfo { peer_urls: at(port), ..MemberInfo::default() });
-        let _others = [list(2, 2), list(3, 1)];
-        (100..110).for_each(|id| peers.introduce(id, at(1), true));
-        peers.ask_for_belonging(Duration::from_secs(60)).await;
-        assert!(!peers.have_expelled());
-        let _most = list(4, 1);
-        peers.ask_for_belonging(Duration::from_secs(60)).await;
-        assert!(peers.have_expelled());
+    async fn only_confirmed_peers_count_towards_removal() {
+        let peers = peers(MemberListDialer);
+        let urls_at = |port: u16| vec![format!("http://127.0.0.1:{port}")];
+        let add_peer =
+            |id, port| peers.get_or_add(id, &MemberInfo { peer_urls: urls_at(port), ..MemberInfo::default() });
+        let _others = [add_peer(2, 2), add_peer(3, 1)];
+        (100..110).for_each(|id| peers.add_discovered(id, urls_at(1), true));
+        peers.check_still_member(Duration::from_secs(60)).await;
+        assert!(!peers.is_removal_confirmed());
+        let _majority = add_peer(4, 1);
+        peers.check_still_member(Duration::from_secs(60)).await;
+        assert!(peers.is_removal_confirmed());
     }
 
     /// One that was removed while it waited for its first snapshot stayed for ever.
     #[tokio::test]
-    async fn a_new_member_believes_those_of_whom_it_has_heard_unless_one_of_them_knows_it() {
+    async fn new_member_accepts_removal_unless_a_discovered_peer_lists_it() {
         for (port_of_last, is_removed) in [(2, false), (1, true)] {
-            let peers = peers(Lists);
+            let peers = peers(MemberListDialer);
             for (id, port) in [(2, 1), (3, 1), (4, 1), (5, port_of_last)] {
-                peers.introduce(id, vec![format!("http://127.0.0.1:{port}")], true);
+                peers.add_discovered(id, vec![format!("http://127.0.0.1:{port}")], true);
             }
-            peers.ask_for_belonging(Duration::from_secs(60)).await;
-            assert_eq!(peers.have_expelled(), is_removed);
+            peers.check_still_member(Duration::from_secs(60)).await;
+            assert_eq!(peers.is_removal_confirmed(), is_removed);
         }
     }
 
     const SECRET: u64 = 7;
 
     /// A member with that secret, which counts how often it is asked.
-    struct Itself(Arc<AtomicUsize>);
+    struct SecretDialer(Arc<AtomicUsize>);
 
-    impl Dial for Itself {
-        fn dial<'a>(&'a self, _: &'a Url) -> Dialled<'a> {
-            let ((near, far), questions) = (duplex(1 << 16), self.0.clone());
+    impl Dial for SecretDialer {
+        fn dial<'a>(&'a self, _: &'a Url) -> DialFuture<'a> {
+            let ((client_io, server_io), calls) = (duplex(1 << 16), self.0.clone());
             tokio::spawn(async move {
-                let mut connection = h2::server::handshake(far).await.unwrap();
+                let mut connection = h2::server::handshake(server_io).await.unwrap();
                 while let Some(Ok((request, respond))) = connection.accept().await {
                     if request.uri().path().ends_with("/Talk") {
-                        know_nothing_of(respond);
+                        send_unimplemented(respond);
                         continue;
                     }
-                    questions.fetch_add(1, Ordering::Relaxed);
+                    calls.fetch_add(1, Ordering::Relaxed);
                     tokio::spawn(async move {
-                        let asked = request.into_body().data().await.unwrap().unwrap();
-                        let asked = peer::ConfirmRequest::decode(&asked[5..]).unwrap();
-                        let own = if asked.others.contains(&SECRET) { SECRET } else { 0 };
-                        let is_own = Some(asked.shown == Some(SECRET));
-                        answer(respond, framed(&peer::ConfirmResponse { is_own, own, ..Default::default() }), "0");
+                        let confirm = request.into_body().data().await.unwrap().unwrap();
+                        let confirm = peer::ConfirmRequest::decode(&confirm[5..]).unwrap();
+                        let own = if confirm.others.contains(&SECRET) { SECRET } else { 0 };
+                        let is_own = Some(confirm.shown == Some(SECRET));
+                        send_reply(
+                            respond,
+                            encode_frame(&peer::ConfirmResponse { is_own, own, ..Default::default() }),
+                            "0",
+                        );
                     });
                 }
             });
-            Box::pin(async move { Ok(Box::new(near) as Box<dyn Io>) })
+            Box::pin(async move { Ok(Box::new(client_io) as Box<dyn Io>) })
         }
 
         fn election_timeout(&self) -> Duration {
@@ -687,17 +710,17 @@ mod tests {
     /// It was asked about each of them. Whoever spoke in its name without end had it answer as often, or kept it out when it was started
     /// again.
     #[tokio::test]
-    async fn a_member_is_asked_once_about_all_secrets_that_strangers_have_shown() {
-        let questions = Arc::<AtomicUsize>::default();
-        let peers = peers(Itself(questions.clone()));
+    async fn concurrent_secrets_are_verified_in_one_call() {
+        let calls = Arc::<AtomicUsize>::default();
+        let peers = peers(SecretDialer(calls.clone()));
         let member =
-            peers.peer(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() });
-        let strangers = join_all((100..120).map(|secret| member.prove(secret)));
-        let (strangers, own) = tokio::join!(strangers, member.prove(SECRET));
-        assert!(strangers.iter().all(|proof| matches!(proof, Ok(false))), "{strangers:?}");
+            peers.get_or_add(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() });
+        let forged = join_all((100..120).map(|secret| member.verify_secret(secret)));
+        let (forged, own) = tokio::join!(forged, member.verify_secret(SECRET));
+        assert!(forged.iter().all(|result| matches!(result, Ok(false))), "{forged:?}");
         assert!(matches!(own, Ok(true)), "{own:?}");
-        assert_eq!(questions.load(Ordering::Relaxed), 1);
-        assert!(matches!(member.prove(SECRET + 1).await, Ok(false)));
-        assert!(member.has_proven(SECRET));
+        assert_eq!(calls.load(Ordering::Relaxed), 1);
+        assert!(matches!(member.verify_secret(SECRET + 1).await, Ok(false)));
+        assert!(member.is_secret_verified(SECRET));
     }
 }

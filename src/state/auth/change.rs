@@ -86,7 +86,7 @@ impl Auth {
     ///
     /// # Errors
     /// Why it was refused.
-    pub fn after(&self, change: &Change) -> Result<Option<Self>, Error> {
+    pub fn apply(&self, change: &Change) -> Result<Option<Self>, Error> {
         let mut next = self.clone();
         // etcd counts every change but this one.
         if !matches!(change, Change::Enable(_)) {
@@ -132,10 +132,10 @@ impl Auth {
             return Err(Error::UserExists);
         }
         let options = request.options.unwrap_or_default();
-        let password = if options.no_password { Bytes::new() } else { hash(&request.hashed_password)? };
+        let password = if options.no_password { Bytes::new() } else { decode_hash(&request.hashed_password)? };
         let since = self.revision;
         let user = User { password, options: Some(options), since, known_since: since, ..User::default() };
-        self.keep((*request.name).into(), user);
+        self.insert_user((*request.name).into(), user);
         Ok(true)
     }
 
@@ -148,9 +148,9 @@ impl Auth {
 
     fn change_password(&mut self, request: &pb::AuthUserChangePasswordRequest) -> Result<bool, Error> {
         let user = self.user(&request.name).ok_or(Error::UserNotFound)?;
-        let password = if user.has_no_password() { Bytes::new() } else { hash(&request.hashed_password)? };
-        let user = User { password, since: self.revision, ..user.copy() };
-        self.keep((*request.name).into(), user);
+        let password = if user.has_no_password() { Bytes::new() } else { decode_hash(&request.hashed_password)? };
+        let user = User { password, since: self.revision, ..user.clone_account() };
+        self.insert_user((*request.name).into(), user);
         Ok(true)
     }
 
@@ -160,13 +160,13 @@ impl Auth {
         if role != ROOT && !self.roles.contains_key(role) {
             return Err(Error::RoleNotFound);
         }
-        if user.has(role) {
+        if user.has_role(role) {
             return Ok(false);
         }
-        let mut user = user.copy();
+        let mut user = user.clone_account();
         user.roles.push(role.to_owned());
         user.roles.sort();
-        self.keep(name.into(), user);
+        self.insert_user(name.into(), user);
         Ok(true)
     }
 
@@ -175,12 +175,12 @@ impl Auth {
             return Err(Error::InvalidManagement);
         }
         let user = self.user(name).ok_or(Error::UserNotFound)?;
-        if !user.has(role) {
+        if !user.has_role(role) {
             return Err(Error::RoleNotGranted);
         }
-        let mut user = user.copy();
-        user.roles.retain(|has| has != role);
-        self.keep(name.into(), user);
+        let mut user = user.clone_account();
+        user.roles.retain(|granted| granted != role);
+        self.insert_user(name.into(), user);
         Ok(true)
     }
 
@@ -193,7 +193,7 @@ impl Auth {
         }
         self.roles.insert(name.into(), Vec::new());
         // Users may have had it before: root's, or one that a snapshot lacked.
-        self.refresh(name);
+        self.refresh_permissions(name);
         Ok(true)
     }
 
@@ -202,12 +202,12 @@ impl Auth {
             return Err(Error::InvalidManagement);
         }
         self.roles.remove(role).ok_or(Error::RoleNotFound)?;
-        let having: Vec<Arc<str>> =
-            self.users.iter().filter(|(_, user)| user.has(role)).map(|(name, _)| name.clone()).collect();
-        for name in having {
-            let mut user = self.users[&name].copy();
-            user.roles.retain(|has| has != role);
-            self.keep(name, user);
+        let affected: Vec<Arc<str>> =
+            self.users.iter().filter(|(_, user)| user.has_role(role)).map(|(name, _)| name.clone()).collect();
+        for name in affected {
+            let mut user = self.users[&name].clone_account();
+            user.roles.retain(|granted| granted != role);
+            self.insert_user(name, user);
         }
         Ok(true)
     }
@@ -215,14 +215,14 @@ impl Auth {
     fn grant_permission(&mut self, request: &pb::AuthRoleGrantPermissionRequest) -> Result<bool, Error> {
         let authpb::Permission { perm_type, key, range_end } =
             request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
-        let is_range = range_end.is_empty() || range_end[..] == [0] || key < range_end;
-        if key.is_empty() || !is_range {
+        let is_valid_range = range_end.is_empty() || range_end[..] == [0] || key < range_end;
+        if key.is_empty() || !is_valid_range {
             return Err(Error::InvalidManagement);
         }
         let permissions = self.roles.get_mut(&*request.name).ok_or(Error::RoleNotFound)?;
-        let same = permissions.iter_mut().find(|has| has.key == *key && has.range_end == *range_end);
-        match same {
-            Some(has) => has.perm_type = *perm_type,
+        let existing = permissions.iter_mut().find(|granted| granted.key == *key && granted.range_end == *range_end);
+        match existing {
+            Some(granted) => granted.perm_type = *perm_type,
             None => {
                 // What came in a larger message must not keep it in memory.
                 let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
@@ -230,25 +230,25 @@ impl Auth {
                 permissions.sort_by(|a, b| a.key.cmp(&b.key));
             }
         }
-        self.refresh(&request.name);
+        self.refresh_permissions(&request.name);
         Ok(true)
     }
 
     fn revoke_permission(&mut self, request: &pb::AuthRoleRevokePermissionRequest) -> Result<bool, Error> {
         let permissions = self.roles.get_mut(&*request.role).ok_or(Error::RoleNotFound)?;
-        let before = permissions.len();
-        permissions.retain(|has| has.key != request.key || has.range_end != request.range_end);
-        if permissions.len() == before {
+        let old_len = permissions.len();
+        permissions.retain(|granted| granted.key != request.key || granted.range_end != request.range_end);
+        if permissions.len() == old_len {
             return Err(Error::PermissionNotGranted);
         }
         if !planted(Mutant::RevokedStays) {
-            self.refresh(&request.role);
+            self.refresh_permissions(&request.role);
         }
         Ok(true)
     }
 }
 
 /// The bytes of a hash as etcd's requests carry it.
-fn hash(hashed_password: &str) -> Result<Bytes, Error> {
+fn decode_hash(hashed_password: &str) -> Result<Bytes, Error> {
     BASE64.decode(hashed_password).map(Bytes::from).map_err(|_| Error::NoPasswordUser)
 }

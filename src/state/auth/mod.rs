@@ -22,14 +22,14 @@ pub mod permission;
 mod ranges;
 
 pub use change::Change;
-use ranges::Ranges;
+use ranges::RangeSet;
 
 /// The user, and the role, that may do everything.
 pub const ROOT: &str = "root";
 /// Where the revision begins.
 const FIRST_REVISION: u64 = 1;
 /// Logins that wait to be taken; beyond that the oldest is forgotten, and whoever had it logs in again.
-const LOGINS_MAX: usize = 1 << 16;
+const PENDING_LOGINS_MAX: usize = 1 << 16;
 
 /// Why a change of users or roles was refused, or a caller. In etcd's words, which `rpc` completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -162,8 +162,8 @@ pub struct User {
     known_since: u64,
     is_root: bool,
     /// What all his roles permit together.
-    reads: Ranges,
-    writes: Ranges,
+    readable: RangeSet,
+    writable: RangeSet,
 }
 
 impl User {
@@ -187,24 +187,24 @@ impl User {
         self.is_root
     }
 
-    fn has(&self, role: &str) -> bool {
-        self.roles.iter().any(|has| has == role)
+    fn has_role(&self, role: &str) -> bool {
+        self.roles.iter().any(|granted| granted == role)
     }
 
     /// Whether he may do this with every key of a range, which is written as in a request.
-    pub fn may(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
-        self.is_root || self.ranges(access).cover(key, range_end)
+    pub fn is_permitted(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
+        self.is_root || self.ranges(access).covers(key, range_end)
     }
 
     /// Whether he may do this with each of some keys; `first_from` gives the first of them from a key on.
-    pub fn may_all<'a>(&self, access: Access, first_from: impl Fn(&[u8]) -> Option<&'a [u8]>) -> bool {
-        self.is_root || self.ranges(access).cover_all(first_from)
+    pub fn is_permitted_for_all<'a>(&self, access: Access, seek: impl Fn(&[u8]) -> Option<&'a [u8]>) -> bool {
+        self.is_root || self.ranges(access).covers_all(seek)
     }
 
-    fn ranges(&self, access: Access) -> &Ranges {
+    fn ranges(&self, access: Access) -> &RangeSet {
         match access {
-            Access::Read => &self.reads,
-            Access::Write => &self.writes,
+            Access::Read => &self.readable,
+            Access::Write => &self.writable,
         }
     }
 }
@@ -227,11 +227,14 @@ impl Auth {
             ..Self::default()
         };
         for role in meta.roles {
-            auth.roles.insert(text(&role.name), role.key_permission);
+            auth.roles.insert(decode_name(&role.name), role.key_permission);
         }
         for UserMeta { user, since } in meta.users {
             let Some(authpb::User { name, password, roles, options }) = user else { continue };
-            auth.keep(text(&name), User { password, options, roles, since, known_since: since, ..User::default() });
+            auth.insert_user(
+                decode_name(&name),
+                User { password, options, roles, since, known_since: since, ..User::default() },
+            );
         }
         auth
     }
@@ -300,7 +303,7 @@ impl Auth {
     }
 
     /// Whether a login still holds: the user is there, with the password that he had then.
-    pub fn holds(&self, user: &str, revision: u64) -> bool {
+    pub fn is_login_valid(&self, user: &str, revision: u64) -> bool {
         revision >= self.logins_since && self.user(user).is_some_and(|user| revision >= user.since)
     }
 
@@ -315,7 +318,7 @@ impl Auth {
         let mut merged = self.clone();
         for (name, user) in &self.users {
             if let Some(old) = replaced.user(name).filter(|old| old.since == user.since) {
-                merged.keep(name.clone(), User { known_since: old.known_since, ..user.copy() });
+                merged.insert_user(name.clone(), User { known_since: old.known_since, ..user.clone_account() });
             }
         }
         merged
@@ -326,15 +329,15 @@ impl Auth {
     /// # Errors
     /// [`Error::UserEmpty`], [`Error::OldRevision`], [`Error::Denied`].
     pub fn check(&self, caller: Option<&Caller>, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
-        let Some(user) = self.caller(caller)? else { return Ok(()) };
-        if user.may(access, key, range_end) { Ok(()) } else { Err(Error::Denied) }
+        let Some(user) = self.resolve_caller(caller)? else { return Ok(()) };
+        if user.is_permitted(access, key, range_end) { Ok(()) } else { Err(Error::Denied) }
     }
 
     /// Who a caller is, with the permissions that he has now; `None` when everything is permitted.
     ///
     /// # Errors
     /// [`Error::UserEmpty`], [`Error::OldRevision`], [`Error::Denied`] when he is gone.
-    pub fn caller(&self, caller: Option<&Caller>) -> Result<Option<&User>, Error> {
+    pub fn resolve_caller(&self, caller: Option<&Caller>) -> Result<Option<&User>, Error> {
         if !self.is_enabled {
             return Ok(None);
         }
@@ -364,36 +367,36 @@ impl Auth {
     }
 
     /// Enters a user and works out what his roles permit.
-    fn keep(&mut self, name: Arc<str>, user: User) {
+    fn insert_user(&mut self, name: Arc<str>, user: User) {
         let permitted = |access: Access| {
             let permissions = user.roles.iter().filter_map(|role| self.roles.get(&**role)).flatten();
-            let counts = permissions.filter(|permission| {
+            let matching = permissions.filter(|permission| {
                 let kind = Type::try_from(permission.perm_type);
                 kind == Ok(Type::Readwrite) || kind == Ok(if access == Access::Read { Type::Read } else { Type::Write })
             });
-            Ranges::union(counts.map(|permission| (&permission.key, &permission.range_end)))
+            RangeSet::union(matching.map(|permission| (&permission.key, &permission.range_end)))
         };
-        let (reads, writes, is_root) = (permitted(Access::Read), permitted(Access::Write), user.has(ROOT));
-        self.users.insert(name, Arc::new(User { reads, writes, is_root, ..user }));
+        let (readable, writable, is_root) = (permitted(Access::Read), permitted(Access::Write), user.has_role(ROOT));
+        self.users.insert(name, Arc::new(User { readable, writable, is_root, ..user }));
     }
 
     /// Works out anew what everybody with a role may do.
-    fn refresh(&mut self, role: &str) {
-        let concerned: Vec<_> = self
+    fn refresh_permissions(&mut self, role: &str) {
+        let affected: Vec<_> = self
             .users
             .iter()
-            .filter(|(_, user)| user.has(role))
-            .map(|(name, user)| (name.clone(), user.copy()))
+            .filter(|(_, user)| user.has_role(role))
+            .map(|(name, user)| (name.clone(), user.clone_account()))
             .collect();
-        for (name, user) in concerned {
-            self.keep(name, user);
+        for (name, user) in affected {
+            self.insert_user(name, user);
         }
     }
 }
 
 impl User {
     /// The same user, whose permissions are still to be worked out.
-    fn copy(&self) -> Self {
+    fn clone_account(&self) -> Self {
         let Self { password, options, roles, since, known_since, .. } = self;
         Self {
             password: password.clone(),
@@ -407,28 +410,28 @@ impl User {
 }
 
 /// A name as protobuf texts are: etcd takes no other.
-fn text(name: &[u8]) -> Arc<str> {
+fn decode_name(name: &[u8]) -> Arc<str> {
     String::from_utf8_lossy(name).into()
 }
 
 /// The [`Auth`] of the moment. Only the state's writer changes it.
 #[derive(Debug)]
-pub struct Current {
+pub struct AuthStore {
     /// Whether it is enabled, for those who need not look further when it is not.
     is_enabled: AtomicBool,
     /// How often it was changed or replaced.
-    changes: Arc<AtomicU64>,
+    change_count: Arc<AtomicU64>,
     auth: ArcSwap<Auth>,
     // Guards new logins until they are taken; held for a moment.
     logins: Mutex<VecDeque<Login>>,
 }
 
-impl Current {
+impl AuthStore {
     /// Begins with this one.
     pub fn new(auth: Auth) -> Self {
         Self {
             is_enabled: AtomicBool::new(auth.is_enabled),
-            changes: Arc::default(),
+            change_count: Arc::default(),
             auth: ArcSwap::from_pointee(auth),
             logins: Mutex::default(),
         }
@@ -441,13 +444,13 @@ impl Current {
     }
 
     /// Changes with every change, and with nothing else.
-    pub fn changes(&self) -> u64 {
-        self.changes.load(Ordering::Acquire)
+    pub fn change_count(&self) -> u64 {
+        self.change_count.load(Ordering::Acquire)
     }
 
     /// The number that [`Current::changes`] reads, for whoever reads it very often.
-    pub fn counter(&self) -> Arc<AtomicU64> {
-        self.changes.clone()
+    pub fn change_counter(&self) -> Arc<AtomicU64> {
+        self.change_count.clone()
     }
 
     /// The one of the moment.
@@ -465,13 +468,13 @@ impl Current {
         let is_enabled = auth.is_enabled;
         self.auth.store(auth);
         self.is_enabled.store(is_enabled, Ordering::Release);
-        self.changes.fetch_add(1, Ordering::AcqRel);
+        self.change_count.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Leaves a login for [`Current::take_logins`].
-    pub(super) fn log_in(&self, login: Login) {
+    pub(super) fn push_login(&self, login: Login) {
         let mut logins = self.logins.lock();
-        if logins.len() == LOGINS_MAX {
+        if logins.len() == PENDING_LOGINS_MAX {
             logins.pop_front();
         }
         logins.push_back(login);
@@ -493,11 +496,11 @@ mod tests {
         let add = Change::UserAdd(pb::AuthUserAddRequest { name: "u".into(), ..Default::default() });
         let delete = Change::UserDelete(pb::AuthUserDeleteRequest { name: "u".into() });
         let password = pb::AuthUserChangePasswordRequest { name: "u".into(), ..Default::default() };
-        let apply = |auth: &Auth, change: &Change| auth.after(change).unwrap().unwrap();
+        let apply = |auth: &Auth, change: &Change| auth.apply(change).unwrap().unwrap();
         let added = apply(&Auth::default(), &add);
         let login = added.revision();
         let changed = apply(&added, &Change::UserChangePassword(password));
-        assert!(changed.is_same_account("u", login) && !changed.holds("u", login));
+        assert!(changed.is_same_account("u", login) && !changed.is_login_valid("u", login));
         assert!(Auth::new(changed.meta()).with_account_ages(&changed).is_same_account("u", login));
         let recreated = apply(&apply(&changed, &delete), &add);
         assert!(!recreated.is_same_account("u", login));

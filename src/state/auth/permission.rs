@@ -11,7 +11,7 @@ use pb::request_op::Request;
 
 /// Somebody's permissions at one instant.
 #[derive(Clone, Copy)]
-pub struct Guard<'a> {
+pub struct Authorizer<'a> {
     /// `None`: everything is permitted.
     user: Option<&'a User>,
     leases: &'a RwLock<Leases>,
@@ -22,12 +22,12 @@ pub struct Guard<'a> {
 /// # Errors
 /// Why not.
 pub fn check(auth: &Auth, caller: Option<&Caller>, command: &Command, leases: &RwLock<Leases>) -> Result<(), Error> {
-    let guard = || Ok::<_, Error>(Guard { user: auth.caller(caller)?, leases });
+    let authorizer = || Ok::<_, Error>(Authorizer { user: auth.resolve_caller(caller)?, leases });
     match command {
-        Command::Put(request) => guard()?.put(request),
-        Command::DeleteRange(request) => guard()?.delete_range(request),
+        Command::Put(request) => authorizer()?.check_put(request),
+        Command::DeleteRange(request) => authorizer()?.check_delete_range(request),
         Command::Txn(request) => check_txn(auth, caller, request, leases),
-        Command::LeaseRevoke(request) => guard()?.lease(Access::Write, request.id),
+        Command::LeaseRevoke(request) => authorizer()?.check_lease(Access::Write, request.id),
         Command::Auth(_) => auth.check_root(caller),
         // Whoever proposes these has looked, as etcd does: they depend on no key.
         Command::Compact(_)
@@ -36,7 +36,7 @@ pub fn check(auth: &Auth, caller: Option<&Caller>, command: &Command, leases: &R
         | Command::Publish(_)
         | Command::Login(_)
         | Command::Downgrade(_)
-        | Command::For(_) => Ok(()),
+        | Command::WithCaller(_) => Ok(()),
     }
 }
 
@@ -50,59 +50,62 @@ pub fn check_txn(
     request: &pb::TxnRequest,
     leases: &RwLock<Leases>,
 ) -> Result<(), Error> {
-    match auth.caller(caller) {
-        Err(Error::UserEmpty) if names_no_key(request) => Ok(()),
-        user => Guard { user: user?, leases }.txn(request),
+    match auth.resolve_caller(caller) {
+        Err(Error::UserEmpty) if touches_no_keys(request) => Ok(()),
+        user => Authorizer { user: user?, leases }.check_txn(request),
     }
 }
 
-fn names_no_key(request: &pb::TxnRequest) -> bool {
+fn touches_no_keys(request: &pb::TxnRequest) -> bool {
     let mut ops = request.success.iter().chain(&request.failure).filter_map(|op| op.request.as_ref());
-    request.compare.is_empty() && ops.all(|op| matches!(op, Request::RequestTxn(txn) if names_no_key(txn)))
+    request.compare.is_empty() && ops.all(|op| matches!(op, Request::RequestTxn(txn) if touches_no_keys(txn)))
 }
 
-impl<'a> Guard<'a> {
+impl<'a> Authorizer<'a> {
     /// Of a caller who may be anybody.
     ///
     /// # Errors
     /// When he is nobody, or was let in too long ago.
     pub fn new(auth: &'a Auth, caller: Option<&Caller>, leases: &'a RwLock<Leases>) -> Result<Self, Error> {
-        Ok(Self { user: auth.caller(caller)?, leases })
+        Ok(Self { user: auth.resolve_caller(caller)?, leases })
     }
 
-    fn keys(self, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
-        permitted(self.user.is_none_or(|user| user.may(access, key, range_end)))
+    fn check_keys(self, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
+        deny_unless(self.user.is_none_or(|user| user.is_permitted(access, key, range_end)))
     }
 
     /// A range that is read.
     ///
     /// # Errors
     /// [`Error::Denied`], as for all below.
-    pub fn range(self, request: &pb::RangeRequest) -> Result<(), Error> {
-        self.keys(Access::Read, &request.key, &request.range_end)
+    pub fn check_range(self, request: &pb::RangeRequest) -> Result<(), Error> {
+        self.check_keys(Access::Read, &request.key, &request.range_end)
     }
 
-    fn put(self, request: &pb::PutRequest) -> Result<(), Error> {
-        self.keys(Access::Write, &request.key, &[])?;
+    fn check_put(self, request: &pb::PutRequest) -> Result<(), Error> {
+        self.check_keys(Access::Write, &request.key, &[])?;
         // Who may not end the lease must not hang keys on it.
-        self.lease(Access::Write, request.lease)?;
-        if request.prev_kv { self.keys(Access::Read, &request.key, &[]) } else { Ok(()) }
+        self.check_lease(Access::Write, request.lease)?;
+        if request.prev_kv { self.check_keys(Access::Read, &request.key, &[]) } else { Ok(()) }
     }
 
-    fn delete_range(self, request: &pb::DeleteRangeRequest) -> Result<(), Error> {
-        self.keys(Access::Write, &request.key, &request.range_end)?;
-        if request.prev_kv { self.keys(Access::Read, &request.key, &request.range_end) } else { Ok(()) }
+    fn check_delete_range(self, request: &pb::DeleteRangeRequest) -> Result<(), Error> {
+        self.check_keys(Access::Write, &request.key, &request.range_end)?;
+        if request.prev_kv { self.check_keys(Access::Read, &request.key, &request.range_end) } else { Ok(()) }
     }
 
     /// A transaction: every comparison, and every operation of both branches.
-    fn txn(self, request: &pb::TxnRequest) -> Result<(), Error> {
-        request.compare.iter().try_for_each(|compare| self.keys(Access::Read, &compare.key, &compare.range_end))?;
+    fn check_txn(self, request: &pb::TxnRequest) -> Result<(), Error> {
+        request
+            .compare
+            .iter()
+            .try_for_each(|compare| self.check_keys(Access::Read, &compare.key, &compare.range_end))?;
         let mut ops = request.success.iter().chain(&request.failure).filter_map(|op| op.request.as_ref());
         ops.try_for_each(|op| match op {
-            Request::RequestRange(range) => self.range(range),
-            Request::RequestPut(put) => self.put(put),
-            Request::RequestDeleteRange(delete) => self.delete_range(delete),
-            Request::RequestTxn(txn) => self.txn(txn),
+            Request::RequestRange(range) => self.check_range(range),
+            Request::RequestPut(put) => self.check_put(put),
+            Request::RequestDeleteRange(delete) => self.check_delete_range(delete),
+            Request::RequestTxn(txn) => self.check_txn(txn),
         })
     }
 
@@ -110,25 +113,25 @@ impl<'a> Guard<'a> {
     ///
     /// # Errors
     /// [`Error::Denied`].
-    pub fn all_leases(self) -> Result<(), Error> {
+    pub fn check_all_leases(self) -> Result<(), Error> {
         if self.user.is_none_or(User::is_root) {
             return Ok(());
         }
         let ids: Vec<i64> = self.leases.read().meta().iter().map(|lease| lease.id).collect();
-        ids.into_iter().try_for_each(|id| self.lease(Access::Read, id))
+        ids.into_iter().try_for_each(|id| self.check_lease(Access::Read, id))
     }
 
     /// Every key that hangs on a lease.
     ///
     /// # Errors
     /// [`Error::Denied`].
-    pub fn lease(self, access: Access, id: i64) -> Result<(), Error> {
+    pub fn check_lease(self, access: Access, id: i64) -> Result<(), Error> {
         let Some(user) = self.user.filter(|user| id != 0 && !user.is_root()) else { return Ok(()) };
         let leases = self.leases.read();
-        permitted(user.may_all(access, |from| leases.key_from(id, from)))
+        deny_unless(user.is_permitted_for_all(access, |from| leases.seek_key(id, from)))
     }
 }
 
-fn permitted(is_permitted: bool) -> Result<(), Error> {
+fn deny_unless(is_permitted: bool) -> Result<(), Error> {
     if is_permitted { Ok(()) } else { Err(Error::Denied) }
 }

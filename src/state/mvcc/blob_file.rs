@@ -15,29 +15,29 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::event::{Revision, SharedBatch};
-use super::image_codec::{Input, Output};
-use crate::proto::{Block, Record, Sums};
+use super::image_codec::{ImageReader, ImageWriter};
+use crate::proto::{Block, BlockChecksums, Record};
 
 /// Items between two that can be found without reading those before.
 const ITEMS_PER_OFFSET: usize = if cfg!(test) { 3 } else { 128 };
 
-const HEAD_BYTES: usize = 16;
-const TOMBSTONE: u32 = 1 << 31;
+const HEADER_BYTES: usize = 16;
+const TOMBSTONE_FLAG: u32 = 1 << 31;
 
 /// Records of many revisions in one block. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Volume {
+pub struct BlobFile {
     block: Arc<Block>,
-    contents: Arc<Contents>,
+    index: Arc<BlobIndex>,
 }
 
 /// Where what lies in a volume.
 #[derive(Clone, Debug, Default)]
-struct Contents {
+struct BlobIndex {
     /// Main revision and place of some items, each the first of its main revision.
     offsets: Vec<(i64, usize)>,
     /// Main revision of the last item.
-    last: i64,
+    last_revision: i64,
     record_bytes: u64,
     /// Whether there is no file behind the block.
     is_in_memory: bool,
@@ -45,21 +45,21 @@ struct Contents {
 
 /// A volume being written.
 #[derive(Debug, Default)]
-pub struct Packing {
+pub struct BlobBuilder {
     bytes: Vec<u8>,
-    listing: Listing,
+    index_builder: BlobIndexBuilder,
 }
 
 /// Contents while items are added to them.
 #[derive(Debug, Default)]
-struct Listing {
-    contents: Contents,
+struct BlobIndexBuilder {
+    index: BlobIndex,
     items_since_offset: usize,
 }
 
 /// A record at its place in MVCC time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Item {
+pub struct BlobItem {
     /// When it was written.
     pub revision: Revision,
     /// Whether it says that its key was removed.
@@ -68,46 +68,46 @@ pub struct Item {
     pub record: Record,
 }
 
-impl Contents {
+impl BlobIndex {
     /// How long the records of a volume of so many bytes are, on average.
-    fn mean_record_bytes(&self, volume_bytes: usize) -> usize {
+    fn mean_record_bytes(&self, blob_file_bytes: usize) -> usize {
         let record_bytes = self.record_bytes as usize;
-        record_bytes * HEAD_BYTES / (volume_bytes - record_bytes).max(HEAD_BYTES)
+        record_bytes * HEADER_BYTES / (blob_file_bytes - record_bytes).max(HEADER_BYTES)
     }
 
     /// The sums of a volume whose bytes are as they should be.
-    fn sums(&self, bytes: &[u8]) -> Sums {
-        Sums::of(bytes, self.mean_record_bytes(bytes.len()))
+    fn checksums(&self, bytes: &[u8]) -> BlockChecksums {
+        BlockChecksums::compute(bytes, self.mean_record_bytes(bytes.len()))
     }
 }
 
-impl Listing {
+impl BlobIndexBuilder {
     /// Notes a record of so many bytes, whose item begins at `at`, behind those before.
-    fn add(&mut self, main: i64, at: usize, bytes: usize) {
-        let Contents { offsets, last, record_bytes, .. } = &mut self.contents;
-        if offsets.is_empty() || self.items_since_offset >= ITEMS_PER_OFFSET && main > *last {
-            offsets.push((main, at));
+    fn add(&mut self, main: i64, offset: usize, bytes: usize) {
+        let BlobIndex { offsets, last_revision, record_bytes, .. } = &mut self.index;
+        if offsets.is_empty() || self.items_since_offset >= ITEMS_PER_OFFSET && main > *last_revision {
+            offsets.push((main, offset));
             self.items_since_offset = 0;
         }
         self.items_since_offset += 1;
-        *last = main;
+        *last_revision = main;
         *record_bytes += bytes as u64;
     }
 
-    fn finish(mut self) -> Arc<Contents> {
-        self.contents.offsets.shrink_to_fit();
-        Arc::new(self.contents)
+    fn finish(mut self) -> Arc<BlobIndex> {
+        self.index.offsets.shrink_to_fit();
+        Arc::new(self.index)
     }
 }
 
-impl Packing {
+impl BlobBuilder {
     /// Of all records of some revisions.
-    pub fn of(batches: &[SharedBatch]) -> Self {
-        let mut packing = Self::default();
+    pub fn from_batches(batches: &[SharedBatch]) -> Self {
+        let mut builder = Self::default();
         for (revision, is_tombstone, record) in batches.iter().flat_map(|batch| batch.records()) {
-            packing.push(revision, is_tombstone, record);
+            builder.push(revision, is_tombstone, record);
         }
-        packing
+        builder
     }
 
     /// Makes room for so many bytes.
@@ -118,9 +118,9 @@ impl Packing {
     /// Adds a record behind those before.
     pub fn push(&mut self, revision: Revision, is_tombstone: bool, record: &Record) {
         let record = record.as_bytes();
-        self.listing.add(revision.main, self.bytes.len(), record.len());
-        let flag = if is_tombstone { TOMBSTONE } else { 0 };
-        self.bytes.reserve(HEAD_BYTES + record.len());
+        self.index_builder.add(revision.main, self.bytes.len(), record.len());
+        let flag = if is_tombstone { TOMBSTONE_FLAG } else { 0 };
+        self.bytes.reserve(HEADER_BYTES + record.len());
         self.bytes.extend_from_slice(&revision.main.to_le_bytes());
         self.bytes.extend_from_slice(&(revision.sub as u32).to_le_bytes());
         self.bytes.extend_from_slice(&(record.len() as u32 | flag).to_le_bytes());
@@ -128,8 +128,8 @@ impl Packing {
     }
 
     /// Revisions, whether each is a tombstone, and where its record lies in the bytes.
-    pub fn places(&self) -> impl Iterator<Item = (Revision, bool, Range<usize>)> {
-        places(|place| self.bytes.get(place), 0)
+    pub fn headers(&self) -> impl Iterator<Item = (Revision, bool, Range<usize>)> {
+        parse_headers(|range| self.bytes.get(range), 0)
     }
 
     /// Bytes written so far.
@@ -138,13 +138,13 @@ impl Packing {
     }
 
     /// The greatest main revision in it.
-    pub fn last(&self) -> i64 {
-        self.listing.contents.last
+    pub fn last_revision(&self) -> i64 {
+        self.index_builder.index.last_revision
     }
 
     /// How long its records are, on average.
     pub fn mean_record_bytes(&self) -> usize {
-        self.listing.contents.mean_record_bytes(self.bytes.len())
+        self.index_builder.index.mean_record_bytes(self.bytes.len())
     }
 
     /// Whether nothing was added.
@@ -153,74 +153,77 @@ impl Packing {
     }
 
     /// The volume, where these bytes now lie elsewhere.
-    pub fn at(self, bytes: Bytes) -> Volume {
+    pub fn finish_mapped(self, bytes: Bytes) -> BlobFile {
         assert_eq!(bytes.len(), self.bytes.len(), "the bytes of another volume");
         let block = Block::new(bytes);
-        block.guard(self.listing.contents.sums(&self.bytes));
-        Volume { block, contents: self.listing.finish() }
+        block.set_checksums(self.index_builder.index.checksums(&self.bytes));
+        BlobFile { block, index: self.index_builder.finish() }
     }
 
     /// The volume, in memory.
-    pub fn in_memory(mut self) -> Volume {
+    pub fn finish_in_memory(mut self) -> BlobFile {
         let bytes = std::mem::take(&mut self.bytes);
-        self.listing.contents.is_in_memory = true;
-        Volume { block: Block::new(bytes.into()), contents: self.listing.finish() }
+        self.index_builder.index.is_in_memory = true;
+        BlobFile { block: Block::new(bytes.into()), index: self.index_builder.finish() }
     }
 }
 
-impl Volume {
+impl BlobFile {
     /// What an earlier process wrote to these bytes, from main revision `first` on; `None` if that is no volume. They are guarded
     /// as they are now: the caller has yet to see whether the records that he wants are right.
-    pub fn found(bytes: Bytes, first: i64) -> Option<Self> {
-        let mut listing = Listing::default();
-        let (mut end, mut before) = (0, None);
-        for (revision, _, range) in places(|place| bytes.get(place), 0) {
-            if before.is_some_and(|before| revision <= before) || range.is_empty() {
+    pub fn recover(bytes: Bytes, first_revision: i64) -> Option<Self> {
+        let mut index_builder = BlobIndexBuilder::default();
+        let (mut end, mut previous) = (0, None);
+        for (revision, _, range) in parse_headers(|range| bytes.get(range), 0) {
+            if previous.is_some_and(|previous| revision <= previous) || range.is_empty() {
                 return None;
             }
-            if revision.main >= first {
-                listing.add(revision.main, end, range.len());
+            if revision.main >= first_revision {
+                index_builder.add(revision.main, end, range.len());
             }
-            (end, before) = (range.end, Some(revision));
+            (end, previous) = (range.end, Some(revision));
         }
-        let is_whole = end == bytes.len() && !listing.contents.offsets.is_empty();
-        is_whole.then(|| {
+        let is_valid = end == bytes.len() && !index_builder.index.offsets.is_empty();
+        is_valid.then(|| {
             let block = Block::new(bytes);
-            block.guard(listing.contents.sums(block.unread()));
-            Self { block, contents: listing.finish() }
+            block.set_checksums(index_builder.index.checksums(block.unverified_bytes()));
+            Self { block, index: index_builder.finish() }
         })
     }
 
     /// Writes where what lies here, and its sums.
-    pub fn write_to(&self, output: &mut Output<'_>) {
-        let Contents { offsets, last, record_bytes, .. } = &*self.contents;
-        output.number(*last as u64);
-        output.number(*record_bytes);
-        output.number(offsets.len() as u64);
-        let (mut main_before, mut at_before) = (0, 0);
-        for (main, at) in offsets {
-            output.number((main - main_before) as u64);
-            output.number((at - at_before) as u64);
-            (main_before, at_before) = (*main, *at);
+    pub fn write_to(&self, output: &mut ImageWriter<'_>) {
+        let BlobIndex { offsets, last_revision, record_bytes, .. } = &*self.index;
+        output.write_varint(*last_revision as u64);
+        output.write_varint(*record_bytes);
+        output.write_varint(offsets.len() as u64);
+        let (mut previous_main, mut previous_offset) = (0, 0);
+        for (main, offset) in offsets {
+            output.write_varint((main - previous_main) as u64);
+            output.write_varint((offset - previous_offset) as u64);
+            (previous_main, previous_offset) = (*main, *offset);
         }
         // What is in memory here is a file to whoever reads this.
-        let sums = self.block.sums().map_or_else(|| self.contents.sums(self.block.unread()).encode(), Sums::encode);
-        output.bytes(&sums);
+        let checksums = self
+            .block
+            .checksums()
+            .map_or_else(|| self.index.checksums(self.block.unverified_bytes()).encode(), BlockChecksums::encode);
+        output.write_bytes(&checksums);
     }
 
     /// The volume of which that was written; its block is guarded from now on.
-    pub fn read_from(block: &Arc<Block>, input: &mut Input<'_>) -> Option<Self> {
-        let (last, record_bytes) = (input.number()? as i64, input.number()?);
-        let mut offsets = Vec::with_capacity(input.count()?);
-        let (mut main, mut at) = (0_i64, 0_usize);
+    pub fn read_from(block: &Arc<Block>, input: &mut ImageReader<'_>) -> Option<Self> {
+        let (last_revision, record_bytes) = (input.read_varint()? as i64, input.read_varint()?);
+        let mut offsets = Vec::with_capacity(input.read_count()?);
+        let (mut main, mut offset) = (0_i64, 0_usize);
         for _ in 0..offsets.capacity() {
-            main = main.checked_add_unsigned(input.number()?)?;
-            at = at.checked_add(usize::try_from(input.number()?).ok()?)?;
-            offsets.push((main, at));
+            main = main.checked_add_unsigned(input.read_varint()?)?;
+            offset = offset.checked_add(usize::try_from(input.read_varint()?).ok()?)?;
+            offsets.push((main, offset));
         }
-        block.guard(Sums::decode(input.bytes()?, block.unread().len())?);
-        let contents = Contents { offsets, last, record_bytes, is_in_memory: false };
-        Some(Self { block: block.clone(), contents: Arc::new(contents) })
+        block.set_checksums(BlockChecksums::decode(input.read_bytes()?, block.unverified_bytes().len())?);
+        let index = BlobIndex { offsets, last_revision, record_bytes, is_in_memory: false };
+        Some(Self { block: block.clone(), index: Arc::new(index) })
     }
 
     /// Where the records lie.
@@ -229,28 +232,28 @@ impl Volume {
     }
 
     /// The least main revision in it.
-    pub fn first(&self) -> i64 {
-        self.contents.offsets.first().map_or(0, |(main, _)| *main)
+    pub fn first_revision(&self) -> i64 {
+        self.index.offsets.first().map_or(0, |(main, _)| *main)
     }
 
     /// The greatest main revision in it.
-    pub fn last(&self) -> i64 {
-        self.contents.last
+    pub fn last_revision(&self) -> i64 {
+        self.index.last_revision
     }
 
     /// Bytes of all records in it.
     pub fn record_bytes(&self) -> u64 {
-        self.contents.record_bytes
+        self.index.record_bytes
     }
 
     /// What it takes on the heap: nothing, if the system can take its memory back.
     pub fn heap_bytes(&self) -> u64 {
-        if self.contents.is_in_memory { self.block.unread().len() as u64 } else { 0 }
+        if self.index.is_in_memory { self.block.unverified_bytes().len() as u64 } else { 0 }
     }
 
     /// What its checksums take there.
-    pub fn sum_bytes(&self) -> u64 {
-        self.block.sums().map_or(0, Sums::heap_bytes) as u64
+    pub fn checksum_bytes(&self) -> u64 {
+        self.block.checksums().map_or(0, BlockChecksums::heap_bytes) as u64
     }
 
     /// Bytes of records in it that the index has.
@@ -259,44 +262,45 @@ impl Volume {
     }
 
     /// Whether a record lies here.
-    pub fn holds(&self, record: &Record) -> bool {
+    pub fn contains(&self, record: &Record) -> bool {
         record.block().is_some_and(|block| Arc::ptr_eq(block, &self.block))
     }
 
     /// What lies here of main revisions after `after`, in order.
-    pub fn items(&self, after: i64) -> impl Iterator<Item = Item> {
-        let offsets = &self.contents.offsets;
+    pub fn items(&self, after: i64) -> impl Iterator<Item = BlobItem> {
+        let offsets = &self.index.offsets;
         let nearest = offsets.partition_point(|(main, _)| *main <= after + 1).saturating_sub(1);
-        let at = offsets.get(nearest).map_or(0, |(_, at)| *at);
+        let offset = offsets.get(nearest).map_or(0, |(_, offset)| *offset);
         let block = &self.block;
-        if Record::may_be_far() {
+        if Record::may_be_paged_out() {
             // One after the other is how they are read.
-            block.call_for(at..block.unread().len());
+            block.prefetch(offset..block.unverified_bytes().len());
         }
-        let items = places(|place| (place.end <= block.unread().len()).then(|| block.read(place)), at);
-        items.skip_while(move |(revision, ..)| revision.main <= after).map(|(revision, is_tombstone, range)| Item {
+        let items =
+            parse_headers(|range| (range.end <= block.unverified_bytes().len()).then(|| block.read(range)), offset);
+        items.skip_while(move |(revision, ..)| revision.main <= after).map(|(revision, is_tombstone, range)| BlobItem {
             revision,
             is_tombstone,
-            record: Record::within(block, range),
+            record: Record::from_block(block, range),
         })
     }
 }
 
 /// Revisions in a block from the item at `at` on, whether each is a tombstone, and where its record lies. `read` gives the bytes of a
 /// place, if the block has them.
-fn places<'a>(
+fn parse_headers<'a>(
     read: impl Fn(Range<usize>) -> Option<&'a [u8]>,
-    mut at: usize,
+    mut offset: usize,
 ) -> impl Iterator<Item = (Revision, bool, Range<usize>)> {
     std::iter::from_fn(move || {
-        let head = read(at..at + HEAD_BYTES)?;
-        let (main, rest) = head.split_first_chunk::<8>()?;
+        let header = read(offset..offset + HEADER_BYTES)?;
+        let (main, rest) = header.split_first_chunk::<8>()?;
         let (sub, len) = rest.split_first_chunk::<4>()?;
         let (main, sub) = (i64::from_le_bytes(*main), u32::from_le_bytes(*sub).into());
         let len = u32::from_le_bytes(*len.first_chunk::<4>()?);
-        let start = at + HEAD_BYTES;
-        at = start + (len & !TOMBSTONE) as usize;
-        Some((Revision { main, sub }, len & TOMBSTONE != 0, start..at))
+        let start = offset + HEADER_BYTES;
+        offset = start + (len & !TOMBSTONE_FLAG) as usize;
+        Some((Revision { main, sub }, len & TOMBSTONE_FLAG != 0, start..offset))
     })
 }
 
@@ -306,8 +310,8 @@ mod tests {
     use crate::proto::Put;
 
     #[test]
-    fn a_volume_is_read_from_any_revision_on() {
-        let mut packing = Packing::default();
+    fn items_can_be_read_from_any_revision() {
+        let mut builder = BlobBuilder::default();
         let mut all = Vec::new();
         // Some revisions are missing, some have several changes.
         for main in (2..60).filter(|main| main % 7 != 0) {
@@ -315,54 +319,54 @@ mod tests {
                 let (revision, is_tombstone) = (Revision { main, sub }, sub == 2);
                 let key = format!("{main}/{sub}");
                 let record = Record::put(Put { key: key.as_bytes(), mod_revision: main, ..Put::default() });
-                packing.push(revision, is_tombstone, &record);
-                all.push(Item { revision, is_tombstone, record });
+                builder.push(revision, is_tombstone, &record);
+                all.push(BlobItem { revision, is_tombstone, record });
             }
         }
-        let bytes = Bytes::copy_from_slice(packing.as_bytes());
-        let volume = packing.at(bytes);
-        assert_eq!((volume.first(), volume.last()), (2, 59));
+        let bytes = Bytes::copy_from_slice(builder.as_bytes());
+        let blob_file = builder.finish_mapped(bytes);
+        assert_eq!((blob_file.first_revision(), blob_file.last_revision()), (2, 59));
         for after in 0..70 {
             let expected = all.iter().filter(|item| item.revision.main > after);
-            assert!(volume.items(after).eq(expected.cloned()), "after {after}");
+            assert!(blob_file.items(after).eq(expected.cloned()), "after {after}");
         }
     }
 
     #[test]
-    fn a_volume_is_found_again_in_its_bytes_or_in_none() {
-        let mut packing = Packing::default();
+    fn recover_accepts_only_well_formed_files() {
+        let mut builder = BlobBuilder::default();
         for main in 2..40 {
             for sub in 0..2 {
-                packing.push(Revision { main, sub }, false, &Record::tombstone(format!("{main}").as_bytes(), main));
+                builder.push(Revision { main, sub }, false, &Record::tombstone(format!("{main}").as_bytes(), main));
             }
         }
-        let bytes = Bytes::copy_from_slice(packing.as_bytes());
-        let volume = packing.in_memory();
-        for first in [0, 2, 9, 39] {
-            let found = Volume::found(bytes.clone(), first).unwrap();
-            assert_eq!((found.first(), found.last()), (first.max(2), 39));
-            assert!(found.items(0).eq(volume.items(first - 1)), "from {first} on");
+        let bytes = Bytes::copy_from_slice(builder.as_bytes());
+        let blob_file = builder.finish_in_memory();
+        for first_revision in [0, 2, 9, 39] {
+            let recovered = BlobFile::recover(bytes.clone(), first_revision).unwrap();
+            assert_eq!((recovered.first_revision(), recovered.last_revision()), (first_revision.max(2), 39));
+            assert!(recovered.items(0).eq(blob_file.items(first_revision - 1)), "from {first_revision} on");
         }
-        assert!(Volume::found(bytes.clone(), 40).is_none());
-        assert!(Volume::found(bytes.slice(..bytes.len() - 1), 0).is_none());
-        assert!(Volume::found([&bytes[..], &bytes[..]].concat().into(), 0).is_none());
+        assert!(BlobFile::recover(bytes.clone(), 40).is_none());
+        assert!(BlobFile::recover(bytes.slice(..bytes.len() - 1), 0).is_none());
+        assert!(BlobFile::recover([&bytes[..], &bytes[..]].concat().into(), 0).is_none());
     }
 
     #[test]
-    fn a_volume_knows_what_is_live_in_it() {
-        let mut packing = Packing::default();
+    fn live_bytes_follow_marked_records() {
+        let mut builder = BlobBuilder::default();
         let records = ["a", "bcd"].map(|key| Record::tombstone(key.as_bytes(), 2));
         for (record, sub) in records.iter().zip(0..) {
-            packing.push(Revision { main: 2, sub }, true, record);
+            builder.push(Revision { main: 2, sub }, true, record);
         }
-        let volume = packing.in_memory();
-        let [a, b] = [0, 1].map(|at| volume.items(0).nth(at).unwrap().record);
-        assert!(volume.holds(&a) && !volume.holds(&records[0]));
+        let blob_file = builder.finish_in_memory();
+        let [a, b] = [0, 1].map(|position| blob_file.items(0).nth(position).unwrap().record);
+        assert!(blob_file.contains(&a) && !blob_file.contains(&records[0]));
         assert_eq!((&a, &b), (&records[0], &records[1]));
-        a.count_in();
-        b.count_in();
-        assert_eq!(volume.live_bytes(), (a.as_bytes().len() + b.as_bytes().len()) as u64);
-        a.count_out();
-        assert_eq!(volume.live_bytes(), b.as_bytes().len() as u64);
+        a.mark_live();
+        b.mark_live();
+        assert_eq!(blob_file.live_bytes(), (a.as_bytes().len() + b.as_bytes().len()) as u64);
+        a.mark_dead();
+        assert_eq!(blob_file.live_bytes(), b.as_bytes().len() as u64);
     }
 }

@@ -2,20 +2,20 @@
 
 /// One walk over the whole index, in slices.
 #[derive(Debug, Default)]
-pub struct Pass {
+pub struct CompactionCursor {
     /// The last pass that came to its end compacted at this main revision.
-    pub reached: i64,
+    pub completed_revision: i64,
     /// The index has forgotten creations and removals up to this main revision.
-    pub forgotten: i64,
+    pub pruned_revision: i64,
     /// The pass under way.
-    pub current: Option<Current>,
+    pub current: Option<CompactionPass>,
 }
 
 /// A pass that has not come to its end.
 #[derive(Debug)]
-pub struct Current {
+pub struct CompactionPass {
     /// Compacts at this main revision.
-    pub at: i64,
+    pub revision: i64,
     /// Goes on from this key.
-    pub from: Option<Vec<u8>>,
+    pub next_key: Option<Vec<u8>>,
 }

@@ -24,14 +24,14 @@ const TARGETS: [CompareTarget; 5] =
 
 /// What is compared. The same target always gives the same kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Compared<'a> {
+enum Operand<'a> {
     Number(i64),
     Value(&'a [u8]),
 }
 
-impl Compared<'_> {
+impl Operand<'_> {
     /// The same without what is behind so many bytes of a value.
-    fn cut(self, bytes_max: usize) -> Self {
+    fn truncate(self, bytes_max: usize) -> Self {
         match self {
             Self::Number(_) => self,
             Self::Value(value) => Self::Value(&value[..value.len().min(bytes_max)]),
@@ -41,89 +41,89 @@ impl Compared<'_> {
 
 /// Whether a comparison holds for every key it names; for none at all it is asked of a key of zeros, but a value never
 /// compares then.
-pub fn holds(reader: Reader<'_>, compare: &pb::Compare) -> bool {
-    let mut any = false;
+pub fn evaluate(reader: Reader<'_>, compare: &pb::Compare) -> bool {
+    let mut has_keys = false;
     let range = KeyRange::new(&compare.key, &compare.range_end);
-    if !reader.reaches(range, NEWEST) {
+    if !reader.check_residency(range, NEWEST) {
         return false;
     }
-    let end = reader.index.scan(range, NEWEST, |entry| {
-        let Some(record) = entry.live() else { return goes_on(reader.afford(1)) };
-        any = true;
-        if !reader.afford(compare_steps(record.size().min(wanted_bytes(compare)))) {
+    let flow = reader.index.scan(range, NEWEST, |entry| {
+        let Some(record) = entry.live() else { return condition(reader.charge(1)) };
+        has_keys = true;
+        if !reader.charge(compare_steps(record.size().min(operand_bytes(compare)))) {
             return ControlFlow::Break(());
         }
-        goes_on(accepts(compare, order(compare, record)))
+        condition(accepts(compare, compare_record(compare, record)))
     });
-    if any { end.is_continue() } else { holds_for_none(compare) }
+    if has_keys { flow.is_continue() } else { evaluate_missing(compare) }
 }
 
 /// How long the value is that something is compared with; all else is small.
-pub fn wanted_bytes(compare: &pb::Compare) -> usize {
+pub fn operand_bytes(compare: &pb::Compare) -> usize {
     match &compare.target_union {
-        Some(TargetUnion::Value(wanted)) if compare.target == CompareTarget::Value as i32 => wanted.len(),
+        Some(TargetUnion::Value(operand)) if compare.target == CompareTarget::Value as i32 => operand.len(),
         _ => 0,
     }
 }
 
 /// Keys that are looked at in the time that it takes to compare all of a range with something so long.
-pub fn looks(reader: Reader<'_>, range: KeyRange<'_>, wanted_bytes: usize) -> u64 {
-    let each = compare_steps(wanted_bytes);
+pub fn estimate_steps(reader: Reader<'_>, range: KeyRange<'_>, operand_bytes: usize) -> u64 {
+    let steps_per_key = compare_steps(operand_bytes);
     match range {
         KeyRange::One(_) => 1,
-        KeyRange::Span { .. } if each == 1 => reader.index.count(range, NEWEST),
+        KeyRange::Span { .. } if steps_per_key == 1 => reader.index.count(range, NEWEST),
         KeyRange::Span { .. } => {
             // Of a short value there is no more to compare than it has.
-            let (keys, bytes) = reader.index.sum(range);
-            keys.saturating_mul(each).min(keys.saturating_add(compare_steps(bytes as usize)))
+            let (keys, bytes) = reader.index.count_and_bytes(range);
+            keys.saturating_mul(steps_per_key).min(keys.saturating_add(compare_steps(bytes as usize)))
         }
     }
 }
 
 /// As [`holds`] of each, in their order; what it costs grows with the keys that they name together, and hardly with how
 /// many there are.
-pub fn all_at_once(reader: Reader<'_>, compares: &[&pb::Compare]) -> Vec<bool> {
-    let pieces = Pieces::new(compares);
-    let found = pieces.look(reader, compares);
-    compares.iter().map(|compare| found.holds(reader, &pieces, compare)).collect()
+pub fn evaluate_batch(reader: Reader<'_>, compares: &[&pb::Compare]) -> Vec<bool> {
+    let intervals = Intervals::new(compares);
+    let summary = intervals.summarize(reader, compares);
+    compares.iter().map(|compare| summary.evaluate(reader, &intervals, compare)).collect()
 }
 
-fn goes_on(goes_on: bool) -> ControlFlow<()> {
+fn condition(goes_on: bool) -> ControlFlow<()> {
     if goes_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
 }
 
-fn holds_for_none(compare: &pb::Compare) -> bool {
-    compare.target != CompareTarget::Value as i32 && accepts(compare, order(compare, &Record::default()))
+fn evaluate_missing(compare: &pb::Compare) -> bool {
+    compare.target != CompareTarget::Value as i32 && accepts(compare, compare_record(compare, &Record::default()))
 }
 
 /// How a key's field lies to what it is compared with.
-fn order(compare: &pb::Compare, record: &Record) -> Ordering {
+fn compare_record(compare: &pb::Compare, record: &Record) -> Ordering {
     match CompareTarget::try_from(compare.target) {
-        Ok(target) => compared(target, record, &record.fields()).cmp(&wanted(target, compare)),
+        Ok(target) => record_operand(target, record, &record.fields()).cmp(&request_operand(target, compare)),
         Err(_) => Ordering::Equal,
     }
 }
 
-fn compared<'a>(target: CompareTarget, record: &'a Record, fields: &Fields) -> Compared<'a> {
+fn record_operand<'a>(target: CompareTarget, record: &'a Record, fields: &Fields) -> Operand<'a> {
     match target {
-        CompareTarget::Version => Compared::Number(fields.version),
-        CompareTarget::Create => Compared::Number(fields.create_revision),
-        CompareTarget::Mod => Compared::Number(fields.mod_revision),
-        CompareTarget::Lease => Compared::Number(fields.lease),
-        CompareTarget::Value => Compared::Value(&record.as_bytes()[fields.value.clone()]),
+        CompareTarget::Version => Operand::Number(fields.version),
+        CompareTarget::Create => Operand::Number(fields.create_revision),
+        CompareTarget::Mod => Operand::Number(fields.mod_revision),
+        CompareTarget::Lease => Operand::Number(fields.lease),
+        CompareTarget::Value => Operand::Value(&record.as_bytes()[fields.value.clone()]),
     }
 }
 
 /// A value to compare with that is absent, or of another kind than the target, counts as 0 or empty.
-fn wanted(target: CompareTarget, compare: &pb::Compare) -> Compared<'_> {
+fn request_operand(target: CompareTarget, compare: &pb::Compare) -> Operand<'_> {
     match (target, &compare.target_union) {
-        (CompareTarget::Value, Some(TargetUnion::Value(wanted))) => Compared::Value(wanted),
-        (CompareTarget::Value, _) => Compared::Value(&[]),
-        (CompareTarget::Version, Some(TargetUnion::Version(wanted)))
-        | (CompareTarget::Create, Some(TargetUnion::CreateRevision(wanted)))
-        | (CompareTarget::Mod, Some(TargetUnion::ModRevision(wanted)))
-        | (CompareTarget::Lease, Some(TargetUnion::Lease(wanted))) => Compared::Number(*wanted),
-        _ => Compared::Number(0),
+        (CompareTarget::Value, Some(TargetUnion::Value(operand))) => Operand::Value(operand),
+        (CompareTarget::Value, _) => Operand::Value(&[]),
+        (CompareTarget::Version, Some(TargetUnion::Version(operand)))
+        | (CompareTarget::Create, Some(TargetUnion::CreateRevision(operand)))
+        | (CompareTarget::Mod, Some(TargetUnion::ModRevision(operand)))
+        | (CompareTarget::Lease, Some(TargetUnion::Lease(operand))) => Operand::Number(*operand),
+        _ => Operand::Number(0),
     }
 }
 
@@ -146,124 +146,135 @@ fn span(compare: &pb::Compare) -> Option<(&[u8], Option<&[u8]>)> {
 }
 
 /// The keys, cut wherever a span begins or ends: piece `i` is `cuts[i] <= key < cuts[i + 1]`, the last one has no end.
-struct Pieces<'a> {
-    cuts: Vec<&'a [u8]>,
+struct Intervals<'a> {
+    boundaries: Vec<&'a [u8]>,
 }
 
 /// What a walk has found.
-struct Found<'a> {
+struct ScanSummary<'a> {
     /// By target, for those that are asked for; empty for others.
-    extremes: [Extremes<'a>; TARGETS.len()],
+    extremes: [MinMaxTree<'a>; TARGETS.len()],
     /// The pieces, in order, in which a key has just what some comparison wants to be unequal to.
-    equals: BTreeMap<(usize, Compared<'a>), Vec<usize>>,
+    equals: BTreeMap<(usize, Operand<'a>), Vec<usize>>,
 }
 
 /// The least and the greatest value of each piece, as a tree over the pieces: leaves are the second half of the nodes, and
 /// node `i` covers nodes `2 i` and `2 i + 1`.
 #[derive(Default)]
-struct Extremes<'a> {
-    nodes: Vec<Option<(Compared<'a>, Compared<'a>)>>,
+struct MinMaxTree<'a> {
+    nodes: Vec<Option<(Operand<'a>, Operand<'a>)>>,
 }
 
-impl<'a> Pieces<'a> {
+impl<'a> Intervals<'a> {
     fn new(compares: &[&'a pb::Compare]) -> Self {
         let spans = compares.iter().filter_map(|compare| span(compare));
-        let cuts: BTreeSet<&[u8]> = spans.flat_map(|(start, end)| std::iter::once(start).chain(end)).collect();
-        Self { cuts: cuts.into_iter().collect() }
+        let boundaries: BTreeSet<&[u8]> = spans.flat_map(|(start, end)| std::iter::once(start).chain(end)).collect();
+        Self { boundaries: boundaries.into_iter().collect() }
     }
 
     /// The pieces of a span, both ends of which are cuts.
-    fn of(&self, (start, end): (&[u8], Option<&[u8]>)) -> Range<usize> {
-        let at = |key: &[u8]| self.cuts.partition_point(|cut| *cut < key);
-        at(start)..end.map_or(self.cuts.len(), at)
+    fn indices(&self, (start, end): (&[u8], Option<&[u8]>)) -> Range<usize> {
+        let index_of = |key: &[u8]| self.boundaries.partition_point(|boundary| *boundary < key);
+        index_of(start)..end.map_or(self.boundaries.len(), index_of)
     }
 
     /// Runs of pieces that some span covers.
     fn covered(&self, compares: &[&pb::Compare]) -> Vec<Range<usize>> {
-        let mut spans: Vec<_> = compares.iter().filter_map(|compare| span(compare)).map(|span| self.of(span)).collect();
-        spans.retain(|pieces| !pieces.is_empty());
-        spans.sort_unstable_by_key(|pieces| pieces.start);
+        let mut spans: Vec<_> =
+            compares.iter().filter_map(|compare| span(compare)).map(|span| self.indices(span)).collect();
+        spans.retain(|intervals| !intervals.is_empty());
+        spans.sort_unstable_by_key(|intervals| intervals.start);
         let mut runs: Vec<Range<usize>> = Vec::new();
-        for pieces in spans {
+        for intervals in spans {
             match runs.last_mut() {
-                Some(run) if pieces.start <= run.end => run.end = run.end.max(pieces.end),
-                _ => runs.push(pieces),
+                Some(run) if intervals.start <= run.end => run.end = run.end.max(intervals.end),
+                _ => runs.push(intervals),
             }
         }
         runs
     }
 
     /// Looks at every key of the covered pieces once.
-    fn look<'b>(&self, reader: Reader<'b>, compares: &[&'b pb::Compare]) -> Found<'b> {
-        let mut found = Found { extremes: Default::default(), equals: BTreeMap::new() };
+    fn summarize<'b>(&self, reader: Reader<'b>, compares: &[&'b pb::Compare]) -> ScanSummary<'b> {
+        let mut summary = ScanSummary { extremes: Default::default(), equals: BTreeMap::new() };
         for compare in compares.iter().filter(|compare| span(compare).is_some()) {
-            let Some(at) = TARGETS.iter().position(|target| *target as i32 == compare.target) else { continue };
-            found.extremes[at].nodes.resize(2 * self.cuts.len(), None);
+            let Some(target_index) = TARGETS.iter().position(|target| *target as i32 == compare.target) else {
+                continue;
+            };
+            summary.extremes[target_index].nodes.resize(2 * self.boundaries.len(), None);
             if compare.result == CompareResult::NotEqual as i32 {
-                found.equals.entry((at, wanted(TARGETS[at], compare))).or_default();
+                summary.equals.entry((target_index, request_operand(TARGETS[target_index], compare))).or_default();
             }
         }
         // One byte more than the longest that values are compared with tells how they lie to each of these.
-        let bytes_max = compares.iter().map(|compare| wanted_bytes(compare)).max().unwrap_or(0) + 1;
-        let asked: Vec<usize> = (0..TARGETS.len()).filter(|at| !found.extremes[*at].nodes.is_empty()).collect();
+        let bytes_max = compares.iter().map(|compare| operand_bytes(compare)).max().unwrap_or(0) + 1;
+        let used_targets: Vec<usize> =
+            (0..TARGETS.len()).filter(|target_index| !summary.extremes[*target_index].nodes.is_empty()).collect();
         for run in self.covered(compares) {
-            let mut piece = run.start;
-            let range = KeyRange::Span { start: self.cuts[run.start], end: self.cuts.get(run.end).copied() };
-            let whole = reader.index.scan(range, NEWEST, |entry| {
+            let mut interval = run.start;
+            let range =
+                KeyRange::Span { start: self.boundaries[run.start], end: self.boundaries.get(run.end).copied() };
+            let flow = reader.index.scan(range, NEWEST, |entry| {
                 let Some(record) = entry.live() else { return ControlFlow::Continue(()) };
-                while self.cuts.get(piece + 1).is_some_and(|cut| *cut <= entry.key()) {
-                    piece += 1;
+                while self.boundaries.get(interval + 1).is_some_and(|boundary| *boundary <= entry.key()) {
+                    interval += 1;
                 }
                 let fields = record.fields();
-                for &at in &asked {
-                    found.note(at, piece, compared(TARGETS[at], record, &fields).cut(bytes_max));
+                for &target_index in &used_targets {
+                    summary.observe(
+                        target_index,
+                        interval,
+                        record_operand(TARGETS[target_index], record, &fields).truncate(bytes_max),
+                    );
                 }
                 ControlFlow::<()>::Continue(())
             });
-            debug_assert!(whole.is_continue(), "nothing breaks the walk");
+            debug_assert!(flow.is_continue(), "nothing breaks the walk");
         }
-        found.extremes.iter_mut().for_each(Extremes::grow);
-        found
+        summary.extremes.iter_mut().for_each(MinMaxTree::build);
+        summary
     }
 }
 
-impl<'a> Found<'a> {
-    fn note(&mut self, at: usize, piece: usize, compared: Compared<'a>) {
-        let leaf = self.extremes[at].nodes.len() / 2 + piece;
-        Extremes::widen(&mut self.extremes[at].nodes[leaf], (compared, compared));
-        if let Some(pieces) = self.equals.get_mut(&(at, compared))
-            && pieces.last() != Some(&piece)
+impl<'a> ScanSummary<'a> {
+    fn observe(&mut self, target_index: usize, interval: usize, value: Operand<'a>) {
+        let leaf = self.extremes[target_index].nodes.len() / 2 + interval;
+        MinMaxTree::widen(&mut self.extremes[target_index].nodes[leaf], (value, value));
+        if let Some(intervals) = self.equals.get_mut(&(target_index, value))
+            && intervals.last() != Some(&interval)
         {
-            pieces.push(piece);
+            intervals.push(interval);
         }
     }
 
-    fn holds(&self, reader: Reader<'_>, pieces: &Pieces<'_>, compare: &pb::Compare) -> bool {
-        let Some(span) = span(compare) else { return holds(reader, compare) };
-        let Some(at) = TARGETS.iter().position(|target| *target as i32 == compare.target) else {
+    fn evaluate(&self, reader: Reader<'_>, intervals: &Intervals<'_>, compare: &pb::Compare) -> bool {
+        let Some(span) = span(compare) else { return evaluate(reader, compare) };
+        let Some(target_index) = TARGETS.iter().position(|target| *target as i32 == compare.target) else {
             // It is the same for every key.
-            return holds_for_none(compare);
+            return evaluate_missing(compare);
         };
-        let range = pieces.of(span);
-        let Some((least, greatest)) = self.extremes[at].of(range.clone()) else { return holds_for_none(compare) };
-        let wanted = wanted(TARGETS[at], compare);
-        let equals = self.equals.get(&(at, wanted)).is_some_and(|found| {
-            let first = found.partition_point(|piece| *piece < range.start);
-            found.get(first).is_some_and(|piece| *piece < range.end)
+        let range = intervals.indices(span);
+        let Some((min, max)) = self.extremes[target_index].query(range.clone()) else {
+            return evaluate_missing(compare);
+        };
+        let operand = request_operand(TARGETS[target_index], compare);
+        let has_equal = self.equals.get(&(target_index, operand)).is_some_and(|matching| {
+            let first = matching.partition_point(|interval| *interval < range.start);
+            matching.get(first).is_some_and(|interval| *interval < range.end)
         });
-        accepts(compare, least.cmp(&wanted))
-            && accepts(compare, greatest.cmp(&wanted))
-            && (!equals || accepts(compare, Ordering::Equal))
+        accepts(compare, min.cmp(&operand))
+            && accepts(compare, max.cmp(&operand))
+            && (!has_equal || accepts(compare, Ordering::Equal))
     }
 }
 
-impl<'a> Extremes<'a> {
-    fn widen(node: &mut Option<(Compared<'a>, Compared<'a>)>, (least, greatest): (Compared<'a>, Compared<'a>)) {
-        *node = Some(node.map_or((least, greatest), |(low, high)| (low.min(least), high.max(greatest))));
+impl<'a> MinMaxTree<'a> {
+    fn widen(node: &mut Option<(Operand<'a>, Operand<'a>)>, (min, max): (Operand<'a>, Operand<'a>)) {
+        *node = Some(node.map_or((min, max), |(low, high)| (low.min(min), high.max(max))));
     }
 
     /// Makes the nodes above the leaves.
-    fn grow(&mut self) {
+    fn build(&mut self) {
         for node in (2..self.nodes.len()).rev() {
             if let Some(extremes) = self.nodes[node] {
                 Self::widen(&mut self.nodes[node / 2], extremes);
@@ -272,13 +283,13 @@ impl<'a> Extremes<'a> {
     }
 
     /// Those of a range of pieces; `None` when no key is there.
-    fn of(&self, pieces: Range<usize>) -> Option<(Compared<'a>, Compared<'a>)> {
+    fn query(&self, intervals: Range<usize>) -> Option<(Operand<'a>, Operand<'a>)> {
         let leaves = self.nodes.len() / 2;
-        let (mut low, mut high) = (pieces.start + leaves, pieces.end + leaves);
-        let mut found = None;
+        let (mut low, mut high) = (intervals.start + leaves, intervals.end + leaves);
+        let mut result = None;
         let mut add = |node: usize| {
             if let Some(extremes) = self.nodes[node] {
-                Self::widen(&mut found, extremes);
+                Self::widen(&mut result, extremes);
             }
         };
         while low < high {
@@ -292,7 +303,7 @@ impl<'a> Extremes<'a> {
             }
             (low, high) = (low / 2, high / 2);
         }
-        found
+        result
     }
 }
 
@@ -322,19 +333,19 @@ mod tests {
         store
     }
 
-    fn wanted_of(target: i32, wanted: i64) -> Option<TargetUnion> {
+    fn target_union_for(target: i32, operand: i64) -> Option<TargetUnion> {
         match target {
-            0 => Some(TargetUnion::Version(wanted)),
-            1 => Some(TargetUnion::CreateRevision(wanted)),
-            2 => Some(TargetUnion::ModRevision(wanted)),
-            3 => Some(TargetUnion::Value(["", "x", "xy", "y", "z"][wanted as usize % 5].into())),
-            4 => Some(TargetUnion::Lease(wanted)),
+            0 => Some(TargetUnion::Version(operand)),
+            1 => Some(TargetUnion::CreateRevision(operand)),
+            2 => Some(TargetUnion::ModRevision(operand)),
+            3 => Some(TargetUnion::Value(["", "x", "xy", "y", "z"][operand as usize % 5].into())),
+            4 => Some(TargetUnion::Lease(operand)),
             _ => None,
         }
     }
 
     #[test]
-    fn many_comparisons_at_once_say_what_each_says_for_itself() {
+    fn batch_evaluation_matches_single_evaluation() {
         let store = store();
         let keys = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
         let ends = keys.into_iter().chain(["", "\0"]);
@@ -345,29 +356,30 @@ mod tests {
             for (target, result) in
                 [0, 1, 2, 3, 4, 9].into_iter().flat_map(|target| [0, 1, 2, 3, 9].map(|result| (target, result)))
             {
-                compares.extend((0..10).map(|wanted| pb::Compare {
+                compares.extend((0..10).map(|operand| pb::Compare {
                     result,
                     target,
                     key: key.into(),
                     range_end: range_end.into(),
-                    target_union: wanted_of(target, wanted),
+                    target_union: target_union_for(target, operand),
                 }));
             }
         }
         let data = store.data.read();
-        let each: Vec<bool> = compares.iter().map(|compare| holds(data.reader(), compare)).collect();
+        let expected: Vec<bool> = compares.iter().map(|compare| evaluate(data.reader(), compare)).collect();
         assert!(
-            each.iter().filter(|holds| **holds).count() > 1000 && each.iter().filter(|holds| !**holds).count() > 1000
+            expected.iter().filter(|holds| **holds).count() > 1000
+                && expected.iter().filter(|holds| !**holds).count() > 1000
         );
-        let all = all_at_once(data.reader(), &compares.iter().collect::<Vec<_>>());
-        for ((compare, each), at_once) in compares.iter().zip(each).zip(&all) {
-            assert_eq!(each, *at_once, "{compare:?}");
+        let all = evaluate_batch(data.reader(), &compares.iter().collect::<Vec<_>>());
+        for ((compare, expected), batched) in compares.iter().zip(expected).zip(&all) {
+            assert_eq!(expected, *batched, "{compare:?}");
         }
         // With others, the pieces are others.
-        for some in compares.chunks(7) {
-            let some: Vec<&pb::Compare> = some.iter().collect();
-            let each: Vec<bool> = some.iter().map(|compare| holds(data.reader(), compare)).collect();
-            assert_eq!(all_at_once(data.reader(), &some), each, "{some:?}");
+        for subset in compares.chunks(7) {
+            let subset: Vec<&pb::Compare> = subset.iter().collect();
+            let expected: Vec<bool> = subset.iter().map(|compare| evaluate(data.reader(), compare)).collect();
+            assert_eq!(evaluate_batch(data.reader(), &subset), expected, "{subset:?}");
         }
     }
 }

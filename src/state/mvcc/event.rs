@@ -45,11 +45,11 @@ pub struct EventBatch {
 impl EventBatch {
     /// Each record, when it was written, and whether it is a tombstone.
     pub fn records(&self) -> impl Iterator<Item = (Revision, bool, &Record)> {
-        let at = |sub| Revision { main: self.revision, sub };
+        let revision_of = |sub| Revision { main: self.revision, sub };
         self.changes
             .iter()
             .zip(0..)
-            .map(move |(change, sub)| (at(sub), change.kind == ChangeKind::Delete, &change.record))
+            .map(move |(change, sub)| (revision_of(sub), change.kind == ChangeKind::Delete, &change.record))
     }
 }
 

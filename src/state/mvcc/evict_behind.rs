@@ -7,45 +7,45 @@ use std::sync::Arc;
 use crate::proto::Block;
 
 /// A pass has about so much in memory. Whoever else reads in these blocks pays a fault for each [`AROUND_BYTES`], once.
-const TRAIL_BYTES: usize = 4 << 20;
+const WINDOW_BYTES: usize = 4 << 20;
 /// What one look brings, with the pages around it.
-const AROUND_BYTES: usize = 64 << 10;
+const FAULT_AROUND_BYTES: usize = 64 << 10;
 
 /// See the module. The rest is given back when it is dropped.
 #[derive(Default)]
-pub struct Trail<'a> {
+pub struct EvictBehind<'a> {
     /// With the end of the last look at each; a few may take turns, where their revisions do. `len <= TRAIL_BYTES / AROUND_BYTES`.
     blocks: Vec<(&'a Block, usize)>,
     bytes: usize,
 }
 
-impl<'a> Trail<'a> {
+impl<'a> EvictBehind<'a> {
     /// Notes where the record lies that is read next, if that is in a block; those before it have been.
     #[inline]
-    pub fn note(&mut self, lies: Option<(&'a Arc<Block>, Range<usize>)>) {
-        let Some((block, place)) = lies else { return };
-        if self.bytes >= TRAIL_BYTES {
-            self.give_back();
+    pub fn record_access(&mut self, location: Option<(&'a Arc<Block>, Range<usize>)>) {
+        let Some((block, range)) = location else { return };
+        if self.bytes >= WINDOW_BYTES {
+            self.evict();
         }
-        let passed = match self.blocks.iter_mut().rfind(|(known, _)| std::ptr::eq(*known, &**block)) {
-            Some((_, end)) => place.start.abs_diff(std::mem::replace(end, place.end)),
+        let gap = match self.blocks.iter_mut().rfind(|(tracked, _)| std::ptr::eq(*tracked, &**block)) {
+            Some((_, end)) => range.start.abs_diff(std::mem::replace(end, range.end)),
             None => {
-                self.blocks.push((block, place.end));
-                AROUND_BYTES
+                self.blocks.push((block, range.end));
+                FAULT_AROUND_BYTES
             }
         };
-        self.bytes += passed.min(AROUND_BYTES) + place.len();
+        self.bytes += gap.min(FAULT_AROUND_BYTES) + range.len();
     }
 
-    fn give_back(&mut self) {
-        self.blocks.drain(..).for_each(|(block, _)| block.give_back());
+    fn evict(&mut self) {
+        self.blocks.drain(..).for_each(|(block, _)| block.evict());
         self.bytes = 0;
     }
 }
 
-impl Drop for Trail<'_> {
+impl Drop for EvictBehind<'_> {
     fn drop(&mut self) {
-        self.give_back();
+        self.evict();
     }
 }
 
@@ -56,68 +56,69 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::base::mmap::Mapped;
+    use crate::base::mmap::MappedRegion;
     use crate::proto::{Record, etcdserverpb as pb};
-    use crate::state::{Command, Packing, Store, Use};
+    use crate::state::{BlobBuilder, Command, RecordAccess, Store};
 
     /// Files that count how often they are given back.
     #[derive(Default)]
-    struct Files(Vec<(Mapped, Arc<AtomicUsize>)>);
+    struct MockFiles(Vec<(MappedRegion, Arc<AtomicUsize>)>);
 
-    impl Files {
+    impl MockFiles {
         fn add(&mut self, bytes: &[u8]) -> Bytes {
             let (bytes, count) = (Bytes::copy_from_slice(bytes), Arc::new(AtomicUsize::new(0)));
-            let held = (bytes.clone(), count.clone());
-            let forget = move || {
-                let (_, count) = &held;
+            let captured = (bytes.clone(), count.clone());
+            let evict_hook = move || {
+                let (_, count) = &captured;
                 count.fetch_add(1, Ordering::Relaxed);
             };
-            self.0.push((Mapped::new(&bytes, Arc::new(forget)), count));
+            self.0.push((MappedRegion::new(&bytes, Arc::new(evict_hook)), count));
             bytes
         }
 
         /// Since the last call.
-        fn given_back(&self) -> Vec<usize> {
+        fn take_eviction_counts(&self) -> Vec<usize> {
             self.0.iter().map(|(_, count)| count.swap(0, Ordering::Relaxed)).collect()
         }
     }
 
     /// Behind a compaction, whose hash reads everything, a member had twice its usual memory.
     #[test]
-    fn a_pass_gives_back_what_is_behind_it() {
-        let (store, mut files) = (Store::new(), Files::default());
+    fn scan_evicts_blocks_it_has_read() {
+        let (store, mut files) = (Store::new(), MockFiles::default());
         for key in 0..160 {
-            let (key, value) = (format!("{key}").into(), vec![0; TRAIL_BYTES / 64].into());
+            let (key, value) = (format!("{key}").into(), vec![0; WINDOW_BYTES / 64].into());
             store.apply(&Command::Put(pb::PutRequest { key, value, ..Default::default() }));
         }
-        let mut file = |packing: Packing| {
-            let bytes = files.add(packing.as_bytes());
-            Some(packing.at(bytes))
+        let mut flush = |builder: BlobBuilder| {
+            let bytes = files.add(builder.as_bytes());
+            Some(builder.finish_mapped(bytes))
         };
-        assert!(store.put_all_away(TRAIL_BYTES / 4, &mut file));
-        assert!(!files.given_back().contains(&0), "to put records away reads their keys");
+        assert!(store.flush_all(WINDOW_BYTES / 4, &mut flush));
+        assert!(!files.take_eviction_counts().contains(&0), "to put records away reads their keys");
         let view = store.view();
-        assert_eq!(view.in_order(Use::Sizes).count(), 160);
-        assert!(files.given_back().iter().all(|count| *count == 0), "nothing was read");
-        let mut pass = view.in_order(Use::Bytes);
-        pass.nth(100).unwrap();
-        let counts = files.given_back();
+        assert_eq!(view.iter_by_revision(RecordAccess::Sizes).count(), 160);
+        assert!(files.take_eviction_counts().iter().all(|count| *count == 0), "nothing was read");
+        let mut scan = view.iter_by_revision(RecordAccess::Bytes);
+        scan.nth(100).unwrap();
+        let counts = files.take_eviction_counts();
         assert!(counts.first() > Some(&0) && counts.last() == Some(&0), "{counts:?}");
-        drop(pass);
-        files.given_back();
+        drop(scan);
+        files.take_eviction_counts();
         view.hash_kv(0).unwrap();
-        assert!(files.given_back().iter().all(|count| (1..=2).contains(count)));
+        assert!(files.take_eviction_counts().iter().all(|count| (1..=2).contains(count)));
     }
 
     #[test]
-    fn blocks_that_take_turns_are_not_given_back_at_each_turn() {
-        let mut files = Files::default();
-        let blocks = [(); 2].map(|()| Block::new(files.add(&vec![0; TRAIL_BYTES / 4])));
-        let places = (0..TRAIL_BYTES / 4).step_by(128).flat_map(|at| blocks.each_ref().map(|block| (block, at)));
-        let records: Vec<_> = places.map(|(block, at)| Record::within(block, at..at + 100)).collect();
-        let mut trail = Trail::default();
-        records.iter().for_each(|record| trail.note(record.in_block()));
-        drop(trail);
-        assert_eq!(files.given_back(), [1, 1]);
+    fn interleaved_blocks_are_evicted_once() {
+        let mut files = MockFiles::default();
+        let blocks = [(); 2].map(|()| Block::new(files.add(&vec![0; WINDOW_BYTES / 4])));
+        let offsets =
+            (0..WINDOW_BYTES / 4).step_by(128).flat_map(|offset| blocks.each_ref().map(|block| (block, offset)));
+        let records: Vec<_> = offsets.map(|(block, offset)| Record::from_block(block, offset..offset + 100)).collect();
+        let mut evictor = EvictBehind::default();
+        records.iter().for_each(|record| evictor.record_access(record.block_range()));
+        drop(evictor);
+        assert_eq!(files.take_eviction_counts(), [1, 1]);
     }
 }

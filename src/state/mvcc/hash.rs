@@ -2,7 +2,7 @@
 
 use super::event::Revision;
 use super::key_index::{KeyIndex, KeyRange, VersionRef};
-use super::revision_iter::{Placed, Use, in_order};
+use super::revision_iter::{RecordAccess, VersionedRecord, iter_by_revision};
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::Record;
 
@@ -21,49 +21,57 @@ pub struct HashKv {
 /// KeyValue. Of what lies at or before the compacted revision only the versions still current at `at` count, and no
 /// tombstones, for etcd's versions differ in whether they keep one at the compacted revision. Where no key is left at `at`,
 /// etcd takes its empty list of current versions for none at all, and all that the compaction kept counts.
-pub fn hash_kv(index: &KeyIndex, compact_revision: i64, at: i64) -> u32 {
-    let is_empty = index.count(KeyRange::new(&[], &[0]), at) == 0 && !planted(Mutant::HashOfEmpty);
-    hash(index, compact_revision, at, if is_empty { compact_revision } else { at })
+pub fn hash_kv(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> u32 {
+    let is_empty = index.count(KeyRange::new(&[], &[0]), at_rev) == 0 && !planted(Mutant::HashOfEmpty);
+    hash(index, compact_revision, at_rev, if is_empty { compact_revision } else { at_rev })
 }
 
 /// The same as etcd computes it while it compacts to `at`. The list is that of what this compaction keeps then, which has the last
 /// change, were it a deletion, and is never empty.
-pub fn hash_before_compaction(index: &KeyIndex, compact_revision: i64, at: i64) -> u32 {
-    hash(index, compact_revision, at, at)
+pub fn hash_before_compaction(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> u32 {
+    hash(index, compact_revision, at_rev, at_rev)
 }
 
-fn hash(index: &KeyIndex, compact_revision: i64, at: i64, counted_at: i64) -> u32 {
-    let versions = in_order(index, Use::Bytes, |entry| {
-        let current = entry.current_at(counted_at).map(VersionRef::revision);
+fn hash(index: &KeyIndex, compact_revision: i64, at_rev: i64, visible_at: i64) -> u32 {
+    let versions = iter_by_revision(index, RecordAccess::Bytes, |entry| {
+        let current = entry.version_at(visible_at).map(VersionRef::revision);
         move |version: VersionRef<'_>| {
             let revision = version.revision();
-            let is_kept = revision.main > compact_revision || (Some(revision) == current && !version.is_tombstone());
-            (revision.main <= at || planted(Mutant::HashOfLater)) && is_kept
+            let is_retained =
+                revision.main > compact_revision || (Some(revision) == current && !version.is_tombstone());
+            (revision.main <= at_rev || planted(Mutant::HashOfLater)) && is_retained
         }
     });
-    versions.fold(crc32c::crc32c(b"key"), |hash, (revision, tombstone, record)| add(hash, revision, tombstone, &record))
+    versions.fold(crc32c::crc32c(b"key"), |hash, (revision, tombstone, record)| {
+        hash_version(hash, revision, tombstone, &record)
+    })
 }
 
-fn add(hash: u32, revision: Revision, tombstone: bool, record: &Record) -> u32 {
+fn hash_version(hash: u32, revision: Revision, tombstone: bool, record: &Record) -> u32 {
     let bucket_key = bucket_key(revision, tombstone);
     if tombstone {
         // etcd's own record of a deletion is the bare key.
-        let bare = Record::tombstone(record.key(), 0);
-        return crc32c::crc32c_append(crc32c::crc32c_append(hash, &bucket_key), bare.as_bytes());
+        let key_only = Record::tombstone(record.key(), 0);
+        return crc32c::crc32c_append(crc32c::crc32c_append(hash, &bucket_key), key_only.as_bytes());
     }
     crc32c::crc32c_append(crc32c::crc32c_append(hash, &bucket_key[..17]), record.as_bytes())
 }
 
 /// The versions that compaction at `compact_revision` keeps, up to `at`, in revision order.
-pub fn kept(index: &KeyIndex, compact_revision: i64, at: i64, wanted: Use) -> impl Iterator<Item = Placed<'_>> {
-    in_order(index, wanted, move |entry| {
-        let keeper = entry
-            .current_at(compact_revision)
+pub fn retained_versions(
+    index: &KeyIndex,
+    compact_revision: i64,
+    at_rev: i64,
+    access: RecordAccess,
+) -> impl Iterator<Item = VersionedRecord<'_>> {
+    iter_by_revision(index, access, move |entry| {
+        let survivor = entry
+            .version_at(compact_revision)
             .filter(|version| !version.is_tombstone() || version.revision().main == compact_revision)
             .map(VersionRef::revision);
         move |version: VersionRef<'_>| {
             let revision = version.revision();
-            revision.main <= at && (revision.main > compact_revision || Some(revision) == keeper)
+            revision.main <= at_rev && (revision.main > compact_revision || Some(revision) == survivor)
         }
     })
 }

@@ -20,36 +20,36 @@ pub type Source<'a> = &'a mut dyn FnMut() -> Option<Vec<u8>>;
 
 /// What was written last of each kind.
 #[derive(Default)]
-struct Before {
+struct DeltaBase {
     word: u64,
     start: i64,
     main: i64,
 }
 
 /// Where a store is written to.
-pub struct Output<'a> {
+pub struct ImageWriter<'a> {
     sink: Sink<'a>,
     bytes: Vec<u8>,
-    is_refused: bool,
+    has_failed: bool,
     /// The number of each block, by where it lies.
     blocks: BTreeMap<*const Block, u64>,
     /// The one that was written last; neighbours lie in one.
-    recent: Option<(*const Block, u64)>,
+    last_block: Option<(*const Block, u64)>,
     copies: &'a [(Revision, Record)],
-    before: Before,
+    previous: DeltaBase,
 }
 
 /// What a store is read from.
-pub struct Input<'a> {
+pub struct ImageReader<'a> {
     source: Source<'a>,
     /// The part at hand, and how much of it was read. Neither a word nor bytes stand first in one.
-    part: Vec<u8>,
-    at: usize,
+    chunk: Vec<u8>,
+    offset: usize,
     blocks: &'a [Arc<Block>],
-    before: Before,
+    previous: DeltaBase,
 }
 
-impl<'a> Output<'a> {
+impl<'a> ImageWriter<'a> {
     /// Records that are written have to lie in these blocks, or their `copies` do, which are sorted by revision.
     pub fn new<'b>(
         sink: Sink<'a>,
@@ -57,149 +57,158 @@ impl<'a> Output<'a> {
         copies: &'a [(Revision, Record)],
     ) -> Self {
         let blocks = blocks.map(Arc::as_ptr).zip(0..).collect();
-        Self { sink, bytes: Vec::new(), is_refused: false, blocks, recent: None, copies, before: Before::default() }
+        Self {
+            sink,
+            bytes: Vec::new(),
+            has_failed: false,
+            blocks,
+            last_block: None,
+            copies,
+            previous: DeltaBase::default(),
+        }
     }
 
     /// A number, the shorter the smaller it is.
     #[inline]
-    pub fn number(&mut self, number: u64) {
-        encode_varint(number, &mut self.bytes);
+    pub fn write_varint(&mut self, value: u64) {
+        encode_varint(value, &mut self.bytes);
     }
 
     /// A number that may be negative, the shorter the nearer it is to 0.
     #[inline]
-    fn step(&mut self, step: i64) {
-        self.number(((step << 1) ^ (step >> 63)) as u64);
+    fn write_zigzag(&mut self, delta: i64) {
+        self.write_varint(((delta << 1) ^ (delta >> 63)) as u64);
     }
 
     /// Eight bytes.
-    pub fn word(&mut self, word: u64) {
-        let before = std::mem::replace(&mut self.before.word, word);
-        self.bytes.extend_from_slice(&word.wrapping_sub(before).to_le_bytes());
+    pub fn write_word(&mut self, word: u64) {
+        let previous = std::mem::replace(&mut self.previous.word, word);
+        self.bytes.extend_from_slice(&word.wrapping_sub(previous).to_le_bytes());
     }
 
     /// Any bytes.
-    pub fn bytes(&mut self, bytes: &[u8]) {
-        self.number(bytes.len() as u64);
+    pub fn write_bytes(&mut self, bytes: &[u8]) {
+        self.write_varint(bytes.len() as u64);
         self.bytes.extend_from_slice(bytes);
     }
 
     /// Which block it is. One that is none of them ends the writing.
-    pub fn block(&mut self, block: &Arc<Block>) {
+    pub fn write_block_id(&mut self, block: &Arc<Block>) {
         let address = Arc::as_ptr(block);
-        if self.recent.is_none_or(|(recent, _)| recent != address) {
-            self.recent = self.blocks.get(&address).map(|number| (address, *number));
+        if self.last_block.is_none_or(|(last_address, _)| last_address != address) {
+            self.last_block = self.blocks.get(&address).map(|id| (address, *id));
         }
-        match self.recent {
-            Some((_, number)) => self.number(number),
-            None => self.is_refused = true,
+        match self.last_block {
+            Some((_, id)) => self.write_varint(id),
+            None => self.has_failed = true,
         }
     }
 
     /// Where the record of a revision lies, and the main revision. One that lies in no such block ends the writing.
     #[inline]
-    pub fn place(&mut self, record: &Record, revision: Revision) {
+    pub fn write_location(&mut self, record: &Record, revision: Revision) {
         let copies = self.copies;
         let copy = || Some(&copies[copies.binary_search_by_key(&revision, |(copied, _)| *copied).ok()?].1);
-        let Some((block, place)) = record.in_block().or_else(|| copy()?.in_block()) else {
-            self.is_refused = true;
+        let Some((block, range)) = record.block_range().or_else(|| copy()?.block_range()) else {
+            self.has_failed = true;
             return;
         };
-        self.block(block);
-        self.number(place.len() as u64);
-        self.step(place.start as i64 - self.before.start);
-        self.step(revision.main - self.before.main);
-        (self.before.start, self.before.main) = (place.start as i64, revision.main);
+        self.write_block_id(block);
+        self.write_varint(range.len() as u64);
+        self.write_zigzag(range.start as i64 - self.previous.start);
+        self.write_zigzag(revision.main - self.previous.main);
+        (self.previous.start, self.previous.main) = (range.start as i64, revision.main);
     }
 
     /// Whether to go on; to be asked now and then, for only then something is handed on.
-    pub fn goes_on(&mut self) -> bool {
+    pub fn flush_if_full(&mut self) -> bool {
         if self.bytes.len() >= CHUNK_BYTES {
-            self.hand_on();
+            self.flush();
         }
-        !self.is_refused
+        !self.has_failed
     }
 
     /// Hands on what is left; whether everything was written.
     pub fn finish(mut self) -> bool {
-        self.hand_on();
-        !self.is_refused
+        self.flush();
+        !self.has_failed
     }
 
-    fn hand_on(&mut self) {
-        self.is_refused = self.is_refused || !(self.sink)(&self.bytes);
+    fn flush(&mut self) {
+        self.has_failed = self.has_failed || !(self.sink)(&self.bytes);
         self.bytes.clear();
     }
 }
 
-impl<'a> Input<'a> {
+impl<'a> ImageReader<'a> {
     /// From all that was written, with the blocks that there were.
     pub fn new(source: Source<'a>, blocks: &'a [Arc<Block>]) -> Self {
-        Self { source, part: Vec::new(), at: 0, blocks, before: Before::default() }
+        Self { source, chunk: Vec::new(), offset: 0, blocks, previous: DeltaBase::default() }
     }
 
     /// What [`Output::number`] wrote; as of everything here, `None` when there is no such thing.
     #[inline]
-    pub fn number(&mut self) -> Option<u64> {
-        match self.part.get(self.at) {
+    pub fn read_varint(&mut self) -> Option<u64> {
+        match self.chunk.get(self.offset) {
             Some(&byte) if byte < 0x80 => {
-                self.at += 1;
+                self.offset += 1;
                 Some(byte.into())
             }
-            _ => self.long_number(),
+            _ => self.read_varint_slow(),
         }
     }
 
-    fn long_number(&mut self) -> Option<u64> {
-        while self.at == self.part.len() {
-            (self.part, self.at) = ((self.source)()?, 0);
+    fn read_varint_slow(&mut self) -> Option<u64> {
+        while self.offset == self.chunk.len() {
+            (self.chunk, self.offset) = ((self.source)()?, 0);
         }
-        let mut rest = &self.part[self.at..];
-        let number = decode_varint(&mut rest).ok()?;
-        self.at = self.part.len() - rest.len();
-        Some(number)
+        let mut rest = &self.chunk[self.offset..];
+        let value = decode_varint(&mut rest).ok()?;
+        self.offset = self.chunk.len() - rest.len();
+        Some(value)
     }
 
     #[inline]
-    fn step(&mut self) -> Option<i64> {
-        self.number().map(|number| (number >> 1) as i64 ^ -((number & 1) as i64))
+    fn read_zigzag(&mut self) -> Option<i64> {
+        self.read_varint().map(|value| (value >> 1) as i64 ^ -((value & 1) as i64))
     }
 
     /// A number of things for each of which at least a byte follows in the same part.
-    pub fn count(&mut self) -> Option<usize> {
-        let count = usize::try_from(self.number()?).ok()?;
-        (count <= self.part.len() - self.at).then_some(count)
+    pub fn read_count(&mut self) -> Option<usize> {
+        let count = usize::try_from(self.read_varint()?).ok()?;
+        (count <= self.chunk.len() - self.offset).then_some(count)
     }
 
     /// What [`Output::word`] wrote.
-    pub fn word(&mut self) -> Option<u64> {
-        let step = *self.part[self.at..].first_chunk()?;
-        self.before.word = self.before.word.wrapping_add(u64::from_le_bytes(step));
-        self.at += step.len();
-        Some(self.before.word)
+    pub fn read_word(&mut self) -> Option<u64> {
+        let delta = *self.chunk[self.offset..].first_chunk()?;
+        self.previous.word = self.previous.word.wrapping_add(u64::from_le_bytes(delta));
+        self.offset += delta.len();
+        Some(self.previous.word)
     }
 
     /// What [`Output::bytes`] wrote.
-    pub fn bytes(&mut self) -> Option<&[u8]> {
-        let len = self.count()?;
-        self.at += len;
-        Some(&self.part[self.at - len..self.at])
+    pub fn read_bytes(&mut self) -> Option<&[u8]> {
+        let len = self.read_count()?;
+        self.offset += len;
+        Some(&self.chunk[self.offset - len..self.offset])
     }
 
     /// The number of the block that [`Output::block`] wrote.
     #[inline]
-    pub fn block(&mut self) -> Option<usize> {
-        usize::try_from(self.number()?).ok().filter(|number| *number < self.blocks.len())
+    pub fn read_block_id(&mut self) -> Option<usize> {
+        usize::try_from(self.read_varint()?).ok().filter(|id| *id < self.blocks.len())
     }
 
     /// The record and the main revision that [`Output::place`] wrote.
     #[inline]
-    pub fn place(&mut self) -> Option<(Record, i64)> {
-        let (number, len) = (self.block()?, usize::try_from(self.number()?).ok()?);
-        self.before.start = self.before.start.checked_add(self.step()?)?;
-        self.before.main = self.before.main.checked_add(self.step()?)?;
-        let (block, start) = (&self.blocks[number], usize::try_from(self.before.start).ok()?);
+    pub fn read_location(&mut self) -> Option<(Record, i64)> {
+        let (id, len) = (self.read_block_id()?, usize::try_from(self.read_varint()?).ok()?);
+        self.previous.start = self.previous.start.checked_add(self.read_zigzag()?)?;
+        self.previous.main = self.previous.main.checked_add(self.read_zigzag()?)?;
+        let (block, start) = (&self.blocks[id], usize::try_from(self.previous.start).ok()?);
         let end = start.checked_add(len)?;
-        (len > 0 && end <= block.unread().len()).then(|| (Record::within(block, start..end), self.before.main))
+        (len > 0 && end <= block.unverified_bytes().len())
+            .then(|| (Record::from_block(block, start..end), self.previous.main))
     }
 }

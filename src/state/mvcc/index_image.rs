@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::blob_file::{Packing, Volume};
+use super::blob_file::{BlobBuilder, BlobFile};
 use super::event::Revision;
-use super::flush::pack_heap;
+use super::flush::prepare_heap_versions;
 use super::history::History;
-use super::image_codec::{Input, Output, Sink, Source};
+use super::image_codec::{ImageReader, ImageWriter, Sink, Source};
 use super::key_index::KeyIndex;
-use super::store::{Data, Sizes, Store};
+use super::store::{Sizes, Store, StoreData};
 use crate::proto::{Block, Record};
 use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
@@ -27,8 +27,8 @@ use crate::state::meta::Meta;
 pub struct StoreImage {
     meta: Meta,
     /// The keys that are attached to leases, as they are written.
-    attached: Vec<u8>,
-    volumes: Vec<Volume>,
+    lease_keys: Vec<u8>,
+    blob_files: Vec<BlobFile>,
     /// Without the batches on the heap.
     history: History,
     sizes: Sizes,
@@ -39,27 +39,27 @@ pub struct StoreImage {
 
 impl Store {
     /// How many keys are attached to leases: [`Store::image`] copies them, and nothing else that takes long.
-    pub fn attached_keys(&self) -> usize {
-        self.leases.read().attached_keys()
+    pub fn attached_key_count(&self) -> usize {
+        self.leases.read().attached_key_count()
     }
 
     /// The store as it is now. The caller sees to it that no command is applied during this call.
     pub fn image(&self) -> StoreImage {
         let meta = self.meta();
-        let _no_writer = self.writer.lock();
-        let mut attached = Vec::new();
+        let _writer = self.writer.lock();
+        let mut lease_keys = Vec::new();
         let mut sink = |bytes: &[u8]| {
-            attached.extend_from_slice(bytes);
+            lease_keys.extend_from_slice(bytes);
             true
         };
-        let mut output = Output::new(&mut sink, std::iter::empty(), &[]);
+        let mut output = ImageWriter::new(&mut sink, std::iter::empty(), &[]);
         self.leases.read().write_to(&mut output);
         output.finish();
         let data = self.data.read();
         StoreImage {
             meta,
-            attached,
-            volumes: data.volumes.clone(),
+            lease_keys,
+            blob_files: data.blob_files.clone(),
             history: data.history.without_batches(),
             sizes: data.sizes,
             index: data.index.clone(),
@@ -68,16 +68,16 @@ impl Store {
     }
 
     /// The store that was written; `None` when these are not the bytes of one. `found` are its volumes' bytes.
-    pub fn from_image(meta: Meta, found: Vec<Bytes>, source: Source<'_>) -> Option<Self> {
-        let blocks: Vec<Arc<Block>> = found.into_iter().map(Block::new).collect();
-        let mut input = Input::new(source, &blocks);
+    pub fn from_image(meta: Meta, mappings: Vec<Bytes>, source: Source<'_>) -> Option<Self> {
+        let blocks: Vec<Arc<Block>> = mappings.into_iter().map(Block::new).collect();
+        let mut input = ImageReader::new(source, &blocks);
         let leases = Leases::read_from(&meta.leases, &mut input)?;
-        let volumes: Vec<Volume> =
-            blocks.iter().map(|block| Volume::read_from(block, &mut input)).collect::<Option<_>>()?;
-        let history = History::read_from(&volumes, &mut input)?;
-        let (live_bytes, history_bytes) = (input.number()?, input.number()?);
+        let blob_files: Vec<BlobFile> =
+            blocks.iter().map(|block| BlobFile::read_from(block, &mut input)).collect::<Option<_>>()?;
+        let history = History::read_from(&blob_files, &mut input)?;
+        let (live_bytes, history_bytes) = (input.read_varint()?, input.read_varint()?);
         let index = KeyIndex::read_from(&mut input)?;
-        let data = Data {
+        let data = StoreData {
             index,
             revision: meta.revision.max(1),
             compact_revision: meta.compact_revision.max(0),
@@ -86,8 +86,8 @@ impl Store {
             alarms: Alarms::new(&meta.alarms),
             members: meta.members.into_iter().map(|member| (member.id, member)).collect(),
             downgrade: meta.downgrade,
-            replacements: 0,
-            volumes,
+            generation: 0,
+            blob_files,
         };
         Some(Self::from_parts(leases, data, Auth::new(meta.auth)))
     }
@@ -101,34 +101,35 @@ impl StoreImage {
     ///
     /// # Errors
     /// Those of `flush`.
-    pub fn gather<'a, E>(
+    pub fn flush_heap_records<'a, E>(
         &mut self,
         store: &Store,
-        waiting: impl Iterator<Item = &'a Volume>,
-        volume_bytes: usize,
-        flush: &mut dyn FnMut(Packing) -> Result<Volume, E>,
+        pending: impl Iterator<Item = &'a BlobFile>,
+        blob_file_bytes: usize,
+        flush: &mut dyn FnMut(BlobBuilder) -> Result<BlobFile, E>,
     ) -> Result<(), E> {
-        let mut waiting = waiting.cloned().map(Ok);
+        let mut pending = pending.cloned().map(Ok);
         let (mut after, up_to) = (0, self.meta.revision);
         loop {
-            let packed = || Some(store.pack_after(after, up_to, volume_bytes)).filter(|packing| !packing.is_empty());
-            let Some(volume) = waiting.next().or_else(|| packed().map(&mut *flush)).transpose()? else { break };
-            after = volume.last();
-            self.history.settle(&volume);
-            self.add(volume);
+            let prepare =
+                || Some(store.prepare_flush_after(after, up_to, blob_file_bytes)).filter(|builder| !builder.is_empty());
+            let Some(blob_file) = pending.next().or_else(|| prepare().map(&mut *flush)).transpose()? else { break };
+            after = blob_file.last_revision();
+            self.history.install(&blob_file);
+            self.add_blob_file(blob_file);
         }
-        let is_left = |revision| self.copies.binary_search_by_key(&revision, |(copied, _)| *copied).is_err();
-        for packing in pack_heap(&self.index, &is_left, volume_bytes) {
-            self.add(flush(packing)?);
+        let is_uncopied = |revision| self.copies.binary_search_by_key(&revision, |(copied, _)| *copied).is_err();
+        for builder in prepare_heap_versions(&self.index, &is_uncopied, blob_file_bytes) {
+            self.add_blob_file(flush(builder)?);
         }
         self.copies.sort_by_key(|(revision, _)| *revision);
         Ok(())
     }
 
-    fn add(&mut self, volume: Volume) {
-        self.copies.extend(volume.items(0).map(|item| (item.revision, item.record)));
-        volume.block().give_back();
-        self.volumes.push(volume);
+    fn add_blob_file(&mut self, blob_file: BlobFile) {
+        self.copies.extend(blob_file.items(0).map(|item| (item.revision, item.record)));
+        blob_file.block().evict();
+        self.blob_files.push(blob_file);
     }
 
     /// See [`Store::meta`].
@@ -137,21 +138,21 @@ impl StoreImage {
     }
 
     /// The volumes in which its records lie.
-    pub fn volumes(&self) -> &[Volume] {
-        &self.volumes
+    pub fn blob_files(&self) -> &[BlobFile] {
+        &self.blob_files
     }
 
     /// Writes what belongs to its meta and its volumes; `false` when that was not written to its end, or a record lies in none of them.
     /// Somebody may still ask for the history behind main revision `after`, though it was compacted.
     pub fn write(&self, after: i64, sink: Sink<'_>) -> bool {
-        if !sink(&self.attached) {
+        if !sink(&self.lease_keys) {
             return false;
         }
-        let mut output = Output::new(sink, self.volumes.iter().map(Volume::block), &self.copies);
-        self.volumes.iter().for_each(|volume| volume.write_to(&mut output));
+        let mut output = ImageWriter::new(sink, self.blob_files.iter().map(BlobFile::block), &self.copies);
+        self.blob_files.iter().for_each(|blob_file| blob_file.write_to(&mut output));
         self.history.write_to(self.meta.compact_revision.min(after + 1), &mut output);
-        output.number(self.sizes.live_bytes);
-        output.number(self.sizes.history_bytes);
+        output.write_varint(self.sizes.live_bytes);
+        output.write_varint(self.sizes.history_bytes);
         self.index.write_to(&mut output);
         output.finish()
     }

@@ -1,11 +1,11 @@
 //! How much memory the state takes, and for what. Called by whoever shows it.
 
-use super::blob_file::Volume;
+use super::blob_file::BlobFile;
 use super::store::Store;
 
 /// Bytes of memory. Those of records in files are not among them: the system decides what of these is in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Footprint {
+pub struct MemoryUsage {
     /// Where each version of each key lies, the checksums of files, and when keys came and went.
     pub index_bytes: u64,
     /// Keys and values that are not in files.
@@ -19,17 +19,17 @@ pub struct Footprint {
 impl Store {
     /// Walks over the index, or a part of it if it is large: a millisecond for a million keys, for which nobody waits but the
     /// caller.
-    pub fn footprint(&self) -> Footprint {
-        let lease_bytes = self.leases.read().about_bytes();
-        let (index, history_bytes, volume_bytes, sum_bytes) = {
+    pub fn memory_usage(&self) -> MemoryUsage {
+        let lease_bytes = self.leases.read().estimated_bytes();
+        let (index, history_bytes, blob_file_bytes, checksum_bytes) = {
             let data = self.data.read();
-            let volume_bytes: u64 = data.volumes.iter().map(Volume::heap_bytes).sum();
-            let sum_bytes: u64 = data.volumes.iter().map(Volume::sum_bytes).sum();
-            (data.index.clone(), data.history.batch_bytes(), volume_bytes, sum_bytes)
+            let blob_file_bytes: u64 = data.blob_files.iter().map(BlobFile::heap_bytes).sum();
+            let checksum_bytes: u64 = data.blob_files.iter().map(BlobFile::checksum_bytes).sum();
+            (data.index.clone(), data.history.overhead_bytes(), blob_file_bytes, checksum_bytes)
         };
-        let (index_bytes, lone_bytes) = index.bytes();
-        let index_bytes = index_bytes + sum_bytes;
-        Footprint { index_bytes, record_bytes: lone_bytes + volume_bytes, history_bytes, lease_bytes }
+        let (index_bytes, heap_record_bytes) = index.memory_usage();
+        let index_bytes = index_bytes + checksum_bytes;
+        MemoryUsage { index_bytes, record_bytes: heap_record_bytes + blob_file_bytes, history_bytes, lease_bytes }
     }
 }
 
@@ -38,7 +38,7 @@ mod tests {
     use bytes::Bytes;
 
     use crate::proto::etcdserverpb as pb;
-    use crate::state::{Command, Packing, Store};
+    use crate::state::{BlobBuilder, Command, Store};
 
     fn put(store: &Store, key: String) {
         let request = pb::PutRequest { key: key.into(), value: "v".into(), ..Default::default() };
@@ -46,14 +46,14 @@ mod tests {
     }
 
     #[test]
-    fn creations_that_no_count_follows_take_no_memory_once_records_are_put_away() {
+    fn flush_trims_the_key_count_log() {
         const KEYS: u64 = 1000;
         let store = Store::new();
         // Neighbours in time share nothing.
         (0..KEYS).for_each(|key| put(&store, format!("{:016x}", key.wrapping_mul(0x9e37_79b9_7f4a_7c15))));
-        let before = store.footprint().index_bytes;
-        assert!(store.put_all_away(1 << 14, &mut |packing| Some(packing.in_memory())));
-        let after = store.footprint().index_bytes;
+        let before = store.memory_usage().index_bytes;
+        assert!(store.flush_all(1 << 14, &mut |builder| Some(builder.finish_in_memory())));
+        let after = store.memory_usage().index_bytes;
         assert!(after + 16 * KEYS / 2 < before, "{before} before, {after} after");
         for revision in [2, 500, 900, 1000] {
             let request = pb::RangeRequest { key: "0".into(), range_end: "g".into(), revision, ..Default::default() };
@@ -63,39 +63,39 @@ mod tests {
 
     /// Each key came before the last one of its leaf, which was split in halves that stayed so.
     #[test]
-    fn keys_that_come_in_order_take_no_more_where_others_lie_behind_them() {
+    fn sequential_inserts_fill_leaves_in_the_middle_of_the_keyspace() {
         let bytes = |other: &str| {
             let store = Store::new();
             put(&store, other.to_owned());
             (0..2000).for_each(|key| put(&store, format!("k{key:05}")));
-            store.footprint().index_bytes
+            store.memory_usage().index_bytes
         };
-        let (last, between) = (bytes("a"), bytes("z"));
-        assert!(between < last + last / 20, "{last} at the end, {between} between others");
+        let (at_end, in_middle) = (bytes("a"), bytes("z"));
+        assert!(in_middle < at_end + at_end / 20, "{at_end} at the end, {in_middle} between others");
     }
 
     /// A member that encrypts has all of its records there after a restart, and they were nobody's.
     #[test]
-    fn records_that_lie_together_in_memory_are_counted_as_those_that_lie_alone() {
+    fn in_memory_blob_files_count_as_record_bytes() {
         let store = Store::new();
         (0..1000).for_each(|key| put(&store, format!("{key:05}")));
-        let alone = store.footprint().record_bytes;
-        assert!(store.put_all_away(1 << 14, &mut |packing| Some(packing.in_memory())));
-        let together = store.footprint().record_bytes;
-        assert!((alone / 2..alone * 2).contains(&together), "{alone} alone, {together} together");
+        let unflushed = store.memory_usage().record_bytes;
+        assert!(store.flush_all(1 << 14, &mut |builder| Some(builder.finish_in_memory())));
+        let flushed = store.memory_usage().record_bytes;
+        assert!((unflushed / 2..unflushed * 2).contains(&flushed), "{unflushed} alone, {flushed} together");
         let in_files = Store::new();
         (0..1000).for_each(|key| put(&in_files, format!("{key:05}")));
-        let mut file = |packing: Packing| {
-            let bytes = Bytes::copy_from_slice(packing.as_bytes());
-            Some(packing.at(bytes))
+        let mut flush = |builder: BlobBuilder| {
+            let bytes = Bytes::copy_from_slice(builder.as_bytes());
+            Some(builder.finish_mapped(bytes))
         };
-        assert!(in_files.put_all_away(1 << 14, &mut file));
-        assert_eq!(in_files.footprint().record_bytes, 0);
+        assert!(in_files.flush_all(1 << 14, &mut flush));
+        assert_eq!(in_files.memory_usage().record_bytes, 0);
     }
 
     /// Where keys are written again and again, as much as the newest history takes was nobody's.
     #[test]
-    fn previous_records_that_only_the_history_keeps_on_the_heap_are_counted_with_it() {
+    fn previous_records_held_only_by_history_count_as_history_bytes() {
         let store = Store::new();
         let write_all = || {
             for key in 0..1000 {
@@ -107,19 +107,19 @@ mod tests {
             store.revision()
         };
         let (first, _) = (write_all(), write_all());
-        let before = store.footprint().history_bytes;
+        let before = store.memory_usage().history_bytes;
         assert!(before < 500_000, "{before}: the index has them");
-        store.settle(store.pack_after(0, first, 4 << 20).in_memory(), store.replacements());
-        let after = store.footprint().history_bytes;
+        store.install_flushed(store.prepare_flush_after(0, first, 4 << 20).finish_in_memory(), store.generation());
+        let after = store.memory_usage().history_bytes;
         assert!((1_000_000..1_500_000).contains(&after), "{after}");
     }
 
     #[test]
-    fn what_is_looked_at_of_a_large_index_stands_for_the_rest() {
+    fn large_index_is_extrapolated_from_a_sample() {
         let store = Store::new();
         let index_bytes = |keys: std::ops::Range<u32>| {
             keys.for_each(|key| put(&store, format!("{key:05}")));
-            store.footprint().index_bytes
+            store.memory_usage().index_bytes
         };
         let (few, many) = (index_bytes(0..1000), index_bytes(1000..4000));
         assert!((few * 3..few * 5).contains(&many), "{few} for 1,000 keys, {many} for 4,000");

@@ -6,7 +6,7 @@ use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
-use super::read_budget::{self, Budget, LOOKUP_STEPS};
+use super::read_budget::{self, LOOKUP_STEPS, ReadBudget};
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
@@ -14,8 +14,8 @@ use crate::state::error::Error;
 use pb::range_request::{SortOrder, SortTarget};
 
 /// Records that are brought before it is looked again whether somebody still waits for them, and what that costs.
-const BROUGHT_AT_ONCE: usize = 64;
-const STEPS_PER_BRINGING: u64 = 10_000;
+const PAGE_IN_BATCH: usize = 64;
+const STEPS_PER_PAGE_IN: u64 = 10_000;
 
 /// What a read sees.
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ pub struct Reader<'a> {
     /// The compacted revision.
     pub compact_revision: i64,
     /// What the reads may cost, `None` whatever they cost. What is answered when it is spent is worth nothing.
-    pub budget: Option<&'a Budget>,
+    pub budget: Option<&'a ReadBudget>,
 }
 
 impl Reader<'_> {
@@ -35,7 +35,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// [`Error::Compacted`], [`Error::FutureRevision`].
-    pub fn at(&self, revision: i64) -> Result<i64, Error> {
+    pub fn resolve_revision(&self, revision: i64) -> Result<i64, Error> {
         match revision {
             ..=0 => Ok(NEWEST),
             revision if revision > self.revision => Err(Error::FutureRevision),
@@ -50,17 +50,17 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// As [`Reader::at`].
-    pub fn check_in_txn(&self, revision: i64) -> Result<(), Error> {
+    pub fn check_txn_revision(&self, revision: i64) -> Result<(), Error> {
         let compacted = if self.compact_revision == 0 { -1 } else { self.compact_revision };
         if revision != 0 && revision < compacted {
             return Err(Error::Compacted);
         }
-        self.at(revision).map(drop)
+        self.resolve_revision(revision).map(drop)
     }
 
     /// Keys that answering a range request looks at, at most about; more where it is not worth finding out, and where they
     /// are sorted, which takes longer than to find them.
-    pub fn keys_read(&self, request: &pb::RangeRequest) -> u64 {
+    pub fn estimate_keys_read(&self, request: &pb::RangeRequest) -> u64 {
         let range @ KeyRange::Span { .. } = KeyRange::new(&request.key, &request.range_end) else { return 1 };
         // Even the count of an older revision may take a walk.
         if request.revision > 0 && request.revision < self.revision {
@@ -69,13 +69,13 @@ impl Reader<'_> {
         let is_in_key_order = request.sort_target == SortTarget::Key as i32;
         match u64::try_from(request.limit) {
             _ if request.count_only => 1,
-            Ok(limit @ 1..) if is_in_key_order && !filters(request) => limit.min(self.index.count(range, NEWEST)),
+            Ok(limit @ 1..) if is_in_key_order && !has_filters(request) => limit.min(self.index.count(range, NEWEST)),
             _ if is_in_key_order => self.index.count(range, NEWEST),
             _ if request.sort_target == SortTarget::Value as i32 => {
-                let (keys, bytes) = self.index.sum(range);
-                sorted(keys, bytes)
+                let (keys, bytes) = self.index.count_and_bytes(range);
+                sort_cost(keys, bytes)
             }
-            _ => sorted(self.index.count(range, NEWEST), 0),
+            _ => sort_cost(self.index.count(range, NEWEST), 0),
         }
     }
 
@@ -84,39 +84,39 @@ impl Reader<'_> {
     /// # Errors
     /// As [`Reader::at`].
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        let response = self.find(request)?;
+        let response = self.execute(request)?;
         if let Some(budget) = self.budget {
-            budget.keep(response.kvs.len());
-            if budget.may_wait() && Record::may_be_far() {
+            budget.charge_records(response.kvs.len());
+            if budget.may_block() && Record::may_be_paged_out() {
                 // Whoever sends them may not wait.
-                let mut some = response.kvs.chunks(BROUGHT_AT_ONCE);
-                some.by_ref().take_while(|_| self.afford(STEPS_PER_BRINGING)).for_each(Record::bring);
+                let mut batches = response.kvs.chunks(PAGE_IN_BATCH);
+                batches.by_ref().take_while(|_| self.charge(STEPS_PER_PAGE_IN)).for_each(Record::page_in);
             }
         }
         Ok(response)
     }
 
-    fn find(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        let at = self.at(request.revision)?;
+    fn execute(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+        let at_rev = self.resolve_revision(request.revision)?;
         let range = KeyRange::new(&request.key, &request.range_end);
-        if !self.afford(LOOKUP_STEPS) {
+        if !self.charge(LOOKUP_STEPS) {
             return Ok(pb::RangeResponse::default());
         }
-        let is_counted = request.count_only && matches!(range, KeyRange::Span { .. });
-        if !is_counted && !self.reaches(range, at) {
+        let is_count_only = request.count_only && matches!(range, KeyRange::Span { .. });
+        if !is_count_only && !self.check_residency(range, at_rev) {
             return Ok(pb::RangeResponse::default());
         }
         if let KeyRange::One(key) = range {
-            let found = self.index.get(key).and_then(|entry| entry.live_at(at));
+            let found = self.index.get(key).and_then(|entry| entry.live_at(at_rev));
             let count = i64::from(found.is_some());
-            let kvs = found.filter(|_| !request.count_only).filter(|record| passes(request, record));
-            let kvs = kvs.map(|record| answer(record, request.keys_only)).into_iter().collect();
+            let kvs = found.filter(|_| !request.count_only).filter(|record| matches_filters(request, record));
+            let kvs = kvs.map(|record| response_record(record, request.keys_only)).into_iter().collect();
             return Ok(pb::RangeResponse { header: None, kvs, more: false, count });
         }
-        if !self.afford(self.index.count_steps(at, self.budget.map_or(0, Budget::left))) {
+        if !self.charge(self.index.count_steps(at_rev, self.budget.map_or(0, ReadBudget::remaining))) {
             return Ok(pb::RangeResponse::default());
         }
-        let count = self.index.count(range, at);
+        let count = self.index.count(range, at_rev);
         let mut response = pb::RangeResponse { header: None, kvs: Vec::new(), more: false, count: count as i64 };
         if request.count_only || count == 0 {
             return Ok(response);
@@ -126,15 +126,16 @@ impl Reader<'_> {
         let order = SortOrder::try_from(request.sort_order).unwrap_or(SortOrder::None);
         let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
         if target == SortTarget::Key {
-            let back = order == SortOrder::Descend;
-            (response.kvs, response.more) = self.in_key_order(request, range, at, count, limit, back);
+            let descending = order == SortOrder::Descend;
+            (response.kvs, response.more) = self.collect_in_key_order(request, range, at_rev, count, limit, descending);
             return Ok(response);
         }
         // etcd takes the limit before it sorts when no order is named, though it then sorts all the same.
-        let fetch = if order == SortOrder::None && !filters(request) { limit.saturating_add(1) } else { usize::MAX };
-        let mut records = self.collect(request, range, at, count, fetch);
+        let fetch_limit =
+            if order == SortOrder::None && !has_filters(request) { limit.saturating_add(1) } else { usize::MAX };
+        let mut records = self.collect(request, range, at_rev, count, fetch_limit);
         let bytes = if target == SortTarget::Value { records.iter().map(|record| record.size()).sum() } else { 0 };
-        if !self.afford(read_budget::sort_steps(records.len(), bytes)) {
+        if !self.charge(read_budget::sort_steps(records.len(), bytes)) {
             return Ok(response);
         }
         sort(&mut records, target, order == SortOrder::Descend);
@@ -148,37 +149,42 @@ impl Reader<'_> {
     }
 
     /// Up to `limit` records from either end of the range, and whether more remain.
-    fn in_key_order(
+    fn collect_in_key_order(
         &self,
         request: &pb::RangeRequest,
         range: KeyRange<'_>,
-        at: i64,
+        at_rev: i64,
         count: u64,
         limit: usize,
-        back: bool,
+        descending: bool,
     ) -> (Vec<Record>, bool) {
-        let expected = expected(request, count, limit);
-        if !self.can_afford(expected) {
+        let capacity = initial_capacity(request, count, limit);
+        if !self.require_budget(capacity) {
             return (Vec::new(), false);
         }
-        let mut records = Vec::with_capacity(expected);
-        let filtered = filters(request);
+        let mut records = Vec::with_capacity(capacity);
+        let filtered = has_filters(request);
         let visit = |entry: super::key_index::Entry<'_>| {
-            if !self.afford(1) {
+            if !self.charge(1) {
                 return ControlFlow::Break(());
             }
-            let Some(record) = entry.live_at(at).filter(|record| !filtered || passes(request, record)) else {
+            let Some(record) = entry.live_at(at_rev).filter(|record| !filtered || matches_filters(request, record))
+            else {
                 return ControlFlow::Continue(());
             };
             if records.len() == limit {
                 return ControlFlow::Break(());
             }
-            records.push(answer(record, request.keys_only));
+            records.push(response_record(record, request.keys_only));
             // Without filters the count already says whether more remain.
             if !filtered && records.len() == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        let end = if back { self.index.scan_back(range, at, visit) } else { self.index.scan(range, at, visit) };
-        let more = if filtered { end.is_break() } else { count > records.len() as u64 };
+        let flow = if descending {
+            self.index.scan_reverse(range, at_rev, visit)
+        } else {
+            self.index.scan(range, at_rev, visit)
+        };
+        let more = if filtered { flow.is_break() } else { count > records.len() as u64 };
         (records, more)
     }
 
@@ -187,75 +193,78 @@ impl Reader<'_> {
         &self,
         request: &pb::RangeRequest,
         range: KeyRange<'_>,
-        at: i64,
+        at_rev: i64,
         count: u64,
-        fetch: usize,
+        fetch_limit: usize,
     ) -> Vec<Record> {
-        let expected = expected(request, count, fetch);
-        if !self.can_afford(expected) {
+        let capacity = initial_capacity(request, count, fetch_limit);
+        if !self.require_budget(capacity) {
             return Vec::new();
         }
-        let mut records = Vec::with_capacity(expected);
-        let full = self.index.scan(range, at, |entry| {
-            if !self.afford(1) {
+        let mut records = Vec::with_capacity(capacity);
+        let flow = self.index.scan(range, at_rev, |entry| {
+            if !self.charge(1) {
                 return ControlFlow::Break(());
             }
-            records.extend(entry.live_at(at).filter(|record| passes(request, record)).map(Cow::into_owned));
-            if records.len() >= fetch { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            records
+                .extend(entry.live_at(at_rev).filter(|record| matches_filters(request, record)).map(Cow::into_owned));
+            if records.len() >= fetch_limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
-        let is_cut = self.budget.is_some_and(Budget::is_spent);
-        debug_assert!(full.is_continue() || records.len() == fetch || is_cut, "only a limit ends the walk");
+        let is_exhausted = self.budget.is_some_and(ReadBudget::is_exhausted);
+        debug_assert!(flow.is_continue() || records.len() == fetch_limit || is_exhausted, "only a limit ends the walk");
         records
     }
 
     /// Whether the records of a range can be read at once. If not, and whoever asks may not wait for a disk, the budget is spent.
-    pub fn reaches(&self, range: KeyRange<'_>, at: i64) -> bool {
-        let Some(budget) = self.budget.filter(|budget| Record::may_be_far() && !budget.may_wait()) else { return true };
-        let is_at_hand = match range {
-            KeyRange::One(key) => self.index.records_looked_at(key, at).all(|record| record.is_at_hand()),
+    pub fn check_residency(&self, range: KeyRange<'_>, at_rev: i64) -> bool {
+        let Some(budget) = self.budget.filter(|budget| Record::may_be_paged_out() && !budget.may_block()) else {
+            return true;
+        };
+        let is_resident = match range {
+            KeyRange::One(key) => self.index.records_needed_to_read(key, at_rev).all(|record| record.is_resident()),
             // To ask for each takes longer than to let somebody else read them.
             KeyRange::Span { .. } => false,
         };
-        if !is_at_hand {
-            budget.spend();
+        if !is_resident {
+            budget.exhaust();
         }
-        is_at_hand
+        is_resident
     }
 
     /// Takes steps from the budget; returns whether it goes on.
-    pub fn afford(&self, steps: u64) -> bool {
-        self.budget.is_none_or(|budget| budget.take(steps))
+    pub fn charge(&self, steps: u64) -> bool {
+        self.budget.is_none_or(|budget| budget.charge(steps))
     }
 
     /// Whether the budget has so many steps left; it is spent if not. They are taken as they are done.
-    fn can_afford(&self, steps: usize) -> bool {
-        self.budget.is_none_or(|budget| budget.left() >= steps as u64 || budget.take(steps as u64))
+    fn require_budget(&self, steps: usize) -> bool {
+        self.budget.is_none_or(|budget| budget.remaining() >= steps as u64 || budget.charge(steps as u64))
     }
 }
 
 /// As many keys as can be looked at while so many are sorted, by so many bytes.
-fn sorted(keys: u64, bytes: u64) -> u64 {
+fn sort_cost(keys: u64, bytes: u64) -> u64 {
     if keys > 1 { read_budget::sort_steps(keys as usize, bytes as usize) } else { keys }
 }
 
 /// How many records to make room for: exact without filters, as few as possible with.
-fn expected(request: &pb::RangeRequest, count: u64, limit: usize) -> usize {
-    if filters(request) { 0 } else { usize::try_from(count).unwrap_or(usize::MAX).min(limit) }
+fn initial_capacity(request: &pb::RangeRequest, count: u64, limit: usize) -> usize {
+    if has_filters(request) { 0 } else { usize::try_from(count).unwrap_or(usize::MAX).min(limit) }
 }
 
-fn answer(record: Cow<'_, Record>, keys_only: bool) -> Record {
+fn response_record(record: Cow<'_, Record>, keys_only: bool) -> Record {
     if keys_only { record.without_value() } else { record.into_owned() }
 }
 
-fn filters(request: &pb::RangeRequest) -> bool {
+fn has_filters(request: &pb::RangeRequest) -> bool {
     request.min_mod_revision != 0
         || request.max_mod_revision != 0
         || request.min_create_revision != 0
         || request.max_create_revision != 0
 }
 
-fn passes(request: &pb::RangeRequest, record: &Record) -> bool {
-    if !filters(request) {
+fn matches_filters(request: &pb::RangeRequest, record: &Record) -> bool {
+    if !has_filters(request) {
         return true;
     }
     let fields = record.fields();
@@ -266,13 +275,13 @@ fn passes(request: &pb::RangeRequest, record: &Record) -> bool {
 
 /// Sorts by anything but the key; what is equal stays in key order.
 fn sort(records: &mut [Record], target: SortTarget, descend: bool) {
-    let direct = |order: Ordering| if descend { order.reverse() } else { order };
-    let number: fn(&Record) -> i64 = match target {
+    let directed = |order: Ordering| if descend { order.reverse() } else { order };
+    let field: fn(&Record) -> i64 = match target {
         SortTarget::Key => return,
-        SortTarget::Value => return records.sort_by(|a, b| direct(a.value().cmp(b.value()))),
+        SortTarget::Value => return records.sort_by(|a, b| directed(a.value().cmp(b.value()))),
         SortTarget::Version => Record::version,
         SortTarget::Create => Record::create_revision,
         SortTarget::Mod => Record::mod_revision,
     };
-    records.sort_by(|a, b| direct(number(a).cmp(&number(b))));
+    records.sort_by(|a, b| directed(field(a).cmp(&field(b))));
 }

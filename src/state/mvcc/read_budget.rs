@@ -12,88 +12,94 @@ pub const LOOKUP_STEPS: u64 = 16;
 /// Bytes that can be compared in the time of a step.
 const COMPARED_BYTES_PER_STEP: usize = 1024;
 /// Steps after which a read looks whether it is still waited for.
-const STEPS_PER_LOOK: u64 = 10_000;
+const STEPS_PER_CANCEL_CHECK: u64 = 10_000;
 
 /// Steps that are left.
 #[derive(Debug)]
-pub struct Budget {
-    left: Cell<Option<u64>>,
+pub struct ReadBudget {
+    remaining: Cell<Option<u64>>,
     /// While somebody holds it there is always more.
-    wanted: Option<Weak<Wanted>>,
+    waiter: Option<Weak<WaiterToken>>,
     /// Whether the read may wait for a disk.
-    may_wait: bool,
+    may_block: bool,
     /// Records that the answer may still have; `None` once it had more.
-    records: Cell<Option<u64>>,
+    remaining_records: Cell<Option<u64>>,
 }
 
 /// Held by whoever waits for a read.
 #[derive(Debug)]
-pub struct Wanted;
+pub struct WaiterToken;
 
-impl Budget {
+impl ReadBudget {
     /// So many steps.
     pub fn new(steps: u64) -> Self {
-        Self { left: Cell::new(Some(steps)), wanted: None, may_wait: false, records: Cell::new(Some(u64::MAX)) }
+        Self {
+            remaining: Cell::new(Some(steps)),
+            waiter: None,
+            may_block: false,
+            remaining_records: Cell::new(Some(u64::MAX)),
+        }
     }
 
     /// As many steps as it takes, until whoever waits has gone.
-    pub fn while_wanted(wanted: &Arc<Wanted>) -> Self {
-        Self { wanted: Some(Arc::downgrade(wanted)), ..Self::new(STEPS_PER_LOOK).waiting() }
+    pub fn until_cancelled(waiter: &Arc<WaiterToken>) -> Self {
+        Self { waiter: Some(Arc::downgrade(waiter)), ..Self::new(STEPS_PER_CANCEL_CHECK).allow_blocking() }
     }
 
     /// The same for a read that may wait for a disk.
-    pub fn waiting(self) -> Self {
-        Self { may_wait: true, ..self }
+    pub fn allow_blocking(self) -> Self {
+        Self { may_block: true, ..self }
     }
 
     /// Takes steps; returns whether there were so many left. If not, there are none any more.
-    pub fn take(&self, steps: u64) -> bool {
-        let left = self.left.get().and_then(|left| left.checked_sub(steps).or_else(|| self.more()));
-        self.left.set(left);
-        left.is_some()
+    pub fn charge(&self, steps: u64) -> bool {
+        let remaining =
+            self.remaining.get().and_then(|remaining| remaining.checked_sub(steps).or_else(|| self.refill()));
+        self.remaining.set(remaining);
+        remaining.is_some()
     }
 
-    fn more(&self) -> Option<u64> {
-        self.wanted.as_ref().filter(|wanted| wanted.strong_count() > 0).map(|_| STEPS_PER_LOOK)
+    fn refill(&self) -> Option<u64> {
+        self.waiter.as_ref().filter(|waiter| waiter.strong_count() > 0).map(|_| STEPS_PER_CANCEL_CHECK)
     }
 
     /// Lets the answer have so many records, of all ranges together.
     pub fn limit_records(&self, records: u64) {
-        self.records.set(Some(records));
+        self.remaining_records.set(Some(records));
     }
 
     /// Counts records that the answer has. More than it may have spend the budget.
-    pub fn keep(&self, records: usize) {
-        let left = self.records.get().and_then(|left| left.checked_sub(records as u64));
-        self.records.set(left);
-        if left.is_none() {
-            self.left.set(None);
+    pub fn charge_records(&self, records: usize) {
+        let remaining = self.remaining_records.get().and_then(|remaining| remaining.checked_sub(records as u64));
+        self.remaining_records.set(remaining);
+        if remaining.is_none() {
+            self.remaining.set(None);
         }
     }
 
     /// Whether it was spent by an answer that is too long.
-    pub fn is_too_long(&self) -> bool {
-        self.records.get().is_none()
+    pub fn exceeded_record_limit(&self) -> bool {
+        self.remaining_records.get().is_none()
     }
 
     /// Whether the read may wait for a disk.
-    pub fn may_wait(&self) -> bool {
-        self.may_wait
+    pub fn may_block(&self) -> bool {
+        self.may_block
     }
 
     /// Leaves nothing.
-    pub fn spend(&self) {
-        self.left.set(None);
+    pub fn exhaust(&self) {
+        self.remaining.set(None);
     }
 
     /// Steps that are left.
-    pub fn left(&self) -> u64 {
-        self.left.get().unwrap_or(0)
+    pub fn remaining(&self) -> u64 {
+        self.remaining.get().unwrap_or(0)
     }
 
     /// Whether more was wanted than there was: what was found is incomplete.
-    pub fn is_spent(&self) -> bool {
-        self.left.get().is_none()
+    pub fn is_exhausted(&self) -> bool {
+        self.remaining.get().is_none()
     }
 }
 
@@ -136,16 +142,16 @@ mod tests {
     }
 
     fn costs_more_than(view: &View, request: &pb::RangeRequest, steps: u64) -> bool {
-        let budget = Budget::new(steps);
-        let answer = view.range_within(request, &budget);
-        assert!(budget.is_spent() || answer == view.range(request), "{request:?}");
-        budget.is_spent()
+        let budget = ReadBudget::new(steps);
+        let response = view.range_with_budget(request, &budget);
+        assert!(budget.is_exhausted() || response == view.range(request), "{request:?}");
+        budget.is_exhausted()
     }
 
     #[test]
-    fn a_read_costs_what_it_looks_at_and_not_what_it_asks_for() {
+    fn read_is_charged_for_actual_work() {
         let view = store().view();
-        let by = |target: SortTarget| pb::RangeRequest {
+        let sorted_by = |target: SortTarget| pb::RangeRequest {
             sort_target: target.into(),
             sort_order: SortOrder::Ascend.into(),
             limit: 1,
@@ -162,8 +168,8 @@ mod tests {
         }
         let costly = [
             all(),
-            by(SortTarget::Mod),
-            by(SortTarget::Value),
+            sorted_by(SortTarget::Mod),
+            sorted_by(SortTarget::Value),
             pb::RangeRequest { min_mod_revision: 1 << 40, limit: 1, ..all() },
             pb::RangeRequest { revision: KEYS as i64, count_only: true, ..all() },
         ];
@@ -171,43 +177,47 @@ mod tests {
             assert!(costs_more_than(&view, &request, 900), "{request:?}");
             assert!(!costs_more_than(&view, &request, 1 << 40), "{request:?}");
         }
-        assert!(costs_more_than(&view, &by(SortTarget::Value), 20_000), "values are long to compare");
+        assert!(costs_more_than(&view, &sorted_by(SortTarget::Value), 20_000), "values are long to compare");
     }
 
     #[test]
-    fn a_read_ends_when_nobody_waits_for_it() {
+    fn read_is_cancelled_when_the_waiter_is_dropped() {
         let view = store().view();
         let old = pb::RangeRequest { revision: KEYS as i64, ..all() };
         let op = pb::RequestOp { request: Some(Request::RequestRange(old)) };
         let txn = pb::TxnRequest { success: vec![op; 100], ..Default::default() };
-        let wanted = Arc::new(Wanted);
-        let budget = Budget::while_wanted(&wanted);
+        let waiter = Arc::new(WaiterToken);
+        let budget = ReadBudget::until_cancelled(&waiter);
         assert_eq!(
-            view.txn_within(&txn, &budget),
+            view.txn_with_budget(&txn, &budget),
             view.txn(&txn),
             "it takes more steps than there are between two looks"
         );
-        assert!(!budget.is_spent());
-        drop(wanted);
-        drop(view.txn_within(&txn, &budget));
-        assert!(budget.is_spent());
+        assert!(!budget.is_exhausted());
+        drop(waiter);
+        drop(view.txn_with_budget(&txn, &budget));
+        assert!(budget.is_exhausted());
     }
 
     #[test]
-    fn a_transaction_has_no_more_records_than_it_may() {
+    fn record_limit_applies_across_a_txn() {
         let view = store().view();
         let op = pb::RequestOp { request: Some(Request::RequestRange(all())) };
         let txn = pb::TxnRequest { success: vec![op; 10], ..Default::default() };
-        for (records, is_too_long) in [(10 * KEYS as u64 / 2, false), (10 * KEYS as u64 / 2 - 1, true)] {
-            let budget = Budget::new(1 << 40);
+        for (records, exceeded_record_limit) in [(10 * KEYS as u64 / 2, false), (10 * KEYS as u64 / 2 - 1, true)] {
+            let budget = ReadBudget::new(1 << 40);
             budget.limit_records(records);
-            drop(view.txn_within(&txn, &budget));
-            assert_eq!((budget.is_too_long(), budget.is_spent()), (is_too_long, is_too_long), "{records}");
+            drop(view.txn_with_budget(&txn, &budget));
+            assert_eq!(
+                (budget.exceeded_record_limit(), budget.is_exhausted()),
+                (exceeded_record_limit, exceeded_record_limit),
+                "{records}"
+            );
         }
     }
 
     #[test]
-    fn a_transaction_costs_what_its_ranges_and_comparisons_do() {
+    fn txn_is_charged_for_ranges_and_comparisons() {
         let view = store().view();
         let few = pb::RangeRequest { limit: 10, ..all() };
         let op = pb::RequestOp { request: Some(Request::RequestRange(few)) };
@@ -216,11 +226,11 @@ mod tests {
         let compare = pb::Compare { result, key: "k".into(), range_end: "l".into(), ..Default::default() };
         let comparisons = pb::TxnRequest { compare: vec![compare; 100], ..Default::default() };
         for txn in [ranges, comparisons] {
-            let [little, much] = [Budget::new(1_000), Budget::new(1 << 40)];
-            drop(view.txn_within(&txn, &little));
-            assert!(little.is_spent());
-            assert_eq!(view.txn_within(&txn, &much), view.txn(&txn));
-            assert!(!much.is_spent());
+            let [small, large] = [ReadBudget::new(1_000), ReadBudget::new(1 << 40)];
+            drop(view.txn_with_budget(&txn, &small));
+            assert!(small.is_exhausted());
+            assert_eq!(view.txn_with_budget(&txn, &large), view.txn(&txn));
+            assert!(!large.is_exhausted());
         }
     }
 }

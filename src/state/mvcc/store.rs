@@ -10,20 +10,20 @@ use std::collections::BTreeMap;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::blob_file::Volume;
-use super::compaction_cursor::Pass;
+use super::blob_file::BlobFile;
+use super::compaction_cursor::CompactionCursor;
 use super::event::SharedBatch;
 use super::hash::HashKv;
-use super::history::{self, History, Limits};
+use super::history::{self, History, ReadLimits};
 use super::key_index::KeyIndex;
 use super::range::Reader;
 use super::view::View;
-use super::write_txn::{ByteDelta, Outcome};
+use super::write_txn::{ByteDelta, WriteOutcome};
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::proto::etcdserverpb as pb;
 use crate::state::alarm::Alarms;
 use crate::state::auth::permission;
-use crate::state::auth::{Auth, Caller, Current};
+use crate::state::auth::{Auth, AuthStore, Caller};
 use crate::state::command::Command;
 use crate::state::error::Error;
 use crate::state::lease::{LeaseInfo, Leases};
@@ -50,16 +50,16 @@ pub struct Sizes {
 /// The replicated state of one member. Everything is locked inside; see the file's head.
 #[derive(Debug)]
 pub struct Store {
-    pub(in crate::state) writer: Mutex<Pass>,
+    pub(in crate::state) writer: Mutex<CompactionCursor>,
     pub(in crate::state) leases: RwLock<Leases>,
-    pub(in crate::state) data: RwLock<Data>,
+    pub(in crate::state) data: RwLock<StoreData>,
     /// Changed by who holds `writer`, read without a lock.
-    pub(in crate::state) auth: Current,
+    pub(in crate::state) auth: AuthStore,
 }
 
 /// What readers share with the writer.
 #[derive(Debug)]
-pub(crate) struct Data {
+pub(crate) struct StoreData {
     pub index: KeyIndex,
     /// The newest revision; 1 before the first change.
     pub revision: i64,
@@ -68,7 +68,7 @@ pub(crate) struct Data {
     /// At least every batch with `revision >= compact_revision`.
     pub history: History,
     /// Where the records lie that are not on the heap.
-    pub volumes: Vec<Volume>,
+    pub blob_files: Vec<BlobFile>,
     /// `keys` is not kept here, the index knows it.
     pub sizes: Sizes,
     pub alarms: Alarms,
@@ -76,7 +76,7 @@ pub(crate) struct Data {
     /// The older release of etcd that the cluster acts as.
     pub downgrade: Option<String>,
     /// How often [`Store::replace`] put another state here.
-    pub replacements: u64,
+    pub generation: u64,
 }
 
 impl Default for Store {
@@ -88,24 +88,24 @@ impl Default for Store {
 impl Store {
     /// An empty store at revision 1.
     pub fn new() -> Self {
-        let data = Data {
+        let data = StoreData {
             index: KeyIndex::default(),
             revision: 1,
             compact_revision: 0,
             history: History::default(),
-            volumes: Vec::new(),
+            blob_files: Vec::new(),
             sizes: Sizes::default(),
             alarms: Alarms::default(),
             members: BTreeMap::new(),
             downgrade: None,
-            replacements: 0,
+            generation: 0,
         };
         Self::from_parts(Leases::default(), data, Auth::default())
     }
 
-    pub(in crate::state) fn from_parts(leases: Leases, data: Data, auth: Auth) -> Self {
+    pub(in crate::state) fn from_parts(leases: Leases, data: StoreData, auth: Auth) -> Self {
         let (leases, data) = (RwLock::new(leases), RwLock::new(data));
-        Self { writer: Mutex::default(), leases, data, auth: Current::new(auth) }
+        Self { writer: Mutex::default(), leases, data, auth: AuthStore::new(auth) }
     }
 
     /// Puts another state in the place of this one: whoever takes a lock next sees all of it and nothing of the old
@@ -116,10 +116,10 @@ impl Store {
     /// When the other state is older: clients would see revisions go back.
     #[must_use = "freeing the old state takes long; drop it where nobody waits"]
     pub fn replace(&self, other: Self) -> Self {
-        let (other_pass, other_leases, mut other_data) =
+        let (other_cursor, other_leases, mut other_data) =
             (other.writer.into_inner(), other.leases.into_inner(), other.data.into_inner());
         let other_auth = other.auth.load_full();
-        let mut pass = self.writer.lock();
+        let mut cursor = self.writer.lock();
         let mut leases = self.leases.write();
         let mut data = self.data.write();
         assert!(
@@ -131,12 +131,12 @@ impl Store {
             data.compact_revision
         );
         other_data.sizes.put_bytes = data.sizes.put_bytes;
-        other_data.replacements = data.replacements + 1;
-        let auth = Current::new(Auth::clone(&self.auth.load()));
+        other_data.generation = data.generation + 1;
+        let auth = AuthStore::new(Auth::clone(&self.auth.load()));
         // Before anybody sees what the new users may not.
         self.auth.store(other_auth.with_account_ages(&self.auth.load()).into());
         Self {
-            writer: Mutex::new(std::mem::replace(&mut *pass, other_pass)),
+            writer: Mutex::new(std::mem::replace(&mut *cursor, other_cursor)),
             leases: RwLock::new(std::mem::replace(&mut *leases, other_leases)),
             data: RwLock::new(std::mem::replace(&mut *data, other_data)),
             auth,
@@ -145,8 +145,8 @@ impl Store {
 
     /// How often the state was replaced. Who reads it in several steps looks at this after each: as long as it has not
     /// changed, the steps were of one state.
-    pub fn replacements(&self) -> u64 {
-        self.data.read().replacements
+    pub fn generation(&self) -> u64 {
+        self.data.read().generation
     }
 
     /// A pinned, consistent view of the newest state.
@@ -176,14 +176,14 @@ impl Store {
         revisions_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<SharedBatch>, CompactedAt> {
-        self.batches_after(after, Limits { up_to, revisions_max, bytes_max }, |data| data.compact_revision)
+        self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max }, |data| data.compact_revision)
     }
 
     /// As [`Store::history`] without an upper bound, but for the checkpoint, which must get every batch once: those that
     /// the compacted revision has passed are still given, because [`Store::compact_slice`] does not drop what is newer than
     /// the checkpoint.
     pub fn backlog(&self, after: i64, revisions_max: usize, bytes_max: usize) -> Vec<SharedBatch> {
-        let limits = Limits { up_to: i64::MAX, revisions_max, bytes_max };
+        let limits = ReadLimits { up_to: i64::MAX, revisions_max, bytes_max };
         self.batches_after(after, limits, |_| 0).expect("nothing lies before the beginning")
     }
 
@@ -191,34 +191,34 @@ impl Store {
     fn batches_after(
         &self,
         mut after: i64,
-        limits: Limits,
-        first: impl Fn(&Data) -> i64,
+        limits: ReadLimits,
+        oldest_readable: impl Fn(&StoreData) -> i64,
     ) -> Result<Vec<SharedBatch>, CompactedAt> {
         loop {
-            let (volume, view) = {
+            let (blob_file, view) = {
                 let data = self.data.read();
-                let first = first(&data);
-                if after.saturating_add(1) < first {
-                    return Err(CompactedAt(first));
+                let oldest_readable = oldest_readable(&data);
+                if after.saturating_add(1) < oldest_readable {
+                    return Err(CompactedAt(oldest_readable));
                 }
-                match data.history.volume(after, limits.up_to) {
+                match data.history.blob_file_after(after, limits.up_to) {
                     None => return Ok(data.history.slice(after, limits)),
-                    Some(volume) => (volume.clone(), data.view()),
+                    Some(blob_file) => (blob_file.clone(), data.view()),
                 }
             };
-            let batches = history::batches(&volume, &view.index, after, limits);
+            let batches = history::read_batches(&blob_file, &view.index, after, limits);
             if !batches.is_empty() {
                 return Ok(batches);
             }
             // Of a state that was restored, revisions may be missing.
-            after = volume.last();
+            after = blob_file.last_revision();
         }
     }
 
     /// How much the store holds.
     pub fn sizes(&self) -> Sizes {
         let data = self.data.read();
-        Sizes { keys: data.index.live(), ..data.sizes }
+        Sizes { keys: data.index.live_keys(), ..data.sizes }
     }
 
     /// A lease with its keys. These may be a million, and whoever changes a lease waits while they are copied.
@@ -252,7 +252,7 @@ impl Store {
     }
 
     /// Users, roles and what they permit.
-    pub fn auth(&self) -> &Current {
+    pub fn auth(&self) -> &AuthStore {
         &self.auth
     }
 
@@ -260,7 +260,7 @@ impl Store {
     ///
     /// # Errors
     /// Why not.
-    pub fn check(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Error> {
+    pub fn authorize(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Error> {
         Ok(permission::check(&self.auth.load(), caller, command, &self.leases)?)
     }
 
@@ -268,7 +268,7 @@ impl Store {
     ///
     /// # Errors
     /// Why not.
-    pub fn check_txn(&self, caller: Option<&Caller>, request: &pb::TxnRequest) -> Result<(), Error> {
+    pub fn authorize_txn(&self, caller: Option<&Caller>, request: &pb::TxnRequest) -> Result<(), Error> {
         Ok(permission::check_txn(&self.auth.load(), caller, request, &self.leases)?)
     }
 
@@ -276,13 +276,13 @@ impl Store {
     ///
     /// # Errors
     /// Why not.
-    pub fn permit(
+    pub fn authorize_with(
         &self,
         caller: Option<&Caller>,
-        needs: impl FnOnce(permission::Guard<'_>) -> Result<(), crate::state::auth::Error>,
+        check: impl FnOnce(permission::Authorizer<'_>) -> Result<(), crate::state::auth::Error>,
     ) -> Result<(), Error> {
         let auth = self.auth.load();
-        Ok(needs(permission::Guard::new(&auth, caller, &self.leases)?)?)
+        Ok(check(permission::Authorizer::new(&auth, caller, &self.leases)?)?)
     }
 
     /// Raised alarms.
@@ -316,7 +316,7 @@ impl Store {
     /// The small state that goes with the records into a checkpoint or snapshot; consistent, so it waits for a command
     /// that is being applied.
     pub fn meta(&self) -> Meta {
-        let _no_writer = self.writer.lock();
+        let _writer = self.writer.lock();
         let (leases, auth) = (self.leases.read().meta(), self.auth.load().meta());
         let data = self.data.read();
         Meta {
@@ -332,7 +332,7 @@ impl Store {
     }
 }
 
-impl Data {
+impl StoreData {
     /// Pins the newest state.
     pub fn view(&self) -> View {
         View { index: self.index.clone(), revision: self.revision, compact_revision: self.compact_revision }
@@ -349,7 +349,7 @@ impl Data {
     }
 
     /// Publishes what a command did to the index; returns the revision after it.
-    pub fn publish(&mut self, outcome: &Outcome) -> i64 {
+    pub fn publish(&mut self, outcome: &WriteOutcome) -> i64 {
         if let Some(batch) = &outcome.batch {
             self.revision = batch.revision;
             self.history.push(batch.clone());

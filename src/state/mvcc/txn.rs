@@ -4,23 +4,23 @@
 use super::compare;
 use super::key_index::{KeyRange, NEWEST};
 use super::range::Reader;
-use super::read_budget::Budget;
-use super::write_txn::{Draft, KEYS_READ_MAX};
+use super::read_budget::ReadBudget;
+use super::write_txn::{INLINE_KEYS_READ_MAX, WriteTxn};
 use crate::proto::etcdserverpb as pb;
 use crate::state::error::Error;
 use pb::request_op::Request;
 use pb::response_op::Response;
 
 /// Keys that are compared in the time that it takes to write one.
-const LOOKS_A_WRITE: u64 = 16;
+const STEPS_PER_WRITE: u64 = 16;
 /// What comparisons may cost one by one, of which one that fails ends the search; those of nearly every transaction cost
 /// less. Little in tests, so that they meet both ways.
-const ONE_BY_ONE_STEPS: u64 = if cfg!(test) { 8 } else { 20_000 };
+const SEQUENTIAL_STEPS_MAX: u64 = if cfg!(test) { 8 } else { 20_000 };
 /// Comparing all keys with many things at once takes so many times as long as with one.
-const AT_ONCE_LOOKS: u64 = 4;
+const BATCH_COST_FACTOR: u64 = 4;
 
 /// Which branch each transaction of a nest takes, in the order in which they are met.
-type Path = Vec<bool>;
+type TxnPath = Vec<bool>;
 
 /// Executes a transaction. The response's own header is absent; those inside carry the revision only, or nothing in a
 /// nested response, as in etcd.
@@ -28,60 +28,65 @@ type Path = Vec<bool>;
 /// # Errors
 /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::LeaseNotFound`], [`Error::KeyNotFound`]; then nothing was
 /// done.
-pub fn execute(draft: &mut Draft<'_>, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-    let path = decide(draft.reader(), request);
-    check(draft, request, &mut path.iter().copied())?;
-    run(draft, request, &mut path.into_iter())
+pub fn execute(write_txn: &mut WriteTxn<'_>, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+    let path = choose_path(write_txn.reader(), request);
+    validate(write_txn, request, &mut path.iter().copied())?;
+    execute_path(write_txn, request, &mut path.into_iter())
 }
 
 /// The work of a transaction at most, see [`super::Store::work`], whichever branches are taken.
-pub fn work(reader: Reader<'_>, request: &pb::TxnRequest) -> u64 {
-    let work = work_of(reader, request);
-    let mut compared = work.compared;
-    if compared > ONE_BY_ONE_STEPS {
-        let all = compare::looks(reader, KeyRange::Span { start: &[], end: None }, work.wanted_bytes);
-        compared = compared.min(AT_ONCE_LOOKS.saturating_mul(all).max(ONE_BY_ONE_STEPS));
+pub fn estimate_cost(reader: Reader<'_>, request: &pb::TxnRequest) -> u64 {
+    let cost = cost_breakdown(reader, request);
+    let mut compare_steps = cost.compare_steps;
+    if compare_steps > SEQUENTIAL_STEPS_MAX {
+        let full_scan = compare::estimate_steps(reader, KeyRange::Span { start: &[], end: None }, cost.operand_bytes);
+        compare_steps = compare_steps.min(BATCH_COST_FACTOR.saturating_mul(full_scan).max(SEQUENTIAL_STEPS_MAX));
     }
     // What is beyond that is read later.
-    let looks = compared.saturating_add(work.read.min(KEYS_READ_MAX));
-    (looks / LOOKS_A_WRITE).saturating_add(work.other)
+    let steps = compare_steps.saturating_add(cost.keys_read.min(INLINE_KEYS_READ_MAX));
+    (steps / STEPS_PER_WRITE).saturating_add(cost.op_count)
 }
 
 /// What a transaction has to do.
 #[derive(Clone, Copy, Default)]
-struct Work {
+struct TxnCost {
     /// Keys compared, one by one; long values count as several.
-    compared: u64,
+    compare_steps: u64,
     /// The longest that values are compared with.
-    wanted_bytes: usize,
+    operand_bytes: usize,
     /// Keys that ranges look at.
-    read: u64,
+    keys_read: u64,
     /// Keys written or removed, and one for each comparison and each range.
-    other: u64,
+    op_count: u64,
 }
 
-fn work_of(reader: Reader<'_>, request: &pb::TxnRequest) -> Work {
-    let keys = |key: &[u8], range_end: &[u8]| match KeyRange::new(key, range_end) {
+fn cost_breakdown(reader: Reader<'_>, request: &pb::TxnRequest) -> TxnCost {
+    let count_keys = |key: &[u8], range_end: &[u8]| match KeyRange::new(key, range_end) {
         KeyRange::One(_) => 1,
         range @ KeyRange::Span { .. } => reader.index.count(range, NEWEST),
     };
     let compares = request.compare.iter().map(|compare| {
-        let wanted_bytes = compare::wanted_bytes(compare);
-        let compared = compare::looks(reader, KeyRange::new(&compare.key, &compare.range_end), wanted_bytes);
-        Work { compared, wanted_bytes, other: 1, ..Work::default() }
+        let operand_bytes = compare::operand_bytes(compare);
+        let compare_steps =
+            compare::estimate_steps(reader, KeyRange::new(&compare.key, &compare.range_end), operand_bytes);
+        TxnCost { compare_steps, operand_bytes, op_count: 1, ..TxnCost::default() }
     });
     let ops = request.success.iter().chain(&request.failure).filter_map(|op| op.request.as_ref());
     let ops = ops.map(|op| match op {
-        Request::RequestDeleteRange(delete) => Work { other: keys(&delete.key, &delete.range_end), ..Work::default() },
-        Request::RequestTxn(txn) => work_of(reader, txn),
-        Request::RequestRange(range) => Work { read: reader.keys_read(range), other: 1, ..Work::default() },
-        Request::RequestPut(_) => Work { other: 1, ..Work::default() },
+        Request::RequestDeleteRange(delete) => {
+            TxnCost { op_count: count_keys(&delete.key, &delete.range_end), ..TxnCost::default() }
+        }
+        Request::RequestTxn(txn) => cost_breakdown(reader, txn),
+        Request::RequestRange(range) => {
+            TxnCost { keys_read: reader.estimate_keys_read(range), op_count: 1, ..TxnCost::default() }
+        }
+        Request::RequestPut(_) => TxnCost { op_count: 1, ..TxnCost::default() },
     });
-    compares.chain(ops).fold(Work::default(), |sum, work| Work {
-        compared: sum.compared.saturating_add(work.compared),
-        wanted_bytes: sum.wanted_bytes.max(work.wanted_bytes),
-        read: sum.read.saturating_add(work.read),
-        other: sum.other.saturating_add(work.other),
+    compares.chain(ops).fold(TxnCost::default(), |sum, cost| TxnCost {
+        compare_steps: sum.compare_steps.saturating_add(cost.compare_steps),
+        operand_bytes: sum.operand_bytes.max(cost.operand_bytes),
+        keys_read: sum.keys_read.saturating_add(cost.keys_read),
+        op_count: sum.op_count.saturating_add(cost.op_count),
     })
 }
 
@@ -108,100 +113,109 @@ pub fn has_put(request: &pb::TxnRequest) -> bool {
     })
 }
 
-fn nested(request: &pb::TxnRequest, succeeded: bool) -> impl Iterator<Item = &pb::TxnRequest> {
-    branch(request, succeeded)
+fn nested_txns(request: &pb::TxnRequest, succeeded: bool) -> impl Iterator<Item = &pb::TxnRequest> {
+    branch_ops(request, succeeded)
         .filter_map(|op| if let Some(Request::RequestTxn(nested)) = op { Some(nested) } else { None })
 }
 
-fn branch(request: &pb::TxnRequest, succeeded: bool) -> impl Iterator<Item = Option<&Request>> {
+fn branch_ops(request: &pb::TxnRequest, succeeded: bool) -> impl Iterator<Item = Option<&Request>> {
     let ops = if succeeded { &request.success } else { &request.failure };
     ops.iter().map(|op| op.request.as_ref())
 }
 
 /// Finds the path. Comparisons are decided one by one until that turns out to be long, and then all at once.
-fn decide(reader: Reader<'_>, request: &pb::TxnRequest) -> Path {
-    let budget = Budget::new(ONE_BY_ONE_STEPS).waiting();
-    let mut path = Path::new();
+fn choose_path(reader: Reader<'_>, request: &pb::TxnRequest) -> TxnPath {
+    let budget = ReadBudget::new(SEQUENTIAL_STEPS_MAX).allow_blocking();
+    let mut path = TxnPath::new();
     // Whoever has a budget of its own does a long transaction again without one.
-    decide_one_by_one(Reader { budget: reader.budget.or(Some(&budget)), ..reader }, request, &mut path);
-    if budget.is_spent() {
+    choose_path_sequentially(Reader { budget: reader.budget.or(Some(&budget)), ..reader }, request, &mut path);
+    if budget.is_exhausted() {
         path.clear();
         let mut compares = Vec::new();
-        collect(request, &mut compares);
-        let mut verdicts = compare::all_at_once(reader, &compares).into_iter();
-        decide_by(&mut verdicts, request, true, &mut path);
+        collect_compares(request, &mut compares);
+        let mut results = compare::evaluate_batch(reader, &compares).into_iter();
+        choose_path_from_results(&mut results, request, true, &mut path);
     }
     path
 }
 
-fn decide_one_by_one(reader: Reader<'_>, request: &pb::TxnRequest, path: &mut Path) {
-    let succeeded = request.compare.iter().all(|compare| compare::holds(reader, compare));
+fn choose_path_sequentially(reader: Reader<'_>, request: &pb::TxnRequest, path: &mut TxnPath) {
+    let succeeded = request.compare.iter().all(|compare| compare::evaluate(reader, compare));
     path.push(succeeded);
-    for nested in nested(request, succeeded) {
-        decide_one_by_one(reader, nested, path);
+    for nested in nested_txns(request, succeeded) {
+        choose_path_sequentially(reader, nested, path);
     }
 }
 
 /// All comparisons of a nest, those of branches that are not taken included, in the order in which [`decide_by`] meets them.
-fn collect<'a>(request: &'a pb::TxnRequest, compares: &mut Vec<&'a pb::Compare>) {
+fn collect_compares<'a>(request: &'a pb::TxnRequest, compares: &mut Vec<&'a pb::Compare>) {
     compares.extend(&request.compare);
-    for nested in [true, false].into_iter().flat_map(|succeeded| nested(request, succeeded)) {
-        collect(nested, compares);
+    for nested in [true, false].into_iter().flat_map(|succeeded| nested_txns(request, succeeded)) {
+        collect_compares(nested, compares);
     }
 }
 
-fn decide_by(verdicts: &mut dyn Iterator<Item = bool>, request: &pb::TxnRequest, is_taken: bool, path: &mut Path) {
+fn choose_path_from_results(
+    results: &mut dyn Iterator<Item = bool>,
+    request: &pb::TxnRequest,
+    is_taken: bool,
+    path: &mut TxnPath,
+) {
     // Each is taken from the verdicts, whichever fails first.
-    let succeeded = verdicts.take(request.compare.len()).fold(true, |all, holds| all & holds);
+    let succeeded = results.take(request.compare.len()).fold(true, |all, holds| all & holds);
     if is_taken {
         path.push(succeeded);
     }
     for side in [true, false] {
-        for nested in nested(request, side) {
-            decide_by(verdicts, nested, is_taken && side == succeeded, path);
+        for nested in nested_txns(request, side) {
+            choose_path_from_results(results, nested, is_taken && side == succeeded, path);
         }
     }
 }
 
-fn check(draft: &Draft<'_>, request: &pb::TxnRequest, path: &mut dyn Iterator<Item = bool>) -> Result<(), Error> {
+fn validate(
+    write_txn: &WriteTxn<'_>,
+    request: &pb::TxnRequest,
+    path: &mut dyn Iterator<Item = bool>,
+) -> Result<(), Error> {
     let succeeded = path.next().expect("the path was decided for this transaction");
-    for op in branch(request, succeeded).flatten() {
+    for op in branch_ops(request, succeeded).flatten() {
         match op {
-            Request::RequestRange(range) => draft.reader().check_in_txn(range.revision)?,
-            Request::RequestPut(put) => draft.check_put(put)?,
+            Request::RequestRange(range) => write_txn.reader().check_txn_revision(range.revision)?,
+            Request::RequestPut(put) => write_txn.check_put(put)?,
             Request::RequestDeleteRange(_) => {}
-            Request::RequestTxn(nested) => check(draft, nested, path)?,
+            Request::RequestTxn(nested) => validate(write_txn, nested, path)?,
         }
     }
     Ok(())
 }
 
-fn run(
-    draft: &mut Draft<'_>,
+fn execute_path(
+    write_txn: &mut WriteTxn<'_>,
     request: &pb::TxnRequest,
     path: &mut dyn Iterator<Item = bool>,
 ) -> Result<pb::TxnResponse, Error> {
     let succeeded = path.next().expect("the path was decided for this transaction");
-    let responses = branch(request, succeeded).map(|op| {
+    let responses = branch_ops(request, succeeded).map(|op| {
         let response = match op {
             None => None,
             Some(Request::RequestRange(range)) => {
-                let mut response = draft.range(range)?;
-                response.header = header(draft);
+                let mut response = write_txn.range(range)?;
+                response.header = header(write_txn);
                 Some(Response::ResponseRange(response))
             }
             Some(Request::RequestPut(put)) => {
-                let mut response = draft.put(put);
-                response.header = header(draft);
+                let mut response = write_txn.put(put);
+                response.header = header(write_txn);
                 Some(Response::ResponsePut(response))
             }
             Some(Request::RequestDeleteRange(delete)) => {
-                let mut response = draft.delete_range(delete);
-                response.header = header(draft);
+                let mut response = write_txn.delete_range(delete);
+                response.header = header(write_txn);
                 Some(Response::ResponseDeleteRange(response))
             }
             Some(Request::RequestTxn(nested)) => {
-                let mut response = run(draft, nested, path)?;
+                let mut response = execute_path(write_txn, nested, path)?;
                 response.header = Some(pb::ResponseHeader::default());
                 Some(Response::ResponseTxn(response))
             }
@@ -212,6 +226,6 @@ fn run(
     Ok(pb::TxnResponse { header: None, succeeded, responses })
 }
 
-fn header(draft: &Draft<'_>) -> Option<pb::ResponseHeader> {
-    Some(pb::ResponseHeader { revision: draft.revision(), ..pb::ResponseHeader::default() })
+fn header(write_txn: &WriteTxn<'_>) -> Option<pb::ResponseHeader> {
+    Some(pb::ResponseHeader { revision: write_txn.revision(), ..pb::ResponseHeader::default() })
 }

@@ -8,10 +8,10 @@ use super::event::Revision;
 use super::hash::{self, HashKv};
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::range::Reader;
-use super::read_budget::Budget;
-use super::revision_iter::{Placed, Use};
+use super::read_budget::ReadBudget;
+use super::revision_iter::{RecordAccess, VersionedRecord};
 use super::txn;
-use super::write_txn::Draft;
+use super::write_txn::WriteTxn;
 use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
 use crate::state::error::Error;
@@ -57,7 +57,11 @@ impl View {
     ///
     /// # Errors
     /// As [`View::range`].
-    pub fn range_within(&self, request: &pb::RangeRequest, budget: &Budget) -> Result<pb::RangeResponse, Error> {
+    pub fn range_with_budget(
+        &self,
+        request: &pb::RangeRequest,
+        budget: &ReadBudget,
+    ) -> Result<pb::RangeResponse, Error> {
         self.reader(Some(budget)).range(request)
     }
 
@@ -73,14 +77,14 @@ impl View {
     ///
     /// # Errors
     /// As [`View::txn`].
-    pub fn txn_within(&self, request: &pb::TxnRequest, budget: &Budget) -> Result<pb::TxnResponse, Error> {
+    pub fn txn_with_budget(&self, request: &pb::TxnRequest, budget: &ReadBudget) -> Result<pb::TxnResponse, Error> {
         self.execute(request, Some(budget))
     }
 
-    fn execute(&self, request: &pb::TxnRequest, budget: Option<&Budget>) -> Result<pb::TxnResponse, Error> {
+    fn execute(&self, request: &pb::TxnRequest, budget: Option<&ReadBudget>) -> Result<pb::TxnResponse, Error> {
         let mut index = self.index.clone();
-        let draft = Draft::new(&mut index, self.revision, self.compact_revision, None);
-        txn::execute(&mut draft.within(budget), request)
+        let write_txn = WriteTxn::new(&mut index, self.revision, self.compact_revision, None);
+        txn::execute(&mut write_txn.with_budget(budget), request)
     }
 
     /// Number of keys in a range at the newest revision.
@@ -98,21 +102,21 @@ impl View {
         request: &pb::RangeRequest,
         keys_max: usize,
         bytes_max: usize,
-        budget: Option<&Budget>,
+        budget: Option<&ReadBudget>,
     ) -> Result<Page, Error> {
         let reader = self.reader(budget);
-        let at = reader.at(request.revision)?;
+        let at_rev = reader.resolve_revision(request.revision)?;
         let mut page = Page::default();
         let mut bytes = 0;
         let range = KeyRange::new(&request.key, &request.range_end);
-        if !reader.reaches(range, at) {
+        if !reader.check_residency(range, at_rev) {
             return Ok(page);
         }
-        let end = self.index.scan(range, at, |entry| {
-            if !reader.afford(1) {
+        let flow = self.index.scan(range, at_rev, |entry| {
+            if !reader.charge(1) {
                 return ControlFlow::Break(Bytes::new());
             }
-            let Some(record) = entry.live_at(at) else { return ControlFlow::Continue(()) };
+            let Some(record) = entry.live_at(at_rev) else { return ControlFlow::Continue(()) };
             if !page.records.is_empty() && (page.records.len() >= keys_max || bytes >= bytes_max) {
                 return ControlFlow::Break(Bytes::copy_from_slice(entry.key()));
             }
@@ -121,23 +125,23 @@ impl View {
             page.records.push(record);
             ControlFlow::Continue(())
         });
-        page.next = end.break_value();
-        if Record::may_be_far() && budget.is_none_or(Budget::may_wait) {
+        page.next = flow.break_value();
+        if Record::may_be_paged_out() && budget.is_none_or(ReadBudget::may_block) {
             // Whoever sends them may not wait.
-            Record::bring(&page.records);
+            Record::page_in(&page.records);
         }
         Ok(page)
     }
 
     /// Every record that is kept, tombstones included, in revision order: what a snapshot holds. Independent of how far
     /// physical compaction has come. It takes 19 MB of memory, or 2.3 bytes for each if that is more.
-    pub fn in_order(&self, wanted: Use) -> impl Iterator<Item = Placed<'_>> {
-        hash::kept(&self.index, self.compact_revision, self.revision, wanted)
+    pub fn iter_by_revision(&self, access: RecordAccess) -> impl Iterator<Item = VersionedRecord<'_>> {
+        hash::retained_versions(&self.index, self.compact_revision, self.revision, access)
     }
 
     /// The same all at once, at 40 bytes each: for tests, which compare them.
     pub fn records(&self) -> Vec<(Revision, bool, Record)> {
-        self.in_order(Use::Sizes)
+        self.iter_by_revision(RecordAccess::Sizes)
             .map(|(revision, tombstone, record)| (revision, tombstone, record.into_owned()))
             .collect()
     }
@@ -160,13 +164,14 @@ impl View {
 
     fn hash(&self, revision: i64, hash: fn(&KeyIndex, i64, i64) -> u32) -> Result<HashKv, Error> {
         // Before a negative revision, which etcd takes as it is, there is nothing to hash.
-        let at = if revision < 0 { revision } else { self.reader(None).at(revision)?.min(self.revision) };
+        let at_rev =
+            if revision < 0 { revision } else { self.reader(None).resolve_revision(revision)?.min(self.revision) };
         // etcd's is -1 before the first compaction.
         let compact_revision = if self.compact_revision == 0 { -1 } else { self.compact_revision };
-        Ok(HashKv { hash: hash(&self.index, self.compact_revision, at), compact_revision, revision: at })
+        Ok(HashKv { hash: hash(&self.index, self.compact_revision, at_rev), compact_revision, revision: at_rev })
     }
 
-    fn reader<'a>(&'a self, budget: Option<&'a Budget>) -> Reader<'a> {
+    fn reader<'a>(&'a self, budget: Option<&'a ReadBudget>) -> Reader<'a> {
         let Self { index, revision, compact_revision } = self;
         Reader { index, revision: *revision, compact_revision: *compact_revision, budget }
     }

@@ -8,40 +8,40 @@ use parking_lot::RwLock;
 use super::event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
 use super::key_index::{KeyIndex, KeyRange, NEWEST, Version};
 use super::range::Reader;
-use super::read_budget::Budget;
+use super::read_budget::ReadBudget;
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::{Put, Record};
 use crate::state::error::Error;
 use crate::state::lease::{LeaseMove, Leases};
-use crate::state::response::{Answers, LateRange};
+use crate::state::response::{DeferredRange, ResponseMode};
 
 /// Keys that the ranges of one transaction may read while it is applied; longer ones are read after it. Few in tests, so
 /// that they meet both.
-pub const KEYS_READ_MAX: u64 = if cfg!(test) { 3 } else { 1000 };
+pub const INLINE_KEYS_READ_MAX: u64 = if cfg!(test) { 3 } else { 1000 };
 
 /// Ranges of one transaction that may be read after it. Each keeps what the next write copies, some 10 kB.
-const LATE_MAX: usize = 4096;
+const DEFERRED_RANGES_MAX: usize = 4096;
 
 /// The command's working state.
 #[derive(Debug)]
-pub struct Draft<'a> {
+pub struct WriteTxn<'a> {
     index: &'a mut KeyIndex,
     /// The newest revision before the command.
-    start: i64,
+    base_revision: i64,
     compact_revision: i64,
     /// Tells which leases exist; without it there are none.
     leases: Option<&'a RwLock<Leases>>,
     /// What its reads may cost.
-    budget: Option<&'a Budget>,
+    budget: Option<&'a ReadBudget>,
     changes: Vec<Change>,
     moves: Vec<LeaseMove>,
     bytes: ByteDelta,
     operations: OpCounts,
-    answers: Answers,
+    response_mode: ResponseMode,
     keys_read: u64,
     /// `None` once there were too many.
-    late: Option<Vec<LateRange>>,
+    deferred: Option<Vec<DeferredRange>>,
 }
 
 /// Operations that a command carried out, those of its transactions included, as etcd's `mvcc` counts them: a range
@@ -69,7 +69,7 @@ pub struct ByteDelta {
 
 /// What a command did.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct WriteOutcome {
     /// Its changes, when there are any.
     pub batch: Option<SharedBatch>,
     /// Keys that changed their lease, in order.
@@ -80,14 +80,19 @@ pub struct Outcome {
     pub operations: OpCounts,
 }
 
-impl<'a> Draft<'a> {
+impl<'a> WriteTxn<'a> {
     /// Before the command: the state it starts from.
-    pub fn new(index: &'a mut KeyIndex, start: i64, compact_revision: i64, leases: Option<&'a RwLock<Leases>>) -> Self {
+    pub fn new(
+        index: &'a mut KeyIndex,
+        base_revision: i64,
+        compact_revision: i64,
+        leases: Option<&'a RwLock<Leases>>,
+    ) -> Self {
         let (changes, moves, bytes, operations, keys_read) = Default::default();
-        let (answers, budget, late) = (Answers::Whole, None, Some(Vec::new()));
+        let (response_mode, budget, deferred) = (ResponseMode::Full, None, Some(Vec::new()));
         Self {
             index,
-            start,
+            base_revision,
             compact_revision,
             leases,
             budget,
@@ -95,33 +100,33 @@ impl<'a> Draft<'a> {
             moves,
             bytes,
             operations,
-            answers,
+            response_mode,
             keys_read,
-            late,
+            deferred,
         }
     }
 
     /// What to answer; everything, unless this says otherwise.
-    pub fn answers(&mut self, answers: Answers) {
-        self.answers = answers;
+    pub fn set_response_mode(&mut self, response_mode: ResponseMode) {
+        self.response_mode = response_mode;
     }
 
     /// The same for a transaction that only reads, and whose reads have a budget.
-    pub fn within(self, budget: Option<&'a Budget>) -> Self {
+    pub fn with_budget(self, budget: Option<&'a ReadBudget>) -> Self {
         Self { budget, ..self }
     }
 
     /// After it: what it did.
-    pub fn finish(mut self) -> Outcome {
-        let revision = self.start + 1;
+    pub fn finish(mut self) -> WriteOutcome {
+        let revision = self.base_revision + 1;
         self.changes.shrink_to_fit();
         let batch = (!self.changes.is_empty()).then(|| Arc::new(EventBatch { revision, changes: self.changes }));
-        Outcome { batch, moves: self.moves, bytes: self.bytes, operations: self.operations }
+        WriteOutcome { batch, moves: self.moves, bytes: self.bytes, operations: self.operations }
     }
 
     /// The revision as seen from inside the command: one more from its first change on.
     pub fn revision(&self) -> i64 {
-        self.start + i64::from(!self.changes.is_empty())
+        self.base_revision + i64::from(!self.changes.is_empty())
     }
 
     /// What reads inside the command see: its own writes too.
@@ -137,39 +142,39 @@ impl<'a> Draft<'a> {
     pub fn range(&mut self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.operations.ranges += 1;
         let reader = self.reader();
-        if self.answers == Answers::Unheard {
-            return reader.at(request.revision).map(|_| pb::RangeResponse::default());
+        if self.response_mode == ResponseMode::StatusOnly {
+            return reader.resolve_revision(request.revision).map(|_| pb::RangeResponse::default());
         }
-        if self.answers == Answers::Whole {
+        if self.response_mode == ResponseMode::Full {
             return reader.range(request);
         }
-        let keys = reader.keys_read(request);
+        let keys = reader.estimate_keys_read(request);
         let keys_read = self.keys_read.saturating_add(keys);
         // One key is read for less than a late range keeps.
-        let is_far = Record::may_be_far() && !request.range_end.is_empty() && !request.count_only;
-        if keys <= 1 || keys_read <= KEYS_READ_MAX && !is_far {
+        let may_block = Record::may_be_paged_out() && !request.range_end.is_empty() && !request.count_only;
+        if keys <= 1 || keys_read <= INLINE_KEYS_READ_MAX && !may_block {
             let response = reader.range(request);
             self.keys_read = keys_read;
             return response;
         }
-        reader.at(request.revision)?;
-        let range = LateRange {
-            number: self.operations.ranges,
+        reader.resolve_revision(request.revision)?;
+        let range = DeferredRange {
+            ordinal: self.operations.ranges,
             request: request.clone(),
             revision: reader.revision,
             index: self.index.clone(),
             compact_revision: self.compact_revision,
         };
-        match &mut self.late {
-            Some(late) if late.len() < LATE_MAX => late.push(range),
-            late => *late = None,
+        match &mut self.deferred {
+            Some(deferred) if deferred.len() < DEFERRED_RANGES_MAX => deferred.push(range),
+            deferred => *deferred = None,
         }
         Ok(pb::RangeResponse::default())
     }
 
     /// The ranges that are still to be read; `None` when they are more than anybody reads.
-    pub fn late(&mut self) -> Option<Vec<LateRange>> {
-        self.late.replace(Vec::new())
+    pub fn take_deferred(&mut self) -> Option<Vec<DeferredRange>> {
+        self.deferred.replace(Vec::new())
     }
 
     /// Whether a put would be accepted.
@@ -191,10 +196,10 @@ impl<'a> Draft<'a> {
     /// all, these are empty.
     pub fn put(&mut self, request: &pb::PutRequest) -> pb::PutResponse {
         self.operations.puts += 1;
-        let revision = self.next();
+        let revision = self.next_revision();
         let mut previous = None;
         let mut written = None;
-        let mut leases = (0, request.lease);
+        let mut lease_change = (0, request.lease);
         self.index.write(&request.key, |entry| {
             previous = entry.and_then(|entry| entry.live()).cloned();
             let old = previous.as_ref().map(|previous| (previous, previous.fields()));
@@ -212,7 +217,7 @@ impl<'a> Draft<'a> {
                 put.version = fields.version.saturating_add(1);
                 put.value = if request.ignore_value { &old.as_bytes()[fields.value.clone()] } else { put.value };
                 put.lease = if request.ignore_lease { fields.lease } else { put.lease };
-                leases = (fields.lease, put.lease);
+                lease_change = (fields.lease, put.lease);
             } else if planted(Mutant::VersionGoesOn) {
                 let deleted = entry.and_then(|entry| entry.versions().find(|version| !version.is_tombstone()));
                 put.version += deleted.map_or(0, |version| version.record().version());
@@ -222,7 +227,7 @@ impl<'a> Draft<'a> {
             Version::new(record, revision, false)
         });
         let record = written.expect("the index asks for a version");
-        self.note_move(&record, leases);
+        self.record_lease_move(&record, lease_change);
         self.bytes.put += size(&record);
         self.bytes.live += size(&record);
         if let Some(previous) = &previous {
@@ -243,7 +248,7 @@ impl<'a> Draft<'a> {
         let first = self.changes.len();
         self.delete(KeyRange::new(&request.key, &request.range_end));
         let deleted = &self.changes[first..];
-        let prev_kvs = if request.prev_kv && self.answers != Answers::Unheard {
+        let prev_kvs = if request.prev_kv && self.response_mode != ResponseMode::StatusOnly {
             deleted.iter().filter_map(|change| change.previous.clone()).collect()
         } else {
             Vec::new()
@@ -254,9 +259,9 @@ impl<'a> Draft<'a> {
     /// Removes every key in a range, in key order.
     pub fn delete(&mut self, range: KeyRange<'_>) {
         self.operations.deletes += 1;
-        let Self { index, changes, moves, bytes, start, .. } = self;
-        index.retire(range, |entry| {
-            let revision = Revision { main: *start + 1, sub: changes.len() as i64 };
+        let Self { index, changes, moves, bytes, base_revision, .. } = self;
+        index.delete_range(range, |entry| {
+            let revision = Revision { main: *base_revision + 1, sub: changes.len() as i64 };
             let record = Record::tombstone(entry.key(), revision.main);
             let previous = entry.live().cloned();
             if let Some(previous) = &previous {
@@ -272,11 +277,11 @@ impl<'a> Draft<'a> {
         });
     }
 
-    fn next(&self) -> Revision {
-        Revision { main: self.start + 1, sub: self.changes.len() as i64 }
+    fn next_revision(&self) -> Revision {
+        Revision { main: self.base_revision + 1, sub: self.changes.len() as i64 }
     }
 
-    fn note_move(&mut self, record: &Record, (from, to): (i64, i64)) {
+    fn record_lease_move(&mut self, record: &Record, (from, to): (i64, i64)) {
         if from != to {
             self.moves.push(LeaseMove { record: record.clone(), from, to });
         }

@@ -5,7 +5,7 @@ use crate::proto::authpb;
 use crate::state::auth::{Access, Auth, Caller, Change, Error, Login, ROOT};
 use authpb::permission::Type;
 
-fn user(name: &str) -> Change {
+fn add_user(name: &str) -> Change {
     Change::UserAdd(pb::AuthUserAddRequest {
         name: name.into(),
         hashed_password: "JDJhJA==".into(),
@@ -13,24 +13,24 @@ fn user(name: &str) -> Change {
     })
 }
 
-fn role(name: &str) -> Change {
+fn add_role(name: &str) -> Change {
     Change::RoleAdd(pb::AuthRoleAddRequest { name: name.into() })
 }
 
-fn give(user: &str, role: &str) -> Change {
+fn grant_role(user: &str, role: &str) -> Change {
     Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() })
 }
 
-fn take(user: &str, role: &str) -> Change {
+fn revoke_role(user: &str, role: &str) -> Change {
     Change::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: user.into(), role: role.into() })
 }
 
-fn permit(role: &str, kind: Type, key: &str, range_end: &str) -> Change {
+fn grant_permission(role: &str, kind: Type, key: &str, range_end: &str) -> Change {
     let perm = authpb::Permission { perm_type: kind.into(), key: bytes(key), range_end: bytes(range_end) };
     Change::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm) })
 }
 
-fn forbid(role: &str, key: &str, range_end: &str) -> Change {
+fn revoke_permission(role: &str, key: &str, range_end: &str) -> Change {
     let (key, range_end) = (bytes(key), bytes(range_end));
     Change::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role: role.into(), key, range_end })
 }
@@ -51,7 +51,7 @@ fn delete_role(role: &str) -> Change {
     Change::RoleDelete(pb::AuthRoleDeleteRequest { role: role.into() })
 }
 
-fn password(name: &str) -> Change {
+fn change_password(name: &str) -> Change {
     let hashed_password = "JDJiJA==".into();
     Change::UserChangePassword(pb::AuthUserChangePasswordRequest {
         name: name.into(),
@@ -61,134 +61,135 @@ fn password(name: &str) -> Change {
 }
 
 /// Each change with what it must come to; a revision for those that are accepted.
-fn follow(auth: Auth, changes: &[(Change, Result<u64, Error>)]) -> Auth {
+fn apply_changes(auth: Auth, changes: &[(Change, Result<u64, Error>)]) -> Auth {
     changes.iter().fold(auth, |auth, (change, expected)| {
-        let after = auth.after(change).map(|next| next.unwrap_or_else(|| auth.clone()));
+        let after = auth.apply(change).map(|next| next.unwrap_or_else(|| auth.clone()));
         assert_eq!(after.as_ref().map(Auth::revision).map_err(|error| *error), *expected, "{change:?}");
         after.unwrap_or(auth)
     })
 }
 
 #[test]
-fn users_and_roles_change_by_etcds_rules() {
+fn auth_changes_follow_etcd_rules() {
     use Type::{Read, Readwrite, Write};
-    let auth = follow(
+    let auth = apply_changes(
         Auth::default(),
         &[
             (enable(), Err(Error::RootUserMissing)),
             (disable(), Ok(1)),
-            (user(ROOT), Ok(2)),
-            (user(ROOT), Err(Error::UserExists)),
-            (user(""), Err(Error::UserEmpty)),
+            (add_user(ROOT), Ok(2)),
+            (add_user(ROOT), Err(Error::UserExists)),
+            (add_user(""), Err(Error::UserEmpty)),
             (enable(), Err(Error::RootRoleMissing)),
-            (give(ROOT, ROOT), Ok(3)),
-            (give(ROOT, ROOT), Ok(3)),
-            (give(ROOT, "r"), Err(Error::RoleNotFound)),
-            (give("u", "r"), Err(Error::UserNotFound)),
-            (take(ROOT, "r"), Err(Error::RoleNotGranted)),
+            (grant_role(ROOT, ROOT), Ok(3)),
+            (grant_role(ROOT, ROOT), Ok(3)),
+            (grant_role(ROOT, "r"), Err(Error::RoleNotFound)),
+            (grant_role("u", "r"), Err(Error::UserNotFound)),
+            (revoke_role(ROOT, "r"), Err(Error::RoleNotGranted)),
             (enable(), Ok(3)),
             (enable(), Ok(3)),
             (delete_user(ROOT), Err(Error::InvalidManagement)),
-            (take(ROOT, ROOT), Err(Error::InvalidManagement)),
+            (revoke_role(ROOT, ROOT), Err(Error::InvalidManagement)),
             (delete_role(ROOT), Err(Error::InvalidManagement)),
-            (role(""), Err(Error::RoleEmpty)),
-            (role("r"), Ok(4)),
-            (role("r"), Err(Error::RoleExists)),
-            (permit("r", Read, "", ""), Err(Error::InvalidManagement)),
-            (permit("r", Read, "b", "a"), Err(Error::InvalidManagement)),
-            (permit("s", Read, "a", ""), Err(Error::RoleNotFound)),
-            (permit("r", Read, "a", "c"), Ok(5)),
-            (permit("r", Readwrite, "c", "\0"), Ok(6)),
-            (permit("r", Write, "0", ""), Ok(7)),
-            (permit("r", Write, "a", "c"), Ok(8)),
-            (permit("r", Read, "a", "c"), Ok(9)),
-            (forbid("r", "a", ""), Err(Error::PermissionNotGranted)),
-            (user("u"), Ok(10)),
-            (give("u", "r"), Ok(11)),
+            (add_role(""), Err(Error::RoleEmpty)),
+            (add_role("r"), Ok(4)),
+            (add_role("r"), Err(Error::RoleExists)),
+            (grant_permission("r", Read, "", ""), Err(Error::InvalidManagement)),
+            (grant_permission("r", Read, "b", "a"), Err(Error::InvalidManagement)),
+            (grant_permission("s", Read, "a", ""), Err(Error::RoleNotFound)),
+            (grant_permission("r", Read, "a", "c"), Ok(5)),
+            (grant_permission("r", Readwrite, "c", "\0"), Ok(6)),
+            (grant_permission("r", Write, "0", ""), Ok(7)),
+            (grant_permission("r", Write, "a", "c"), Ok(8)),
+            (grant_permission("r", Read, "a", "c"), Ok(9)),
+            (revoke_permission("r", "a", ""), Err(Error::PermissionNotGranted)),
+            (add_user("u"), Ok(10)),
+            (grant_role("u", "r"), Ok(11)),
         ],
     );
-    let may =
-        |auth: &Auth, access, key: &str, end: &str| auth.user("u").unwrap().may(access, key.as_bytes(), end.as_bytes());
+    let is_permitted = |auth: &Auth, access, key: &str, end: &str| {
+        auth.user("u").unwrap().is_permitted(access, key.as_bytes(), end.as_bytes())
+    };
     assert!(
-        may(&auth, Access::Read, "a", "\0")
-            && !may(&auth, Access::Write, "a", "\0")
-            && may(&auth, Access::Write, "0", "")
+        is_permitted(&auth, Access::Read, "a", "\0")
+            && !is_permitted(&auth, Access::Write, "a", "\0")
+            && is_permitted(&auth, Access::Write, "0", "")
     );
-    assert!(!may(&auth, Access::Read, "0", "") && !may(&auth, Access::Write, "0", "1"));
+    assert!(!is_permitted(&auth, Access::Read, "0", "") && !is_permitted(&auth, Access::Write, "0", "1"));
     assert_eq!(auth.role("r").unwrap().len(), 3);
-    let auth = follow(auth, &[(forbid("r", "c", "\0"), Ok(12))]);
-    assert!(may(&auth, Access::Read, "a", "c") && !may(&auth, Access::Read, "a", "d"));
-    let auth = follow(auth, &[(delete_role("r"), Ok(13)), (delete_role("r"), Err(Error::RoleNotFound))]);
-    assert!(!may(&auth, Access::Read, "a", "") && auth.user("u").unwrap().roles().is_empty());
+    let auth = apply_changes(auth, &[(revoke_permission("r", "c", "\0"), Ok(12))]);
+    assert!(is_permitted(&auth, Access::Read, "a", "c") && !is_permitted(&auth, Access::Read, "a", "d"));
+    let auth = apply_changes(auth, &[(delete_role("r"), Ok(13)), (delete_role("r"), Err(Error::RoleNotFound))]);
+    assert!(!is_permitted(&auth, Access::Read, "a", "") && auth.user("u").unwrap().roles().is_empty());
 }
 
 #[test]
-fn a_login_ends_with_the_password_that_it_was_made_with() {
-    let auth = follow(
+fn login_is_invalidated_by_password_change_deletion_or_disabling() {
+    let auth = apply_changes(
         Auth::default(),
-        &[(user(ROOT), Ok(2)), (give(ROOT, ROOT), Ok(3)), (user("u"), Ok(4)), (enable(), Ok(4))],
+        &[(add_user(ROOT), Ok(2)), (grant_role(ROOT, ROOT), Ok(3)), (add_user("u"), Ok(4)), (enable(), Ok(4))],
     );
-    assert!(auth.holds("u", 4) && !auth.holds("u", 3) && !auth.holds("v", 4));
-    let changed = follow(auth.clone(), &[(role("r"), Ok(5)), (password("u"), Ok(6))]);
-    assert!(!changed.holds("u", 5) && changed.holds("u", 6) && changed.holds(ROOT, 5));
-    let again = follow(auth.clone(), &[(delete_user("u"), Ok(5)), (user("u"), Ok(6))]);
-    assert!(!again.holds("u", 5));
-    let off = follow(auth, &[(disable(), Ok(5)), (enable(), Ok(5))]);
-    assert!(!off.holds(ROOT, 4) && off.holds(ROOT, 5));
+    assert!(auth.is_login_valid("u", 4) && !auth.is_login_valid("u", 3) && !auth.is_login_valid("v", 4));
+    let changed = apply_changes(auth.clone(), &[(add_role("r"), Ok(5)), (change_password("u"), Ok(6))]);
+    assert!(!changed.is_login_valid("u", 5) && changed.is_login_valid("u", 6) && changed.is_login_valid(ROOT, 5));
+    let recreated = apply_changes(auth.clone(), &[(delete_user("u"), Ok(5)), (add_user("u"), Ok(6))]);
+    assert!(!recreated.is_login_valid("u", 5));
+    let reenabled = apply_changes(auth, &[(disable(), Ok(5)), (enable(), Ok(5))]);
+    assert!(!reenabled.is_login_valid(ROOT, 4) && reenabled.is_login_valid(ROOT, 5));
 }
 
 /// A store with the keys a, b and c, a lease on c, and a user who reads from a to c and writes a.
-fn guarded() -> Store {
+fn store_with_auth() -> Store {
     let store = Store::new();
     let changes = [
-        user(ROOT),
-        give(ROOT, ROOT),
-        user("u"),
-        role("r"),
-        give("u", "r"),
-        permit("r", Type::Read, "a", "c"),
-        permit("r", Type::Write, "a", ""),
+        add_user(ROOT),
+        grant_role(ROOT, ROOT),
+        add_user("u"),
+        add_role("r"),
+        grant_role("u", "r"),
+        grant_permission("r", Type::Read, "a", "c"),
+        grant_permission("r", Type::Write, "a", ""),
         enable(),
     ];
     for command in [grant(5, 60), put("a", "1"), put("b", "1"), put_leased("c", "1", 5)] {
-        accept(&store, &command);
+        apply_ok(&store, &command);
     }
     for change in changes {
-        accept(&store, &Command::Auth(change));
+        apply_ok(&store, &Command::Auth(change));
     }
     store
 }
 
 #[test]
-fn nothing_is_applied_that_its_caller_may_not_do() {
-    let store = guarded();
+fn unauthorized_commands_are_rejected_on_apply() {
+    let store = store_with_auth();
     let revision = store.auth().load().revision();
-    let by = |name: &str, revision, command: Command| {
+    let apply_as = |name: &str, revision, command: Command| {
         let caller = Caller::user(name.into(), revision).unwrap_or(Caller::Cluster);
-        let command = Command::For(Box::new((caller, command)));
+        let command = Command::WithCaller(Box::new((caller, command)));
         let mut batch = bytes::BytesMut::new();
         Command::begin_batch(&mut batch);
         command.encode(&mut batch);
-        let read = Command::decode_batch(batch.freeze()).unwrap();
-        assert_eq!(read[0], command);
-        store.apply(&read[0]).0.response.map(|_| ())
+        let decoded = Command::decode_batch(batch.freeze()).unwrap();
+        assert_eq!(decoded[0], command);
+        store.apply(&decoded[0]).0.response.map(|_| ())
     };
     let denied = |error: Error| Err::<(), _>(super::Error::Auth(error));
     let txn = |op| {
-        let within = pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(op) }], ..Default::default() };
-        let within = pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(within)) };
-        Command::Txn(pb::TxnRequest { success: vec![within], ..Default::default() })
+        let inner = pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(op) }], ..Default::default() };
+        let inner = pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(inner)) };
+        Command::Txn(pb::TxnRequest { success: vec![inner], ..Default::default() })
     };
     let with_previous = |key| {
         let request = pb::PutRequest { key: bytes(key), prev_kv: true, ..Default::default() };
         Command::Put(request)
     };
     assert_eq!(store.apply(&put("a", "2")).0.response.map(|_| ()), denied(Error::UserEmpty));
-    assert_eq!(by("u", revision, put("a", "2")), Ok(()));
-    assert_eq!(by("u", revision, with_previous("a")), Ok(()));
-    assert_eq!(by("u", revision - 1, put("a", "2")), denied(Error::OldRevision));
-    assert_eq!(by("v", revision, put("a", "2")), denied(Error::Denied));
-    assert_eq!(by(ROOT, revision, put("z", "2")), Ok(()));
+    assert_eq!(apply_as("u", revision, put("a", "2")), Ok(()));
+    assert_eq!(apply_as("u", revision, with_previous("a")), Ok(()));
+    assert_eq!(apply_as("u", revision - 1, put("a", "2")), denied(Error::OldRevision));
+    assert_eq!(apply_as("v", revision, put("a", "2")), denied(Error::Denied));
+    assert_eq!(apply_as(ROOT, revision, put("z", "2")), Ok(()));
     for command in [
         put("b", "2"),
         put_leased("a", "2", 5),
@@ -198,20 +199,20 @@ fn nothing_is_applied_that_its_caller_may_not_do() {
         txn(pb::request_op::Request::RequestRange(range("a", "d"))),
         Command::Auth(disable()),
     ] {
-        assert_eq!(by("u", revision, command.clone()), denied(Error::Denied), "{command:?}");
+        assert_eq!(apply_as("u", revision, command.clone()), denied(Error::Denied), "{command:?}");
     }
-    assert_eq!(by("u", revision, txn(pb::request_op::Request::RequestRange(range("a", "c")))), Ok(()));
-    assert_eq!(by("", 0, revoke(5)), Ok(()), "the cluster's own");
-    assert_eq!(by(ROOT, revision, Command::Auth(disable())), Ok(()));
-    accept(&store, &put("b", "2"));
+    assert_eq!(apply_as("u", revision, txn(pb::request_op::Request::RequestRange(range("a", "c")))), Ok(()));
+    assert_eq!(apply_as("", 0, revoke(5)), Ok(()), "the cluster's own");
+    assert_eq!(apply_as(ROOT, revision, Command::Auth(disable())), Ok(()));
+    apply_ok(&store, &put("b", "2"));
 }
 
 #[test]
-fn a_lease_is_for_who_may_write_each_of_its_keys_wherever_these_lie() {
-    let store = guarded();
+fn using_a_lease_requires_write_access_to_all_its_keys() {
+    let store = store_with_auth();
     let apply = |name: &str, command| {
         let caller = Caller::user(name.into(), store.auth().load().revision()).unwrap();
-        store.apply(&Command::For(Box::new((caller, command)))).0.response.map(|_| ())
+        store.apply(&Command::WithCaller(Box::new((caller, command)))).0.response.map(|_| ())
     };
     let denied = Err(super::Error::Auth(Error::Denied));
     for key in ["a", "e1", "e2"] {
@@ -219,7 +220,7 @@ fn a_lease_is_for_who_may_write_each_of_its_keys_wherever_these_lie() {
     }
     for (key, range_end) in [("c", ""), ("e", "f")] {
         assert_eq!(apply("u", put_leased("a", "2", 5)), denied);
-        assert_eq!(apply(ROOT, Command::Auth(permit("r", Type::Write, key, range_end))), Ok(()));
+        assert_eq!(apply(ROOT, Command::Auth(grant_permission("r", Type::Write, key, range_end))), Ok(()));
     }
     assert_eq!(apply("u", put_leased("a", "2", 5)), Ok(()));
     assert_eq!(apply(ROOT, put_leased("b", "2", 5)), Ok(()));
@@ -229,36 +230,41 @@ fn a_lease_is_for_who_may_write_each_of_its_keys_wherever_these_lie() {
 }
 
 #[test]
-fn logins_are_left_for_whoever_keeps_tokens() {
-    let store = guarded();
+fn applied_logins_are_queued() {
+    let store = store_with_auth();
     let revision = store.auth().load().revision();
     let login = |user: &str, revision| Login { user: user.into(), token: "t".into(), revision };
-    accept(&store, &Command::Login(login("u", revision)));
-    let late = store.apply(&Command::Login(login("u", 1))).0.response;
-    assert_eq!(late, Err(super::Error::Auth(Error::OldRevision)), "the password was changed since");
+    apply_ok(&store, &Command::Login(login("u", revision)));
+    let stale = store.apply(&Command::Login(login("u", 1))).0.response;
+    assert_eq!(stale, Err(super::Error::Auth(Error::OldRevision)), "the password was changed since");
     assert_eq!(store.auth().take_logins(), [login("u", revision)]);
     assert!(store.auth().take_logins().is_empty());
 }
 
 #[test]
-fn users_and_roles_outlive_a_restart() {
-    let store = guarded();
-    let (meta, again) = (store.meta(), restored(&store));
-    assert_eq!((meta.format, &again.meta()), (crate::state::meta::FORMAT_WITH_AUTH, &meta));
-    assert!(again.auth().is_enabled() && again.auth().load().holds("u", 4));
-    assert_eq!(again.apply(&put("a", "2")).0.response, Err(super::Error::Auth(Error::UserEmpty)));
+fn users_and_roles_survive_a_restart() {
+    let store = store_with_auth();
+    let (meta, restarted) = (store.meta(), restore_from_snapshot(&store));
+    assert_eq!((meta.format, &restarted.meta()), (crate::state::meta::FORMAT_WITH_AUTH, &meta));
+    assert!(restarted.auth().is_enabled() && restarted.auth().load().is_login_valid("u", 4));
+    assert_eq!(restarted.apply(&put("a", "2")).0.response, Err(super::Error::Auth(Error::UserEmpty)));
     assert_eq!(Store::new().meta().format, crate::state::meta::FORMAT, "which older versions read");
     let empty = Store::new();
-    drop(empty.replace(again));
+    drop(empty.replace(restarted));
     assert!(empty.auth().is_enabled(), "a snapshot brings them, too");
 }
 
 /// What this version writes is read by all that follow.
 #[test]
-fn the_bytes_of_users_and_roles_stay_as_they_are() {
-    let auth = follow(
+fn auth_encoding_is_stable() {
+    let auth = apply_changes(
         Auth::default(),
-        &[(user("u"), Ok(2)), (role("r"), Ok(3)), (give("u", "r"), Ok(4)), (permit("r", Type::Write, "a", "b"), Ok(5))],
+        &[
+            (add_user("u"), Ok(2)),
+            (add_role("r"), Ok(3)),
+            (grant_role("u", "r"), Ok(4)),
+            (grant_permission("r", Type::Write, "a", "b"), Ok(5)),
+        ],
     );
     let meta = Meta { format: 2, revision: 1, auth: auth.meta(), ..Meta::default() };
     let expected = b"\x08\x02\x10\x01:%\x10\x05\"\x12\n\x0e\n\x01u\x12\x04$2a$\x1a\x01r\"\x00\x10\x02*\r\n\x01r\x12\x08\x08\x01\x12\x01a\x1a\x01b";

@@ -5,14 +5,14 @@ use pb::request_op::Request;
 use pb::response_op::Response as OpResponse;
 
 fn get(store: &Store, key: &str) -> String {
-    shown(&store.view().range(&range(key, "")).unwrap().kvs)
+    format_records(&store.view().range(&range(key, "")).unwrap().kvs)
 }
 
-fn all(store: &Store) -> String {
-    shown(&store.view().range(&range("\0", "\0")).unwrap().kvs)
+fn get_all(store: &Store) -> String {
+    format_records(&store.view().range(&range("\0", "\0")).unwrap().kvs)
 }
 
-fn refused(store: &Store, command: &Command) -> Error {
+fn apply_err(store: &Store, command: &Command) -> Error {
     let before = store.meta();
     let (applied, effects) = store.apply(command);
     assert_eq!(store.meta(), before, "a refused command changes nothing");
@@ -46,74 +46,77 @@ fn run_txn(store: &Store, command: &Command) -> pb::TxnResponse {
 }
 
 /// `kind(header revision): content` of every response, nested ones in brackets.
-fn transcript(response: &pb::TxnResponse) -> String {
+fn format_txn(response: &pb::TxnResponse) -> String {
     let parts = response.responses.iter().map(|op| match op.response.as_ref().unwrap() {
-        OpResponse::ResponseRange(r) => format!("range({}): {}", r.header.unwrap().revision, shown(&r.kvs)),
+        OpResponse::ResponseRange(r) => format!("range({}): {}", r.header.unwrap().revision, format_records(&r.kvs)),
         OpResponse::ResponsePut(r) => format!("put({})", r.header.unwrap().revision),
         OpResponse::ResponseDeleteRange(r) => format!("del({}): {}", r.header.unwrap().revision, r.deleted),
-        OpResponse::ResponseTxn(r) => format!("[{}: {}]", r.header.unwrap().revision, transcript(r)),
+        OpResponse::ResponseTxn(r) => format!("[{}: {}]", r.header.unwrap().revision, format_txn(r)),
     });
     parts.collect::<Vec<_>>().join(", ")
 }
 
 #[test]
-fn comparing_everything_a_thousand_times_is_the_work_of_a_few_walks() {
+fn many_range_comparisons_cost_a_few_scans() {
     let store = Store::new();
     for key in 0..2000 {
         store.apply(&put(&format!("k{key}"), "")).0.response.unwrap();
     }
     let result = pb::compare::CompareResult::Greater.into();
     let compare = pb::Compare { result, key: "k".into(), range_end: "l".into(), ..Default::default() };
-    let of = |count| {
-        store.work(&Command::Txn(pb::TxnRequest { compare: vec![compare.clone(); count], ..Default::default() }))
+    let cost = |count| {
+        store.estimate_cost(&Command::Txn(pb::TxnRequest {
+            compare: vec![compare.clone(); count],
+            ..Default::default()
+        }))
     };
-    assert!(of(1) >= 2000 / 16, "{}", of(1));
-    assert!(of(1000) < 10 * of(1) + 1000, "{} instead of {}", of(1000), of(1));
+    assert!(cost(1) >= 2000 / 16, "{}", cost(1));
+    assert!(cost(1000) < 10 * cost(1) + 1000, "{} instead of {}", cost(1000), cost(1));
 }
 
 #[test]
-fn long_values_are_work_where_they_are_compared_with_long_ones() {
+fn comparison_cost_grows_with_operand_and_value_size() {
     let store = Store::new();
     for key in 0..100 {
-        accept(&store, &put(&format!("k{key}"), &"v".repeat(10_000)));
+        apply_ok(&store, &put(&format!("k{key}"), &"v".repeat(10_000)));
     }
-    let of = |wanted_bytes| {
+    let cost = |operand_bytes| {
         let target = pb::compare::CompareTarget::Value.into();
-        let target_union = Some(pb::compare::TargetUnion::Value("v".repeat(wanted_bytes).into()));
+        let target_union = Some(pb::compare::TargetUnion::Value("v".repeat(operand_bytes).into()));
         let (key, range_end) = ("k".into(), "l".into());
         let compare = pb::Compare { target, target_union, key, range_end, ..Default::default() };
-        store.work(&Command::Txn(pb::TxnRequest { compare: vec![compare], ..Default::default() }))
+        store.estimate_cost(&Command::Txn(pb::TxnRequest { compare: vec![compare], ..Default::default() }))
     };
-    assert_eq!(of(100), 1 + 100 / 16);
-    assert!(of(10_000) > 5 * of(100), "{}", of(10_000));
-    assert!(of(1_000_000) < 2 * of(10_000), "{}: they are no longer than they are", of(1_000_000));
+    assert_eq!(cost(100), 1 + 100 / 16);
+    assert!(cost(10_000) > 5 * cost(100), "{}", cost(10_000));
+    assert!(cost(1_000_000) < 2 * cost(10_000), "{}: they are no longer than they are", cost(1_000_000));
 }
 
 /// Thousands of them are applied one after the other, while nobody else has the thread.
 #[test]
-fn what_a_transaction_reads_is_work_too() {
+fn txn_cost_includes_reads() {
     let store = Store::new();
     for key in ["a", "b", "c", "d"] {
-        accept(&store, &put(key, ""));
+        apply_ok(&store, &put(key, ""));
     }
-    let reading = |request| pb::RequestOp { request: Some(Request::RequestRange(request)) };
+    let range_op = |request| pb::RequestOp { request: Some(Request::RequestRange(request)) };
     // Sixteen keys are looked at in the time that it takes to write one.
     let compare = vec![pb::Compare { key: "a".into(), ..Default::default() }; 13];
-    let of = |request| {
-        let (compare, success) = (compare.clone(), vec![reading(request)]);
-        store.work(&Command::Txn(pb::TxnRequest { compare, success, ..Default::default() }))
+    let cost = |request| {
+        let (compare, success) = (compare.clone(), vec![range_op(request)]);
+        store.estimate_cost(&Command::Txn(pb::TxnRequest { compare, success, ..Default::default() }))
     };
-    assert_eq!(of(range("a", "d")), of(range("a", "")) + 1);
-    let is_read_later = |request| {
-        let (applied, _) = store.apply_answering(&txn(vec![reading(request)]), crate::state::Answers::Brief);
-        matches!(applied.response, Ok(Response::LongTxn(_)))
+    assert_eq!(cost(range("a", "d")), cost(range("a", "")) + 1);
+    let is_deferred = |request| {
+        let (applied, _) = store.apply_with_mode(&txn(vec![range_op(request)]), crate::state::ResponseMode::Deferred);
+        matches!(applied.response, Ok(Response::DeferredTxn(_)))
     };
     let sorted = |key, range_end| pb::RangeRequest {
         sort_target: pb::range_request::SortTarget::Mod.into(),
         ..range(key, range_end)
     };
-    assert!(!is_read_later(range("a", "d")) && !is_read_later(sorted("a", "b")));
-    assert!(is_read_later(sorted("a", "d")), "to sort them takes longer than to find them");
+    assert!(!is_deferred(range("a", "d")) && !is_deferred(sorted("a", "b")));
+    assert!(is_deferred(sorted("a", "d")), "to sort them takes longer than to find them");
 }
 
 fn alarm(action: pb::alarm_request::AlarmAction, alarm: pb::AlarmType) -> Command {
@@ -121,42 +124,42 @@ fn alarm(action: pb::alarm_request::AlarmAction, alarm: pb::AlarmType) -> Comman
 }
 
 #[test]
-fn a_fresh_store_is_at_revision_one_and_empty() {
+fn new_store_is_empty_at_revision_one() {
     let store = Store::new();
     assert_eq!((store.revision(), store.compact_revision()), (1, 0));
     assert_eq!(store.view().range(&range("\0", "\0")).unwrap().count, 0);
-    assert_eq!(accept(&store, &put("a", "1")), 2);
+    assert_eq!(apply_ok(&store, &put("a", "1")), 2);
     assert_eq!(get(&store, "a"), "a=1@2");
 }
 
 #[test]
-fn a_key_counts_its_versions_and_starts_anew_after_deletion() {
+fn version_increments_and_resets_after_delete() {
     let store = Store::new();
     for value in ["1", "1", "2"] {
-        accept(&store, &put("a", value));
+        apply_ok(&store, &put("a", value));
     }
     let fields = store.view().range(&range("a", "")).unwrap().kvs[0].fields();
     assert_eq!((fields.create_revision, fields.mod_revision, fields.version), (2, 4, 3));
-    accept(&store, &delete("a", ""));
-    accept(&store, &put("a", "3"));
+    apply_ok(&store, &delete("a", ""));
+    apply_ok(&store, &put("a", "3"));
     let fields = store.view().range(&range("a", "")).unwrap().kvs[0].fields();
     assert_eq!((fields.create_revision, fields.mod_revision, fields.version), (6, 6, 1));
 }
 
 #[test]
-fn a_put_may_keep_the_value_or_the_lease_of_a_key_that_exists() {
+fn ignore_value_and_ignore_lease_require_an_existing_key() {
     let store = Store::new();
-    accept(&store, &grant(5, 60));
-    let keep = |value: &str, ignore_value, ignore_lease| {
+    apply_ok(&store, &grant(5, 60));
+    let put_ignoring = |value: &str, ignore_value, ignore_lease| {
         let (key, value) = (bytes("a"), bytes(value));
         Command::Put(pb::PutRequest { key, value, ignore_value, ignore_lease, ..Default::default() })
     };
-    assert_eq!(refused(&store, &keep("", true, false)), Error::KeyNotFound);
-    assert_eq!(refused(&store, &keep("x", false, true)), Error::KeyNotFound);
-    accept(&store, &put_leased("a", "1", 5));
-    accept(&store, &keep("2", false, true));
+    assert_eq!(apply_err(&store, &put_ignoring("", true, false)), Error::KeyNotFound);
+    assert_eq!(apply_err(&store, &put_ignoring("x", false, true)), Error::KeyNotFound);
+    apply_ok(&store, &put_leased("a", "1", 5));
+    apply_ok(&store, &put_ignoring("2", false, true));
     assert_eq!(store.lease(5).unwrap().keys, [bytes("a")]);
-    accept(&store, &keep("", true, false));
+    apply_ok(&store, &put_ignoring("", true, false));
     assert_eq!(get(&store, "a"), "a=2@4", "the value stays");
     assert_eq!(store.lease(5).unwrap().keys, [bytes("")][..0], "a put without a lease detaches");
 }
@@ -165,45 +168,45 @@ fn a_put_may_keep_the_value_or_the_lease_of_a_key_that_exists() {
 fn an_unknown_lease_is_reported_before_a_missing_key() {
     let store = Store::new();
     let request = pb::PutRequest { key: bytes("a"), lease: 99, ignore_value: true, ..Default::default() };
-    assert_eq!(refused(&store, &Command::Put(request)), Error::LeaseNotFound);
+    assert_eq!(apply_err(&store, &Command::Put(request)), Error::LeaseNotFound);
 }
 
 #[test]
-fn deleting_a_range_is_one_revision_and_deleting_nothing_is_none() {
+fn delete_range_takes_one_revision_unless_empty() {
     let store = Store::new();
     for key in ["a", "b", "c"] {
-        accept(&store, &put(key, "1"));
+        apply_ok(&store, &put(key, "1"));
     }
-    assert_eq!(accept(&store, &delete("x", "z")), 4);
-    assert_eq!(accept(&store, &delete("c", "a")), 4, "an empty range");
+    assert_eq!(apply_ok(&store, &delete("x", "z")), 4);
+    assert_eq!(apply_ok(&store, &delete("c", "a")), 4, "an empty range");
     let (applied, effects) = store.apply(&delete("a", "c"));
     assert_eq!(applied.revision, 5);
     let batch = effects.events.unwrap();
     let keys: Vec<_> = batch.changes.iter().map(|change| change.record.key()).collect();
     assert_eq!(keys, [b"a", b"b"]);
-    assert_eq!(all(&store), "c=1@4");
+    assert_eq!(get_all(&store), "c=1@4");
 }
 
 #[test]
-fn deleting_very_many_keys_is_one_revision_too() {
+fn large_delete_range_takes_one_revision() {
     let store = Store::new();
     for i in 0..1500 {
-        accept(&store, &put(&format!("k{i:04}"), "1"));
+        apply_ok(&store, &put(&format!("k{i:04}"), "1"));
     }
-    accept(&store, &put("z", "1"));
+    apply_ok(&store, &put("z", "1"));
     let pinned = store.view();
     let (applied, effects) = store.apply(&delete("k", "l"));
     assert_eq!(applied.revision, 1503);
     assert_eq!(effects.events.unwrap().changes.len(), 1500);
-    assert_eq!(all(&store), "z=1@1502");
+    assert_eq!(get_all(&store), "z=1@1502");
     assert_eq!(pinned.count(b"k", b"l"), 1500);
-    store.view().index.check();
+    store.view().index.check_invariants();
 }
 
 #[test]
-fn a_transaction_sees_its_own_writes_and_tells_how_far_the_revision_is() {
+fn txn_sees_its_own_writes_and_revision() {
     let store = Store::new();
-    accept(&store, &put("a", "1"));
+    apply_ok(&store, &put("a", "1"));
     let nested = txn(vec![read("a", 0), op(put("c", "1"))]);
     let command = txn(vec![
         read("a", 0),
@@ -214,46 +217,46 @@ fn a_transaction_sees_its_own_writes_and_tells_how_far_the_revision_is() {
         op(nested),
     ]);
     assert_eq!(
-        transcript(&run_txn(&store, &command)),
+        format_txn(&run_txn(&store, &command)),
         "range(2): a=1@2, del(2): 0, put(3), range(3): b=1@3, del(3): 0, [0: range(3): a=1@2, put(3)]"
     );
     let command = txn(vec![op(put("a", "2")), read("a", 3), read("a", 2), read("a", 0)]);
     assert_eq!(
-        transcript(&run_txn(&store, &command)),
+        format_txn(&run_txn(&store, &command)),
         "put(4), range(4): a=1@2, range(4): a=1@2, range(4): a=2@4",
         "a revision before the transaction does not show its writes"
     );
-    assert_eq!(refused(&store, &txn(vec![op(put("a", "3")), read("a", 5)])), Error::FutureRevision);
+    assert_eq!(apply_err(&store, &txn(vec![op(put("a", "3")), read("a", 5)])), Error::FutureRevision);
     assert_eq!(run_txn(&store, &txn(vec![read("a", 0), op(delete("zz", ""))])).responses.len(), 2);
     assert_eq!(store.revision(), 4, "a transaction that changes nothing has no revision");
 }
 
 #[test]
-fn a_transaction_is_refused_whole_when_one_operation_would_be() {
+fn txn_is_rejected_atomically() {
     let store = Store::new();
-    accept(&store, &put("a", "1"));
+    apply_ok(&store, &put("a", "1"));
     let bad = pb::PutRequest { key: bytes("b"), lease: 7, ..Default::default() };
     let nested = txn(vec![op(Command::Put(bad))]);
-    assert_eq!(refused(&store, &txn(vec![op(put("a", "2")), op(nested.clone())])), Error::LeaseNotFound);
+    assert_eq!(apply_err(&store, &txn(vec![op(put("a", "2")), op(nested.clone())])), Error::LeaseNotFound);
     let Command::Txn(nested) = nested else { unreachable!() };
     let failure = pb::TxnRequest { success: vec![op(put("a", "2"))], failure: nested.success, ..Default::default() };
-    accept(&store, &Command::Txn(failure));
-    assert_eq!(all(&store), "a=2@3", "the branch that is not taken does not matter");
+    apply_ok(&store, &Command::Txn(failure));
+    assert_eq!(get_all(&store), "a=2@3", "the branch that is not taken does not matter");
 }
 
 #[test]
-fn nested_compares_are_decided_on_the_state_before_the_transaction() {
+fn nested_compares_use_the_state_before_the_txn() {
     let store = Store::new();
     let missing = pb::Compare { target: 1, key: bytes("n"), ..Default::default() };
     let nested = pb::TxnRequest { compare: vec![missing], success: vec![read("n", 0)], ..Default::default() };
     let response = run_txn(&store, &txn(vec![op(put("n", "3")), op(Command::Txn(nested))]));
-    assert_eq!(transcript(&response), "put(2), [0: range(2): n=3@2]");
+    assert_eq!(format_txn(&response), "put(2), [0: range(2): n=3@2]");
 }
 
 #[test]
-fn a_missing_key_compares_as_zeros_but_never_by_value() {
+fn missing_key_compares_as_zero_except_by_value() {
     let store = Store::new();
-    accept(&store, &put("a", "1"));
+    apply_ok(&store, &put("a", "1"));
     let holds = |key: &str, range_end: &str, target: i32, result: i32| {
         let compare = pb::Compare { result, target, key: bytes(key), range_end: bytes(range_end), target_union: None };
         let request = pb::TxnRequest { compare: vec![compare], ..Default::default() };
@@ -272,17 +275,17 @@ fn a_missing_key_compares_as_zeros_but_never_by_value() {
 }
 
 #[test]
-fn without_an_order_the_limit_comes_before_sorting_by_another_target() {
+fn limit_applies_before_sorting_without_a_sort_order() {
     let store = Store::new();
     for key in ["x", "y", "z", "x"] {
-        accept(&store, &put(key, "1"));
+        apply_ok(&store, &put(key, "1"));
     }
     let by_version = pb::RangeRequest { sort_target: 1, limit: 2, ..range("x", "zz") };
     let response = store.view().range(&by_version).unwrap();
-    assert_eq!((shown(&response.kvs), response.more, response.count), ("y=1@3 z=1@4".into(), true, 3));
+    assert_eq!((format_records(&response.kvs), response.more, response.count), ("y=1@3 z=1@4".into(), true, 3));
     let filtered = pb::RangeRequest { limit: 1, min_mod_revision: 3, ..range("x", "zz") };
     let response = store.view().range(&filtered).unwrap();
-    assert_eq!((shown(&response.kvs), response.more, response.count), ("x=1@5".into(), true, 3));
+    assert_eq!((format_records(&response.kvs), response.more, response.count), ("x=1@5".into(), true, 3));
     let counted = pb::RangeRequest { limit: 1, count_only: true, ..range("x", "zz") };
     let response = store.view().range(&counted).unwrap();
     assert_eq!((response.kvs.len(), response.more, response.count), (0, false, 3));
@@ -292,55 +295,56 @@ fn without_an_order_the_limit_comes_before_sorting_by_another_target() {
 #[test]
 fn keys_only_keeps_everything_but_the_value() {
     let store = Store::new();
-    accept(&store, &grant(5, 60));
-    accept(&store, &put_leased("a", "1", 5));
+    apply_ok(&store, &grant(5, 60));
+    apply_ok(&store, &put_leased("a", "1", 5));
     let request = pb::RangeRequest { keys_only: true, ..range("a", "") };
     let kvs = store.view().range(&request).unwrap().kvs;
-    assert_eq!((shown(&kvs), kvs[0].lease()), ("a=@2".into(), 5));
+    assert_eq!((format_records(&kvs), kvs[0].lease()), ("a=@2".into(), 5));
 }
 
 #[test]
 fn old_revisions_stay_readable_until_compacted() {
     let store = Store::new();
-    accept(&store, &put("a", "1"));
-    accept(&store, &put("a", "2"));
-    accept(&store, &delete("a", ""));
-    let at = |revision| store.view().range(&pb::RangeRequest { revision, ..range("a", "") }).map(|r| shown(&r.kvs));
-    assert_eq!(at(2), Ok("a=1@2".into()));
-    assert_eq!(at(3), Ok("a=2@3".into()));
-    assert_eq!(at(4), Ok(String::new()));
-    assert_eq!(at(5), Err(Error::FutureRevision));
-    accept(&store, &compact(3));
-    assert_eq!(at(2), Err(Error::Compacted));
-    assert_eq!(at(3), Ok("a=2@3".into()), "the compacted revision itself can be read");
+    apply_ok(&store, &put("a", "1"));
+    apply_ok(&store, &put("a", "2"));
+    apply_ok(&store, &delete("a", ""));
+    let get_at =
+        |revision| store.view().range(&pb::RangeRequest { revision, ..range("a", "") }).map(|r| format_records(&r.kvs));
+    assert_eq!(get_at(2), Ok("a=1@2".into()));
+    assert_eq!(get_at(3), Ok("a=2@3".into()));
+    assert_eq!(get_at(4), Ok(String::new()));
+    assert_eq!(get_at(5), Err(Error::FutureRevision));
+    apply_ok(&store, &compact(3));
+    assert_eq!(get_at(2), Err(Error::Compacted));
+    assert_eq!(get_at(3), Ok("a=2@3".into()), "the compacted revision itself can be read");
 }
 
 #[test]
-fn compaction_goes_forward_only() {
+fn compacted_revision_only_advances() {
     let store = Store::new();
-    accept(&store, &put("a", "1"));
-    assert_eq!(refused(&store, &compact(3)), Error::FutureRevision);
+    apply_ok(&store, &put("a", "1"));
+    assert_eq!(apply_err(&store, &compact(3)), Error::FutureRevision);
     // etcd accepts 0 once, on a fresh store; an allowed difference.
-    assert_eq!(refused(&store, &compact(0)), Error::Compacted);
-    accept(&store, &compact(2));
-    assert_eq!(refused(&store, &compact(2)), Error::Compacted);
+    assert_eq!(apply_err(&store, &compact(0)), Error::Compacted);
+    apply_ok(&store, &compact(2));
+    assert_eq!(apply_err(&store, &compact(2)), Error::Compacted);
 }
 
 #[test]
-fn a_deletion_at_the_mark_is_still_served_and_goes_with_the_next_compaction() {
+fn tombstone_at_compacted_revision_survives_until_next_compaction() {
     let store = Store::new();
-    accept(&store, &put("a", "1"));
-    accept(&store, &delete("a", ""));
-    accept(&store, &put("b", "1"));
-    accept(&store, &compact(3));
+    apply_ok(&store, &put("a", "1"));
+    apply_ok(&store, &delete("a", ""));
+    apply_ok(&store, &put("b", "1"));
+    apply_ok(&store, &compact(3));
     let revision = |main| Revision { main, sub: 0 };
     assert_eq!(compact_fully(&store, i64::MAX), [(revision(2), false)]);
     let batches = store.history(2, i64::MAX, 10, usize::MAX).unwrap();
     assert_eq!(batches.iter().map(|batch| batch.revision).collect::<Vec<_>>(), [3, 4]);
     assert_eq!(batches[0].changes[0].kind, ChangeKind::Delete);
     assert_eq!(store.history(1, i64::MAX, 10, usize::MAX), Err(CompactedAt(3)));
-    assert_eq!(restored(&store).history(2, i64::MAX, 10, usize::MAX).unwrap().len(), 2);
-    accept(&store, &compact(4));
+    assert_eq!(restore_from_snapshot(&store).history(2, i64::MAX, 10, usize::MAX).unwrap().len(), 2);
+    apply_ok(&store, &compact(4));
     assert_eq!(compact_fully(&store, i64::MAX), [(revision(3), true)]);
     assert_eq!(store.sizes().history_bytes, 0);
 }
@@ -349,9 +353,9 @@ fn a_deletion_at_the_mark_is_still_served_and_goes_with_the_next_compaction() {
 fn nothing_newer_than_the_checkpoint_is_dropped() {
     let store = Store::new();
     for value in ["1", "2", "3"] {
-        accept(&store, &put("a", value));
+        apply_ok(&store, &put("a", value));
     }
-    accept(&store, &compact(4));
+    apply_ok(&store, &compact(4));
     assert_eq!(compact_fully(&store, 1), []);
     let revisions = |batches: Vec<SharedBatch>| batches.iter().map(|batch| batch.revision).collect::<Vec<_>>();
     assert_eq!(revisions(store.backlog(1, 10, usize::MAX)), [2, 3, 4], "the checkpoint gets every batch");
@@ -362,10 +366,10 @@ fn nothing_newer_than_the_checkpoint_is_dropped() {
 }
 
 #[test]
-fn history_is_given_in_bounded_slices() {
+fn history_is_read_in_bounded_slices() {
     let store = Store::new();
     for i in 0..3000 {
-        accept(&store, &put("a", &i.to_string()));
+        apply_ok(&store, &put("a", &i.to_string()));
     }
     let revisions = |after, up_to, max, bytes| {
         let batches = store.history(after, up_to, max, bytes).unwrap();
@@ -380,12 +384,12 @@ fn history_is_given_in_bounded_slices() {
 
 /// What a client may ask for is checked before; a peer, the log and a snapshot may hold anything.
 #[test]
-fn no_lease_is_longer_than_the_longest_wherever_it_comes_from() {
+fn lease_ttl_is_clamped_on_grant_and_restore() {
     let store = Store::new();
     let (_, effects) = store.apply(&grant(5, i64::MAX));
     assert_eq!(effects.lease, Some(LeaseChange::Granted { id: 5, ttl: TTL_SECONDS_MAX }));
-    let endless = LeaseMeta { id: 6, ttl: i64::MAX, remaining_ttl: i64::MAX };
-    let meta = Meta { leases: vec![endless], ..store.meta() };
+    let oversized = LeaseMeta { id: 6, ttl: i64::MAX, remaining_ttl: i64::MAX };
+    let meta = Meta { leases: vec![oversized], ..store.meta() };
     let restored = Store::restore(meta, std::iter::empty::<Result<_, std::convert::Infallible>>()).unwrap();
     assert_eq!((store.leases(), restored.leases()), (vec![(5, TTL_SECONDS_MAX)], vec![(6, TTL_SECONDS_MAX)]));
 }
@@ -393,13 +397,13 @@ fn no_lease_is_longer_than_the_longest_wherever_it_comes_from() {
 #[test]
 fn revoking_a_lease_removes_its_keys_in_order_in_one_revision() {
     let store = Store::new();
-    accept(&store, &grant(5, 60));
-    assert_eq!(refused(&store, &grant(5, 70)), Error::LeaseExists);
-    assert_eq!(refused(&store, &grant(0, 70)), Error::LeaseNotFound);
+    apply_ok(&store, &grant(5, 60));
+    assert_eq!(apply_err(&store, &grant(5, 70)), Error::LeaseExists);
+    assert_eq!(apply_err(&store, &grant(0, 70)), Error::LeaseNotFound);
     for key in ["l1", "l0", "gone"] {
-        accept(&store, &put_leased(key, "1", 5));
+        apply_ok(&store, &put_leased(key, "1", 5));
     }
-    accept(&store, &delete("gone", ""));
+    apply_ok(&store, &delete("gone", ""));
     let info = LeaseInfo { id: 5, ttl: 60, remaining_ttl: 0, keys: vec![bytes("l0"), bytes("l1")] };
     assert_eq!(store.lease(5), Some(info));
     assert_eq!((store.lease_ttl(5), store.lease_key_count(5)), (Some(60), 2));
@@ -410,18 +414,18 @@ fn revoking_a_lease_removes_its_keys_in_order_in_one_revision() {
     assert_eq!(keys, [b"l0", b"l1"]);
     assert_eq!((store.lease(5), store.leases()), (None, Vec::new()));
     assert_eq!((store.lease_ttl(5), store.lease_key_count(5)), (None, 0));
-    assert_eq!(refused(&store, &revoke(5)), Error::LeaseNotFound);
-    accept(&store, &grant(6, 60));
-    assert_eq!(accept(&store, &revoke(6)), 6, "a lease without keys has no revision");
+    assert_eq!(apply_err(&store, &revoke(5)), Error::LeaseNotFound);
+    apply_ok(&store, &grant(6, 60));
+    assert_eq!(apply_ok(&store, &revoke(6)), 6, "a lease without keys has no revision");
 }
 
 #[test]
-fn used_up_space_refuses_what_adds_bytes() {
+fn nospace_alarm_rejects_writes_that_add_data() {
     use pb::AlarmType::{Corrupt, None as Any, Nospace};
     use pb::alarm_request::AlarmAction::{Activate, Deactivate, Get};
     let store = Store::new();
-    accept(&store, &put("a", "1"));
-    accept(&store, &put("b", "1"));
+    apply_ok(&store, &put("a", "1"));
+    apply_ok(&store, &put("b", "1"));
     let raised = vec![pb::AlarmMember { member_id: 1, alarm: Nospace as i32 }];
     let alarms = |command| store.apply(&command).0.response;
     assert_eq!(alarms(alarm(Activate, Any)), Ok(Response::Alarm(Vec::new())));
@@ -430,60 +434,63 @@ fn used_up_space_refuses_what_adds_bytes() {
     assert_eq!(alarms(alarm(Get, Corrupt)), Ok(Response::Alarm(Vec::new())));
     assert_eq!(alarms(alarm(Get, Any)), Ok(Response::Alarm(raised.clone())));
     assert_eq!(store.alarms(), raised);
-    assert_eq!(refused(&store, &put("a", "2")), Error::NoSpace);
-    assert_eq!(refused(&store, &put_leased("a", "2", 99)), Error::NoSpace);
-    assert_eq!(refused(&store, &grant(5, 60)), Error::NoSpace);
+    assert_eq!(apply_err(&store, &put("a", "2")), Error::NoSpace);
+    assert_eq!(apply_err(&store, &put_leased("a", "2", 99)), Error::NoSpace);
+    assert_eq!(apply_err(&store, &grant(5, 60)), Error::NoSpace);
     let with_put = pb::TxnRequest { failure: vec![op(txn(vec![op(put("a", "2"))]))], ..Default::default() };
-    assert_eq!(refused(&store, &Command::Txn(with_put)), Error::NoSpace, "in whichever branch");
-    accept(&store, &txn(vec![op(delete("a", ""))]));
-    accept(&store, &delete("b", ""));
-    accept(&store, &compact(3));
-    assert_eq!(refused(&store, &revoke(5)), Error::LeaseNotFound);
+    assert_eq!(apply_err(&store, &Command::Txn(with_put)), Error::NoSpace, "in whichever branch");
+    apply_ok(&store, &txn(vec![op(delete("a", ""))]));
+    apply_ok(&store, &delete("b", ""));
+    apply_ok(&store, &compact(3));
+    assert_eq!(apply_err(&store, &revoke(5)), Error::LeaseNotFound);
     assert_eq!(alarms(alarm(Deactivate, Nospace)), Ok(Response::Alarm(raised)));
     assert_eq!(alarms(alarm(Deactivate, Nospace)), Ok(Response::Alarm(Vec::new())));
-    accept(&store, &put("a", "2"));
+    apply_ok(&store, &put("a", "2"));
 }
 
 #[test]
-fn corruption_refuses_every_change_but_no_read() {
+fn corrupt_alarm_rejects_writes_but_not_reads() {
     use pb::AlarmType::Corrupt;
     use pb::alarm_request::AlarmAction::{Activate, Deactivate};
     let store = Store::new();
-    accept(&store, &grant(5, 60));
-    accept(&store, &put("a", "1"));
-    accept(&store, &alarm(Activate, Corrupt));
+    apply_ok(&store, &grant(5, 60));
+    apply_ok(&store, &put("a", "1"));
+    apply_ok(&store, &alarm(Activate, Corrupt));
     let commands = [put("a", "2"), delete("a", ""), txn(Vec::new()), compact(2), compact(99), grant(6, 60), revoke(5)];
     for command in commands {
-        assert_eq!(refused(&store, &command), Error::Corrupt, "{command:?}");
+        assert_eq!(apply_err(&store, &command), Error::Corrupt, "{command:?}");
     }
-    assert_eq!(all(&store), "a=1@2");
-    accept(&store, &alarm(Deactivate, Corrupt));
-    accept(&store, &put("a", "2"));
+    assert_eq!(get_all(&store), "a=1@2");
+    apply_ok(&store, &alarm(Deactivate, Corrupt));
+    apply_ok(&store, &put("a", "2"));
 }
 
 #[test]
-fn members_publish_themselves() {
+fn published_members_are_stored_and_restored() {
     let store = Store::new();
     let member = pb::Member { id: 8, name: "m8".into(), ..Default::default() };
-    accept(&store, &Command::Publish(member.clone()));
-    accept(&store, &Command::Publish(pb::Member { id: 2, ..Default::default() }));
+    apply_ok(&store, &Command::Publish(member.clone()));
+    apply_ok(&store, &Command::Publish(pb::Member { id: 2, ..Default::default() }));
     assert_eq!(store.members()[1], member);
-    assert_eq!(restored(&store).members(), store.members());
+    assert_eq!(restore_from_snapshot(&store).members(), store.members());
 }
 
 #[test]
-fn commands_that_rpc_would_refuse_do_no_harm() {
+fn unvalidated_commands_preserve_invariants() {
     let store = Store::new();
-    accept(&store, &put("", "empty key"));
-    accept(&store, &delete("", "\0"));
-    accept(&store, &put("a", "1"));
-    let odd = pb::PutRequest { key: bytes("a"), ignore_value: true, ..Default::default() };
-    accept(&store, &txn(vec![op(delete("a", "")), op(Command::Put(odd)), op(put("a", "2")), op(put("a", "3"))]));
-    assert_eq!(all(&store), "a=3@5");
+    apply_ok(&store, &put("", "empty key"));
+    apply_ok(&store, &delete("", "\0"));
+    apply_ok(&store, &put("a", "1"));
+    let ignoring_put = pb::PutRequest { key: bytes("a"), ignore_value: true, ..Default::default() };
+    apply_ok(
+        &store,
+        &txn(vec![op(delete("a", "")), op(Command::Put(ignoring_put)), op(put("a", "2")), op(put("a", "3"))]),
+    );
+    assert_eq!(get_all(&store), "a=3@5");
     let empty = pb::TxnRequest { success: vec![pb::RequestOp { request: None }], ..Default::default() };
     assert_eq!(run_txn(&store, &Command::Txn(empty)).responses, [pb::ResponseOp { response: None }]);
-    accept(&store, &Command::Alarm(pb::AlarmRequest { action: 77, member_id: 1, alarm: 1 }));
-    store.view().index.check();
+    apply_ok(&store, &Command::Alarm(pb::AlarmRequest { action: 77, member_id: 1, alarm: 1 }));
+    store.view().index.check_invariants();
 }
 
 /// `etcdutl snapshot restore --bump-revision` writes such a record at the bumped revision and compacts there.
@@ -502,36 +509,36 @@ fn a_record_without_key_and_value_is_restored() {
     let meta = Meta { format: 1, revision: 1_000, compact_revision: 1_000, ..Meta::default() };
     let store = Store::restore(meta, records.into_iter().map(Ok::<_, std::convert::Infallible>)).unwrap();
     assert_eq!((store.revision(), store.compact_revision()), (1_000, 1_000));
-    assert_eq!(all(&store), "a=1@2");
-    assert_eq!(accept(&store, &put("b", "1")), 1_001);
+    assert_eq!(get_all(&store), "a=1@2");
+    assert_eq!(apply_ok(&store, &put("b", "1")), 1_001);
     assert_eq!(store.history(1_000, i64::MAX, 10, usize::MAX).unwrap().len(), 1);
 }
 
 #[test]
-fn restoring_ignores_what_is_newer_than_its_meta_and_refuses_disorder() {
+fn restore_ignores_newer_records_and_rejects_invalid_ones() {
     let store = Store::new();
-    accept(&store, &grant(5, 60));
-    accept(&store, &put_leased("a", "1", 5));
+    apply_ok(&store, &grant(5, 60));
+    apply_ok(&store, &put_leased("a", "1", 5));
     let meta = store.meta();
-    accept(&store, &put("a", "2"));
+    apply_ok(&store, &put("a", "2"));
     let records = store.view().records();
     let source = || records.clone().into_iter().map(Ok::<_, &str>);
     let restored = Store::restore(meta.clone(), source()).unwrap();
-    assert_eq!((all(&restored), restored.revision()), ("a=1@2".into(), 2));
+    assert_eq!((get_all(&restored), restored.revision()), ("a=1@2".into(), 2));
     assert_eq!(restored.lease(5).unwrap().keys, [bytes("a")]);
-    let disorder = Store::restore(Meta { revision: 9, ..meta.clone() }, source().chain(source())).unwrap_err();
-    assert!(matches!(disorder, RestoreError::Order { .. }), "{disorder}");
+    let out_of_order = Store::restore(Meta { revision: 9, ..meta.clone() }, source().chain(source())).unwrap_err();
+    assert!(matches!(out_of_order, RestoreError::Order { .. }), "{out_of_order}");
     // Found by fuzzing: a sub-revision of more than 32 bits was a broken invariant.
     let (_, tombstone, record) = records[0].clone();
-    let none = (Revision { main: 1, sub: 1 << 32 }, tombstone, record);
-    let none = Store::restore(meta.clone(), std::iter::once(Ok::<_, &str>(none))).unwrap_err();
-    assert!(matches!(none, RestoreError::Revision(_)), "{none}");
+    let invalid = (Revision { main: 1, sub: 1 << 32 }, tombstone, record);
+    let invalid = Store::restore(meta.clone(), std::iter::once(Ok::<_, &str>(invalid))).unwrap_err();
+    assert!(matches!(invalid, RestoreError::Revision(_)), "{invalid}");
     let failed = Store::restore(meta, std::iter::once(Err("disk"))).unwrap_err();
     assert!(matches!(failed, RestoreError::Source("disk")), "{failed}");
 }
 
 #[test]
-fn meta_of_another_format_or_beyond_all_revisions_is_refused() {
+fn meta_with_unknown_format_or_invalid_revision_is_rejected() {
     let other = Meta { format: 3, ..Store::new().meta() };
     assert!(matches!(Meta::decode(&other.encode()), Err(MetaError::Format(3))));
     assert!(matches!(Meta::decode(b"\xff"), Err(MetaError::Bytes(_))));
@@ -545,28 +552,28 @@ fn meta_of_another_format_or_beyond_all_revisions_is_refused() {
 /// Lines recorded from etcd 3.7.3: what was done, and what it then answered to HashKV (revision asked for, hash, compacted
 /// revision, revision hashed). At the compacted revision itself etcd answers what it found when it compacted.
 #[test]
-fn hashes_are_etcds() {
+fn hash_kv_matches_etcd() {
     let store = Store::new();
     let mut compacted = None;
     for line in include_str!("etcd_hashes.txt").lines() {
         let words: Vec<&str> = line.split(' ').collect();
-        let number = |at: usize| words[at].parse::<i64>().unwrap();
+        let number = |pos: usize| words[pos].parse::<i64>().unwrap();
         match words[0] {
-            "grant" => drop(accept(&store, &grant(number(1), 600))),
-            "put" => drop(accept(&store, &put_leased(words[1], words[2], number(3)))),
-            "del" => drop(accept(&store, &delete(words[1], words[2].trim_matches('-')))),
+            "grant" => drop(apply_ok(&store, &grant(number(1), 600))),
+            "put" => drop(apply_ok(&store, &put_leased(words[1], words[2], number(3)))),
+            "del" => drop(apply_ok(&store, &delete(words[1], words[2].trim_matches('-')))),
             "compact" => {
                 compacted = Some(store.view().hash_before_compaction(number(1)).unwrap());
-                accept(&store, &compact(number(1)));
+                apply_ok(&store, &compact(number(1)));
             }
             "txn" => {
                 let ops = vec![op(put(words[1], "t1")), op(delete(words[2], "")), op(put(words[3], "t2"))];
-                accept(&store, &txn(ops));
+                apply_ok(&store, &txn(ops));
             }
             _ => {
-                let found = compacted.filter(|compacted| compacted.revision == number(1));
+                let recorded = compacted.filter(|compacted| compacted.revision == number(1));
                 let HashKv { hash, compact_revision, revision } =
-                    found.unwrap_or_else(|| store.hash_kv(number(1)).unwrap());
+                    recorded.unwrap_or_else(|| store.hash_kv(number(1)).unwrap());
                 assert_eq!(format!("hash {} {hash} {compact_revision} {revision}", words[1]), line);
             }
         }
@@ -576,103 +583,103 @@ fn hashes_are_etcds() {
 }
 
 #[test]
-fn versions_of_one_revision_are_put_away_wherever_they_lie() {
+fn flush_handles_a_revision_that_spans_list_chunks() {
     let store = Store::new();
-    accept(&store, &put("k", "v"));
+    apply_ok(&store, &put("k", "v"));
     for _ in 0..300 {
         // One block of versions ends between these two.
         let nested = |request| op(txn(vec![op(request)]));
-        accept(&store, &txn(vec![nested(put("k", "t")), nested(delete("k", ""))]));
+        apply_ok(&store, &txn(vec![nested(put("k", "t")), nested(delete("k", ""))]));
     }
-    accept(&store, &put("k", "v"));
+    apply_ok(&store, &put("k", "v"));
     let before = store.view().records();
     let pinned = store.view();
-    store.settle(store.pack_after(0, i64::MAX, 1 << 20).in_memory(), store.replacements());
+    store.install_flushed(store.prepare_flush_after(0, i64::MAX, 1 << 20).finish_in_memory(), store.generation());
     assert!(store.view().records().iter().all(|(.., record)| record.block().is_some()));
     assert_eq!((store.view().records(), pinned.records()), (before.clone(), before));
 }
 
 #[test]
-fn very_many_versions_of_one_key_are_pushed_compacted_and_freed() {
+fn hot_key_versions_are_compacted_and_freed() {
     let store = Store::new();
     let pinned = store.view();
     for _ in 0..100_000 {
-        accept(&store, &put("hot", ""));
+        apply_ok(&store, &put("hot", ""));
     }
-    accept(&store, &compact(30_000));
+    apply_ok(&store, &compact(30_000));
     let middle = store.view();
     assert_eq!(compact_fully(&store, i64::MAX).len(), 29_998);
-    accept(&store, &compact(100_001));
+    apply_ok(&store, &compact(100_001));
     assert_eq!(compact_fully(&store, i64::MAX).len(), 70_001);
-    let at = pb::RangeRequest { revision: 60_000, ..range("hot", "") };
-    assert_eq!(middle.range(&at).unwrap().kvs[0].mod_revision(), 60_000, "a view keeps what it saw");
+    let request = pb::RangeRequest { revision: 60_000, ..range("hot", "") };
+    assert_eq!(middle.range(&request).unwrap().kvs[0].mod_revision(), 60_000, "a view keeps what it saw");
     assert_eq!((pinned.count(b"hot", b""), store.sizes().history_bytes), (0, 0));
 }
 
 #[test]
-fn a_state_put_in_the_place_of_an_older_one_brings_everything_along() {
+fn replace_installs_the_entire_state() {
     use pb::AlarmType::Nospace;
-    let ahead = Store::new();
-    let behind = Store::new();
+    let leader = Store::new();
+    let follower = Store::new();
     for command in [grant(1, 60), put_leased("a", "1", 1), grant(2, 60), put_leased("b", "1", 2)] {
-        accept(&ahead, &command);
-        accept(&behind, &command);
+        apply_ok(&leader, &command);
+        apply_ok(&follower, &command);
     }
-    let put_bytes = behind.sizes().put_bytes;
-    let pinned = behind.view();
+    let put_bytes = follower.sizes().put_bytes;
+    let pinned = follower.view();
     let member = pb::Member { id: 9, name: "nine".to_owned(), ..pb::Member::default() };
-    let raise = alarm(pb::alarm_request::AlarmAction::Activate, Nospace);
-    for command in [revoke(1), put("b", "2"), put("c", "1"), compact(5), raise, Command::Publish(member.clone())] {
-        accept(&ahead, &command);
+    let activate = alarm(pb::alarm_request::AlarmAction::Activate, Nospace);
+    for command in [revoke(1), put("b", "2"), put("c", "1"), compact(5), activate, Command::Publish(member.clone())] {
+        apply_ok(&leader, &command);
     }
-    drop(behind.replace(restored(&ahead)));
+    drop(follower.replace(restore_from_snapshot(&leader)));
 
-    assert_eq!(behind.meta(), ahead.meta());
-    assert_eq!(behind.hash_kv(0), ahead.hash_kv(0));
-    assert_eq!(behind.sizes(), Sizes { put_bytes, ..restored(&ahead).sizes() });
-    assert_eq!(behind.alarms(), [pb::AlarmMember { member_id: 1, alarm: Nospace as i32 }]);
-    assert_eq!(behind.members(), [member]);
-    assert_eq!((behind.lease(1), behind.lease(2).unwrap().keys.len()), (None, 0), "b was put anew without a lease");
-    assert_eq!(behind.history(3, 10, 10, usize::MAX), Err(CompactedAt(5)));
+    assert_eq!(follower.meta(), leader.meta());
+    assert_eq!(follower.hash_kv(0), leader.hash_kv(0));
+    assert_eq!(follower.sizes(), Sizes { put_bytes, ..restore_from_snapshot(&leader).sizes() });
+    assert_eq!(follower.alarms(), [pb::AlarmMember { member_id: 1, alarm: Nospace as i32 }]);
+    assert_eq!(follower.members(), [member]);
+    assert_eq!((follower.lease(1), follower.lease(2).unwrap().keys.len()), (None, 0), "b was put anew without a lease");
+    assert_eq!(follower.history(3, 10, 10, usize::MAX), Err(CompactedAt(5)));
     let revisions = |store: &Store, after| {
         let batches = store.history(after, 10, 10, usize::MAX).unwrap();
         batches.iter().map(|batch| (batch.revision, batch.changes.len())).collect::<Vec<_>>()
     };
-    assert_eq!(revisions(&behind, 4), revisions(&ahead, 4), "history has all from the compacted revision on");
-    assert_eq!(behind.history(5, 10, 10, usize::MAX), ahead.history(5, 10, 10, usize::MAX), "values before, too");
+    assert_eq!(revisions(&follower, 4), revisions(&leader, 4), "history has all from the compacted revision on");
+    assert_eq!(follower.history(5, 10, 10, usize::MAX), leader.history(5, 10, 10, usize::MAX), "values before, too");
     assert_eq!(pinned.count(b"a", b"c"), 2, "a pinned view stays");
 
-    assert_eq!(behind.apply(&put("d", "1")).0.response, Err(Error::NoSpace), "the alarm is heeded");
-    let lower = alarm(pb::alarm_request::AlarmAction::Deactivate, Nospace);
-    for command in [lower, put("d", "1"), compact(7)] {
-        accept(&ahead, &command);
-        accept(&behind, &command);
+    assert_eq!(follower.apply(&put("d", "1")).0.response, Err(Error::NoSpace), "the alarm is heeded");
+    let deactivate = alarm(pb::alarm_request::AlarmAction::Deactivate, Nospace);
+    for command in [deactivate, put("d", "1"), compact(7)] {
+        apply_ok(&leader, &command);
+        apply_ok(&follower, &command);
     }
-    compact_fully(&behind, 7);
-    assert_eq!(behind.hash_kv(0), ahead.hash_kv(0), "it goes on as the other does, compaction too");
-    assert!(behind.sizes().put_bytes > put_bytes);
+    compact_fully(&follower, 7);
+    assert_eq!(follower.hash_kv(0), leader.hash_kv(0), "it goes on as the other does, compaction too");
+    assert!(follower.sizes().put_bytes > put_bytes);
 }
 
 #[test]
 #[should_panic(expected = "a state at revision 1, compacted at 0, in place of one at 2")]
-fn an_older_state_is_not_put_in_the_place_of_a_newer_one() {
+fn replace_with_an_older_state_panics() {
     let store = Store::new();
-    accept(&store, &put("a", "1"));
+    apply_ok(&store, &put("a", "1"));
     drop(store.replace(Store::new()));
 }
 
 #[test]
-fn reading_and_writing_in_turn_does_not_keep_a_state_for_each_range() {
+fn deferred_ranges_per_txn_are_bounded() {
     let store = Store::new();
     for key in ["a", "b", "c", "d"] {
-        accept(&store, &put(key, "1"));
+        apply_ok(&store, &put(key, "1"));
     }
     let all = pb::RequestOp { request: Some(Request::RequestRange(range("a", "e"))) };
     let ops = (0..5000).flat_map(|n| [all.clone(), op(put(&format!("k{n}"), ""))]).collect();
-    let (applied, _) = store.apply_answering(&txn(ops), crate::state::Answers::Brief);
-    let Ok(Response::LongTxn(answer)) = applied.response else { panic!("its ranges are read at once") };
-    let budget = crate::state::Budget::new(u64::MAX);
+    let (applied, _) = store.apply_with_mode(&txn(ops), crate::state::ResponseMode::Deferred);
+    let Ok(Response::DeferredTxn(response)) = applied.response else { panic!("its ranges are read at once") };
+    let budget = crate::state::ReadBudget::new(u64::MAX);
     budget.limit_records(1 << 20);
-    drop(answer.read(Some(&budget)));
-    assert!(budget.is_too_long());
+    drop(response.resolve(Some(&budget)));
+    assert!(budget.exceeded_record_limit());
 }

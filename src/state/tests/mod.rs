@@ -45,7 +45,7 @@ fn bytes(text: &str) -> Bytes {
 }
 
 /// Applies what must be accepted; returns the revision after it.
-fn accept(store: &Store, command: &Command) -> i64 {
+fn apply_ok(store: &Store, command: &Command) -> i64 {
     let (applied, _) = store.apply(command);
     assert!(applied.response.is_ok(), "{command:?}: {:?}", applied.response);
     applied.revision
@@ -65,45 +65,45 @@ fn compact_fully(store: &Store, up_to: i64) -> Vec<(Revision, bool)> {
 }
 
 /// The store rebuilt from what a snapshot would hold.
-fn restored(store: &Store) -> Store {
+fn restore_from_snapshot(store: &Store) -> Store {
     let meta = Meta::decode(&store.meta().encode()).unwrap();
     let records = store.view().records().into_iter().map(Ok::<_, std::convert::Infallible>);
     Store::restore(meta, records).unwrap()
 }
 
 /// The same store in the next process, after this one has ended in good order.
-fn awoken(store: &Store) -> Store {
-    assert!(store.put_all_away(200, &mut |packing| Some(packing.in_memory())));
+fn restart_gracefully(store: &Store) -> Store {
+    assert!(store.flush_all(200, &mut |builder| Some(builder.finish_in_memory())));
     from_image(&store.image())
 }
 
 /// The same after it was killed, when it had gone on after an image.
-fn killed(store: &Store) -> Store {
+fn restart_after_crash(store: &Store) -> Store {
     let mut image = store.image();
-    let waiting = Some(store.pack_after(0, store.revision() / 2, 100)).filter(|packing| !packing.is_empty());
+    let pending = Some(store.prepare_flush_after(0, store.revision() / 2, 100)).filter(|builder| !builder.is_empty());
     assert!(store.apply(&put("later", "")).0.response.is_ok());
-    let mut flush = |packing: Packing| Ok::<_, ()>(packing.in_memory());
-    image.gather(store, waiting.map(Packing::in_memory).iter(), 200, &mut flush).unwrap();
+    let mut flush = |builder: BlobBuilder| Ok::<_, ()>(builder.finish_in_memory());
+    image.flush_heap_records(store, pending.map(BlobBuilder::finish_in_memory).iter(), 200, &mut flush).unwrap();
     from_image(&image)
 }
 
 fn from_image(image: &StoreImage) -> Store {
-    let found = image.volumes().iter().map(|volume| volume.block().unread().clone()).collect();
-    let mut parts = std::collections::VecDeque::new();
-    let is_whole = image.write(image.meta().revision, &mut |part| {
-        parts.push_back(part.to_vec());
+    let mappings = image.blob_files().iter().map(|blob_file| blob_file.block().unverified_bytes().clone()).collect();
+    let mut chunks = std::collections::VecDeque::new();
+    let is_complete = image.write(image.meta().revision, &mut |chunk| {
+        chunks.push_back(chunk.to_vec());
         true
     });
-    assert!(is_whole);
-    Store::from_image(Meta::decode(&image.meta().encode()).unwrap(), found, &mut || parts.pop_front()).unwrap()
+    assert!(is_complete);
+    Store::from_image(Meta::decode(&image.meta().encode()).unwrap(), mappings, &mut || chunks.pop_front()).unwrap()
 }
 
 /// `key=value@mod_revision` of each record, to compare with.
-fn shown(records: &[Record]) -> String {
-    let shown = records.iter().map(|record| {
+fn format_records(records: &[Record]) -> String {
+    let formatted = records.iter().map(|record| {
         let fields = record.fields();
         let (key, value) = (record.key().escape_ascii(), record.value().escape_ascii());
         format!("{key}={value}@{}", fields.mod_revision)
     });
-    shown.collect::<Vec<_>>().join(" ")
+    formatted.collect::<Vec<_>>().join(" ")
 }

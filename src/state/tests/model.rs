@@ -13,8 +13,8 @@ type Map = BTreeMap<Vec<u8>, Kv>;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Kv {
     pub value: Vec<u8>,
-    pub create: i64,
-    pub modified: i64,
+    pub create_revision: i64,
+    pub mod_revision: i64,
     pub version: i64,
     pub lease: i64,
 }
@@ -32,9 +32,9 @@ pub struct Model {
 }
 
 /// A command under way.
-struct Work {
+struct PendingWrite {
     map: Map,
-    start: i64,
+    base_revision: i64,
     events: Vec<ModelEvent>,
 }
 
@@ -62,18 +62,19 @@ impl Model {
     }
 
     pub fn apply(&mut self, command: &Command) -> Result<Response, Error> {
-        let mut work = Work { map: self.newest().clone(), start: self.revision(), events: Vec::new() };
+        let mut pending =
+            PendingWrite { map: self.newest().clone(), base_revision: self.revision(), events: Vec::new() };
         let response = match command {
             Command::Put(request) => {
-                self.check_put(&work, request)?;
-                Response::Put(work.put(request))
+                self.check_put(&pending, request)?;
+                Response::Put(pending.put(request))
             }
-            Command::DeleteRange(request) => Response::DeleteRange(work.delete(request)),
+            Command::DeleteRange(request) => Response::DeleteRange(pending.delete(request)),
             Command::Txn(request) => {
                 let mut path = Vec::new();
-                decide(&work.map, request, &mut path);
-                self.check(&work, request, &mut path.clone().into_iter())?;
-                Response::Txn(self.run(&mut work, request, &mut path.into_iter()))
+                choose_path(&pending.map, request, &mut path);
+                self.check(&pending, request, &mut path.clone().into_iter())?;
+                Response::Txn(self.run(&mut pending, request, &mut path.into_iter()))
             }
             Command::Compact(request) => {
                 if request.revision <= self.compact_revision {
@@ -96,7 +97,7 @@ impl Model {
             Command::LeaseRevoke(request) => {
                 self.leases.remove(&request.id).ok_or(Error::LeaseNotFound)?;
                 for key in self.lease_keys(request.id) {
-                    work.delete(&pb::DeleteRangeRequest { key: key.into(), ..Default::default() });
+                    pending.delete(&pb::DeleteRangeRequest { key: key.into(), ..Default::default() });
                 }
                 Response::LeaseRevoke
             }
@@ -105,22 +106,22 @@ impl Model {
             | Command::Auth(_)
             | Command::Login(_)
             | Command::Downgrade(_)
-            | Command::For(_) => {
+            | Command::WithCaller(_) => {
                 unreachable!("the property tests do not make these")
             }
         };
-        if !work.events.is_empty() {
-            self.states.push(Rc::new(work.map));
-            self.events.insert(self.revision(), work.events);
+        if !pending.events.is_empty() {
+            self.states.push(Rc::new(pending.map));
+            self.events.insert(self.revision(), pending.events);
         }
         Ok(response)
     }
 
-    fn check_put(&self, work: &Work, request: &pb::PutRequest) -> Result<(), Error> {
+    fn check_put(&self, pending: &PendingWrite, request: &pb::PutRequest) -> Result<(), Error> {
         if request.lease != 0 && !self.leases.contains_key(&request.lease) {
             return Err(Error::LeaseNotFound);
         }
-        if (request.ignore_lease || request.ignore_value) && !work.map.contains_key(&request.key[..]) {
+        if (request.ignore_lease || request.ignore_value) && !pending.map.contains_key(&request.key[..]) {
             return Err(Error::KeyNotFound);
         }
         Ok(())
@@ -136,32 +137,42 @@ impl Model {
         Ok(())
     }
 
-    fn check(&self, work: &Work, txn: &pb::TxnRequest, path: &mut dyn Iterator<Item = bool>) -> Result<(), Error> {
-        for op in taken(txn, path.next().unwrap()) {
+    fn check(
+        &self,
+        pending: &PendingWrite,
+        txn: &pb::TxnRequest,
+        path: &mut dyn Iterator<Item = bool>,
+    ) -> Result<(), Error> {
+        for op in branch_ops(txn, path.next().unwrap()) {
             match op.request.as_ref().unwrap() {
                 Request::RequestRange(range) => self.check_revision(range.revision)?,
-                Request::RequestPut(put) => self.check_put(work, put)?,
+                Request::RequestPut(put) => self.check_put(pending, put)?,
                 Request::RequestDeleteRange(_) => {}
-                Request::RequestTxn(nested) => self.check(work, nested, path)?,
+                Request::RequestTxn(nested) => self.check(pending, nested, path)?,
             }
         }
         Ok(())
     }
 
-    fn run(&self, work: &mut Work, txn: &pb::TxnRequest, path: &mut dyn Iterator<Item = bool>) -> pb::TxnResponse {
+    fn run(
+        &self,
+        pending: &mut PendingWrite,
+        txn: &pb::TxnRequest,
+        path: &mut dyn Iterator<Item = bool>,
+    ) -> pb::TxnResponse {
         let succeeded = path.next().unwrap();
         let mut responses = Vec::new();
-        for op in taken(txn, succeeded) {
+        for op in branch_ops(txn, succeeded) {
             let mut response = match op.request.as_ref().unwrap() {
                 Request::RequestRange(range) => {
-                    let map = if range.revision > 0 { &self.states[range.revision as usize] } else { &work.map };
-                    OpResponse::ResponseRange(range_of(map, range))
+                    let map = if range.revision > 0 { &self.states[range.revision as usize] } else { &pending.map };
+                    OpResponse::ResponseRange(execute_range(map, range))
                 }
-                Request::RequestPut(put) => OpResponse::ResponsePut(work.put(put)),
-                Request::RequestDeleteRange(delete) => OpResponse::ResponseDeleteRange(work.delete(delete)),
-                Request::RequestTxn(nested) => OpResponse::ResponseTxn(self.run(work, nested, path)),
+                Request::RequestPut(put) => OpResponse::ResponsePut(pending.put(put)),
+                Request::RequestDeleteRange(delete) => OpResponse::ResponseDeleteRange(pending.delete(delete)),
+                Request::RequestTxn(nested) => OpResponse::ResponseTxn(self.run(pending, nested, path)),
             };
-            let revision = work.start + i64::from(!work.events.is_empty());
+            let revision = pending.base_revision + i64::from(!pending.events.is_empty());
             let header = Some(pb::ResponseHeader { revision, ..Default::default() });
             match &mut response {
                 OpResponse::ResponseRange(response) => response.header = header,
@@ -176,8 +187,8 @@ impl Model {
 
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.check_revision(request.revision)?;
-        let at = if request.revision > 0 { request.revision } else { self.revision() };
-        Ok(range_of(&self.states[at as usize], request))
+        let at_rev = if request.revision > 0 { request.revision } else { self.revision() };
+        Ok(execute_range(&self.states[at_rev as usize], request))
     }
 
     pub fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
@@ -188,32 +199,32 @@ impl Model {
     }
 
     /// Revisions of the versions that compaction must keep, with tombstones and where they are: (main, key) pairs.
-    pub fn kept(&self) -> BTreeSet<(i64, Vec<u8>)> {
-        let mut kept = BTreeSet::new();
+    pub fn retained(&self) -> BTreeSet<(i64, Vec<u8>)> {
+        let mut retained = BTreeSet::new();
         let compacted = self.compact_revision.max(1);
         for (key, kv) in self.states[compacted as usize].iter() {
-            kept.insert((kv.modified, key.clone()));
+            retained.insert((kv.mod_revision, key.clone()));
         }
         for (revision, events) in self.events.range(self.compact_revision..) {
-            kept.extend(events.iter().map(|event| (*revision, event.1.clone())));
+            retained.extend(events.iter().map(|event| (*revision, event.1.clone())));
         }
-        kept
+        retained
     }
 }
 
-impl Work {
+impl PendingWrite {
     fn put(&mut self, request: &pb::PutRequest) -> pb::PutResponse {
-        let revision = self.start + 1;
+        let revision = self.base_revision + 1;
         let old = self.map.get(&request.key[..]).cloned();
         let mut kv = Kv {
             value: request.value.to_vec(),
-            create: revision,
-            modified: revision,
+            create_revision: revision,
+            mod_revision: revision,
             version: 1,
             lease: request.lease,
         };
         if let Some(old) = &old {
-            kv.create = old.create;
+            kv.create_revision = old.create_revision;
             kv.version = old.version + 1;
             kv.value = if request.ignore_value { old.value.clone() } else { kv.value };
             kv.lease = if request.ignore_lease { old.lease } else { kv.lease };
@@ -226,7 +237,7 @@ impl Work {
 
     fn delete(&mut self, request: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
         let keys: Vec<_> =
-            self.map.keys().filter(|key| within(key, &request.key, &request.range_end)).cloned().collect();
+            self.map.keys().filter(|key| in_range(key, &request.key, &request.range_end)).cloned().collect();
         let mut response = pb::DeleteRangeResponse { deleted: keys.len() as i64, ..Default::default() };
         for key in keys {
             let old = self.map.remove(&key).unwrap();
@@ -243,43 +254,43 @@ pub fn record(key: &[u8], kv: &Kv) -> Record {
     Record::put(crate::proto::Put {
         key,
         value: &kv.value,
-        create_revision: kv.create,
-        mod_revision: kv.modified,
+        create_revision: kv.create_revision,
+        mod_revision: kv.mod_revision,
         version: kv.version,
         lease: kv.lease,
     })
 }
 
-fn taken(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
+fn branch_ops(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-fn decide(map: &Map, txn: &pb::TxnRequest, path: &mut Vec<bool>) {
-    let succeeded = txn.compare.iter().all(|compare| compares(map, compare));
+fn choose_path(map: &Map, txn: &pb::TxnRequest, path: &mut Vec<bool>) {
+    let succeeded = txn.compare.iter().all(|compare| evaluate_compare(map, compare));
     path.push(succeeded);
-    for op in taken(txn, succeeded) {
+    for op in branch_ops(txn, succeeded) {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            decide(map, nested, path);
+            choose_path(map, nested, path);
         }
     }
 }
 
-fn compares(map: &Map, compare: &pb::Compare) -> bool {
-    let found: Vec<&Kv> =
-        map.iter().filter(|(key, _)| within(key, &compare.key, &compare.range_end)).map(|(_, kv)| kv).collect();
-    if found.is_empty() {
+fn evaluate_compare(map: &Map, compare: &pb::Compare) -> bool {
+    let matching: Vec<&Kv> =
+        map.iter().filter(|(key, _)| in_range(key, &compare.key, &compare.range_end)).map(|(_, kv)| kv).collect();
+    if matching.is_empty() {
         return compare.target != 3 && compare_one(compare, &Kv::default());
     }
-    found.into_iter().all(|kv| compare_one(compare, kv))
+    matching.into_iter().all(|kv| compare_one(compare, kv))
 }
 
 fn compare_one(compare: &pb::Compare, kv: &Kv) -> bool {
     let order = match compare.target_union.as_ref().unwrap() {
-        TargetUnion::Version(wanted) => kv.version.cmp(wanted),
-        TargetUnion::CreateRevision(wanted) => kv.create.cmp(wanted),
-        TargetUnion::ModRevision(wanted) => kv.modified.cmp(wanted),
-        TargetUnion::Value(wanted) => kv.value[..].cmp(&wanted[..]),
-        TargetUnion::Lease(wanted) => kv.lease.cmp(wanted),
+        TargetUnion::Version(operand) => kv.version.cmp(operand),
+        TargetUnion::CreateRevision(operand) => kv.create_revision.cmp(operand),
+        TargetUnion::ModRevision(operand) => kv.mod_revision.cmp(operand),
+        TargetUnion::Value(operand) => kv.value[..].cmp(&operand[..]),
+        TargetUnion::Lease(operand) => kv.lease.cmp(operand),
     };
     match compare.result {
         0 => order.is_eq(),
@@ -289,7 +300,7 @@ fn compare_one(compare: &pb::Compare, kv: &Kv) -> bool {
     }
 }
 
-pub fn within(key: &[u8], start: &[u8], end: &[u8]) -> bool {
+pub fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
         [] => key == start,
         [0] => key >= start,
@@ -297,10 +308,10 @@ pub fn within(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     }
 }
 
-fn range_of(map: &Map, request: &pb::RangeRequest) -> pb::RangeResponse {
-    let mut found: Vec<(&Vec<u8>, &Kv)> =
-        map.iter().filter(|(key, _)| within(key, &request.key, &request.range_end)).collect();
-    let count = found.len() as i64;
+fn execute_range(map: &Map, request: &pb::RangeRequest) -> pb::RangeResponse {
+    let mut matching: Vec<(&Vec<u8>, &Kv)> =
+        map.iter().filter(|(key, _)| in_range(key, &request.key, &request.range_end)).collect();
+    let count = matching.len() as i64;
     if request.count_only {
         return pb::RangeResponse { count, ..Default::default() };
     }
@@ -309,30 +320,30 @@ fn range_of(map: &Map, request: &pb::RangeRequest) -> pb::RangeResponse {
     let filtered = filtered.iter().any(|bound| *bound != 0);
     let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
     if request.sort_order == 0 && !filtered && limit < usize::MAX {
-        found.truncate(limit + 1);
+        matching.truncate(limit + 1);
     }
-    found.retain(|(_, kv)| {
-        (request.min_mod_revision == 0 || kv.modified >= request.min_mod_revision)
-            && (request.max_mod_revision == 0 || kv.modified <= request.max_mod_revision)
-            && (request.min_create_revision == 0 || kv.create >= request.min_create_revision)
-            && (request.max_create_revision == 0 || kv.create <= request.max_create_revision)
+    matching.retain(|(_, kv)| {
+        (request.min_mod_revision == 0 || kv.mod_revision >= request.min_mod_revision)
+            && (request.max_mod_revision == 0 || kv.mod_revision <= request.max_mod_revision)
+            && (request.min_create_revision == 0 || kv.create_revision >= request.min_create_revision)
+            && (request.max_create_revision == 0 || kv.create_revision <= request.max_create_revision)
     });
     let descend = request.sort_order == 2;
     if request.sort_order != 0 || request.sort_target != 0 {
-        found.sort_by(|(a_key, a), (b_key, b)| {
+        matching.sort_by(|(a_key, a), (b_key, b)| {
             let order = match request.sort_target {
                 0 => a_key.cmp(b_key),
                 1 => a.version.cmp(&b.version),
-                2 => a.create.cmp(&b.create),
-                3 => a.modified.cmp(&b.modified),
+                2 => a.create_revision.cmp(&b.create_revision),
+                3 => a.mod_revision.cmp(&b.mod_revision),
                 _ => a.value.cmp(&b.value),
             };
             if descend { order.reverse() } else { order }
         });
     }
-    let more = found.len() > limit;
-    found.truncate(limit);
-    let kvs = found.into_iter().map(|(key, kv)| {
+    let more = matching.len() > limit;
+    matching.truncate(limit);
+    let kvs = matching.into_iter().map(|(key, kv)| {
         let record = record(key, kv);
         if request.keys_only { record.without_value() } else { record }
     });

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-use super::model::{Model, ModelEvent, record, within};
+use super::model::{Model, ModelEvent, in_range, record};
 use super::*;
 use pb::compare::TargetUnion;
 use pb::request_op::Request;
@@ -37,7 +37,7 @@ enum Op {
     /// A slice with the checkpoint at this part of history, and keys at most.
     Slice(u8, usize),
     /// Records are put away up to this part of history, in volumes of so many bytes.
-    Settle(u8, usize),
+    Flush(u8, usize),
     /// A range at this part of history; more than 100 = the newest.
     Range(pb::RangeRequest, u8),
     Page(Bytes, Bytes, u8, usize, bool),
@@ -47,9 +47,9 @@ enum Op {
     /// A store that has fallen behind is given the state of the one under test, and is under test from now on.
     Replace,
     /// The process ends in good order, and the next one goes on.
-    Hibernate,
+    Restart,
     /// It is killed, and the next one goes on with a still.
-    Kill,
+    Crash,
 }
 
 fn any_key() -> impl Strategy<Value = Bytes> {
@@ -115,17 +115,17 @@ fn any_range_request() -> impl Strategy<Value = pb::RangeRequest> {
 }
 
 fn any_compare() -> impl Strategy<Value = pb::Compare> {
-    (any_range(), 0..4_i32, 0..5_i32, 0..6_i64).prop_map(|((key, range_end), result, target, wanted)| pb::Compare {
+    (any_range(), 0..4_i32, 0..5_i32, 0..6_i64).prop_map(|((key, range_end), result, target, operand)| pb::Compare {
         result,
         target,
         key,
         range_end,
         target_union: Some(match target {
-            0 => TargetUnion::Version(wanted),
-            1 => TargetUnion::CreateRevision(wanted),
-            2 => TargetUnion::ModRevision(wanted),
-            3 => TargetUnion::Value(vec![b'v'; wanted as usize].into()),
-            _ => TargetUnion::Lease(wanted),
+            0 => TargetUnion::Version(operand),
+            1 => TargetUnion::CreateRevision(operand),
+            2 => TargetUnion::ModRevision(operand),
+            3 => TargetUnion::Value(vec![b'v'; operand as usize].into()),
+            _ => TargetUnion::Lease(operand),
         }),
     })
 }
@@ -175,7 +175,7 @@ fn any_op() -> impl Strategy<Value = Op> {
         1 => (1..4_i64).prop_map(|id| Op::Command(revoke(id))),
         2 => (0..120_u8).prop_map(Op::Compact),
         6 => (0..=100_u8, 1..40_usize).prop_map(|(up_to, keys)| Op::Slice(up_to, keys)),
-        6 => (0..=100_u8, 20..400_usize).prop_map(|(up_to, bytes)| Op::Settle(up_to, bytes)),
+        6 => (0..=100_u8, 20..400_usize).prop_map(|(up_to, bytes)| Op::Flush(up_to, bytes)),
         10 => (any_range_request(), 0..250_u8).prop_map(|(range, at)| Op::Range(range, at)),
         4 => (any_range(), 0..200_u8, 1..20_usize, any::<bool>())
             .prop_map(|((key, end), at, max, keys_only)| Op::Page(key, end, at, max, keys_only)),
@@ -183,18 +183,18 @@ fn any_op() -> impl Strategy<Value = Op> {
         2 => Just(Op::Pin),
         1 => Just(Op::Restore),
         1 => Just(Op::Replace),
-        2 => Just(Op::Hibernate),
-        2 => Just(Op::Kill),
+        2 => Just(Op::Restart),
+        2 => Just(Op::Crash),
     ]
 }
 
 /// The store under test, what it must be, and what was seen of it.
-struct Run {
+struct Harness {
     store: Store,
     /// Gets the same commands but is never compacted physically.
-    twin: Store,
+    uncompacted: Store,
     /// What was under test before the last replacement, and has stood still since.
-    behind: Store,
+    lagging: Store,
     model: Model,
     /// The `up_to` of the last slice; it never falls.
     checkpoint: i64,
@@ -205,22 +205,22 @@ struct Run {
     written: std::collections::BTreeMap<Revision, Vec<u8>>,
 }
 
-impl Run {
+impl Harness {
     fn new() -> Self {
-        let (store, twin, behind, model) = (Store::new(), Store::new(), Store::new(), Model::new());
+        let (store, uncompacted, lagging, model) = (Store::new(), Store::new(), Store::new(), Model::new());
         let (pins, dropped, written) = Default::default();
-        Self { store, twin, behind, model, checkpoint: 0, pins, dropped, written }
+        Self { store, uncompacted, lagging, model, checkpoint: 0, pins, dropped, written }
     }
 
     fn step(&mut self, op: Op) {
         match op {
-            Op::Command(command) => self.command(&command),
-            Op::Compact(part) => {
-                let revision = self.model.revision() * i64::from(part) / 100;
-                self.command(&compact(revision));
+            Op::Command(command) => self.apply(&command),
+            Op::Compact(percent) => {
+                let revision = self.model.revision() * i64::from(percent) / 100;
+                self.apply(&compact(revision));
             }
-            Op::Slice(part, keys_max) => {
-                self.checkpoint = self.checkpoint.max(self.model.revision() * i64::from(part) / 100);
+            Op::Slice(percent, keys_max) => {
+                self.checkpoint = self.checkpoint.max(self.model.revision() * i64::from(percent) / 100);
                 let up_to = self.checkpoint;
                 let slice = self.store.compact_slice(up_to, keys_max);
                 for (revision, _) in slice.dropped {
@@ -228,73 +228,75 @@ impl Run {
                     assert!(self.dropped.insert(revision), "{revision:?} is dropped once");
                 }
             }
-            Op::Settle(part, bytes) => {
-                let (store, replacements) = (&self.store, self.store.replacements());
-                let up_to = self.model.revision() * i64::from(part) / 100;
-                for packing in [store.pack(up_to, 0, bytes), store.repack(bytes)].into_iter().flatten() {
-                    store.settle(packing.in_memory(), replacements);
+            Op::Flush(percent, bytes) => {
+                let (store, generation) = (&self.store, self.store.generation());
+                let up_to = self.model.revision() * i64::from(percent) / 100;
+                for builder in [store.prepare_flush(up_to, 0, bytes), store.prepare_gc(bytes)].into_iter().flatten() {
+                    store.install_flushed(builder.finish_in_memory(), generation);
                 }
             }
-            Op::Range(mut range, part) => {
-                range.revision = self.revision_at(part);
+            Op::Range(mut range, percent) => {
+                range.revision = self.revision_at(percent);
                 assert_eq!(self.store.view().range(&range), self.model.range(&range), "{range:?}");
             }
-            Op::Page(key, end, part, keys_max, keys_only) => {
-                let at = self.revision_at(part);
-                self.pages(&key, &end, at, keys_max, keys_only);
+            Op::Page(key, end, percent, keys_max, keys_only) => {
+                let at = self.revision_at(percent);
+                self.check_paging(&key, &end, at, keys_max, keys_only);
             }
             Op::ReadTxn(txn) => assert_eq!(self.store.view().txn(&txn), self.model.txn(&txn)),
             Op::Pin => self.pins.push((self.store.view(), self.model.clone())),
             Op::Restore => {
-                self.store = restored(&self.store);
-                self.drop_what_no_snapshot_holds();
+                self.store = restore_from_snapshot(&self.store);
+                self.mark_omitted_as_dropped();
             }
-            Op::Hibernate => self.store = awoken(&self.store),
-            Op::Kill => self.store = killed(&self.store),
+            Op::Restart => self.store = restart_gracefully(&self.store),
+            Op::Crash => self.store = restart_after_crash(&self.store),
             Op::Replace => {
-                let put_bytes = self.behind.sizes().put_bytes;
-                let replacements = self.behind.replacements();
-                let before = (self.behind.view(), self.behind.meta(), self.behind.hash_kv(0));
-                let old = self.behind.replace(restored(&self.store));
+                let put_bytes = self.lagging.sizes().put_bytes;
+                let generation = self.lagging.generation();
+                let before = (self.lagging.view(), self.lagging.meta(), self.lagging.hash_kv(0));
+                let old = self.lagging.replace(restore_from_snapshot(&self.store));
                 assert_eq!((old.meta(), old.hash_kv(0)), (before.1, before.2), "the old state comes out whole");
                 assert_eq!(before.0.records(), old.view().records(), "a pinned view stays");
-                assert_eq!(self.behind.sizes().put_bytes, put_bytes, "bytes put are counted on");
-                assert_eq!(self.behind.replacements(), replacements + 1);
-                assert_eq!(self.behind.meta(), self.store.meta());
-                std::mem::swap(&mut self.store, &mut self.behind);
-                self.drop_what_no_snapshot_holds();
+                assert_eq!(self.lagging.sizes().put_bytes, put_bytes, "bytes put are counted on");
+                assert_eq!(self.lagging.generation(), generation + 1);
+                assert_eq!(self.lagging.meta(), self.store.meta());
+                std::mem::swap(&mut self.store, &mut self.lagging);
+                self.mark_omitted_as_dropped();
             }
         }
     }
 
     /// What a snapshot leaves out counts as dropped.
-    fn drop_what_no_snapshot_holds(&mut self) {
-        let kept: std::collections::BTreeSet<_> =
+    fn mark_omitted_as_dropped(&mut self) {
+        let retained: std::collections::BTreeSet<_> =
             self.store.view().records().iter().map(|(revision, ..)| *revision).collect();
-        self.dropped.extend(self.written.keys().filter(|revision| !kept.contains(revision)));
+        self.dropped.extend(self.written.keys().filter(|revision| !retained.contains(revision)));
     }
 
-    fn revision_at(&self, part: u8) -> i64 {
+    fn revision_at(&self, percent: u8) -> i64 {
         // Up to 10 % into the future.
-        if part > 110 { 0 } else { self.model.revision() * i64::from(part) / 100 }
+        if percent > 110 { 0 } else { self.model.revision() * i64::from(percent) / 100 }
     }
 
-    fn command(&mut self, command: &Command) {
+    fn apply(&mut self, command: &Command) {
         let before = self.model.revision();
         let response = self.model.apply(command);
-        let expected = Applied { revision: self.model.revision(), response };
+        let expected = ApplyResult { revision: self.model.revision(), response };
         let (applied, effects) = self.store.apply(command);
         assert_eq!(applied, expected, "{command:?}");
         // The twin is a member on which nobody waits, or somebody who reads what is long by himself.
-        let answers = if before % 2 == 0 { Answers::Brief } else { Answers::Unheard };
-        let (of_twin, twin_effects) = self.twin.apply_answering(command, answers);
-        assert_eq!(of_twin.revision, expected.revision);
-        match of_twin.response {
-            Ok(Response::LongTxn(answer)) => assert_eq!(Ok(Response::Txn(answer.read(None))), expected.response),
-            response if answers == Answers::Brief => assert_eq!(response, expected.response),
+        let mode = if before % 2 == 0 { ResponseMode::Deferred } else { ResponseMode::StatusOnly };
+        let (other_result, other_effects) = self.uncompacted.apply_with_mode(command, mode);
+        assert_eq!(other_result.revision, expected.revision);
+        match other_result.response {
+            Ok(Response::DeferredTxn(response)) => {
+                assert_eq!(Ok(Response::Txn(response.resolve(None))), expected.response)
+            }
+            response if mode == ResponseMode::Deferred => assert_eq!(response, expected.response),
             response => assert_eq!(response.err(), expected.response.err()),
         }
-        assert_eq!(effects.events, twin_effects.events);
+        assert_eq!(effects.events, other_effects.events);
         if self.model.revision() == before {
             assert_eq!(effects.events, None);
             return;
@@ -308,7 +310,7 @@ impl Run {
     }
 
     /// Pages through a range until its end.
-    fn pages(&self, key: &Bytes, end: &Bytes, at: i64, keys_max: usize, keys_only: bool) {
+    fn check_paging(&self, key: &Bytes, end: &Bytes, at: i64, keys_max: usize, keys_only: bool) {
         let view = self.store.view();
         let all = pb::RangeRequest {
             key: key.clone(),
@@ -318,7 +320,7 @@ impl Run {
             ..Default::default()
         };
         let expected = self.model.range(&all).map(|response| response.kvs);
-        let mut found = Vec::new();
+        let mut actual = Vec::new();
         let mut next = Some(key.clone());
         while let Some(from) = next {
             let request = pb::RangeRequest { key: from, ..all.clone() };
@@ -326,7 +328,7 @@ impl Run {
                 Ok(page) => {
                     assert!(page.records.len() <= keys_max);
                     assert!(!page.records.is_empty() || page.next.is_none());
-                    found.extend(page.records);
+                    actual.extend(page.records);
                     next = page.next;
                 }
                 Err(error) => {
@@ -335,7 +337,7 @@ impl Run {
                 }
             }
         }
-        assert_eq!(Ok(found), expected);
+        assert_eq!(Ok(actual), expected);
     }
 
     /// Everything that must hold at any time.
@@ -343,23 +345,23 @@ impl Run {
         let (store, model) = (&self.store, &self.model);
         assert_eq!(store.revision(), model.revision());
         assert_eq!(store.compact_revision(), model.compact_revision);
-        store.view().index.check();
+        store.view().index.check_invariants();
         self.check_sizes();
-        self.check_volumes();
+        self.check_blob_files();
         self.check_history();
         self.check_counts();
         let leases: Vec<_> = model.leases.iter().map(|(id, ttl)| (*id, *ttl)).collect();
         assert_eq!(store.leases(), leases);
-        assert_eq!(store.attached_keys(), leases.iter().map(|(id, _)| store.lease_key_count(*id)).sum::<usize>());
+        assert_eq!(store.attached_key_count(), leases.iter().map(|(id, _)| store.lease_key_count(*id)).sum::<usize>());
         for id in model.leases.keys() {
             let keys: Vec<Vec<u8>> = store.lease(*id).unwrap().keys.iter().map(|key| key.to_vec()).collect();
             assert_eq!(keys, model.lease_keys(*id), "keys of lease {id}");
         }
         for revision in [0, model.compact_revision, i64::midpoint(model.compact_revision, model.revision())] {
-            assert_eq!(store.hash_kv(revision), self.twin.hash_kv(revision), "hash at {revision}");
+            assert_eq!(store.hash_kv(revision), self.uncompacted.hash_kv(revision), "hash at {revision}");
         }
         for (view, model) in &self.pins {
-            view.index.check();
+            view.index.check_invariants();
             assert_eq!(view.revision(), model.revision());
             assert_eq!(view.range(&range("\0", "\0")), model.range(&range("\0", "\0")), "a pinned view stays");
             assert_eq!(view.count(b"\0", b"\0"), model.newest().len() as i64);
@@ -369,9 +371,9 @@ impl Run {
     fn check_sizes(&self) {
         let mut expected = Sizes { put_bytes: self.store.sizes().put_bytes, ..Sizes::default() };
         self.store.view().index.for_each(|entry| {
-            for (at, version) in entry.versions().enumerate() {
+            for (pos, version) in entry.versions().enumerate() {
                 let bytes = version.record().as_bytes().len() as u64;
-                if at == 0 && !version.is_tombstone() {
+                if pos == 0 && !version.is_tombstone() {
                     expected.live_bytes += bytes;
                     expected.keys += 1;
                 } else {
@@ -384,20 +386,21 @@ impl Run {
     }
 
     /// A volume counts as live exactly what the index has of it, and those without that go.
-    fn check_volumes(&self) {
-        self.store.drop_empty_volumes();
-        for volume in &self.store.data.read().volumes {
+    fn check_blob_files(&self) {
+        self.store.drop_empty_blob_files();
+        for blob_file in &self.store.data.read().blob_files {
             let mut live_bytes = 0;
             self.store.view().index.for_each(|entry| {
-                let records = entry.versions().map(|version| version.record()).filter(|record| volume.holds(record));
+                let records =
+                    entry.versions().map(|version| version.record()).filter(|record| blob_file.contains(record));
                 live_bytes += records.map(|record| record.as_bytes().len() as u64).sum::<u64>();
             });
-            assert_eq!(volume.live_bytes(), live_bytes);
-            assert!(live_bytes > 0 || volume.last() >= self.model.compact_revision);
+            assert_eq!(blob_file.live_bytes(), live_bytes);
+            assert!(live_bytes > 0 || blob_file.last_revision() >= self.model.compact_revision);
         }
-        let volumes = self.store.volumes();
+        let blob_files = self.store.blob_files();
         for block in self.store.view().index.blocks() {
-            let is_known = volumes.iter().any(|volume| std::sync::Arc::ptr_eq(volume.block(), block));
+            let is_known = blob_files.iter().any(|blob_file| std::sync::Arc::ptr_eq(blob_file.block(), block));
             assert!(is_known, "the index keeps a volume alive that is gone");
         }
     }
@@ -406,10 +409,10 @@ impl Run {
     fn history(&self, mut after: i64) -> Vec<SharedBatch> {
         let mut all = Vec::new();
         loop {
-            let some = self.store.history(after, i64::MAX, usize::MAX, usize::MAX).unwrap();
-            let Some(last) = some.last() else { return all };
+            let batches = self.store.history(after, i64::MAX, usize::MAX, usize::MAX).unwrap();
+            let Some(last) = batches.last() else { return all };
             after = last.revision;
-            all.extend(some);
+            all.extend(batches);
         }
     }
 
@@ -430,13 +433,13 @@ impl Run {
         let slice = self.store.history(compacted.max(1), i64::MAX, 3, usize::MAX).unwrap();
         let mut after = all.iter().filter(|batch| batch.revision > compacted.max(1)).take(3).peekable();
         assert_eq!(slice.is_empty(), after.peek().is_none());
-        assert!(slice.iter().zip(after).all(|(found, expected)| found == expected));
+        assert!(slice.iter().zip(after).all(|(actual, expected)| actual == expected));
     }
 
     fn check_counts(&self) {
         let view = self.store.view();
-        let whole = (key(7), Bytes::from_static(&[0]));
-        for (start, end) in [(key(0), key(60)), (key(3), key(85)), (key(40), key(44)), whole] {
+        let full_range = (key(7), Bytes::from_static(&[0]));
+        for (start, end) in [(key(0), key(60)), (key(3), key(85)), (key(40), key(44)), full_range] {
             for at in self.model.compact_revision.max(1)..=self.model.revision() {
                 let request = pb::RangeRequest {
                     key: start.clone(),
@@ -446,7 +449,7 @@ impl Run {
                     ..Default::default()
                 };
                 let keys = self.model.states[at as usize].keys();
-                let expected = keys.filter(|key| within(key, &start, &end)).count() as i64;
+                let expected = keys.filter(|key| in_range(key, &start, &end)).count() as i64;
                 assert_eq!(view.range(&request).unwrap().count, expected, "{start:?} {end:?} at {at}");
             }
         }
@@ -455,7 +458,7 @@ impl Run {
     /// After full compaction exactly what must be kept is kept, and everything else was reported as dropped once.
     fn finish(mut self) {
         self.check();
-        let twin_sizes = self.twin.sizes();
+        let uncompacted_sizes = self.uncompacted.sizes();
         let hash = self.store.hash_kv(0);
         for (revision, _) in compact_fully(&self.store, i64::MAX) {
             assert!(self.dropped.insert(revision), "{revision:?} is dropped once");
@@ -463,9 +466,9 @@ impl Run {
         self.check();
         assert_eq!(self.store.hash_kv(0), hash, "physical compaction does not show");
         let records = self.store.view().records();
-        let kept: std::collections::BTreeSet<_> =
+        let retained: std::collections::BTreeSet<_> =
             records.iter().map(|(revision, _, record)| (revision.main, record.key().to_vec())).collect();
-        assert_eq!(kept, self.model.kept());
+        assert_eq!(retained, self.model.retained());
         let mut in_index = Vec::new();
         self.store.view().index.for_each(|entry| in_index.extend(entry.versions().map(|v| v.revision())));
         in_index.sort();
@@ -474,13 +477,13 @@ impl Run {
             self.written.keys().filter(|revision| in_index.binary_search(revision).is_err()).copied().collect();
         assert_eq!(self.dropped, dropped);
         // Nothing depends on when the slices ran.
-        compact_fully(&self.twin, i64::MAX);
-        assert_eq!(self.twin.view().records(), records);
-        assert!(self.twin.sizes().history_bytes <= twin_sizes.history_bytes);
-        let again = restored(&self.store);
-        assert_eq!(again.view().records(), records);
-        assert_eq!(again.meta(), self.store.meta());
-        self.store = again;
+        compact_fully(&self.uncompacted, i64::MAX);
+        assert_eq!(self.uncompacted.view().records(), records);
+        assert!(self.uncompacted.sizes().history_bytes <= uncompacted_sizes.history_bytes);
+        let rebuilt = restore_from_snapshot(&self.store);
+        assert_eq!(rebuilt.view().records(), records);
+        assert_eq!(rebuilt.meta(), self.store.meta());
+        self.store = rebuilt;
         self.check();
     }
 }
@@ -499,15 +502,15 @@ fn assert_batch(batch: &EventBatch, expected: &[ModelEvent]) {
 
 /// Otherwise the test below would say nothing of them.
 #[test]
-fn such_sequences_pack_versions_in_every_form_and_compact_them() {
+fn generated_sequences_cover_every_packed_representation() {
     let mut runner = TestRunner::deterministic();
     let (mut packed, mut compacted) = ([0; 3], [0; 3]);
     for _ in 0..60 {
-        let mut run = Run::new();
+        let mut harness = Harness::new();
         for op in vec(any_op(), 1..160).new_tree(&mut runner).unwrap().current() {
-            let (before, is_slice) = (run.store.view().index.packed_keys(), matches!(op, Op::Slice(..)));
-            run.step(op);
-            let after = run.store.view().index.packed_keys();
+            let (before, is_slice) = (harness.store.view().index.packed_keys(), matches!(op, Op::Slice(..)));
+            harness.step(op);
+            let after = harness.store.view().index.packed_keys();
             for form in 0..3 {
                 packed[form] += usize::from(after[form] > before[form]);
                 compacted[form] += usize::from(is_slice && after[form] < before[form]);
@@ -522,14 +525,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_sequence_of_commands_behaves_as_the_model(ops in vec(any_op(), 1..160)) {
-        let mut run = Run::new();
-        for (at, op) in ops.into_iter().enumerate() {
-            run.step(op);
-            if at % 16 == 0 {
-                run.check();
+    fn store_matches_the_model(ops in vec(any_op(), 1..160)) {
+        let mut harness = Harness::new();
+        for (step, op) in ops.into_iter().enumerate() {
+            harness.step(op);
+            if step % 16 == 0 {
+                harness.check();
             }
         }
-        run.finish();
+        harness.finish();
     }
 }

@@ -4,17 +4,17 @@
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 
-use super::{Engine, Error, Visitor, WriteBatch, assert_key};
+use super::{Backend, Error, Visitor, WriteBatch, assert_key};
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
-pub struct MemoryEngine {
+pub struct MemoryBackend {
     entries: BTreeMap<Vec<u8>, Vec<u8>>,
     /// For each key changed since the last flush, what it was then.
     unsynced: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
-impl MemoryEngine {
+impl MemoryBackend {
     /// Forgets every batch since the last flush.
     pub fn crash(&mut self) {
         for (key, old) in std::mem::take(&mut self.unsynced) {
@@ -23,7 +23,7 @@ impl MemoryEngine {
     }
 }
 
-impl Engine for MemoryEngine {
+impl Backend for MemoryBackend {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         Ok(self.entries.get(key).cloned())
     }
@@ -41,7 +41,7 @@ impl Engine for MemoryEngine {
     }
 
     fn write(&mut self, batch: &WriteBatch) -> Result<(), Error> {
-        assert!(batch.stored().next().is_none(), "there are no files here");
+        assert!(batch.blobs().next().is_none(), "there are no files here");
         for (key, value) in batch.changes() {
             assert_key(key);
             let old = set(&mut self.entries, key, value.map(<[u8]>::to_vec));
@@ -72,24 +72,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_crash_takes_what_was_not_flushed_and_nothing_else() {
-        let mut engine = MemoryEngine::default();
+    fn crash_discards_only_unflushed_batches() {
+        let mut backend = MemoryBackend::default();
         let mut batch = WriteBatch::default();
         batch.put(b"kept", b"1");
         batch.put(b"changed", b"1");
-        engine.write(&batch).unwrap();
-        engine.flush().unwrap();
+        backend.write(&batch).unwrap();
+        backend.flush().unwrap();
         batch.clear();
         batch.delete(b"kept");
         batch.put(b"changed", b"2");
         batch.put(b"new", b"2");
-        engine.write(&batch).unwrap();
+        backend.write(&batch).unwrap();
         batch.clear();
         batch.put(b"changed", b"3");
-        engine.write(&batch).unwrap();
-        engine.crash();
-        assert_eq!(engine.get(b"kept").unwrap().as_deref(), Some(&b"1"[..]));
-        assert_eq!(engine.get(b"changed").unwrap().as_deref(), Some(&b"1"[..]));
-        assert_eq!(engine.get(b"new").unwrap(), None);
+        backend.write(&batch).unwrap();
+        backend.crash();
+        assert_eq!(backend.get(b"kept").unwrap().as_deref(), Some(&b"1"[..]));
+        assert_eq!(backend.get(b"changed").unwrap().as_deref(), Some(&b"1"[..]));
+        assert_eq!(backend.get(b"new").unwrap(), None);
     }
 }

@@ -92,15 +92,15 @@ impl Error {
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Error> + 'a;
 
 /// The same for [`Engine::scan_unread`].
-pub type UnreadVisitor<'a> = dyn FnMut(&[u8], Found<'_>) -> Result<ControlFlow<()>, Error> + 'a;
+pub type LazyVisitor<'a> = dyn FnMut(&[u8], LazyValue<'_>) -> Result<ControlFlow<()>, Error> + 'a;
 
 /// The value of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found<'a> {
+pub enum LazyValue<'a> {
     /// It.
-    Value(&'a [u8]),
+    Inline(&'a [u8]),
     /// Where it lies. Whoever reads it there has to look at its checksum.
-    Stored(Stored),
+    Blob(BlobRef),
 }
 
 /// A sorted byte-key store with one writer.
@@ -114,7 +114,7 @@ pub enum Found<'a> {
 /// - **Visible.** A batch is seen by [`Engine::get`] and [`Engine::scan`] as soon as `write` returned.
 /// - **Honest.** What was flushed is either read back as written, or the next opening fails: never silently older.
 /// - One caller at a time; engines are `Send`, not necessarily `Sync`.
-pub trait Engine: Send {
+pub trait Backend: Send {
     /// The value of a key.
     ///
     /// # Errors
@@ -131,12 +131,12 @@ pub trait Engine: Send {
     ///
     /// # Errors
     /// As there.
-    fn scan_unread(&self, from: &[u8], to: &[u8], visit: &mut UnreadVisitor<'_>) -> Result<(), Error> {
-        self.scan(from, to, &mut |key, value| visit(key, Found::Value(value)))
+    fn scan_lazy(&self, from: &[u8], to: &[u8], visit: &mut LazyVisitor<'_>) -> Result<(), Error> {
+        self.scan(from, to, &mut |key, value| visit(key, LazyValue::Inline(value)))
     }
 
     /// Where such a file is.
-    fn file(&self, _number: u32) -> Option<PathBuf> {
+    fn blob_path(&self, _number: u32) -> Option<PathBuf> {
         None
     }
 
@@ -154,7 +154,7 @@ pub trait Engine: Send {
 
     /// Records which WAL entry the next flush reaches, in a place that a start can read without
     /// opening the store. It is only a hint, so a failure is logged and not returned.
-    fn note_applied(&mut self, _index: u64) {}
+    fn set_applied_hint(&mut self, _index: u64) {}
 
     /// The data key that values are encrypted with; 0 if they are in clear.
     fn key_id(&self) -> u64 {
@@ -163,12 +163,12 @@ pub trait Engine: Send {
 
     /// Whether values are not encrypted as they would be in a new store. What [`Engine::write`] adds is as the others are, so the
     /// store is to be replaced before.
-    fn is_outdated(&self) -> bool {
+    fn has_outdated_key(&self) -> bool {
         false
     }
 
     /// About what the engine holds in memory for what was read and written.
-    fn held_bytes(&self) -> u64 {
+    fn cached_bytes(&self) -> u64 {
         0
     }
 
@@ -178,7 +178,7 @@ pub trait Engine: Send {
     ///
     /// # Errors
     /// [`Error`]
-    fn begin_file(&mut self, _bytes: usize) -> Result<Option<(u32, PathBuf)>, Error> {
+    fn allocate_blob_file(&mut self, _bytes: usize) -> Result<Option<(u32, PathBuf)>, Error> {
         Ok(None)
     }
 
@@ -186,7 +186,7 @@ pub trait Engine: Send {
     ///
     /// # Errors
     /// [`Error`]
-    fn tidy(&mut self) -> Result<(), Error> {
+    fn collect_blob_garbage(&mut self) -> Result<(), Error> {
         Ok(())
     }
 
@@ -195,7 +195,7 @@ pub trait Engine: Send {
     ///
     /// # Errors
     /// [`Error`]
-    fn relieve(&mut self, _held_bytes_max: u64) -> Result<(), Error> {
+    fn trim_cache(&mut self, _cached_bytes_max: u64) -> Result<(), Error> {
         Ok(())
     }
 
@@ -208,26 +208,26 @@ pub trait Engine: Send {
 
 /// A value that lies in a file which [`Engine::begin_file`] has named.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stored {
+pub struct BlobRef {
     /// The file's number.
     pub file: u32,
     /// Where the value begins in it.
-    pub at: u32,
+    pub offset: u32,
     /// How long it is.
     pub bytes: u32,
     /// Its CRC32.
     pub crc: u32,
 }
 
-impl Stored {
+impl BlobRef {
     /// Where in the file it lies.
-    pub fn place(&self) -> Range<usize> {
-        self.at as usize..self.at as usize + self.bytes as usize
+    pub fn range(&self) -> Range<usize> {
+        self.offset as usize..self.offset as usize + self.bytes as usize
     }
 
     /// The value, in the bytes of the file, if it is as it was written.
     pub fn read<'a>(&self, file: &'a [u8]) -> Option<&'a [u8]> {
-        file.get(self.place()).filter(|value| crc32fast::hash(value) == self.crc)
+        file.get(self.range()).filter(|value| crc32fast::hash(value) == self.crc)
     }
 }
 
@@ -237,37 +237,37 @@ impl Stored {
 pub struct WriteBatch {
     bytes: Vec<u8>,
     changes: Vec<(Range<usize>, Option<Range<usize>>)>,
-    stored: Vec<(Range<usize>, Stored)>,
+    blobs: Vec<(Range<usize>, BlobRef)>,
 }
 
 impl WriteBatch {
     /// Adds a write; a later change of the same key wins.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        let key = self.keep(key);
-        let value = self.keep(value);
+        let key = self.append(key);
+        let value = self.append(value);
         self.changes.push((key, Some(value)));
     }
 
     /// Adds a write of a value that lies in a file already. The batch has no other change of this key.
-    pub fn put_stored(&mut self, key: &[u8], value: Stored) {
-        let key = self.keep(key);
-        self.stored.push((key, value));
+    pub fn put_blob(&mut self, key: &[u8], value: BlobRef) {
+        let key = self.append(key);
+        self.blobs.push((key, value));
     }
 
     /// Adds a removal; removing what is not there is no error.
     pub fn delete(&mut self, key: &[u8]) {
-        let key = self.keep(key);
+        let key = self.append(key);
         self.changes.push((key, None));
     }
 
     /// How many changes were added.
     pub fn len(&self) -> usize {
-        self.changes.len() + self.stored.len()
+        self.changes.len() + self.blobs.len()
     }
 
     /// Whether nothing was added.
     pub fn is_empty(&self) -> bool {
-        self.changes.is_empty() && self.stored.is_empty()
+        self.changes.is_empty() && self.blobs.is_empty()
     }
 
     /// Bytes of keys and values added.
@@ -279,12 +279,12 @@ impl WriteBatch {
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.changes.clear();
-        self.stored.clear();
+        self.blobs.clear();
     }
 
     /// The values that lie in files, by key.
-    pub fn stored(&self) -> impl Iterator<Item = (&[u8], &Stored)> {
-        self.stored.iter().map(|(key, value)| (&self.bytes[key.clone()], value))
+    pub fn blobs(&self) -> impl Iterator<Item = (&[u8], &BlobRef)> {
+        self.blobs.iter().map(|(key, value)| (&self.bytes[key.clone()], value))
     }
 
     /// What else the batch comes to: each key once, in ascending order, with its new value or `None`.
@@ -304,7 +304,7 @@ impl WriteBatch {
         sorted
     }
 
-    fn keep(&mut self, bytes: &[u8]) -> Range<usize> {
+    fn append(&mut self, bytes: &[u8]) -> Range<usize> {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(bytes);
         start..self.bytes.len()
@@ -410,23 +410,23 @@ impl PageKey {
     const BYTES: usize = 9;
 
     /// The page of a main revision.
-    pub fn of(main: i64) -> Self {
+    pub fn containing(main: i64) -> Self {
         Self(main | (PAGE_REVISIONS - 1))
     }
 
     /// The page of the revision that a key begins with, whether it is a page's or a record's own.
-    pub fn at(key: &[u8]) -> Option<Self> {
-        key.first_chunk::<8>().map(|main| Self::of(i64::from_be_bytes(*main)))
+    pub fn for_key(key: &[u8]) -> Option<Self> {
+        key.first_chunk::<8>().map(|main| Self::containing(i64::from_be_bytes(*main)))
     }
 
     /// The least main revision that may lie in it; 0 in the first page, where no record is.
-    pub fn first(&self) -> i64 {
+    pub fn first_revision(&self) -> i64 {
         self.0 & !(PAGE_REVISIONS - 1)
     }
 
     /// What lies before the keys of all its revisions and its own, and behind those of the pages before.
-    pub fn least_key(&self) -> [u8; 8] {
-        self.first().to_be_bytes()
+    pub fn lower_bound(&self) -> [u8; 8] {
+        self.first_revision().to_be_bytes()
     }
 
     /// The bytes; compare as the pages do.
@@ -441,7 +441,7 @@ impl PageKey {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (last, tag) = bytes.split_first_chunk::<8>()?;
         let last = i64::from_be_bytes(*last);
-        (tag == [Self::TAG] && last > 0 && Self::of(last).0 == last).then_some(Self(last))
+        (tag == [Self::TAG] && last > 0 && Self::containing(last).0 == last).then_some(Self(last))
     }
 }
 
@@ -458,7 +458,7 @@ mod tests {
 
     /// One that became full between the look at its room and the opening of the checkpoint failed the start.
     #[test]
-    fn a_disk_is_full_also_when_only_the_system_says_so() {
+    fn enospc_counts_as_disk_full() {
         let failed = |kind: std::io::ErrorKind| Error::Io { what: "open", path: PathBuf::new(), source: kind.into() };
         assert!(failed(std::io::ErrorKind::StorageFull).is_disk_full());
         assert!(!failed(std::io::ErrorKind::PermissionDenied).is_disk_full());
@@ -466,7 +466,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn revision_keys_sort_as_revisions_do(a in (1i64.., 0i64.., any::<bool>()), b in (1i64.., 0i64.., any::<bool>())) {
+        fn revision_keys_sort_in_revision_order(a in (1i64.., 0i64.., any::<bool>()), b in (1i64.., 0i64.., any::<bool>())) {
             let key = |(main, sub, tombstone)| RevisionKey { main, sub, tombstone };
             prop_assert_eq!(key(a).cmp(&key(b)), key(a).encode().cmp(&key(b).encode()));
             prop_assert_eq!(RevisionKey::decode(&key(a).encode()), Some(key(a)));
@@ -474,17 +474,17 @@ mod tests {
         }
 
         #[test]
-        fn page_keys_sort_as_their_revisions_do(a in 1i64.., b in 1i64..) {
-            let (one, other) = (PageKey::of(a), PageKey::of(b));
-            prop_assert_eq!(one.cmp(&other), one.encode().cmp(&other.encode()));
-            prop_assert_eq!(PageKey::decode(&one.encode()), Some(one));
-            prop_assert_eq!(RevisionKey::decode(&one.encode()), None);
-            prop_assert!(one.first() <= a && a < one.first().saturating_add(PAGE_REVISIONS));
-            prop_assert!(*one.encode() >= *REVISIONS_START && *one.encode() < *REVISIONS_END);
+        fn page_keys_sort_in_revision_order(a in 1i64.., b in 1i64..) {
+            let (page, other) = (PageKey::containing(a), PageKey::containing(b));
+            prop_assert_eq!(page.cmp(&other), page.encode().cmp(&other.encode()));
+            prop_assert_eq!(PageKey::decode(&page.encode()), Some(page));
+            prop_assert_eq!(RevisionKey::decode(&page.encode()), None);
+            prop_assert!(page.first_revision() <= a && a < page.first_revision().saturating_add(PAGE_REVISIONS));
+            prop_assert!(*page.encode() >= *REVISIONS_START && *page.encode() < *REVISIONS_END);
         }
 
         #[test]
-        fn other_bytes_are_no_revision_key(bytes in proptest::collection::vec(any::<u8>(), 0..20)) {
+        fn only_canonical_keys_decode(bytes in proptest::collection::vec(any::<u8>(), 0..20)) {
             if let Some(key) = RevisionKey::decode(&bytes) {
                 prop_assert_eq!(&*key.encode(), &bytes[..]);
             }
@@ -495,14 +495,14 @@ mod tests {
     }
 
     #[test]
-    fn meta_keys_lie_before_the_engine_own_and_those_before_revisions() {
+    fn key_order_is_meta_then_reserved_then_revisions() {
         let meta = meta_key("applied");
         assert!(&meta[..] > META_START && &meta[..] < META_END);
         assert!(&MAIN_ZERO[..] < META_START && META_END < &RESERVED[..] && &RESERVED[..] < REVISIONS_START);
     }
 
     #[test]
-    fn the_last_change_of_a_key_in_a_batch_wins() {
+    fn last_change_to_a_key_wins() {
         let mut batch = WriteBatch::default();
         batch.put(b"b", b"1");
         batch.put(b"a", b"2");

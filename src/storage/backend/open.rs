@@ -4,14 +4,14 @@
 use std::io;
 use std::path::Path;
 
+use super::sled::SledBackend;
 pub use super::sled::SledConfig as Options;
-use super::sled::SledEngine;
-use super::{Engine, Error};
+use super::{Backend, Error};
 
 /// An engine that can be used.
-pub struct Opened {
+pub struct OpenedBackend {
     /// It.
-    pub engine: Box<dyn Engine>,
+    pub backend: Box<dyn Backend>,
     /// Whether it is an empty one, in the place of one that was damaged or did not fit, and was set aside.
     pub is_replaced: bool,
 }
@@ -23,21 +23,21 @@ pub struct Opened {
 /// When the machine is at fault, and not the store.
 pub fn open(
     options: Options,
-    check: impl FnOnce(&dyn Engine) -> Result<(), String> + Send + 'static,
-) -> Result<Opened, Error> {
-    let (engine, aside) = SledEngine::reopen_or_set_aside(options, move |engine| check(engine))?;
-    Ok(Opened { engine: Box::new(engine), is_replaced: aside.is_some() })
+    check: impl FnOnce(&dyn Backend) -> Result<(), String> + Send + 'static,
+) -> Result<OpenedBackend, Error> {
+    let (backend, quarantined) = SledBackend::reopen_or_quarantine(options, move |backend| check(backend))?;
+    Ok(OpenedBackend { backend: Box::new(backend), is_replaced: quarantined.is_some() })
 }
 
 /// As [`open`], without a check. With `may_renew` an empty one takes the place of one whose values are not encrypted as they would be now.
 ///
 /// # Errors
 /// As there.
-pub fn reopen(options: &Options, may_renew: bool) -> Result<Box<dyn Engine>, Error> {
-    let empty = if may_renew { SledEngine::replace_outdated(options)? } else { None };
+pub fn reopen(options: &Options, may_rotate_key: bool) -> Result<Box<dyn Backend>, Error> {
+    let empty = if may_rotate_key { SledBackend::replace_outdated(options)? } else { None };
     match empty {
         Some(empty) => Ok(Box::new(empty)),
-        None => Ok(open(options.clone(), |_| Ok(()))?.engine),
+        None => Ok(open(options.clone(), |_| Ok(()))?.backend),
     }
 }
 
@@ -47,14 +47,14 @@ pub fn reopen(options: &Options, may_renew: bool) -> Result<Box<dyn Engine>, Err
 /// When the machine is at fault.
 pub fn examine(
     options: Options,
-    check: impl FnOnce(&dyn Engine) -> Result<(), String> + Send + 'static,
+    check: impl FnOnce(&dyn Backend) -> Result<(), String> + Send + 'static,
 ) -> Result<Result<(), String>, Error> {
-    SledEngine::examine(options, move |engine| check(engine))
+    SledBackend::examine(options, move |backend| check(backend))
 }
 
 /// The last WAL entry that the engine probably holds, read without opening it.
 pub fn applied_hint(options: &Options) -> Option<u64> {
-    SledEngine::applied_hint(&options.dir)
+    SledBackend::applied_hint(&options.dir)
 }
 
 /// Copies the engine to the new directory `to` and returns the options that open the copy. Opening
@@ -64,6 +64,6 @@ pub fn applied_hint(options: &Options) -> Option<u64> {
 /// # Errors
 /// Any I/O error but corruption; [`io::ErrorKind::FileTooLarge`] above `bytes_max` bytes.
 pub fn copy(options: &Options, to: &Path, bytes_max: u64) -> io::Result<Options> {
-    SledEngine::copy(&options.dir, to, bytes_max)?;
+    SledBackend::copy(&options.dir, to, bytes_max)?;
     Ok(Options { dir: to.to_owned(), ..options.clone() })
 }

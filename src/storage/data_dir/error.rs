@@ -245,12 +245,12 @@ impl Error {
 }
 
 /// Adds the operation and the path to an error of the disk.
-pub(super) fn at<'a>(what: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {
+pub(super) fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {
     move |source| match source.kind() {
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
             Error::NotWritable { dir: path.to_owned(), source }
         }
         io::ErrorKind::NotADirectory => Error::NotADirectory(path.to_owned()),
-        _ => Error::Io { what, path: path.to_owned(), source },
+        _ => Error::Io { what: operation, path: path.to_owned(), source },
     }
 }

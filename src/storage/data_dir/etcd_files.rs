@@ -16,12 +16,12 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::error::at;
+use super::error::io_error;
 use super::{ETCD_DB, ETCD_SNAP, Error, IDENTITY, IMPORTED, Paths, kind, list, set_marker};
 use crate::base::mutants::{Mutant, planted};
 use crate::storage::etcd_snapshot::{Bucket, SnapshotReader};
 use crate::storage::etcd_wal::{self, Tail};
-use crate::storage::fs::{self, Disk, Open};
+use crate::storage::fs::{self, Disk, OpenMode};
 
 const RECORD_FORMAT: u32 = 1;
 /// Bytes on each side of the end of a WAL that its fingerprint covers.
@@ -33,22 +33,22 @@ const DATABASE_HEAD_BYTES: usize = 64 << 10;
 const SUPERSEDED_MAX: u32 = 100;
 
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct ImportRecord {
     format: u32,
-    wals: Vec<WalPrint>,
+    wals: Vec<WalFingerprint>,
     /// `None` once a database named `db` can only be a new restore; see [`freeze`].
-    database: Option<DatabasePrint>,
+    database: Option<DatabaseFingerprint>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct WalPrint {
+struct WalFingerprint {
     file: String,
     end: u64,
     crc: u32,
 }
 
 #[derive(Serialize, Deserialize, PartialEq, Eq)]
-struct DatabasePrint {
+struct DatabaseFingerprint {
     bytes: u64,
     crc: u32,
     index: u64,
@@ -56,13 +56,13 @@ struct DatabasePrint {
 }
 
 /// Which of etcd's files exist.
-pub(super) struct Present {
+pub(super) struct EtcdInventory {
     /// The newest file of each WAL, that of `--wal-dir` first.
     pub wals: Vec<PathBuf>,
     /// A guard file, if there is any.
     pub guard: Option<PathBuf>,
     /// `member/snap/db`, unless it is missing or holds nothing.
-    database: Option<DatabasePrint>,
+    database: Option<DatabaseFingerprint>,
 }
 
 /// How etcd's files compare with the import record.
@@ -75,7 +75,7 @@ pub(super) enum Comparison {
     Unrecorded,
 }
 
-impl Present {
+impl EtcdInventory {
     pub(super) fn find(disk: &dyn Disk, paths: &Paths) -> Result<Self, Error> {
         let (mut wals, mut guard) = (Vec::new(), None);
         for dir in paths.etcd_wal_dirs() {
@@ -85,7 +85,7 @@ impl Present {
                 guard = guard.or(Some(dir.join(etcd_wal::GUARD_FILE)));
             }
         }
-        Ok(Self { wals, guard, database: database_print(disk, &paths.root.join(ETCD_DB))? })
+        Ok(Self { wals, guard, database: database_fingerprint(disk, &paths.root.join(ETCD_DB))? })
     }
 
     pub(super) fn has_database(&self) -> bool {
@@ -99,8 +99,8 @@ impl Present {
         let Some(record) = read_record(disk, paths)? else { return Ok(Comparison::Unrecorded) };
         for newest in &self.wals {
             let mut is_imported = false;
-            for print in record.wals.iter().filter(|print| newest.ends_with(&print.file)) {
-                is_imported |= wal_crc(disk, newest, print.end)? == print.crc;
+            for fingerprint in record.wals.iter().filter(|fingerprint| newest.ends_with(&fingerprint.file)) {
+                is_imported |= wal_crc(disk, newest, fingerprint.end)? == fingerprint.crc;
             }
             if !is_imported {
                 let cause = "is not what kelson imported, so etcd ran again or a restore was copied in";
@@ -128,30 +128,30 @@ pub struct EtcdFiles {
 
 impl EtcdFiles {
     pub(super) fn read(disk: &dyn Disk, paths: &Paths) -> Result<Self, Error> {
-        let present = Present::find(disk, paths)?;
+        let inventory = EtcdInventory::find(disk, paths)?;
         let (mut wals, mut is_guarded) = (Vec::new(), true);
-        for dir in present.wals.iter().map(|newest| fs::parent_of(newest)) {
+        for dir in inventory.wals.iter().map(|newest| fs::parent_of(newest)) {
             wals.push(etcd_wal::tail(disk, dir).map_err(|error| Error::TwoStores {
                 data_dir: paths.root.clone(),
-                log_dir: paths.log.clone(),
+                log_dir: paths.wal.clone(),
                 reason: format!("etcd's WAL cannot be compared with kelson's data ({error})"),
             })?);
             is_guarded &= kind(disk, &dir.join(etcd_wal::GUARD_FILE))?.is_some();
         }
-        let database = present.has_database().then(|| paths.root.join(ETCD_DB));
-        Ok(Self { wals, database, is_guarded, has_any_guard: present.guard.is_some() })
+        let database = inventory.has_database().then(|| paths.root.join(ETCD_DB));
+        Ok(Self { wals, database, is_guarded, has_any_guard: inventory.guard.is_some() })
     }
 }
 
 /// Records durably that etcd's files, as they are now, are the imported ones.
-pub(super) fn record(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
-    let present = Present::find(disk, paths)?;
+pub(super) fn record_import(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
+    let inventory = EtcdInventory::find(disk, paths)?;
     let mut wals = Vec::new();
-    for newest in &present.wals {
+    for newest in &inventory.wals {
         let Tail { file, end, .. } = tail(disk, newest)?;
-        wals.push(WalPrint { file, end, crc: wal_crc(disk, newest, end)? });
+        wals.push(WalFingerprint { file, end, crc: wal_crc(disk, newest, end)? });
     }
-    write_record(disk, paths, &Record { format: RECORD_FORMAT, wals, database: present.database })
+    write_record(disk, paths, &ImportRecord { format: RECORD_FORMAT, wals, database: inventory.database })
 }
 
 /// Renames the imported `member/snap/db` to `<index>.snap.db`, where the index is that of etcd's
@@ -165,11 +165,13 @@ pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
         return Ok(());
     }
     let (snap, db) = (paths.root.join(ETCD_SNAP), paths.root.join(ETCD_DB));
-    let present = Present::find(disk, paths)?;
+    let inventory = EtcdInventory::find(disk, paths)?;
     let mut record = read_record(disk, paths)?;
-    if let Some(database) = &present.database {
-        let Some(record) = record.as_mut().filter(|record| record.database == present.database) else { return Ok(()) };
-        let tail = present.wals.first().map(|newest| tail(disk, newest)).transpose()?;
+    if let Some(database) = &inventory.database {
+        let Some(record) = record.as_mut().filter(|record| record.database == inventory.database) else {
+            return Ok(());
+        };
+        let tail = inventory.wals.first().map(|newest| tail(disk, newest)).transpose()?;
         let index = tail.as_ref().map_or(0, |tail| tail.snapshot_index);
         let frozen = snap.join(format!("{index:016x}.snap.db"));
         if database.index < index && kind(disk, &frozen)?.is_some() {
@@ -179,12 +181,12 @@ pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
             if kind(disk, &frozen)?.is_some() {
                 keep_superseded(disk, &frozen)?;
             }
-            disk.rename(&db, &frozen).map_err(at("rename", &db))?;
+            disk.rename(&db, &frozen).map_err(io_error("rename", &db))?;
         }
-        disk.sync_dir(&snap).map_err(at("sync", &snap))?;
+        disk.sync_dir(&snap).map_err(io_error("sync", &snap))?;
         tracing::info!(file = %frozen.display(), "renamed member/snap/db, which is no longer written and is no backup");
         // Restoring the same snapshot again gives the same files, and must not be ignored.
-        if tail.is_some_and(|tail| tail.is_only_restored()) {
+        if tail.is_some_and(|tail| tail.is_fresh_restore()) {
             record.database = None;
             write_record(disk, paths, record)?;
         }
@@ -195,20 +197,20 @@ pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
     if !list(disk, &snap)?.iter().any(has_snapshot) {
         return set_marker(disk, &db, false);
     }
-    if !disk.open(&db, Open::Read).and_then(|file| file.is_empty()).unwrap_or(false) {
-        fs::replace(disk, &db, &[]).map_err(at("write", &db))?;
+    if !disk.open(&db, OpenMode::Read).and_then(|file| file.is_empty()).unwrap_or(false) {
+        fs::replace(disk, &db, &[]).map_err(io_error("write", &db))?;
     }
     Ok(())
 }
 
 fn keep_superseded(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
     for number in 1..=SUPERSEDED_MAX {
-        let free = path.with_file_name(format!("superseded-{number}.db"));
-        if kind(disk, &free)?.is_none() {
-            return disk.rename(path, &free).map_err(at("rename", path));
+        let target = path.with_file_name(format!("superseded-{number}.db"));
+        if kind(disk, &target)?.is_none() {
+            return disk.rename(path, &target).map_err(io_error("rename", path));
         }
     }
-    Err(at("rename", path)(io::Error::other("remove the files superseded-*.db beside it")))
+    Err(io_error("rename", path)(io::Error::other("remove the files superseded-*.db beside it")))
 }
 
 /// Explains that `file` is no backup, if it is the `member/snap/db` of a kelson member.
@@ -225,41 +227,41 @@ pub fn frozen_database_note(disk: &dyn Disk, file: &Path) -> Option<String> {
 }
 
 fn tail(disk: &dyn Disk, newest: &Path) -> Result<Tail, Error> {
-    etcd_wal::tail(disk, fs::parent_of(newest)).map_err(|error| at("read", newest)(io::Error::other(error)))
+    etcd_wal::tail(disk, fs::parent_of(newest)).map_err(|error| io_error("read", newest)(io::Error::other(error)))
 }
 
 /// The record; `None` if it is missing or corrupt.
-fn read_record(disk: &dyn Disk, paths: &Paths) -> Result<Option<Record>, Error> {
+fn read_record(disk: &dyn Disk, paths: &Paths) -> Result<Option<ImportRecord>, Error> {
     let path = paths.member.join(IMPORTED);
     if kind(disk, &path)?.is_none() {
         return Ok(None);
     }
-    let text = fs::read(disk, &path).map_err(at("read", &path))?;
-    Ok(serde_json::from_slice::<Record>(&text).ok().filter(|record| record.format == RECORD_FORMAT))
+    let text = fs::read(disk, &path).map_err(io_error("read", &path))?;
+    Ok(serde_json::from_slice::<ImportRecord>(&text).ok().filter(|record| record.format == RECORD_FORMAT))
 }
 
-fn write_record(disk: &dyn Disk, paths: &Paths, record: &Record) -> Result<(), Error> {
+fn write_record(disk: &dyn Disk, paths: &Paths, record: &ImportRecord) -> Result<(), Error> {
     let path = paths.member.join(IMPORTED);
     let text = serde_json::to_vec(record).expect("numbers, strings and lists of them have JSON");
-    fs::replace(disk, &path, &text).map_err(at("write", &path))
+    fs::replace(disk, &path, &text).map_err(io_error("write", &path))
 }
 
 /// Bytes beyond the end of the file count as zeroes, because etcd preallocates.
 fn wal_crc(disk: &dyn Disk, path: &Path, end: u64) -> Result<u32, Error> {
     let mut window = vec![0; 2 * WAL_WINDOW_BYTES as usize];
-    let file = disk.open(path, Open::Read).map_err(at("open", path))?;
-    file.read_at(end.saturating_sub(WAL_WINDOW_BYTES), &mut window).map_err(at("read", path))?;
+    let file = disk.open(path, OpenMode::Read).map_err(io_error("open", path))?;
+    file.read_at(end.saturating_sub(WAL_WINDOW_BYTES), &mut window).map_err(io_error("read", path))?;
     Ok(crc32c::crc32c(&window))
 }
 
 /// `None` if the file is missing, empty, or a database to which nothing was ever applied.
-fn database_print(disk: &dyn Disk, path: &Path) -> Result<Option<DatabasePrint>, Error> {
+fn database_fingerprint(disk: &dyn Disk, path: &Path) -> Result<Option<DatabaseFingerprint>, Error> {
     if kind(disk, path)?.is_none() {
         return Ok(None);
     }
-    let file = disk.open(path, Open::Read).map_err(at("open", path))?;
+    let file = disk.open(path, OpenMode::Read).map_err(io_error("open", path))?;
     let mut head = vec![0; DATABASE_HEAD_BYTES];
-    let bytes = file.read_at(0, &mut head).and_then(|_| file.len()).map_err(at("read", path))?;
+    let bytes = file.read_at(0, &mut head).and_then(|_| file.len()).map_err(io_error("read", path))?;
     let position = SnapshotReader::open_on(disk, path)
         .and_then(|reader| Ok((reader.meta()?.consistent_index, reader.last_key(Bucket::Key)?.unwrap_or_default())));
     if bytes == 0 || position.as_ref().is_ok_and(|(index, last_key)| *index == 0 && last_key.is_empty()) {
@@ -267,5 +269,5 @@ fn database_print(disk: &dyn Disk, path: &Path) -> Result<Option<DatabasePrint>,
     }
     // A corrupt database still counts as one.
     let (index, last_key) = position.unwrap_or_default();
-    Ok(Some(DatabasePrint { bytes, crc: crc32c::crc32c(&head), index, last_key }))
+    Ok(Some(DatabaseFingerprint { bytes, crc: crc32c::crc32c(&head), index, last_key }))
 }

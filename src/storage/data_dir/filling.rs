@@ -5,15 +5,15 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::error::at;
+use super::error::io_error;
 use super::{
-    DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, MEMBER, Paths, RESTORING, UNSTARTED, VERSION, create, etcd_files,
-    kind, list, locks, pairing, remove_all, set_marker, unless_denied, wal_file,
+    DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, MEMBER, Paths, RESTORING, UNSTARTED, VERSION, ensure_dir,
+    etcd_files, ignore_not_writable, kind, list, locks, pairing, parse_wal_file_name, remove_all, set_marker,
 };
 use crate::storage::fs::{self, Disk, Kind};
 
 /// Prefix of the temporary directory that a restore from backups creates in its target.
-pub const SCRATCH_PREFIX: &str = ".kelson-restore-";
+pub const TEMP_DIR_PREFIX: &str = ".kelson-restore-";
 /// What may be left beside `member/` after that was removed.
 const LEFTOVERS: [&str; 6] = [LOST_AND_FOUND, LOCK, VERSION, "version.new", RESTORING, "fixtures"];
 /// The files of an earlier member that an import removes. The keys stay, because the earlier
@@ -38,7 +38,7 @@ const VACANT_DEPTH_MAX: u32 = 3;
 /// `member/` was removed or emptied.
 pub fn is_vacant(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
     for name in list(disk, data_dir)? {
-        let is_leftover = LEFTOVERS.contains(&name.as_str()) || name.starts_with(SCRATCH_PREFIX);
+        let is_leftover = LEFTOVERS.contains(&name.as_str()) || name.starts_with(TEMP_DIR_PREFIX);
         if !is_leftover && !is_empty_tree(disk, &data_dir.join(name), VACANT_DEPTH_MAX)? {
             return Ok(false);
         }
@@ -67,44 +67,44 @@ fn is_empty_tree(disk: &dyn Disk, path: &Path, depth: u32) -> Result<bool, Error
 /// Marks a vacant directory as being filled, durably, and creates it if needed. Returns whether it
 /// was created.
 pub fn begin_restore(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
-    let is_made = kind(disk, data_dir)?.is_none();
-    if is_made {
+    let is_created = kind(disk, data_dir)?.is_none();
+    if is_created {
         // A new directory appears with its marker. A trailing slash would put `.new` inside it.
-        let mut beside = data_dir.components().collect::<PathBuf>().into_os_string();
-        beside.push(".new");
-        let beside = Path::new(&beside);
+        let mut staging = data_dir.components().collect::<PathBuf>().into_os_string();
+        staging.push(".new");
+        let staging = Path::new(&staging);
         // An interrupted attempt leaves the marker at most; anything else is the operator's.
-        if list(disk, beside)?.iter().any(|name| name != RESTORING) {
-            let reason = io::Error::other(format!("{} is in the way: move it away", beside.display()));
-            return Err(at("make", data_dir)(reason));
+        if list(disk, staging)?.iter().any(|name| name != RESTORING) {
+            let reason = io::Error::other(format!("{} is in the way: move it away", staging.display()));
+            return Err(io_error("make", data_dir)(reason));
         }
-        create(disk, beside)?;
-        set_marker(disk, &beside.join(RESTORING), true)?;
-        disk.rename(beside, data_dir).map_err(at("rename", beside))?;
+        ensure_dir(disk, staging)?;
+        set_marker(disk, &staging.join(RESTORING), true)?;
+        disk.rename(staging, data_dir).map_err(io_error("rename", staging))?;
         let parent = fs::parent_of(data_dir);
-        disk.sync_dir(parent).map_err(at("sync", parent))?;
+        disk.sync_dir(parent).map_err(io_error("sync", parent))?;
     }
-    unless_denied(set_marker(disk, &data_dir.join(RESTORING), true))?;
+    ignore_not_writable(set_marker(disk, &data_dir.join(RESTORING), true))?;
     let member = data_dir.join(MEMBER);
-    create(disk, &member)?;
+    ensure_dir(disk, &member)?;
     set_marker(disk, &member.join(RESTORING), true)?;
-    Ok(is_made)
+    Ok(is_created)
 }
 
 /// Undoes [`begin_restore`] and removes what was written since. The directory must be closed.
-pub fn give_up_restore(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>, is_made: bool) -> Result<(), Error> {
+pub fn abort_restore(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>, is_created: bool) -> Result<(), Error> {
     let paths = Paths::new(data_dir, wal_dir);
-    let is_wal = |name: &str| name == LOCK || pairing::is_label(name) || wal_file(name).is_some();
-    remove_where(disk, &paths.log, is_wal)?;
-    empty_dir(disk, &paths.member).map_err(at("empty", &paths.member))?;
+    let is_wal = |name: &str| name == LOCK || pairing::is_label(name) || parse_wal_file_name(name).is_some();
+    remove_where(disk, &paths.wal, is_wal)?;
+    empty_dir(disk, &paths.member).map_err(io_error("empty", &paths.member))?;
     for name in [LOCK, VERSION] {
-        unless_denied(set_marker(disk, &data_dir.join(name), false))?;
+        ignore_not_writable(set_marker(disk, &data_dir.join(name), false))?;
     }
     // The markers go last, so that what is left never passes for a member.
     set_marker(disk, &paths.member.join(RESTORING), false)?;
-    remove_dir_unless_mounted(disk, &paths.member).map_err(at("remove", &paths.member))?;
-    unless_denied(set_marker(disk, &data_dir.join(RESTORING), false))?;
-    if is_made { remove_all(disk, data_dir).map_err(at("remove", data_dir)) } else { Ok(()) }
+    remove_dir_unless_mounted(disk, &paths.member).map_err(io_error("remove", &paths.member))?;
+    ignore_not_writable(set_marker(disk, &data_dir.join(RESTORING), false))?;
+    if is_created { remove_all(disk, data_dir).map_err(io_error("remove", data_dir)) } else { Ok(()) }
 }
 
 impl DataDir {
@@ -115,60 +115,60 @@ impl DataDir {
     }
 
     /// Ends a restore: a member may start here from now on.
-    pub fn end_restore(&mut self) -> Result<(), Error> {
-        self.seal()?;
+    pub fn finish_restore(&mut self) -> Result<(), Error> {
+        self.commit()?;
         self.set_marker(UNSTARTED, true)?;
         // After a restore by root, the service could not write its pid into root's file.
         for dir in locks::file_dirs(&self.paths) {
-            unless_denied(set_marker(&*self.disk, &dir.join(LOCK), false))?;
+            ignore_not_writable(set_marker(&*self.disk, &dir.join(LOCK), false))?;
         }
-        unless_denied(set_marker(&*self.disk, &self.paths.root.join(RESTORING), false))?;
+        ignore_not_writable(set_marker(&*self.disk, &self.paths.root.join(RESTORING), false))?;
         self.set_marker(RESTORING, false)
     }
 
     /// Removes the WAL and state of a directory that is being filled, durably. Both must be closed.
-    pub fn empty(&mut self) -> Result<(), Error> {
+    pub fn clear(&mut self) -> Result<(), Error> {
         let [restoring, importing] =
             [RESTORING, IMPORTING].map(|name| kind(&*self.disk, &self.paths.member.join(name)));
         assert!(restoring?.or(importing?).is_some(), "{} holds a member that has served", self.root().display());
         self.set_marker(VERSION, false)?;
         self.remove_outer_version()?;
         self.is_new = true;
-        remove_where(&*self.disk, &self.paths.log, |name| wal_file(name).is_some())?;
+        remove_where(&*self.disk, &self.paths.wal, |name| parse_wal_file_name(name).is_some())?;
         remove_where(&*self.disk, &self.paths.state, |name| !pairing::is_label(name))
     }
 
     pub(super) fn prepare_import(&mut self) -> Result<(), Error> {
         self.set_marker(IMPORTING, true)?;
-        self.empty()?;
-        let (disk, Paths { member, log, state, .. }) = (&*self.disk, &self.paths);
+        self.clear()?;
+        let (disk, Paths { member, wal, state, .. }) = (&*self.disk, &self.paths);
         remove_where(disk, member, |name| REPLACED_BY_IMPORT.contains(&name))?;
         // A new incarnation, so that the earlier member's WAL cannot come back.
-        for dir in [log, state, member] {
+        for dir in [wal, state, member] {
             remove_where(disk, dir, pairing::is_label)?;
         }
         self.prepare()
     }
 
     /// Ends an import: records etcd's files as imported, and commits the member.
-    pub fn end_import(&mut self) -> Result<(), Error> {
-        etcd_files::record(&*self.disk, &self.paths)?;
+    pub fn finish_import(&mut self) -> Result<(), Error> {
+        etcd_files::record_import(&*self.disk, &self.paths)?;
         self.has_unrecorded_etcd = false;
         self.write_layout()?;
         self.set_marker(IMPORTING, false)?;
         self.is_new = false;
-        self.seal()
+        self.commit()
     }
 }
 
 /// Removes the entries of `dir` that `is_removed` selects, durably.
-fn remove_where(disk: &dyn Disk, dir: &Path, is_removed: impl Fn(&str) -> bool) -> Result<(), Error> {
+fn remove_where(disk: &dyn Disk, dir: &Path, should_remove: impl Fn(&str) -> bool) -> Result<(), Error> {
     let mut names = list(disk, dir)?;
-    names.retain(|name| name != LOST_AND_FOUND && is_removed(name));
+    names.retain(|name| name != LOST_AND_FOUND && should_remove(name));
     for path in names.iter().map(|name| dir.join(name)) {
-        remove_all(disk, &path).map_err(at("remove", &path))?;
+        remove_all(disk, &path).map_err(io_error("remove", &path))?;
     }
-    if names.is_empty() { Ok(()) } else { disk.sync_dir(dir).map_err(at("sync", dir)) }
+    if names.is_empty() { Ok(()) } else { disk.sync_dir(dir).map_err(io_error("sync", dir)) }
 }
 
 /// Removes everything in `dir` but the marker and mount points, durably.
@@ -188,6 +188,6 @@ fn empty_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
 /// Removes an emptied directory, unless it is a mount point, a symbolic link or not ours to remove.
 fn remove_dir_unless_mounted(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     use io::ErrorKind::{DirectoryNotEmpty, NotADirectory, PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
-    let stays = [DirectoryNotEmpty, NotADirectory, PermissionDenied, ReadOnlyFilesystem, ResourceBusy];
-    disk.remove_dir(dir).or_else(|error| if stays.contains(&error.kind()) { Ok(()) } else { Err(error) })
+    let tolerated = [DirectoryNotEmpty, NotADirectory, PermissionDenied, ReadOnlyFilesystem, ResourceBusy];
+    disk.remove_dir(dir).or_else(|error| if tolerated.contains(&error.kind()) { Ok(()) } else { Err(error) })
 }

@@ -6,13 +6,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::error::at;
+use super::error::io_error;
 use super::{DataDir, Error, IDENTITY, Paths, kind};
 use crate::storage::fs::{self, Disk};
 
 /// The ids in hexadecimal, as etcd prints them.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct IdentityFile {
     member_id: String,
     cluster_id: String,
 }
@@ -31,11 +31,11 @@ impl DataDir {
 
     /// Records the ids durably.
     pub fn set_ids(&self, member_id: u64, cluster_id: u64) -> Result<(), Error> {
-        let stored = Stored { member_id: format!("{member_id:x}"), cluster_id: format!("{cluster_id:x}") };
-        let text = serde_json::to_vec_pretty(&stored).expect("two strings have JSON");
+        let identity = IdentityFile { member_id: format!("{member_id:x}"), cluster_id: format!("{cluster_id:x}") };
+        let text = serde_json::to_vec_pretty(&identity).expect("two strings have JSON");
         for path in IDENTITY.map(|name| self.paths.member.join(name)) {
-            if !fs::read(&*self.disk, &path).is_ok_and(|found| found == text) {
-                fs::replace(&*self.disk, &path, &text).map_err(at("write", &path))?;
+            if !fs::read(&*self.disk, &path).is_ok_and(|existing| existing == text) {
+                fs::replace(&*self.disk, &path, &text).map_err(io_error("write", &path))?;
             }
         }
         Ok(())
@@ -52,7 +52,7 @@ pub(super) fn read(disk: &dyn Disk, paths: &Paths) -> Result<Option<(u64, u64)>,
     let mut copies = Vec::new();
     for path in IDENTITY.map(|name| paths.member.join(name)) {
         if kind(disk, &path)?.is_some() {
-            copies.push(decode(&fs::read(disk, &path).map_err(at("read", &path))?));
+            copies.push(decode(&fs::read(disk, &path).map_err(io_error("read", &path))?));
         }
     }
     match copies[..] {
@@ -64,7 +64,7 @@ pub(super) fn read(disk: &dyn Disk, paths: &Paths) -> Result<Option<(u64, u64)>,
 }
 
 fn decode(text: &[u8]) -> Option<(u64, u64)> {
-    let stored: Stored = serde_json::from_slice(text).ok()?;
+    let identity: IdentityFile = serde_json::from_slice(text).ok()?;
     let id = |text: &str| u64::from_str_radix(text, 16).ok();
-    id(&stored.member_id).zip(id(&stored.cluster_id))
+    id(&identity.member_id).zip(id(&identity.cluster_id))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::error::at;
+use super::error::io_error;
 use super::{DataDir, Error, kind};
 use crate::config::Encryption;
 use crate::storage::encryption::{self, Cipher};
@@ -15,20 +15,20 @@ use crate::storage::fs::{self, Disk};
 /// The two copies, below `member/`.
 const KEY_FILES: [&str; 2] = ["keys", "keys.copy"];
 /// Appended to the names of corrupt copies.
-const KEYS_ASIDE: &str = ".damaged";
+const QUARANTINE_SUFFIX: &str = ".damaged";
 
 /// Holds back a changed key list until the start is certain. Clones share it.
 #[derive(Clone)]
-pub(super) struct DeferredKeys(Arc<Mutex<Deferred>>);
+pub(super) struct DeferredKeys(Arc<Mutex<DeferredState>>);
 
-struct Deferred {
-    is_on: bool,
+struct DeferredState {
+    is_deferring: bool,
     list: Option<Vec<u8>>,
 }
 
 impl DeferredKeys {
-    pub(super) fn new(is_on: bool) -> Self {
-        Self(Arc::new(Mutex::new(Deferred { is_on, list: None })))
+    pub(super) fn new(is_deferring: bool) -> Self {
+        Self(Arc::new(Mutex::new(DeferredState { is_deferring, list: None })))
     }
 }
 
@@ -42,29 +42,29 @@ impl DataDir {
     /// # Errors
     /// [`Error::Encryption`], which names the key that is missing.
     pub fn unlock(self, encryption: &Encryption) -> Result<Self, Error> {
-        let list = self.key_list()?;
+        let list = self.read_key_list()?;
         let (disk, paths) = (self.disk.clone(), self.key_files());
-        let (workplace, deferred) = (self.workplace.clone(), self.deferred_keys.clone());
-        let keep = move |list: &[u8]| {
-            let _present = workplace.enter()?;
+        let (write_gate, deferred) = (self.write_gate.clone(), self.deferred_keys.clone());
+        let persist = move |list: &[u8]| {
+            let _guard = write_gate.enter()?;
             let mut deferred = deferred.0.lock();
-            if deferred.is_on {
+            if deferred.is_deferring {
                 deferred.list = Some(list.to_vec());
                 return Ok(());
             }
             write_list(&*disk, &paths, list)
         };
-        self.unlock_with(encryption, list.as_deref(), Box::new(keep))
+        self.unlock_with(encryption, list.as_deref(), Box::new(persist))
     }
 
     /// Writes the list that [`DataDir::unlock`] held back, and repairs a missing or corrupt copy.
     pub(super) fn write_deferred_keys(&self) -> Result<(), Error> {
         let (paths, mut deferred) = (self.key_files(), self.deferred_keys.0.lock());
         if let Some(list) = &deferred.list {
-            write_list(&*self.disk, &paths, list).map_err(at("write", &paths[0]))?;
+            write_list(&*self.disk, &paths, list).map_err(io_error("write", &paths[0]))?;
         }
-        *deferred = Deferred { is_on: false, list: None };
-        self.restore_key_copies()
+        *deferred = DeferredState { is_deferring: false, list: None };
+        self.repair_key_copies()
     }
 
     fn key_files(&self) -> [PathBuf; 2] {
@@ -72,8 +72,10 @@ impl DataDir {
     }
 
     /// Writes the list of data keys to where it is damaged, behind or missing: one day the other copy may be.
-    fn restore_key_copies(&self) -> Result<(), Error> {
-        let Some(list) = self.key_list()?.filter(|list| encryption::is_list(list)) else { return Ok(()) };
+    fn repair_key_copies(&self) -> Result<(), Error> {
+        let Some(list) = self.read_key_list()?.filter(|list| encryption::is_valid_key_list(list)) else {
+            return Ok(());
+        };
         for path in self.key_files() {
             if fs::read(&*self.disk, &path).is_ok_and(|copy| copy == list) {
                 continue;
@@ -94,41 +96,41 @@ impl DataDir {
     ///
     /// # Errors
     /// As [`DataDir::unlock`].
-    pub fn unlock_to_read(self, encryption: &Encryption) -> Result<Self, Error> {
-        let list = self.key_list()?.filter(|list| encryption::is_list(list));
+    pub fn unlock_read_only(self, encryption: &Encryption) -> Result<Self, Error> {
+        let list = self.read_key_list()?.filter(|list| encryption::is_valid_key_list(list));
         self.unlock_with(encryption, list.as_deref(), Box::new(|_| Ok(())))
     }
 
     /// Renames the lists of data keys if both are damaged, so that there may be a new one: what they have encrypted is lost here.
-    pub fn set_damaged_keys_aside(&self) -> Result<(), Error> {
-        if self.key_list()?.is_none_or(|list| encryption::is_list(&list)) {
+    pub fn quarantine_corrupt_keys(&self) -> Result<(), Error> {
+        if self.read_key_list()?.is_none_or(|list| encryption::is_valid_key_list(&list)) {
             return Ok(());
         }
         for path in self.key_files() {
             if kind(&*self.disk, &path)?.is_some() {
-                let mut aside = path.clone().into_os_string();
-                aside.push(KEYS_ASIDE);
-                self.disk.rename(&path, Path::new(&aside)).map_err(at("rename", &path))?;
+                let mut quarantined = path.clone().into_os_string();
+                quarantined.push(QUARANTINE_SUFFIX);
+                self.disk.rename(&path, Path::new(&quarantined)).map_err(io_error("rename", &path))?;
             }
         }
-        self.disk.sync_dir(&self.paths.member).map_err(at("sync", &self.paths.member))
+        self.disk.sync_dir(&self.paths.member).map_err(io_error("sync", &self.paths.member))
     }
 
     /// The list of data keys, from the copy that is whole; if none is, a damaged one.
-    fn key_list(&self) -> Result<Option<Vec<u8>>, Error> {
-        let is_whole = |list: Option<&[u8]>| list.is_some_and(encryption::is_list);
+    fn read_key_list(&self) -> Result<Option<Vec<u8>>, Error> {
+        let is_intact = |list: Option<&[u8]>| list.is_some_and(encryption::is_valid_key_list);
         let (mut list, mut unreadable): (Option<Vec<u8>>, _) = (None, None);
         for path in self.key_files() {
-            if is_whole(list.as_deref()) || kind(&*self.disk, &path)?.is_none() {
+            if is_intact(list.as_deref()) || kind(&*self.disk, &path)?.is_none() {
                 continue;
             }
             match fs::read(&*self.disk, &path) {
-                Ok(found) => list = Some(found),
-                Err(error) => unreadable = Some(at("read", &path)(error)),
+                Ok(bytes) => list = Some(bytes),
+                Err(error) => unreadable = Some(io_error("read", &path)(error)),
             }
         }
         match unreadable {
-            Some(error) if !is_whole(list.as_deref()) => Err(error),
+            Some(error) if !is_intact(list.as_deref()) => Err(error),
             Some(_) | None => Ok(list),
         }
     }
@@ -137,9 +139,9 @@ impl DataDir {
         mut self,
         encryption: &Encryption,
         list: Option<&[u8]>,
-        keep: encryption::Keep,
+        persist: encryption::PersistKeys,
     ) -> Result<Self, Error> {
-        let opened = Cipher::open(encryption, list, keep);
+        let opened = Cipher::open(encryption, list, persist);
         self.cipher = opened.map_err(|source| Error::Encryption { data_dir: self.paths.root.clone(), source })?;
         Ok(self)
     }

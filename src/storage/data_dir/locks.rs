@@ -7,20 +7,20 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::error::at;
+use super::error::io_error;
 use super::{Error, LOCK, Paths, is_same_dir, kind};
-use crate::storage::fs::{self, Disk, Lock, Open};
+use crate::storage::fs::{self, Disk, Lock, OpenMode};
 
 /// Attempts at a lock that is held. A child that this process has just forked shares every open
 /// file until it executes its program.
-const TRIES: u32 = 10;
+const ATTEMPTS: u32 = 10;
 /// Attempts when the `lock` file names this process: a stopped member keeps its locks until its
 /// last file is written. That is a minute, and less in tests.
-const OWN_TRIES: u32 = if cfg!(test) { 40 } else { 1200 };
+const SAME_PID_ATTEMPTS: u32 = if cfg!(test) { 40 } else { 1200 };
 /// The pause between two attempts.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Attempts after which the wait is logged.
-const SILENT_TRIES: u32 = 20;
+const SILENT_ATTEMPTS: u32 = 20;
 
 /// The locks that are held.
 pub(super) struct Locks {
@@ -35,17 +35,17 @@ impl Locks {
     }
 
     /// Locks whatever exists and is not locked yet. Writes nothing.
-    pub(super) fn take_existing(&mut self, disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
-        let log_owner = if paths.has_wal_dir { &paths.log } else { &paths.root };
+    pub(super) fn acquire_existing(&mut self, disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
+        let wal_owner = if paths.has_wal_dir { &paths.wal } else { &paths.root };
         for dir in file_dirs(paths) {
             let path = dir.join(LOCK);
             if kind(disk, dir)? == Some(fs::Kind::Dir) && kind(disk, &path)?.is_some() {
-                self.take_file(disk, &path, dir)?;
+                self.acquire_file(disk, &path, dir)?;
             }
         }
-        for (dir, owner) in [(&paths.member, &paths.root), (&paths.log, log_owner)] {
+        for (dir, owner) in [(&paths.member, &paths.root), (&paths.wal, wal_owner)] {
             if kind(disk, dir)?.is_some() {
-                self.take(disk, dir, owner, self.is_shared)?;
+                self.acquire(disk, dir, owner, self.is_shared)?;
             }
         }
         Ok(())
@@ -56,7 +56,7 @@ impl Locks {
     pub(super) fn create_files(&mut self, disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
         for dir in file_dirs(paths) {
             let path = dir.join(LOCK);
-            match self.take(disk, &path, dir, false).and_then(|()| write_pid(disk, &path)) {
+            match self.acquire(disk, &path, dir, false).and_then(|()| write_pid(disk, &path)) {
                 Err(error) if error.is_disk_full() || matches!(error, Error::NotWritable { .. }) => {
                     tracing::info!(%error, "the lock file does not hold this process's pid");
                 }
@@ -67,48 +67,48 @@ impl Locks {
     }
 
     /// Locks an existing `lock` file as far as its permissions allow.
-    fn take_file(&mut self, disk: &dyn Disk, path: &Path, dir: &Path) -> Result<(), Error> {
-        super::unless_denied(match self.take(disk, path, dir, self.is_shared) {
-            Err(Error::NotWritable { .. }) => self.take(disk, path, dir, true),
-            taken => taken,
+    fn acquire_file(&mut self, disk: &dyn Disk, path: &Path, dir: &Path) -> Result<(), Error> {
+        super::ignore_not_writable(match self.acquire(disk, path, dir, self.is_shared) {
+            Err(Error::NotWritable { .. }) => self.acquire(disk, path, dir, true),
+            result => result,
         })
     }
 
     /// Locks `path`, a file or a directory. `dir` has the `lock` file that names the holder.
-    fn take(&mut self, disk: &dyn Disk, path: &Path, dir: &Path, is_shared: bool) -> Result<(), Error> {
+    fn acquire(&mut self, disk: &dyn Disk, path: &Path, dir: &Path, is_shared: bool) -> Result<(), Error> {
         if self.held.iter().any(|(held, _)| is_same_dir(held, path)) {
             return Ok(());
         }
-        let mut tries = 1;
+        let mut attempts = 1;
         loop {
-            let lock = if is_shared { disk.lock_to_read(path) } else { disk.lock(path) };
-            if let Some(lock) = lock.map_err(at("lock", path))? {
+            let lock = if is_shared { disk.lock_shared(path) } else { disk.lock(path) };
+            if let Some(lock) = lock.map_err(io_error("lock", path))? {
                 self.held.push((path.to_owned(), lock));
                 return Ok(());
             }
             let pid = fs::read(disk, &dir.join(LOCK)).ok();
             let pid = pid.and_then(|bytes| std::str::from_utf8(&bytes).ok()?.trim().parse().ok());
-            if tries >= if pid == Some(std::process::id()) { OWN_TRIES } else { TRIES } {
+            if attempts >= if pid == Some(std::process::id()) { SAME_PID_ATTEMPTS } else { ATTEMPTS } {
                 return Err(Error::InUse { dir: dir.to_owned(), pid });
             }
-            if tries == SILENT_TRIES {
+            if attempts == SILENT_ATTEMPTS {
                 // In another container that may be another process.
                 tracing::info!(dir = %dir.display(), "waiting for the lock, which a process with this one's pid still has");
             }
-            tries += 1;
-            std::thread::sleep(PAUSE);
+            attempts += 1;
+            std::thread::sleep(RETRY_DELAY);
         }
     }
 }
 
 /// The directories that have a `lock` file.
 pub(super) fn file_dirs(paths: &Paths) -> impl Iterator<Item = &PathBuf> {
-    [Some(&paths.root), paths.has_wal_dir.then_some(&paths.log)].into_iter().flatten()
+    [Some(&paths.root), paths.has_wal_dir.then_some(&paths.wal)].into_iter().flatten()
 }
 
 fn write_pid(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
-    let file = disk.open(path, Open::Write).map_err(at("open", path))?;
+    let file = disk.open(path, OpenMode::Write).map_err(io_error("open", path))?;
     let pid = format!("{}\n", std::process::id());
     // Truncate last: on a full disk the file could not grow again.
-    file.write_at(0, pid.as_bytes()).and_then(|()| file.set_len(pid.len() as u64)).map_err(at("write", path))
+    file.write_at(0, pid.as_bytes()).and_then(|()| file.set_len(pid.len() as u64)).map_err(io_error("write", path))
 }

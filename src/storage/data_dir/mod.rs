@@ -48,16 +48,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use self::error::Error;
-use self::error::at;
+use self::error::io_error;
 pub use self::etcd_files::{EtcdFiles, frozen_database_note};
-pub use self::filling::{SCRATCH_PREFIX, begin_restore, give_up_restore, is_vacant, is_vacant_for_wal};
+pub use self::filling::{TEMP_DIR_PREFIX, abort_restore, begin_restore, is_vacant, is_vacant_for_wal};
 use self::keys::DeferredKeys;
 use self::locks::Locks;
 pub use self::survey::{Contents, classify, is_restoring};
 use self::survey::{Purpose, Survey};
 use super::etcd_wal;
-use super::fs::{self, Disk, Kind, Open};
-use super::write_gate::Workplace;
+use super::fs::{self, Disk, Kind, OpenMode};
+use super::write_gate::WriteGate;
 use crate::storage::encryption::Cipher;
 
 /// Version of the layout. Releases that kept `version` only beside `member/` read the same format.
@@ -78,8 +78,8 @@ const IMPORTING: &str = "importing";
 const IMPORTED: &str = "imported";
 const UNSTARTED: &str = "unstarted";
 const RESTORED: &str = "restored";
-const REFETCHING: &str = "refetching";
-const ALONE: &str = "alone";
+const RESYNCING: &str = "refetching";
+const FORCED_NEW_CLUSTER: &str = "alone";
 const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
 /// In the data directory and in a `--wal-dir`.
 const LOCK: &str = "lock";
@@ -90,7 +90,7 @@ struct Paths {
     root: PathBuf,
     member: PathBuf,
     state: PathBuf,
-    log: PathBuf,
+    wal: PathBuf,
     /// Whether `--wal-dir` named `log`. etcd would look for its WAL there, too.
     has_wal_dir: bool,
 }
@@ -100,17 +100,17 @@ impl Paths {
         Self {
             root: data_dir.to_owned(),
             member: data_dir.join(MEMBER),
-            state: state_of(data_dir),
-            log: log_of(data_dir, wal_dir),
+            state: state_path(data_dir),
+            wal: wal_path(data_dir, wal_dir),
             has_wal_dir: wal_dir.is_some(),
         }
     }
 
     /// The directories in which etcd may have its WAL, `--wal-dir` first.
     fn etcd_wal_dirs(&self) -> Vec<PathBuf> {
-        let usual = self.root.join(ETCD_WAL);
-        let flagged = Some(self.log.clone()).filter(|log| self.has_wal_dir && !is_same_dir(log, &usual));
-        flagged.into_iter().chain([usual]).collect()
+        let default_dir = self.root.join(ETCD_WAL);
+        let from_flag = Some(self.wal.clone()).filter(|wal| self.has_wal_dir && !is_same_dir(wal, &default_dir));
+        from_flag.into_iter().chain([default_dir]).collect()
     }
 }
 
@@ -124,7 +124,7 @@ pub struct DataDir {
     has_unrecorded_etcd: bool,
     cipher: Option<Cipher>,
     deferred_keys: DeferredKeys,
-    workplace: Arc<Workplace>,
+    write_gate: Arc<WriteGate>,
     locks: Locks,
 }
 
@@ -136,30 +136,30 @@ impl DataDir {
     }
 
     /// Opens a directory that [`begin_restore`] has marked.
-    pub fn open_restoring(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+    pub fn open_for_restore(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Restore, disk, data_dir, wal_dir)
     }
 
     /// Opens the directory of a member whose data is corrupt, to replace the data.
-    pub fn open_damaged(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+    pub fn open_for_resync(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Resync, disk, data_dir, wal_dir)
     }
 
     /// Opens the directory of a stopped member with the checks of a start. Nothing is written or
     /// created, so the file system may be read-only.
-    pub fn open_to_read(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+    pub fn open_read_only(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Read, disk, data_dir, wal_dir)
     }
 
     /// As [`DataDir::open_to_read`], but the WAL, `version` and `identity` may be missing or
     /// corrupt. Files of two members are still refused.
-    pub fn open_to_salvage(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+    pub fn open_for_salvage(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Salvage, disk, data_dir, wal_dir)
     }
 
     /// Opens the directory of an etcd member to import it. The import counts once
     /// [`DataDir::end_import`] has returned; what an interrupted one wrote is removed here.
-    pub fn open_beside_etcd(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+    pub fn open_for_import(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Import, disk, data_dir, wal_dir)
     }
 
@@ -167,25 +167,25 @@ impl DataDir {
         let paths = Paths::new(data_dir, wal_dir);
         check_paths(data_dir, wal_dir)?;
         let mut locks = Locks::new(matches!(purpose, Purpose::Read | Purpose::Salvage));
-        locks.take_existing(&*disk, &paths)?;
-        let mut survey = Survey::of(&*disk, &paths)?;
-        let mut is_new = survey.admit(purpose)?;
+        locks.acquire_existing(&*disk, &paths)?;
+        let mut survey = Survey::scan(&*disk, &paths)?;
+        let mut is_new = survey.validate(purpose)?;
         if is_new && !purpose.is_read_only() {
-            create(&*disk, &paths.member)?;
-            create(&*disk, &paths.log)?;
+            ensure_dir(&*disk, &paths.member)?;
+            ensure_dir(&*disk, &paths.wal)?;
             // Another process may have created a member before these directories could be locked.
-            locks.take_existing(&*disk, &paths)?;
-            survey = Survey::of(&*disk, &paths)?;
-            is_new = survey.admit(purpose)?;
+            locks.acquire_existing(&*disk, &paths)?;
+            survey = Survey::scan(&*disk, &paths)?;
+            is_new = survey.validate(purpose)?;
         }
         if purpose == Purpose::Start {
             survey.check_writable()?;
         }
         let has_unrecorded_etcd = survey.has_unrecorded_etcd();
         let deferred_keys = DeferredKeys::new(purpose == Purpose::Start && !is_new);
-        let workplace = Arc::default();
+        let write_gate = Arc::default();
         let mut dir =
-            Self { disk, paths, purpose, is_new, has_unrecorded_etcd, cipher: None, deferred_keys, workplace, locks };
+            Self { disk, paths, purpose, is_new, has_unrecorded_etcd, cipher: None, deferred_keys, write_gate, locks };
         match purpose {
             Purpose::Start if is_new => dir.prepare()?,
             Purpose::Restore => dir.prepare_restore()?,
@@ -202,14 +202,14 @@ impl DataDir {
         pairing::pair(&*self.disk, &self.paths)?;
         // A process that was killed here may have left names that are not durable.
         for dir in [&self.paths.root, &self.paths.member] {
-            unless_denied(self.disk.sync_dir(dir).map_err(at("sync", dir)))?;
+            ignore_not_writable(self.disk.sync_dir(dir).map_err(io_error("sync", dir)))?;
         }
         Ok(())
     }
 
     /// With a stale `version`, an earlier release would start on a half-written member.
     fn remove_outer_version(&self) -> Result<(), Error> {
-        unless_denied(set_marker(&*self.disk, &self.paths.root.join(VERSION), false))
+        ignore_not_writable(set_marker(&*self.disk, &self.paths.root.join(VERSION), false))
     }
 
     /// Commits a start: writes what [`DataDir::open`] and [`DataDir::unlock`] have deferred, and
@@ -218,7 +218,7 @@ impl DataDir {
     ///
     /// Every step leaves a directory that opens. A full disk does not stop an existing member: the
     /// next start repeats the steps.
-    pub fn seal(&mut self) -> Result<(), Error> {
+    pub fn commit(&mut self) -> Result<(), Error> {
         assert!(!self.purpose.is_read_only(), "{} was opened to be read", self.paths.root.display());
         self.locks.create_files(&*self.disk, &self.paths)?;
         self.write_deferred_keys()?;
@@ -239,14 +239,14 @@ impl DataDir {
         pairing::pair(&*self.disk, &self.paths)?;
         self.repair_identity()?;
         if self.has_unrecorded_etcd {
-            etcd_files::record(&*self.disk, &self.paths)?;
+            etcd_files::record_import(&*self.disk, &self.paths)?;
             self.has_unrecorded_etcd = false;
         }
         // Its absence tells that the operator has emptied the member as one empties etcd.
-        create(&*self.disk, &self.paths.root.join(ETCD_SNAP))?;
+        ensure_dir(&*self.disk, &self.paths.root.join(ETCD_SNAP))?;
         let path = self.paths.member.join(VERSION);
         if kind(&*self.disk, &path)?.is_none() {
-            fs::replace(&*self.disk, &path, format!("{FORMAT}\n").as_bytes()).map_err(at("write", &path))?;
+            fs::replace(&*self.disk, &path, format!("{FORMAT}\n").as_bytes()).map_err(io_error("write", &path))?;
         }
         Ok(())
     }
@@ -255,7 +255,7 @@ impl DataDir {
     /// passing for a backup. The member itself needs neither.
     fn guard_against_etcd(&self) {
         for dir in self.paths.etcd_wal_dirs() {
-            if let Err(error) = etcd_wal::guard(&*self.disk, &dir) {
+            if let Err(error) = etcd_wal::write_guard(&*self.disk, &dir) {
                 tracing::warn!(%error, dir = %dir.display(), "nothing keeps etcd from starting on this data directory");
             }
         }
@@ -267,7 +267,7 @@ impl DataDir {
     /// Lets an earlier release start here. Without the file it refuses.
     fn write_outer_version(&self) {
         let (path, text) = (self.paths.root.join(VERSION), format!("{FORMAT}\n"));
-        if !fs::read(&*self.disk, &path).is_ok_and(|found| found == text.as_bytes())
+        if !fs::read(&*self.disk, &path).is_ok_and(|existing| existing == text.as_bytes())
             && let Err(error) = fs::replace(&*self.disk, &path, text.as_bytes())
         {
             tracing::info!(%error, file = %path.display(), "not written; only an earlier release needs this file");
@@ -275,8 +275,8 @@ impl DataDir {
     }
 
     /// Whether `data_dir` holds a kelson member, however incomplete. Writes nothing.
-    pub fn is_made(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
-        Ok(Survey::of(disk, &Paths::new(data_dir, None))?.has_member())
+    pub fn has_member(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
+        Ok(Survey::scan(disk, &Paths::new(data_dir, None))?.has_member())
     }
 
     /// Whether the member has yet to be created. Only then may its WAL be missing
@@ -293,8 +293,8 @@ impl DataDir {
     }
 
     /// The refusal of a directory in which etcd's files are not the imported ones.
-    pub fn two_stores(&self, reason: String) -> Error {
-        Error::TwoStores { data_dir: self.paths.root.clone(), log_dir: self.paths.log.clone(), reason }
+    pub fn two_stores_error(&self, reason: String) -> Error {
+        Error::TwoStores { data_dir: self.paths.root.clone(), log_dir: self.paths.wal.clone(), reason }
     }
 
     /// Whether [`DataDir::set_restored`] was last called with `true`.
@@ -309,17 +309,17 @@ impl DataDir {
     }
 
     /// Whether [`DataDir::set_forced_alone`] was last called with `true`.
-    pub fn was_forced_alone(&self) -> Result<bool, Error> {
-        Ok(kind(&*self.disk, &self.paths.member.join(ALONE))?.is_some())
+    pub fn was_forced_new_cluster(&self) -> Result<bool, Error> {
+        Ok(kind(&*self.disk, &self.paths.member.join(FORCED_NEW_CLUSTER))?.is_some())
     }
 
     /// Records durably whether --force-new-cluster has had its effect.
-    pub fn set_forced_alone(&self, was_forced: bool) -> Result<(), Error> {
-        self.set_marker(ALONE, was_forced)
+    pub fn set_forced_new_cluster(&self, was_forced: bool) -> Result<(), Error> {
+        self.set_marker(FORCED_NEW_CLUSTER, was_forced)
     }
 
-    fn set_marker(&self, name: &str, is_there: bool) -> Result<(), Error> {
-        set_marker(&*self.disk, &self.paths.member.join(name), is_there)
+    fn set_marker(&self, name: &str, present: bool) -> Result<(), Error> {
+        set_marker(&*self.disk, &self.paths.member.join(name), present)
     }
 
     /// The member's keys; `None` if nothing is encrypted.
@@ -333,8 +333,8 @@ impl DataDir {
     }
 
     /// The directory of the WAL.
-    pub fn log_dir(&self) -> &Path {
-        &self.paths.log
+    pub fn wal_dir(&self) -> &Path {
+        &self.paths.wal
     }
 
     /// The directory of the checkpoint and the member's snapshots.
@@ -344,17 +344,17 @@ impl DataDir {
 
     /// The directory of the checkpoint.
     pub fn checkpoint_dir(&self) -> PathBuf {
-        checkpoint_of(&self.paths.root)
+        checkpoint_path(&self.paths.root)
     }
 
     /// The directory of the member's snapshots.
     pub fn snapshot_dir(&self) -> PathBuf {
-        snapshot_of(&self.paths.root)
+        snapshot_path(&self.paths.root)
     }
 
     /// The write gate for threads that may outlive the member.
-    pub fn workplace(&self) -> &Arc<Workplace> {
-        &self.workplace
+    pub fn write_gate(&self) -> &Arc<WriteGate> {
+        &self.write_gate
     }
 
     /// The disk that holds the directory.
@@ -378,41 +378,41 @@ fn is_same_dir(one: &Path, other: &Path) -> bool {
 }
 
 fn kind(disk: &dyn Disk, path: &Path) -> Result<Option<Kind>, Error> {
-    disk.kind(path).map_err(at("open", path))
+    disk.kind(path).map_err(io_error("open", path))
 }
 
 /// The names in a directory, sorted; none if it is missing.
 fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, Error> {
     match kind(disk, dir)? {
         Some(Kind::File) => Err(Error::NotADirectory(dir.to_owned())),
-        Some(Kind::Dir) => disk.read_dir(dir).map_err(at("list", dir)),
+        Some(Kind::Dir) => disk.read_dir(dir).map_err(io_error("list", dir)),
         None => Ok(Vec::new()),
     }
 }
 
-fn create(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
+fn ensure_dir(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
     match kind(disk, dir)? {
         Some(Kind::File) => Err(Error::NotADirectory(dir.to_owned())),
         Some(Kind::Dir) => Ok(()),
-        None => disk.create_dir_all(dir).map_err(at("create", dir)),
+        None => disk.create_dir_all(dir).map_err(io_error("create", dir)),
     }
 }
 
 /// Creates or removes a file whose presence is all that counts, durably.
-fn set_marker(disk: &dyn Disk, path: &Path, is_there: bool) -> Result<(), Error> {
-    if kind(disk, path)?.is_some() == is_there {
+fn set_marker(disk: &dyn Disk, path: &Path, present: bool) -> Result<(), Error> {
+    if kind(disk, path)?.is_some() == present {
         return Ok(());
     }
-    match is_there {
-        true => disk.open(path, Open::Create).map(drop),
+    match present {
+        true => disk.open(path, OpenMode::Create).map(drop),
         false => disk.remove(path),
     }
     .and_then(|()| disk.sync_dir(fs::parent_of(path)))
-    .map_err(at("write", path))
+    .map_err(io_error("write", path))
 }
 
 /// Tolerates a missing permission beside `member/`: a service may own nothing but `member/`.
-fn unless_denied(result: Result<(), Error>) -> Result<(), Error> {
+fn ignore_not_writable(result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(Error::NotWritable { .. }) => Ok(()),
         result => result,
@@ -431,32 +431,32 @@ fn remove_all(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 }
 
 /// The number and extension of a file of the WAL, such as `0000000007.log`.
-fn wal_file(name: &str) -> Option<(u32, &str)> {
+fn parse_wal_file_name(name: &str) -> Option<(u32, &str)> {
     let (number, extension) = name.split_once('.').filter(|(number, _)| number.len() == 10)?;
     Some((number.parse().ok()?, extension))
 }
 
 /// Whether a name is that of a WAL segment.
 fn is_segment(name: &str) -> bool {
-    wal_file(name).is_some_and(|(_, extension)| extension == "log")
+    parse_wal_file_name(name).is_some_and(|(_, extension)| extension == "log")
 }
 
 /// See [`DataDir::log_dir`].
-pub(super) fn log_of(data_dir: &Path, wal_dir: Option<&Path>) -> PathBuf {
+pub(super) fn wal_path(data_dir: &Path, wal_dir: Option<&Path>) -> PathBuf {
     wal_dir.map_or_else(|| data_dir.join("member/log"), Path::to_owned)
 }
 
 /// See [`DataDir::state_dir`].
-pub(super) fn state_of(data_dir: &Path) -> PathBuf {
+pub(super) fn state_path(data_dir: &Path) -> PathBuf {
     data_dir.join("member/state")
 }
 
 /// See [`DataDir::checkpoint_dir`].
-pub(super) fn checkpoint_of(data_dir: &Path) -> PathBuf {
-    state_of(data_dir).join("checkpoint")
+pub(super) fn checkpoint_path(data_dir: &Path) -> PathBuf {
+    state_path(data_dir).join("checkpoint")
 }
 
 /// See [`DataDir::snapshot_dir`].
-pub(super) fn snapshot_of(data_dir: &Path) -> PathBuf {
-    state_of(data_dir).join("snapshot")
+pub(super) fn snapshot_path(data_dir: &Path) -> PathBuf {
+    state_path(data_dir).join("snapshot")
 }

@@ -16,8 +16,8 @@
 use std::io;
 use std::path::Path;
 
-use super::error::at;
-use super::{Error, Paths, create, list, set_marker};
+use super::error::io_error;
+use super::{Error, Paths, ensure_dir, list, set_marker};
 use crate::storage::fs::Disk;
 
 const MEMBER: &str = "incarnation-";
@@ -35,12 +35,12 @@ pub(super) struct Labels {
 
 impl Labels {
     /// Reads them from the names in `member/`, the WAL directory and the state directory.
-    pub(super) fn of(member: &[String], wal: &[String], state: &[String]) -> Self {
+    pub(super) fn parse(member: &[String], wal: &[String], state: &[String]) -> Self {
         Self {
-            member: ids(member, MEMBER, ""),
-            pending: ids(member, MEMBER, PENDING),
-            wal: ids(wal, WAL, ""),
-            state: ids(state, STATE, ""),
+            member: parse_ids(member, MEMBER, ""),
+            pending: parse_ids(member, MEMBER, PENDING),
+            wal: parse_ids(wal, WAL, ""),
+            state: parse_ids(state, STATE, ""),
         }
     }
 
@@ -72,11 +72,11 @@ impl Labels {
     /// of earlier releases.
     pub(super) fn check_wal(&self, paths: &Paths) -> Result<bool, Error> {
         match (self.incarnation(), &self.wal[..]) {
-            (_, [_, _, ..]) => Err(Error::Mixed(paths.log.clone())),
+            (_, [_, _, ..]) => Err(Error::Mixed(paths.wal.clone())),
             (Some(id), [wal]) if id == *wal => Ok(true),
-            (Some(_), [_]) => Err(Error::Foreign { member: paths.member.clone(), dir: paths.log.clone() }),
-            (Some(id), []) if self.pending.is_empty() => Err(Error::Unpaired(paths.log.join(name(WAL, id, "")))),
-            (None, [id]) => Err(Error::Unpaired(paths.member.join(name(MEMBER, *id, "")))),
+            (Some(_), [_]) => Err(Error::Foreign { member: paths.member.clone(), dir: paths.wal.clone() }),
+            (Some(id), []) if self.pending.is_empty() => Err(Error::Unpaired(paths.wal.join(label_name(WAL, id, "")))),
+            (None, [id]) => Err(Error::Unpaired(paths.member.join(label_name(MEMBER, *id, "")))),
             (_, []) => Ok(false),
         }
     }
@@ -85,29 +85,30 @@ impl Labels {
 /// Gives all three directories the member's label, durably, and draws an incarnation if it has
 /// none. The caller has checked that the WAL directory holds the member's WAL or none.
 pub(super) fn pair(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
-    let labels = Labels::of(&list(disk, &paths.member)?, &list(disk, &paths.log)?, &list(disk, &paths.state)?);
-    let drawn = || getrandom::u64().map_err(|error| at("label", &paths.member)(io::Error::other(error.to_string())));
-    let id = labels.incarnation().map_or_else(drawn, Ok)?;
-    let [pending, done] = [PENDING, ""].map(|suffix| paths.member.join(name(MEMBER, id, suffix)));
+    let labels = Labels::parse(&list(disk, &paths.member)?, &list(disk, &paths.wal)?, &list(disk, &paths.state)?);
+    let generate_id =
+        || getrandom::u64().map_err(|error| io_error("label", &paths.member)(io::Error::other(error.to_string())));
+    let id = labels.incarnation().map_or_else(generate_id, Ok)?;
+    let [pending, done] = [PENDING, ""].map(|suffix| paths.member.join(label_name(MEMBER, id, suffix)));
     if labels.member.is_empty() {
         set_marker(disk, &pending, true)?;
     }
     for &stale in labels.wal.iter().filter(|&&other| other != id) {
-        set_marker(disk, &paths.log.join(name(WAL, stale, "")), false)?;
+        set_marker(disk, &paths.wal.join(label_name(WAL, stale, "")), false)?;
     }
-    label(disk, &paths.log, WAL, id)?;
-    label(disk, &paths.state, STATE, id)?;
+    write_label(disk, &paths.wal, WAL, id)?;
+    write_label(disk, &paths.state, STATE, id)?;
     if labels.member.is_empty() {
         // A killed process may have left a label that is not durable.
-        disk.sync_dir(&paths.log).map_err(at("sync", &paths.log))?;
-        disk.rename(&pending, &done).and_then(|()| disk.sync_dir(&paths.member)).map_err(at("write", &done))?;
+        disk.sync_dir(&paths.wal).map_err(io_error("sync", &paths.wal))?;
+        disk.rename(&pending, &done).and_then(|()| disk.sync_dir(&paths.member)).map_err(io_error("write", &done))?;
     }
     Ok(())
 }
 
-fn label(disk: &dyn Disk, dir: &Path, prefix: &str, id: u64) -> Result<(), Error> {
-    create(disk, dir)?;
-    set_marker(disk, &dir.join(name(prefix, id, "")), true)
+fn write_label(disk: &dyn Disk, dir: &Path, prefix: &str, id: u64) -> Result<(), Error> {
+    ensure_dir(disk, dir)?;
+    set_marker(disk, &dir.join(label_name(prefix, id, "")), true)
 }
 
 /// Whether a file name is that of a label.
@@ -115,11 +116,11 @@ pub(super) fn is_label(name: &str) -> bool {
     [MEMBER, WAL, STATE].iter().any(|prefix| name.starts_with(prefix))
 }
 
-fn name(prefix: &str, id: u64, suffix: &str) -> String {
+fn label_name(prefix: &str, id: u64, suffix: &str) -> String {
     format!("{prefix}{id:016x}{suffix}")
 }
 
-fn ids(names: &[String], prefix: &str, suffix: &str) -> Vec<u64> {
+fn parse_ids(names: &[String], prefix: &str, suffix: &str) -> Vec<u64> {
     let digits = names.iter().filter_map(|name| name.strip_prefix(prefix)?.strip_suffix(suffix));
     digits.filter(|digits| digits.len() == 16).filter_map(|digits| u64::from_str_radix(digits, 16).ok()).collect()
 }

@@ -6,16 +6,16 @@
 
 use std::path::Path;
 
-use super::error::at;
-use super::etcd_files::{Comparison, Present};
+use super::error::io_error;
+use super::etcd_files::{Comparison, EtcdInventory};
 use super::pairing::{self, Labels};
 use super::{
-    ETCD_DB, ETCD_SNAP, ETCD_WAL, Error, FORMAT, IDENTITY, IMPORTING, LOST_AND_FOUND, Paths, REFETCHING, RESTORED,
-    RESTORING, UNSTARTED, VERSION, check_paths, checkpoint_of, identity, is_same_dir, is_segment, kind, list, log_of,
-    snapshot_of,
+    ETCD_DB, ETCD_SNAP, ETCD_WAL, Error, FORMAT, IDENTITY, IMPORTING, LOST_AND_FOUND, Paths, RESTORED, RESTORING,
+    RESYNCING, UNSTARTED, VERSION, check_paths, checkpoint_path, identity, is_same_dir, is_segment, kind, list,
+    snapshot_path, wal_path,
 };
 use crate::base::mutants::{Mutant, planted};
-use crate::storage::fs::{self, Disk, Kind, Open};
+use crate::storage::fs::{self, Disk, Kind, OpenMode};
 
 /// Bytes at the start of a segment that hold its number and its random epoch.
 const SEGMENT_ID_BYTES: usize = 40;
@@ -24,7 +24,7 @@ const SEGMENT_ID_BYTES: usize = 40;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Contents {
     /// No data: a start founds a member.
-    Nothing,
+    Empty,
     /// An etcd member that has yet to be imported.
     Etcd,
     /// A kelson member.
@@ -54,12 +54,12 @@ impl Purpose {
 /// The refusal of a start.
 pub fn classify(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Contents, Error> {
     check_paths(data_dir, wal_dir)?;
-    Survey::of(disk, &Paths::new(data_dir, wal_dir))?.classify(Purpose::Start)
+    Survey::scan(disk, &Paths::new(data_dir, wal_dir))?.classify(Purpose::Start)
 }
 
 /// Whether [`super::begin_restore`] has marked a directory and the restore has not ended.
 pub fn is_restoring(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
-    Survey::of(disk, &Paths::new(data_dir, None))?.is_restoring()
+    Survey::scan(disk, &Paths::new(data_dir, None))?.is_restoring()
 }
 
 /// The names in a member's directories at one moment.
@@ -67,74 +67,74 @@ pub(super) struct Survey<'a> {
     disk: &'a dyn Disk,
     paths: &'a Paths,
     member: Vec<String>,
-    log: Vec<String>,
+    wal: Vec<String>,
     /// The names in `member/log`, if `--wal-dir` names another directory.
-    unused_log: Vec<String>,
+    unused_wal: Vec<String>,
     has_state_dir: bool,
     /// Whether the state directory holds any file but its label.
     has_state: bool,
     has_outer_version: bool,
     labels: Labels,
-    etcd: Present,
+    etcd: EtcdInventory,
     comparison: Comparison,
 }
 
 impl<'a> Survey<'a> {
-    pub(super) fn of(disk: &'a dyn Disk, paths: &'a Paths) -> Result<Self, Error> {
+    pub(super) fn scan(disk: &'a dyn Disk, paths: &'a Paths) -> Result<Self, Error> {
         if kind(disk, &paths.root)? == Some(Kind::File) {
             return Err(Error::NotADirectory(paths.root.clone()));
         }
-        let (member, log, state) = (list(disk, &paths.member)?, list(disk, &paths.log)?, list(disk, &paths.state)?);
-        let usual_log = log_of(&paths.root, None);
-        let unused_log = if is_same_dir(&usual_log, &paths.log) { Vec::new() } else { list(disk, &usual_log)? };
+        let (member, wal, state) = (list(disk, &paths.member)?, list(disk, &paths.wal)?, list(disk, &paths.state)?);
+        let default_wal = wal_path(&paths.root, None);
+        let unused_wal = if is_same_dir(&default_wal, &paths.wal) { Vec::new() } else { list(disk, &default_wal)? };
         let mut has_state = false;
         for name in state.iter().filter(|name| !pairing::is_label(name) && *name != LOST_AND_FOUND) {
             let path = paths.state.join(name);
             has_state = has_state || kind(disk, &path)? == Some(Kind::File) || !list(disk, &path)?.is_empty();
         }
-        let etcd = Present::find(disk, paths)?;
+        let etcd = EtcdInventory::find(disk, paths)?;
         Ok(Self {
             disk,
             paths,
-            labels: Labels::of(&member, &log, &state),
+            labels: Labels::parse(&member, &wal, &state),
             has_state_dir: kind(disk, &paths.state)?.is_some(),
             has_outer_version: kind(disk, &paths.root.join(VERSION))?.is_some(),
             comparison: etcd.compare(disk, paths)?,
             member,
-            log,
-            unused_log,
+            wal,
+            unused_wal,
             has_state,
             etcd,
         })
     }
 
     /// Checks that the directory may be opened for a purpose. Returns whether its member is new.
-    pub(super) fn admit(&self, purpose: Purpose) -> Result<bool, Error> {
+    pub(super) fn validate(&self, purpose: Purpose) -> Result<bool, Error> {
         let root = || self.paths.root.clone();
         if purpose == Purpose::Restore {
-            return self.admit_restore();
+            return self.validate_restore();
         }
         match (self.classify(purpose)?, purpose) {
-            (Contents::Nothing, Purpose::Start) | (Contents::Etcd, Purpose::Import) => Ok(true),
-            (Contents::Nothing, _) | (Contents::Member, Purpose::Import) => Err(Error::NoMember(root())),
+            (Contents::Empty, Purpose::Start) | (Contents::Etcd, Purpose::Import) => Ok(true),
+            (Contents::Empty, _) | (Contents::Member, Purpose::Import) => Err(Error::NoMember(root())),
             (Contents::Etcd, _) => Err(Error::Etcd(root())),
             (Contents::Member, _) => Ok(false),
         }
     }
 
     /// `kelson migrate` reopens its directory, and goes on if the first snapshot is complete there.
-    fn admit_restore(&self) -> Result<bool, Error> {
+    fn validate_restore(&self) -> Result<bool, Error> {
         let is_legacy = self.labels.incarnation().is_none() && self.has_state_dir;
-        let is_filled = match self.has_wal() {
+        let is_populated = match self.has_wal() {
             true => self.has(VERSION) || is_legacy && self.has_outer_version,
             false => self.has_outer_version && (self.has(VERSION) || is_legacy),
         };
-        if is_filled || self.has_wal() && self.has_state_dir {
+        if is_populated || self.has_wal() && self.has_state_dir {
             self.check_wal(Purpose::Restore)?;
         } else if self.has_wal() {
             return Err(self.orphan_wal());
         }
-        Ok(!is_filled)
+        Ok(!is_populated)
     }
 
     fn classify(&self, purpose: Purpose) -> Result<Contents, Error> {
@@ -152,7 +152,7 @@ impl<'a> Survey<'a> {
             return Ok(Contents::Etcd);
         }
         // Without WAL and state, the small files of a member guard no data.
-        let has_data = self.has_state || self.has_wal() && self.has_member() || has_segment(&self.unused_log);
+        let has_data = self.has_state || self.has_wal() && self.has_member() || has_segment(&self.unused_wal);
         if !has_data && !self.etcd.wals.is_empty() {
             return match &self.etcd.guard {
                 _ if self.has_wal() => Err(self.orphan_wal()),
@@ -176,15 +176,15 @@ impl<'a> Survey<'a> {
             return Err(Error::Superseded { member: member.clone(), guard: snap.join(name) });
         }
         self.labels.check_member(self.paths)?;
-        Ok(Contents::Nothing)
+        Ok(Contents::Empty)
     }
 
     /// Whether a kelson member was created here, however much of it is left.
     pub(super) fn has_member(&self) -> bool {
         let is_legacy = self.labels.incarnation().is_none() && self.has_outer_version && self.has_state_dir;
-        let has_own_wal = has_segment(if self.paths.has_wal_dir { &self.unused_log } else { &self.log });
-        let has_small_file = self.has(VERSION) || IDENTITY.iter().any(|name| self.has(name));
-        !self.is_importing() && (has_small_file || self.has_state || has_own_wal || is_legacy)
+        let has_own_wal = has_segment(if self.paths.has_wal_dir { &self.unused_wal } else { &self.wal });
+        let has_metadata = self.has(VERSION) || IDENTITY.iter().any(|name| self.has(name));
+        !self.is_importing() && (has_metadata || self.has_state || has_own_wal || is_legacy)
     }
 
     /// Whether WAL and state are the leftovers of an interrupted import. An earlier release that
@@ -216,27 +216,27 @@ impl<'a> Survey<'a> {
             self.check_wal(purpose)?;
         }
         self.check_etcd()?;
-        if self.has(UNSTARTED) && self.has(RESTORED) && self.has_state_of_a_start()? {
+        if self.has(UNSTARTED) && self.has(RESTORED) && self.has_state_beyond_restore()? {
             return Err(Error::Mixed(self.paths.member.clone()));
         }
         if purpose != Purpose::Salvage {
             identity::read(self.disk, self.paths)?;
-            let is_gone = |name| Ok::<_, Error>(kind(self.disk, &root.join(name))?.is_none());
-            if self.has(VERSION) && is_gone(ETCD_SNAP)? && is_gone(ETCD_WAL)? {
+            let is_missing = |name| Ok::<_, Error>(kind(self.disk, &root.join(name))?.is_none());
+            if self.has(VERSION) && is_missing(ETCD_SNAP)? && is_missing(ETCD_WAL)? {
                 return Err(Error::HalfRemoved(root.clone()));
             }
         }
         match purpose {
             Purpose::Resync | Purpose::Salvage => self.check_wal(purpose),
-            _ if self.has(REFETCHING) => Err(Error::Refetching(root.clone())),
+            _ if self.has(RESYNCING) => Err(Error::Refetching(root.clone())),
             _ => self.check_wal(purpose),
         }
     }
 
     /// Whether the state has more than the one snapshot that a restore writes.
-    fn has_state_of_a_start(&self) -> Result<bool, Error> {
-        let snapshots = list(self.disk, &snapshot_of(&self.paths.root))?;
-        let has_checkpoint = !list(self.disk, &checkpoint_of(&self.paths.root))?.is_empty();
+    fn has_state_beyond_restore(&self) -> Result<bool, Error> {
+        let snapshots = list(self.disk, &snapshot_path(&self.paths.root))?;
+        let has_checkpoint = !list(self.disk, &checkpoint_path(&self.paths.root))?.is_empty();
         Ok(has_checkpoint || snapshots.iter().filter(|name| name.ends_with(".db")).count() > 1)
     }
 
@@ -262,25 +262,25 @@ impl<'a> Survey<'a> {
             }
             Comparison::Unrecorded | Comparison::Imported => return Ok(()),
         };
-        Err(Error::TwoStores { data_dir: self.paths.root.clone(), log_dir: self.paths.log.clone(), reason })
+        Err(Error::TwoStores { data_dir: self.paths.root.clone(), log_dir: self.paths.wal.clone(), reason })
     }
 
     fn check_wal(&self, purpose: Purpose) -> Result<(), Error> {
-        let Paths { root, log, has_wal_dir, .. } = self.paths;
-        let (own, log_dir) = (log_of(root, None), log.clone());
-        let has_unused_wal = has_segment(&self.unused_log);
+        let Paths { root, wal, has_wal_dir, .. } = self.paths;
+        let (own, wal_dir) = (wal_path(root, None), wal.clone());
+        let has_unused_wal = has_segment(&self.unused_wal);
         if !self.has_wal() {
-            return match kind(self.disk, log)? {
-                _ if has_unused_wal => Err(Error::WalElsewhere { own, log_dir }),
-                _ if purpose == Purpose::Salvage || self.has(REFETCHING) => Ok(()),
-                Some(_) => Err(Error::EmptyLog(log_dir)),
-                None => Err(Error::NoLog { data_dir: root.clone(), log_dir }),
+            return match kind(self.disk, wal)? {
+                _ if has_unused_wal => Err(Error::WalElsewhere { own, log_dir: wal_dir }),
+                _ if purpose == Purpose::Salvage || self.has(RESYNCING) => Ok(()),
+                Some(_) => Err(Error::EmptyLog(wal_dir)),
+                None => Err(Error::NoLog { data_dir: root.clone(), log_dir: wal_dir }),
             };
         }
         match self.labels.check_wal(self.paths) {
             Ok(true) => Ok(()),
             Ok(false) if !has_unused_wal || self.wals_share_a_segment()? => Ok(()),
-            Ok(false) | Err(_) if has_unused_wal => Err(Error::TwoWals { own, log_dir }),
+            Ok(false) | Err(_) if has_unused_wal => Err(Error::TwoWals { own, log_dir: wal_dir }),
             // A resync quarantines the WAL without reading it.
             Err(Error::Unpaired(_)) if purpose == Purpose::Resync && !has_wal_dir => Ok(()),
             checked => checked.map(drop),
@@ -291,11 +291,11 @@ impl<'a> Survey<'a> {
     fn wals_share_a_segment(&self) -> Result<bool, Error> {
         let id = |dir: &Path, name: &str| {
             let (path, mut id) = (dir.join(name), [0; SEGMENT_ID_BYTES]);
-            let read = self.disk.open(&path, Open::Read).and_then(|file| file.read_at(0, &mut id));
-            read.map(|_| id).map_err(at("read", &path))
+            let read = self.disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(0, &mut id));
+            read.map(|_| id).map_err(io_error("read", &path))
         };
-        for name in self.log.iter().filter(|name| is_segment(name) && self.unused_log.contains(name)) {
-            if id(&self.paths.log, name)? == id(&log_of(&self.paths.root, None), name)? {
+        for name in self.wal.iter().filter(|name| is_segment(name) && self.unused_wal.contains(name)) {
+            if id(&self.paths.wal, name)? == id(&wal_path(&self.paths.root, None), name)? {
                 return Ok(true);
             }
         }
@@ -304,21 +304,21 @@ impl<'a> Survey<'a> {
 
     /// Fails if the WAL cannot be opened for writing, which changes nothing.
     pub(super) fn check_writable(&self) -> Result<(), Error> {
-        let Some(name) = self.log.iter().rfind(|name| is_segment(name)) else { return Ok(()) };
-        let path = self.paths.log.join(name);
-        self.disk.open(&path, Open::Write).map(drop).map_err(at("open", &path))
+        let Some(name) = self.wal.iter().rfind(|name| is_segment(name)) else { return Ok(()) };
+        let path = self.paths.wal.join(name);
+        self.disk.open(&path, OpenMode::Write).map(drop).map_err(io_error("open", &path))
     }
 
     fn has(&self, name: &str) -> bool {
-        self.member.iter().any(|found| found == name)
+        self.member.iter().any(|entry| entry == name)
     }
 
     fn has_wal(&self) -> bool {
-        has_segment(&self.log)
+        has_segment(&self.wal)
     }
 
     fn orphan_wal(&self) -> Error {
-        Error::OrphanWal { member: self.paths.member.clone(), log_dir: self.paths.log.clone() }
+        Error::OrphanWal { member: self.paths.member.clone(), log_dir: self.paths.wal.clone() }
     }
 }
 
@@ -327,7 +327,7 @@ fn has_segment(names: &[String]) -> bool {
 }
 
 fn check_version_file(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<(), Error> {
-    let bytes = fs::read(disk, path).map_err(at("read", path))?;
+    let bytes = fs::read(disk, path).map_err(io_error("read", path))?;
     match std::str::from_utf8(&bytes).ok().and_then(|text| text.trim().parse().ok()) {
         Some(found) if found > FORMAT => Err(Error::Newer { dir: data_dir.to_owned(), found }),
         Some(found) if found > 0 => Ok(()),

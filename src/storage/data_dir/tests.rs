@@ -6,9 +6,9 @@ use super::*;
 use crate::base::clock::Clock;
 use crate::config::Encryption;
 use crate::storage::fs::{Faults, RealDisk, SimDisk};
-use crate::storage::wal::{Log, LogOptions};
+use crate::storage::wal::{Wal, WalOptions};
 
-fn refusal(disk: &SimDisk, wal_dir: Option<&str>) -> String {
+fn open_error(disk: &SimDisk, wal_dir: Option<&str>) -> String {
     let opened = DataDir::open(Arc::new(disk.clone()), Path::new("/data"), wal_dir.map(Path::new));
     opened.err().expect("must be refused").to_string()
 }
@@ -20,42 +20,42 @@ fn open(disk: &SimDisk) -> DataDir {
 fn put(disk: &SimDisk, path: &str, bytes: &[u8]) {
     let path = Path::new(path);
     disk.create_dir_all(fs::parent_of(path)).unwrap();
-    disk.open(path, Open::Create).unwrap().write_at(0, bytes).unwrap();
+    disk.open(path, OpenMode::Create).unwrap().write_at(0, bytes).unwrap();
 }
 
 /// Creates the WAL and seals the directory, as a first start does.
-fn found(dir: &mut DataDir) {
-    Log::open(dir.disk().clone(), dir.log_dir(), LogOptions::in_memory(Clock::system())).unwrap();
-    dir.seal().unwrap();
+fn initialize(dir: &mut DataDir) {
+    Wal::open(dir.disk().clone(), dir.wal_dir(), WalOptions::in_memory(Clock::system())).unwrap();
+    dir.commit().unwrap();
 }
 
 #[test]
-fn a_new_directory_is_private_durable_and_new_until_sealed() {
-    let temporary = tempfile::tempdir().unwrap();
-    let path = temporary.path().join("a/b");
+fn new_directory_is_private_and_new_until_committed() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("a/b");
     let mut dir = DataDir::open(Arc::new(RealDisk), &path, None).unwrap();
     assert!(dir.is_new());
-    assert_eq!(dir.log_dir(), path.join("member/log"));
-    for made in [path.as_path(), &path.join("member"), dir.log_dir(), &dir.state_dir()] {
-        let mode = rustix::fs::stat(made).unwrap().st_mode;
-        assert_eq!(mode & 0o777, 0o700, "{}", made.display());
+    assert_eq!(dir.wal_dir(), path.join("member/log"));
+    for created in [path.as_path(), &path.join("member"), dir.wal_dir(), &dir.state_dir()] {
+        let mode = rustix::fs::stat(created).unwrap().st_mode;
+        assert_eq!(mode & 0o777, 0o700, "{}", created.display());
     }
-    found(&mut dir);
+    initialize(&mut dir);
     for version in ["version", "member/version"] {
         assert_eq!(fs::read(&RealDisk, &path.join(version)).unwrap(), b"1\n");
     }
-    let refused = DataDir::open(Arc::new(RealDisk), &path, None).err().unwrap().to_string();
-    assert!(refused.contains(&format!("{} is in use by another process (pid {})", path.display(), std::process::id())));
+    let error = DataDir::open(Arc::new(RealDisk), &path, None).err().unwrap().to_string();
+    assert!(error.contains(&format!("{} is in use by another process (pid {})", path.display(), std::process::id())));
     drop(dir);
     assert!(!DataDir::open(Arc::new(RealDisk), &path, None).unwrap().is_new());
 }
 
 #[test]
-fn a_lock_that_this_process_lets_go_a_moment_later_is_waited_for() {
-    let temporary = tempfile::tempdir().unwrap();
-    let dir = DataDir::open(Arc::new(RealDisk), temporary.path(), None).unwrap();
+fn open_waits_for_lock_held_by_same_process() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = DataDir::open(Arc::new(RealDisk), temp_dir.path(), None).unwrap();
     std::thread::scope(|scope| {
-        let again = scope.spawn(|| DataDir::open(Arc::new(RealDisk), temporary.path(), None).map(drop));
+        let again = scope.spawn(|| DataDir::open(Arc::new(RealDisk), temp_dir.path(), None).map(drop));
         std::thread::sleep(Duration::from_millis(100));
         drop(dir);
         again.join().unwrap().unwrap();
@@ -63,26 +63,26 @@ fn a_lock_that_this_process_lets_go_a_moment_later_is_waited_for() {
 }
 
 #[test]
-fn a_power_cut_while_it_is_made_leaves_one_that_opens() {
+fn creation_survives_power_failure_at_any_point() {
     for boundary in 0..200 {
         for keep in [0.0, 0.5, 1.0] {
             let disk = SimDisk::new();
             disk.set_faults(Faults { power_off_after: Some(boundary), ..Faults::default() });
             let make = || -> Option<DataDir> {
                 let mut dir = DataDir::open(Arc::new(disk.clone()), Path::new("/data"), None).ok()?;
-                let options = LogOptions { must_exist: !dir.is_new(), ..LogOptions::in_memory(Clock::system()) };
-                Log::open(dir.disk().clone(), dir.log_dir(), options).ok()?;
-                dir.seal().ok()?;
+                let options = WalOptions { must_exist: !dir.is_new(), ..WalOptions::in_memory(Clock::system()) };
+                Wal::open(dir.disk().clone(), dir.wal_dir(), options).ok()?;
+                dir.commit().ok()?;
                 Some(dir)
             };
-            let sealed = make().is_some();
+            let committed = make().is_some();
             disk.crash(keep, boundary);
             let again = make().expect("opens after the cut");
             drop(again);
             disk.crash(0.0, boundary);
             let durable = make().expect("opens after the second cut");
             assert!(!durable.is_new());
-            if sealed {
+            if committed {
                 return;
             }
         }
@@ -91,72 +91,72 @@ fn a_power_cut_while_it_is_made_leaves_one_that_opens() {
 }
 
 #[test]
-fn a_second_process_is_refused_for_the_log_directory_too() {
+fn wal_directory_is_locked_too() {
     let disk = SimDisk::new();
     let wal_dir = Path::new("/wal");
     let first = DataDir::open(Arc::new(disk.clone()), Path::new("/other"), Some(wal_dir)).unwrap();
-    assert_eq!(first.log_dir(), wal_dir);
-    assert!(refusal(&disk, Some("/wal")).starts_with("/wal is in use by another process (pid "));
+    assert_eq!(first.wal_dir(), wal_dir);
+    assert!(open_error(&disk, Some("/wal")).starts_with("/wal is in use by another process (pid "));
     drop(first);
     DataDir::open(Arc::new(disk), Path::new("/data"), Some(wal_dir)).unwrap();
 }
 
 #[test]
-fn an_etcd_directory_is_refused_with_the_way_out() {
+fn etcd_directory_is_rejected_with_next_steps() {
     for inside in ["/data/member/snap/db".to_owned(), format!("/data/member/wal/{}", etcd_wal::FIRST_FILE)] {
         let disk = SimDisk::new();
         put(&disk, &inside, b"etcd");
-        let refused = refusal(&disk, None);
-        assert!(refused.contains("kelson snapshot restore"), "{refused}");
+        let error = open_error(&disk, None);
+        assert!(error.contains("kelson snapshot restore"), "{error}");
         assert!(!disk.exists(Path::new("/data/lock")).unwrap(), "nothing is written there");
     }
 }
 
 #[test]
-fn a_newer_or_unreadable_version_is_refused() {
+fn newer_or_invalid_version_is_rejected() {
     let disk = SimDisk::new();
-    found(&mut open(&disk));
+    initialize(&mut open(&disk));
     for version in ["/data/version", "/data/member/version"] {
         put(&disk, version, b"2\n");
-        assert!(refusal(&disk, None).starts_with("/data has format 2, this version reads up to 1"));
+        assert!(open_error(&disk, None).starts_with("/data has format 2, this version reads up to 1"));
         put(&disk, version, b"1\n");
     }
     for bad in [&b""[..], b"0", b"one", b"\xff"] {
         put(&disk, "/data/member/version", bad);
-        assert!(refusal(&disk, None).starts_with("/data/member/version does not hold a format number"));
+        assert!(open_error(&disk, None).starts_with("/data/member/version does not hold a format number"));
     }
 }
 
 #[test]
-fn what_is_no_directory_or_cannot_be_written_is_named() {
+fn non_directory_or_read_only_path_is_named_in_error() {
     let disk = SimDisk::new();
     put(&disk, "/data", b"x");
-    assert!(refusal(&disk, None).starts_with("/data is not a directory"));
+    assert!(open_error(&disk, None).starts_with("/data is not a directory"));
     let disk = SimDisk::new();
     disk.set_faults(Faults { read_only: true, ..Faults::default() });
-    assert!(refusal(&disk, None).contains("/data/member cannot be written"));
-    let temporary = tempfile::tempdir().unwrap();
-    let file = temporary.path().join("file");
-    RealDisk.open(&file, Open::Create).unwrap();
+    assert!(open_error(&disk, None).contains("/data/member cannot be written"));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = temp_dir.path().join("file");
+    RealDisk.open(&file, OpenMode::Create).unwrap();
     for path in [file.clone(), file.join("below")] {
-        let refused = DataDir::open(Arc::new(RealDisk), &path, None).err().unwrap();
-        assert!(matches!(refused, Error::NotADirectory(_)), "{refused}");
+        let error = DataDir::open(Arc::new(RealDisk), &path, None).err().unwrap();
+        assert!(matches!(error, Error::NotADirectory(_)), "{error}");
     }
 }
 
 #[test]
-fn of_the_list_of_data_keys_either_copy_is_enough_and_the_other_is_made_anew() {
-    let temporary = tempfile::tempdir().unwrap();
-    let key_file = temporary.path().join("keys");
+fn corrupt_key_list_is_repaired_from_its_copy() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let key_file = temp_dir.path().join("keys");
     std::fs::write(&key_file, "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n").unwrap();
     let encryption = Encryption { key_file: Some(key_file), ..Encryption::default() };
     let disk = SimDisk::new();
-    found(&mut open(&disk));
+    initialize(&mut open(&disk));
     let unlock = |fail_read_after| {
         let dir = open(&disk);
         disk.set_faults(Faults { fail_read_after, ..Faults::default() });
         let mut dir = dir.unlock(&encryption).unwrap();
-        dir.seal().unwrap();
+        dir.commit().unwrap();
         dir.cipher().unwrap().current_id()
     };
     let before = files(&disk);
@@ -164,8 +164,8 @@ fn of_the_list_of_data_keys_either_copy_is_enough_and_the_other_is_made_anew() {
     assert_eq!(files(&disk), before, "a new key is written only when the start is certain");
     let id = unlock(None);
     let copies = ["keys", "keys.copy"].map(|name| Path::new("/data/member").join(name));
-    for damaged in &copies {
-        disk.flip_bit(damaged, 20, 0).unwrap();
+    for corrupt in &copies {
+        disk.flip_bit(corrupt, 20, 0).unwrap();
         assert_eq!(unlock(None), id);
         let [one, other] = copies.each_ref().map(|path| fs::read(&disk, path).unwrap());
         assert_eq!(one, other);
@@ -174,50 +174,50 @@ fn of_the_list_of_data_keys_either_copy_is_enough_and_the_other_is_made_anew() {
 }
 
 #[test]
-fn a_sealed_member_without_its_log_directory_is_refused() {
+fn existing_member_without_wal_directory_is_rejected() {
     let disk = SimDisk::new();
     let mut dir = DataDir::open(Arc::new(disk.clone()), Path::new("/data"), Some(Path::new("/wal"))).unwrap();
-    found(&mut dir);
+    initialize(&mut dir);
     drop(dir);
-    assert!(refusal(&disk, Some("/mistyped")).contains("log should be in /mistyped"));
+    assert!(open_error(&disk, Some("/mistyped")).contains("log should be in /mistyped"));
     assert!(!disk.exists(Path::new("/mistyped")).unwrap());
 }
 
 #[test]
-fn a_directory_that_is_filled_has_its_marker_from_the_beginning_on() {
+fn restore_target_is_created_with_its_marker() {
     for path in ["/new", "/new/", "/a/./new//"] {
         let disk = SimDisk::new();
         disk.create_dir_all(Path::new("/a")).unwrap();
         assert!(begin_restore(&disk, Path::new(path)).unwrap());
         assert!(is_restoring(&disk, Path::new(path)).unwrap(), "{path}");
         disk.create_dir_all(&Path::new(path).join("member/state")).unwrap();
-        give_up_restore(&disk, Path::new(path), None, true).unwrap();
+        abort_restore(&disk, Path::new(path), None, true).unwrap();
         assert_eq!(disk.read_dir(Path::new("/a")).unwrap(), Vec::<String>::new());
     }
 }
 
 /// As operators make it who restore beside a member first, and exchange the two then.
 #[test]
-fn a_restore_does_not_take_what_is_called_as_its_own_new_directory() {
+fn restore_does_not_take_over_existing_dot_new_directory() {
     let disk = SimDisk::new();
     disk.create_dir_all(Path::new("/data.new/member")).unwrap();
-    let refused = begin_restore(&disk, Path::new("/data")).unwrap_err().to_string();
-    assert!(refused.contains("/data.new is in the way"), "{refused}");
+    let error = begin_restore(&disk, Path::new("/data")).unwrap_err().to_string();
+    assert!(error.contains("/data.new is in the way"), "{error}");
     assert_eq!(disk.kind(Path::new("/data")).unwrap(), None);
     assert!(disk.exists(Path::new("/data.new/member")).unwrap());
 }
 
 /// Every name on the disk, with the content of each file.
 fn files(disk: &SimDisk) -> Vec<(PathBuf, Option<u32>)> {
-    let (mut found, mut dirs) = (Vec::new(), vec![PathBuf::from("/")]);
+    let (mut entries, mut dirs) = (Vec::new(), vec![PathBuf::from("/")]);
     while let Some(dir) = dirs.pop() {
         for path in disk.read_dir(&dir).unwrap().iter().map(|name| dir.join(name)) {
             let is_dir = disk.kind(&path).unwrap() == Some(Kind::Dir);
-            found.push((path.clone(), (!is_dir).then(|| crc32c::crc32c(&fs::read(disk, &path).unwrap()))));
+            entries.push((path.clone(), (!is_dir).then(|| crc32c::crc32c(&fs::read(disk, &path).unwrap()))));
             dirs.extend(is_dir.then_some(path));
         }
     }
-    found
+    entries
 }
 
 const DATABASE: &[u8] = include_bytes!("../../../tests/fixtures/etcd-3.7.3.snapshot");
@@ -241,7 +241,7 @@ fn etcd_member() -> SimDisk {
 /// The same after an earlier release has imported it and its `member/` was moved.
 fn legacy_member() -> SimDisk {
     let disk = etcd_member();
-    Log::open(Arc::new(disk.clone()), Path::new("/wal"), LogOptions::in_memory(Clock::system())).unwrap();
+    Wal::open(Arc::new(disk.clone()), Path::new("/wal"), WalOptions::in_memory(Clock::system())).unwrap();
     put_durably(&disk, "/data/member/identity", br#"{"member_id": "1", "cluster_id": "7"}"#);
     put_durably(&disk, SNAPSHOT, b"state");
     disk
@@ -250,7 +250,7 @@ fn legacy_member() -> SimDisk {
 fn start(disk: &SimDisk) -> Result<DataDir, Error> {
     let mut dir = DataDir::open(Arc::new(disk.clone()), Path::new("/data"), Some(Path::new("/wal")))?;
     assert!(!dir.is_new());
-    dir.seal().map(|()| dir)
+    dir.commit().map(|()| dir)
 }
 
 /// Checks that the member is complete in the current layout, and that etcd's database is kept.
@@ -265,7 +265,7 @@ fn expect_current_layout(disk: &SimDisk) {
 }
 
 /// Cuts the power at every write boundary of `work`, and checks the disk after each cut.
-fn cut_everywhere(make: fn() -> SimDisk, work: fn(&SimDisk) -> Result<(), Error>, check: fn(&SimDisk)) {
+fn crash_at_every_write(make: fn() -> SimDisk, work: fn(&SimDisk) -> Result<(), Error>, check: fn(&SimDisk)) {
     for keep in [0.0, 0.5, 1.0] {
         for boundary in 0.. {
             let disk = make();
@@ -282,22 +282,22 @@ fn cut_everywhere(make: fn() -> SimDisk, work: fn(&SimDisk) -> Result<(), Error>
 }
 
 #[test]
-fn an_earlier_layout_is_brought_forward_through_any_power_cut() {
-    cut_everywhere(legacy_member, |disk| start(disk).map(drop), expect_current_layout);
+fn layout_upgrade_survives_power_failure_at_any_point() {
+    crash_at_every_write(legacy_member, |disk| start(disk).map(drop), expect_current_layout);
 }
 
 #[test]
-fn an_import_is_complete_or_starts_again_after_any_power_cut() {
+fn import_completes_or_restarts_after_power_failure() {
     fn import(disk: &SimDisk) -> Result<(), Error> {
-        let mut dir = DataDir::open_beside_etcd(Arc::new(disk.clone()), Path::new("/data"), Some(Path::new("/wal")))?;
+        let mut dir = DataDir::open_for_import(Arc::new(disk.clone()), Path::new("/data"), Some(Path::new("/wal")))?;
         dir.set_ids(1, 7)?;
-        let log = Log::open(dir.disk().clone(), dir.log_dir(), LogOptions::in_memory(Clock::system()));
-        log.map(drop).map_err(io::Error::other).map_err(at("open", dir.log_dir()))?;
-        create(disk, &dir.snapshot_dir())?;
-        fs::replace(disk, Path::new(SNAPSHOT), b"state").map_err(at("write", Path::new(SNAPSHOT)))?;
-        dir.end_import()
+        let wal = Wal::open(dir.disk().clone(), dir.wal_dir(), WalOptions::in_memory(Clock::system()));
+        wal.map(drop).map_err(io::Error::other).map_err(io_error("open", dir.wal_dir()))?;
+        ensure_dir(disk, &dir.snapshot_dir())?;
+        fs::replace(disk, Path::new(SNAPSHOT), b"state").map_err(io_error("write", Path::new(SNAPSHOT)))?;
+        dir.finish_import()
     }
-    cut_everywhere(etcd_member, import, |disk| {
+    crash_at_every_write(etcd_member, import, |disk| {
         if classify(disk, Path::new("/data"), Some(Path::new("/wal"))).unwrap() == Contents::Etcd {
             import(disk).unwrap();
         }
@@ -306,7 +306,7 @@ fn an_import_is_complete_or_starts_again_after_any_power_cut() {
 }
 
 #[test]
-fn a_full_disk_postpones_the_new_layout_and_not_the_start() {
+fn full_disk_postpones_layout_upgrade_but_not_startup() {
     let disk = legacy_member();
     disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes()), ..Faults::default() });
     for _ in 0..2 {
@@ -318,14 +318,14 @@ fn a_full_disk_postpones_the_new_layout_and_not_the_start() {
 }
 
 #[test]
-fn opening_writes_nothing_and_reading_works_on_a_read_only_disk() {
+fn open_writes_nothing_and_supports_read_only_disk() {
     let disk = legacy_member();
     let (data, wal) = (Path::new("/data"), Some(Path::new("/wal")));
     for _ in 0..2 {
         let before = files(&disk);
         drop(DataDir::open(Arc::new(disk.clone()), data, wal).unwrap());
         disk.set_faults(Faults { read_only: true, ..Faults::default() });
-        drop(DataDir::open_to_read(Arc::new(disk.clone()), data, wal).unwrap());
+        drop(DataDir::open_read_only(Arc::new(disk.clone()), data, wal).unwrap());
         assert_eq!(files(&disk), before);
         disk.set_faults(Faults::default());
         start(&disk).unwrap();
@@ -333,7 +333,7 @@ fn opening_writes_nothing_and_reading_works_on_a_read_only_disk() {
 }
 
 #[test]
-fn this_release_and_an_earlier_one_lock_each_other_out() {
+fn current_and_earlier_releases_lock_each_other_out() {
     let disk = legacy_member();
     for lock in ["/data/lock", "/wal/lock"].map(Path::new) {
         let earlier = disk.lock(lock).unwrap();
@@ -346,10 +346,10 @@ fn this_release_and_an_earlier_one_lock_each_other_out() {
 }
 
 #[test]
-fn a_truncated_resync_marker_removes_nothing() {
+fn truncated_resync_marker_deletes_nothing() {
     let disk = legacy_member();
     let dir = start(&disk).unwrap();
     put(&disk, "/data/member/refetching", b"");
-    assert_eq!(dir.begin_refetch().unwrap(), "damaged-1");
+    assert_eq!(dir.begin_resync().unwrap(), "damaged-1");
     assert!(disk.exists(Path::new("/data/member/state/damaged-1/snapshot/0000000000000001.db")).unwrap());
 }

@@ -28,27 +28,27 @@ use crate::proto::keys::WrappedKey;
 /// Bytes of a key.
 pub const KEY_BYTES: usize = 32;
 /// By so many bytes is a text longer that was encrypted.
-pub const OVERHEAD_BYTES: usize = LIFE_BYTES + NUMBER_BYTES + TAG_BYTES;
+pub const OVERHEAD_BYTES: usize = SALT_BYTES + COUNTER_BYTES + TAG_BYTES;
 
-const LIFE_BYTES: usize = 16;
-const NUMBER_BYTES: usize = 8;
+const SALT_BYTES: usize = 16;
+const COUNTER_BYTES: usize = 8;
 const TAG_BYTES: usize = 16;
-const PURPOSE: &[u8] = b"kelson at rest";
+const KDF_LABEL: &[u8] = b"kelson at rest";
 /// Keys of other lives that are remembered; a checkpoint may hold what many have written.
-const LIVES_MAX: usize = 1024;
+const CACHED_SUBKEYS_MAX: usize = 1024;
 
-type Life = [u8; LIFE_BYTES];
+type Salt = [u8; SALT_BYTES];
 
 /// See the module.
 pub struct DataKey {
     wrapped: WrappedKey,
     root: hmac::Key,
-    life: Life,
-    own: Arc<LessSafeKey>,
+    salt: Salt,
+    subkey: Arc<LessSafeKey>,
     /// How many texts were encrypted in this life.
-    used: AtomicU64,
+    counter: AtomicU64,
     // Guards the keys of other lives, for reading; held for a moment.
-    others: RwLock<HashMap<Life, Arc<LessSafeKey>>>,
+    subkey_cache: RwLock<HashMap<Salt, Arc<LessSafeKey>>>,
 }
 
 impl std::fmt::Debug for DataKey {
@@ -61,9 +61,9 @@ impl DataKey {
     /// Begins a new life of a key.
     pub fn new(key: &[u8; KEY_BYTES], wrapped: WrappedKey) -> Self {
         let root = hmac::Key::new(hmac::HMAC_SHA256, key);
-        let life = super::draw();
-        let own = Arc::new(derive(&root, &life));
-        Self { wrapped, root, life, own, used: AtomicU64::new(0), others: RwLock::default() }
+        let salt = super::random_bytes();
+        let subkey = Arc::new(derive_subkey(&root, &salt));
+        Self { wrapped, root, salt, subkey, counter: AtomicU64::new(0), subkey_cache: RwLock::default() }
     }
 
     /// Which it is; never 0.
@@ -77,54 +77,54 @@ impl DataKey {
     }
 
     /// Encrypts a text. Nobody can read it as one `about` something else.
-    pub fn encrypt(&self, about: &[u8], text: &[u8]) -> Vec<u8> {
-        const BEGIN: usize = LIFE_BYTES + NUMBER_BYTES;
-        let number = self.used.fetch_add(1, Ordering::Relaxed);
-        let mut out = Vec::with_capacity(text.len() + OVERHEAD_BYTES);
-        out.extend_from_slice(&self.life);
-        out.extend_from_slice(&number.to_be_bytes());
-        out.extend_from_slice(text);
-        let tag = self.own.seal_in_place_separate_tag(nonce(number), Aad::from(about), &mut out[BEGIN..]);
+    pub fn encrypt(&self, aad: &[u8], plaintext: &[u8]) -> Vec<u8> {
+        const HEADER_BYTES: usize = SALT_BYTES + COUNTER_BYTES;
+        let counter = self.counter.fetch_add(1, Ordering::Relaxed);
+        let mut out = Vec::with_capacity(plaintext.len() + OVERHEAD_BYTES);
+        out.extend_from_slice(&self.salt);
+        out.extend_from_slice(&counter.to_be_bytes());
+        out.extend_from_slice(plaintext);
+        let tag = self.subkey.seal_in_place_separate_tag(nonce(counter), Aad::from(aad), &mut out[HEADER_BYTES..]);
         out.extend_from_slice(tag.expect("no text has 64 GiB").as_ref());
         out
     }
 
     /// The text again; `None` if it is not as this key encrypted it, or about something else.
-    pub fn decrypt(&self, about: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
-        let (life, rest) = encrypted.split_first_chunk::<LIFE_BYTES>()?;
-        let (number, rest) = rest.split_first_chunk::<NUMBER_BYTES>()?;
-        let mut text = rest.to_vec();
-        let number = u64::from_be_bytes(*number);
-        let bytes = self.of(life).open_in_place(nonce(number), Aad::from(about), &mut text).ok()?.len();
-        text.truncate(bytes);
-        Some(text)
+    pub fn decrypt(&self, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
+        let (salt, rest) = encrypted.split_first_chunk::<SALT_BYTES>()?;
+        let (counter, rest) = rest.split_first_chunk::<COUNTER_BYTES>()?;
+        let mut plaintext = rest.to_vec();
+        let counter = u64::from_be_bytes(*counter);
+        let bytes = self.subkey_for(salt).open_in_place(nonce(counter), Aad::from(aad), &mut plaintext).ok()?.len();
+        plaintext.truncate(bytes);
+        Some(plaintext)
     }
 
-    fn of(&self, life: &Life) -> Arc<LessSafeKey> {
-        if *life == self.life {
-            return self.own.clone();
+    fn subkey_for(&self, salt: &Salt) -> Arc<LessSafeKey> {
+        if *salt == self.salt {
+            return self.subkey.clone();
         }
-        if let Some(known) = self.others.read().get(life) {
-            return known.clone();
+        if let Some(cached) = self.subkey_cache.read().get(salt) {
+            return cached.clone();
         }
-        let key = Arc::new(derive(&self.root, life));
-        let mut others = self.others.write();
-        if others.len() >= LIVES_MAX {
-            others.clear();
+        let key = Arc::new(derive_subkey(&self.root, salt));
+        let mut subkey_cache = self.subkey_cache.write();
+        if subkey_cache.len() >= CACHED_SUBKEYS_MAX {
+            subkey_cache.clear();
         }
-        others.insert(*life, key.clone());
+        subkey_cache.insert(*salt, key.clone());
         key
     }
 }
 
-fn derive(root: &hmac::Key, life: &Life) -> LessSafeKey {
-    let derived = hmac::sign(root, &[PURPOSE, life].concat());
+fn derive_subkey(root: &hmac::Key, salt: &Salt) -> LessSafeKey {
+    let derived = hmac::sign(root, &[KDF_LABEL, salt].concat());
     LessSafeKey::new(UnboundKey::new(&AES_256_GCM, derived.as_ref()).expect("it has the length of a key"))
 }
 
-fn nonce(number: u64) -> Nonce {
+fn nonce(counter: u64) -> Nonce {
     let mut nonce = [0; NONCE_LEN];
-    nonce[NONCE_LEN - NUMBER_BYTES..].copy_from_slice(&number.to_be_bytes());
+    nonce[NONCE_LEN - COUNTER_BYTES..].copy_from_slice(&counter.to_be_bytes());
     Nonce::assume_unique_for_key(nonce)
 }
 
@@ -139,32 +139,33 @@ mod tests {
     }
 
     #[test]
-    fn what_was_encrypted_is_read_by_every_life_of_the_key_and_by_no_other_key() {
-        let (one, again, other) = (key(1), key(1), key(2));
-        for text in [&b""[..], b"secret", &[0; 100_000]] {
-            let encrypted = one.encrypt(b"a", text);
-            assert_eq!(encrypted.len(), text.len() + OVERHEAD_BYTES);
-            assert_eq!(one.decrypt(b"a", &encrypted).as_deref(), Some(text));
-            assert_eq!(again.decrypt(b"a", &encrypted).as_deref(), Some(text));
-            assert_eq!(one.decrypt(b"b", &encrypted), None, "it is about something else");
+    fn any_instance_of_the_key_decrypts_and_no_other_key_does() {
+        let (original, reopened, other) = (key(1), key(1), key(2));
+        for plaintext in [&b""[..], b"secret", &[0; 100_000]] {
+            let encrypted = original.encrypt(b"a", plaintext);
+            assert_eq!(encrypted.len(), plaintext.len() + OVERHEAD_BYTES);
+            assert_eq!(original.decrypt(b"a", &encrypted).as_deref(), Some(plaintext));
+            assert_eq!(reopened.decrypt(b"a", &encrypted).as_deref(), Some(plaintext));
+            assert_eq!(original.decrypt(b"b", &encrypted), None, "it is about something else");
             assert_eq!(other.decrypt(b"a", &encrypted), None);
         }
-        let encrypted = one.encrypt(b"a", b"secret");
-        for at in 0..encrypted.len() {
+        let encrypted = original.encrypt(b"a", b"secret");
+        for offset in 0..encrypted.len() {
             let mut flipped = encrypted.clone();
-            flipped[at] ^= 1;
-            assert_eq!(one.decrypt(b"a", &flipped), None, "byte {at}");
-            assert_eq!(one.decrypt(b"a", &encrypted[..at]), None, "cut at {at}");
+            flipped[offset] ^= 1;
+            assert_eq!(original.decrypt(b"a", &flipped), None, "byte {offset}");
+            assert_eq!(original.decrypt(b"a", &encrypted[..offset]), None, "cut at {offset}");
         }
     }
 
     #[test]
-    fn no_life_and_number_come_twice_whoever_starts_and_however_many_encrypt() {
+    fn salt_and_counter_are_unique_across_instances_and_threads() {
         let keys: Vec<_> = (0..20).map(|_| key(1)).collect();
         let mut seen = BTreeSet::new();
         std::thread::scope(|scope| {
             let workers = keys.iter().chain(&keys).map(|key| {
-                scope.spawn(|| (0..100).map(|_| key.encrypt(b"", b"x")[..LIFE_BYTES + NUMBER_BYTES].to_vec()).collect())
+                scope
+                    .spawn(|| (0..100).map(|_| key.encrypt(b"", b"x")[..SALT_BYTES + COUNTER_BYTES].to_vec()).collect())
             });
             for worker in workers.collect::<Vec<_>>() {
                 let pairs: Vec<Vec<u8>> = worker.join().unwrap();

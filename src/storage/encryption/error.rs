@@ -75,12 +75,12 @@ pub enum Error {
 
 impl Error {
     /// Whether nobody has the key, now and later.
-    pub fn is_of_key(&self) -> bool {
+    pub fn is_key_unavailable(&self) -> bool {
         matches!(self, Self::Missing { .. } | Self::Wrong { .. })
     }
 
     /// Whether a KMS may do later what it did not do.
-    pub fn is_of_kms(&self) -> bool {
+    pub fn is_kms_error(&self) -> bool {
         matches!(self, Self::Kms { .. } | Self::Changing { .. })
     }
 }

@@ -29,9 +29,9 @@ const UNIX: &str = "unix://";
 const ID_BYTES: usize = 8;
 
 /// One who keeps keys.
-enum Keeper {
+enum KeyProvider {
     /// What is new is not encrypted.
-    Nobody,
+    Plaintext,
     Key {
         id: String,
         key: Box<LessSafeKey>,
@@ -40,27 +40,27 @@ enum Keeper {
 }
 
 /// Why a data key cannot be had where no keeper was named at all.
-pub fn missing(wrapped: &WrappedKey) -> Error {
-    Keepers(Vec::new()).unwrap(wrapped).expect_err("nobody has no keys")
+pub fn missing_key_error(wrapped: &WrappedKey) -> Error {
+    KeyProviders(Vec::new()).unwrap(wrapped).expect_err("nobody has no keys")
 }
 
 /// All of them, in their order.
-pub struct Keepers(Vec<Keeper>);
+pub struct KeyProviders(Vec<KeyProvider>);
 
-impl Keepers {
+impl KeyProviders {
     /// Those that the flags name.
     ///
     /// # Errors
     /// [`Error::File`], [`Error::Line`], [`Error::NoKey`], [`Error::Address`].
-    pub fn read(encryption: &Encryption) -> Result<Self, Error> {
-        let mut keepers = Vec::new();
+    pub fn load(encryption: &Encryption) -> Result<Self, Error> {
+        let mut providers = Vec::new();
         if !encryption.kms.is_empty() {
-            keepers.push(kms(&encryption.kms).ok_or_else(|| Error::Address(encryption.kms.clone()))?);
+            providers.push(parse_kms(&encryption.kms).ok_or_else(|| Error::Address(encryption.kms.clone()))?);
         }
         if let Some(path) = &encryption.key_file {
-            keepers.extend(read_file(path)?);
+            providers.extend(read_file(path)?);
         }
-        Ok(Self(keepers))
+        Ok(Self(providers))
     }
 
     /// Whether nobody was named.
@@ -72,11 +72,11 @@ impl Keepers {
     ///
     /// # Errors
     /// [`Error::Kms`]
-    pub fn first(&self) -> Result<Option<(Kind, String)>, Error> {
+    pub fn primary(&self) -> Result<Option<(Kind, String)>, Error> {
         Ok(match self.0.first() {
-            None | Some(Keeper::Nobody) => None,
-            Some(Keeper::Key { id, .. }) => Some((Kind::File, id.clone())),
-            Some(Keeper::Kms(kms)) => Some((Kind::Kms, kms.key_id()?)),
+            None | Some(KeyProvider::Plaintext) => None,
+            Some(KeyProvider::Key { id, .. }) => Some((Kind::File, id.clone())),
+            Some(KeyProvider::Kms(kms)) => Some((Kind::Kms, kms.key_id()?)),
         })
     }
 
@@ -86,10 +86,10 @@ impl Keepers {
     /// [`Error::Kms`]
     pub fn wrap(&self, id: u64, data_key: &[u8; KEY_BYTES]) -> Result<Option<WrappedKey>, Error> {
         Ok(match self.0.first() {
-            None | Some(Keeper::Nobody) => None,
-            Some(Keeper::Key { id: wrapped_by, key }) => {
+            None | Some(KeyProvider::Plaintext) => None,
+            Some(KeyProvider::Key { id: wrapped_by, key }) => {
                 // By lot, for there are few: one for each member and each change of keys.
-                let nonce: [u8; NONCE_LEN] = super::draw();
+                let nonce: [u8; NONCE_LEN] = super::random_bytes();
                 let mut wrapped = data_key.to_vec();
                 key.seal_in_place_append_tag(
                     Nonce::assume_unique_for_key(nonce),
@@ -105,7 +105,7 @@ impl Keepers {
                     ..WrappedKey::default()
                 })
             }
-            Some(Keeper::Kms(kms)) => Some(WrappedKey { id, keeper: Kind::Kms.into(), ..kms.wrap(data_key)? }),
+            Some(KeyProvider::Kms(kms)) => Some(WrappedKey { id, keeper: Kind::Kms.into(), ..kms.wrap(data_key)? }),
         })
     }
 
@@ -116,38 +116,38 @@ impl Keepers {
     pub fn unwrap(&self, wrapped: &WrappedKey) -> Result<[u8; KEY_BYTES], Error> {
         let id = wrapped.wrapped_by.clone();
         if wrapped.keeper() == Kind::File {
-            let found = self.0.iter().find_map(|keeper| match keeper {
-                Keeper::Key { id: found, key } if *found == id => Some(key),
-                Keeper::Key { .. } | Keeper::Nobody | Keeper::Kms(_) => None,
+            let matching = self.0.iter().find_map(|provider| match provider {
+                KeyProvider::Key { id: key_id, key } if *key_id == id => Some(key),
+                KeyProvider::Key { .. } | KeyProvider::Plaintext | KeyProvider::Kms(_) => None,
             });
-            let key = found.ok_or_else(|| Error::Missing { what: "key", id: id.clone(), there: self.describe() })?;
+            let key = matching.ok_or_else(|| Error::Missing { what: "key", id: id.clone(), there: self.describe() })?;
             return unwrap_with(key, wrapped).ok_or(Error::Wrong { id });
         }
-        let mut refusal = None;
-        for keeper in &self.0 {
-            let Keeper::Kms(kms) = keeper else { continue };
+        let mut last_error = None;
+        for provider in &self.0 {
+            let KeyProvider::Kms(kms) = provider else { continue };
             match kms.unwrap(wrapped) {
                 Ok(key) => return key.try_into().map_err(|_| Error::Wrong { id }),
-                Err(error) => refusal = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        Err(refusal.unwrap_or_else(|| Error::Missing { what: "the KMS's key", id, there: self.describe() }))
+        Err(last_error.unwrap_or_else(|| Error::Missing { what: "the KMS's key", id, there: self.describe() }))
     }
 
     fn describe(&self) -> String {
-        let mut there = String::new();
-        for keeper in &self.0 {
-            let between = if there.is_empty() { "" } else { ", " };
-            let written = match keeper {
-                Keeper::Nobody => Ok(()),
-                Keeper::Key { id, .. } => write!(there, "{between}key {id}"),
-                Keeper::Kms(kms) => write!(there, "{between}the KMS at {}", kms.address()),
+        let mut configured = String::new();
+        for provider in &self.0 {
+            let separator = if configured.is_empty() { "" } else { ", " };
+            let written = match provider {
+                KeyProvider::Plaintext => Ok(()),
+                KeyProvider::Key { id, .. } => write!(configured, "{separator}key {id}"),
+                KeyProvider::Kms(kms) => write!(configured, "{separator}the KMS at {}", kms.address()),
             };
             written.expect("a text takes what is written to it");
         }
-        match there.is_empty() {
+        match configured.is_empty() {
             true => "give it with --encryption-key-file or --encryption-kms".to_owned(),
-            false => format!("--encryption-key-file and --encryption-kms name only {there}"),
+            false => format!("--encryption-key-file and --encryption-kms name only {configured}"),
         }
     }
 }
@@ -155,49 +155,49 @@ impl Keepers {
 fn unwrap_with(key: &LessSafeKey, wrapped: &WrappedKey) -> Option<[u8; KEY_BYTES]> {
     let (nonce, rest) = wrapped.wrapped.split_first_chunk::<NONCE_LEN>()?;
     let mut rest = rest.to_vec();
-    let about = Aad::from(wrapped.id.to_be_bytes());
-    let data_key = key.open_in_place(Nonce::assume_unique_for_key(*nonce), about, &mut rest).ok()?;
+    let aad = Aad::from(wrapped.id.to_be_bytes());
+    let data_key = key.open_in_place(Nonce::assume_unique_for_key(*nonce), aad, &mut rest).ok()?;
     (&*data_key).try_into().ok()
 }
 
-fn kms(address: &str) -> Option<Keeper> {
+fn parse_kms(address: &str) -> Option<KeyProvider> {
     let path = address.strip_prefix(UNIX).filter(|path| path.starts_with('/'))?;
     // Kubernetes writes an abstract socket as `unix:///@name`. Tokio expects a leading NUL byte.
     let path = path.strip_prefix("/@").map_or_else(|| path.to_owned(), |name| format!("\0{name}"));
-    Some(Keeper::Kms(Kms::new(address, Path::new(&path))))
+    Some(KeyProvider::Kms(Kms::new(address, Path::new(&path))))
 }
 
-fn read_file(path: &Path) -> Result<Vec<Keeper>, Error> {
+fn read_file(path: &Path) -> Result<Vec<KeyProvider>, Error> {
     let text = fs::read_to_string(path).map_err(|source| Error::File { path: path.to_owned(), source })?;
     let lines = text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
-    let keepers = lines.map(|(line, number)| {
-        let keeper = match line {
-            NONE => Some(Keeper::Nobody),
-            line if line.starts_with(UNIX) => kms(line),
-            line => key(line),
+    let providers = lines.map(|(line, number)| {
+        let provider = match line {
+            NONE => Some(KeyProvider::Plaintext),
+            line if line.starts_with(UNIX) => parse_kms(line),
+            line => parse_key(line),
         };
-        keeper.ok_or_else(|| Error::Line { path: path.to_owned(), line: number })
+        provider.ok_or_else(|| Error::Line { path: path.to_owned(), line: number })
     });
-    let keepers = keepers.collect::<Result<Vec<_>, _>>()?;
-    if keepers.is_empty() { Err(Error::NoKey(path.to_owned())) } else { Ok(keepers) }
+    let providers = providers.collect::<Result<Vec<_>, _>>()?;
+    if providers.is_empty() { Err(Error::NoKey(path.to_owned())) } else { Ok(providers) }
 }
 
-fn key(line: &str) -> Option<Keeper> {
+fn parse_key(line: &str) -> Option<KeyProvider> {
     let bytes = STANDARD.decode(line).ok().filter(|bytes| bytes.len() == KEY_BYTES)?;
     let hash = digest(&SHA256, &[b"kelson key id", &bytes[..]].concat());
     let id = hash.as_ref()[..ID_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
-    Some(Keeper::Key { id, key: Box::new(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &bytes).ok()?)) })
+    Some(KeyProvider::Key { id, key: Box::new(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &bytes).ok()?)) })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn of(lines: &str) -> Result<Keepers, Error> {
+    fn from_lines(lines: &str) -> Result<KeyProviders, Error> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys");
         fs::write(&path, lines).unwrap();
-        Keepers::read(&Encryption { key_file: Some(path), ..Encryption::default() })
+        KeyProviders::load(&Encryption { key_file: Some(path), ..Encryption::default() })
     }
 
     fn line(byte: u8) -> String {
@@ -205,37 +205,37 @@ mod tests {
     }
 
     #[test]
-    fn the_first_key_wraps_and_all_unwrap() {
-        let old = of(&line(1)).unwrap();
+    fn primary_wraps_and_any_provider_unwraps() {
+        let old = from_lines(&line(1)).unwrap();
         let wrapped = old.wrap(5, &[9; KEY_BYTES]).unwrap().unwrap();
-        assert_eq!(old.first().unwrap(), Some((Kind::File, wrapped.wrapped_by.clone())));
-        let both = of(&format!("# new\n\n{}{}", line(2), line(1))).unwrap();
+        assert_eq!(old.primary().unwrap(), Some((Kind::File, wrapped.wrapped_by.clone())));
+        let both = from_lines(&format!("# new\n\n{}{}", line(2), line(1))).unwrap();
         assert_eq!(both.unwrap(&wrapped).unwrap(), [9; KEY_BYTES]);
-        assert_ne!(both.first().unwrap(), old.first().unwrap());
-        let missing = of(&line(2)).unwrap().unwrap(&wrapped).unwrap_err().to_string();
+        assert_ne!(both.primary().unwrap(), old.primary().unwrap());
+        let missing = from_lines(&line(2)).unwrap().unwrap(&wrapped).unwrap_err().to_string();
         assert!(missing.contains(&wrapped.wrapped_by) && missing.contains("name only key"), "{missing}");
-        let nothing = Keepers::read(&Encryption::default()).unwrap().unwrap(&wrapped).unwrap_err().to_string();
+        let nothing = KeyProviders::load(&Encryption::default()).unwrap().unwrap(&wrapped).unwrap_err().to_string();
         assert!(nothing.contains("--encryption-key-file"), "{nothing}");
         let moved = WrappedKey { id: 6, ..wrapped };
         assert!(matches!(old.unwrap(&moved), Err(Error::Wrong { .. })));
     }
 
     #[test]
-    fn with_none_first_nothing_new_is_encrypted() {
-        let wrapped = of(&line(1)).unwrap().wrap(5, &[9; KEY_BYTES]).unwrap().unwrap();
-        let off = of(&format!("none\n{}", line(1))).unwrap();
-        assert_eq!((off.first().unwrap(), off.wrap(1, &[0; KEY_BYTES]).unwrap()), (None, None));
+    fn none_as_primary_disables_encryption() {
+        let wrapped = from_lines(&line(1)).unwrap().wrap(5, &[9; KEY_BYTES]).unwrap().unwrap();
+        let off = from_lines(&format!("none\n{}", line(1))).unwrap();
+        assert_eq!((off.primary().unwrap(), off.wrap(1, &[0; KEY_BYTES]).unwrap()), (None, None));
         assert_eq!(off.unwrap(&wrapped).unwrap(), [9; KEY_BYTES]);
     }
 
     #[test]
-    fn what_is_no_key_is_named_and_not_shown() {
-        let wrong = of(&format!("{}secret\n", line(1))).err().unwrap().to_string();
+    fn invalid_key_is_reported_without_leaking_it() {
+        let wrong = from_lines(&format!("{}secret\n", line(1))).err().unwrap().to_string();
         assert!(wrong.contains("line 2") && !wrong.contains("secret"), "{wrong}");
-        assert!(of("# nothing\n").err().unwrap().to_string().contains("no key in"));
+        assert!(from_lines("# nothing\n").err().unwrap().to_string().contains("no key in"));
         for kms in ["/run/kms.sock", "unix://run", "http://h"] {
-            let refused = Keepers::read(&Encryption { kms: kms.to_owned(), ..Encryption::default() });
-            assert!(matches!(refused, Err(Error::Address(_))), "{kms}");
+            let result = KeyProviders::load(&Encryption { kms: kms.to_owned(), ..Encryption::default() });
+            assert!(matches!(result, Err(Error::Address(_))), "{kms}");
         }
     }
 }

@@ -44,11 +44,11 @@ impl Kms {
     /// # Errors
     /// [`Error::Kms`]
     pub fn key_id(&self) -> Result<String, Error> {
-        let status = self.ask(async |mut client| client.status(StatusRequest {}).await)?;
+        let status = self.call_blocking(async |mut client| client.status(StatusRequest {}).await)?;
         match status.healthz == HEALTHY {
-            true if status.key_id.is_empty() => Err(self.failed("returned an empty key ID from Status")),
+            true if status.key_id.is_empty() => Err(self.error("returned an empty key ID from Status")),
             true => Ok(status.key_id),
-            false => Err(self.failed(format!("is not well: {}", status.healthz))),
+            false => Err(self.error(format!("is not well: {}", status.healthz))),
         }
     }
 
@@ -59,22 +59,22 @@ impl Kms {
     /// [`Error::Kms`]
     pub fn wrap(&self, data_key: &[u8; KEY_BYTES]) -> Result<WrappedKey, Error> {
         let request = EncryptRequest { plaintext: data_key.to_vec().into(), uid: uid() };
-        let answer = self.ask(async |mut client| client.encrypt(request).await)?;
-        let (wrapped_by, wrapped, annotations) = (answer.key_id, answer.ciphertext, answer.annotations);
+        let response = self.call_blocking(async |mut client| client.encrypt(request).await)?;
+        let (wrapped_by, wrapped, annotations) = (response.key_id, response.ciphertext, response.annotations);
         if wrapped.is_empty() {
-            return Err(self.failed("returned an empty ciphertext from Encrypt"));
+            return Err(self.error("returned an empty ciphertext from Encrypt"));
         }
         if wrapped_by.is_empty() {
-            return Err(self.failed("returned an empty key ID from Encrypt"));
+            return Err(self.error("returned an empty key ID from Encrypt"));
         }
         let annotation_bytes: usize = annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
         let bytes = wrapped.len() + wrapped_by.len() + annotation_bytes;
         if bytes > WRAPPED_BYTES_MAX {
-            return Err(self.failed(format!("returned {bytes} bytes from Encrypt; the limit is {WRAPPED_BYTES_MAX}")));
+            return Err(self.error(format!("returned {bytes} bytes from Encrypt; the limit is {WRAPPED_BYTES_MAX}")));
         }
         let key = WrappedKey { wrapped_by, wrapped, annotations, ..WrappedKey::default() };
         if self.decrypt(&key, "a new data key must be decrypted once with its key")? != data_key {
-            return Err(self.failed("decrypts a new data key to different bytes"));
+            return Err(self.error("decrypts a new data key to different bytes"));
         }
         Ok(key)
     }
@@ -92,29 +92,32 @@ impl Kms {
         let WrappedKey { wrapped_by, wrapped, annotations, .. } = wrapped.clone();
         let id = wrapped_by.clone();
         let request = DecryptRequest { ciphertext: wrapped, uid: uid(), key_id: wrapped_by, annotations };
-        let answer = self.ask(async |mut client| client.decrypt(request).await).map_err(|error| match error {
-            Error::Kms { address, reason } => Error::Kms { address, reason: format!("{reason}; {context} {id}") },
-            error => error,
-        })?;
-        Ok(answer.plaintext.into())
+        let response =
+            self.call_blocking(async |mut client| client.decrypt(request).await).map_err(|error| match error {
+                Error::Kms { address, reason } => Error::Kms { address, reason: format!("{reason}; {context} {id}") },
+                error => error,
+            })?;
+        Ok(response.plaintext.into())
     }
 
     /// One call on a connection of its own, for they are rare. On a thread of its own, for the caller's may turn a runtime.
-    fn ask<T: Send>(
+    fn call_blocking<T: Send>(
         &self,
         call: impl AsyncFnOnce(Client<Channel>) -> Result<Response<T>, Status> + Send,
     ) -> Result<T, Error> {
-        let ask = || {
+        let run = || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(|error| self.failed(error))?;
-            let asked = async {
-                let answer = call(self.connect().await?).await;
-                answer.map(Response::into_inner).map_err(|status| self.failed(format!("refuses: {}", status.message())))
+            let runtime = runtime.map_err(|error| self.error(error))?;
+            let rpc = async {
+                let response = call(self.connect().await?).await;
+                response
+                    .map(Response::into_inner)
+                    .map_err(|status| self.error(format!("refuses: {}", status.message())))
             };
-            let answer = runtime.block_on(async { tokio::time::timeout(TIMEOUT, asked).await });
-            answer.unwrap_or_else(|_| Err(self.failed("does not answer")))
+            let response = runtime.block_on(async { tokio::time::timeout(TIMEOUT, rpc).await });
+            response.unwrap_or_else(|_| Err(self.error("does not answer")))
         };
-        std::thread::scope(|scope| scope.spawn(ask).join()).unwrap_or_else(|_| Err(self.failed("could not be asked")))
+        std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|_| Err(self.error("could not be asked")))
     }
 
     async fn connect(&self) -> Result<Client<Channel>, Error> {
@@ -124,22 +127,22 @@ impl Kms {
             async move { UnixStream::connect(path).await.map(TokioIo::new) }
         });
         let channel = Endpoint::from_static("http://localhost").connect_with_connector(dial).await;
-        let channel = channel.map_err(|error| self.failed(format!("cannot be reached: {}", innermost(&error))))?;
+        let channel = channel.map_err(|error| self.error(format!("cannot be reached: {}", root_cause(&error))))?;
         Ok(Client::new(channel))
     }
 
-    fn failed(&self, reason: impl Display) -> Error {
+    fn error(&self, reason: impl Display) -> Error {
         Error::Kms { address: self.address.clone(), reason: reason.to_string() }
     }
 }
 
 /// Names a request in the plugin's log.
 fn uid() -> String {
-    format!("kelson-{:016x}", u64::from_ne_bytes(super::draw()))
+    format!("kelson-{:016x}", u64::from_ne_bytes(super::random_bytes()))
 }
 
 /// The operating system's words; what is around them says nothing.
-fn innermost(error: &dyn std::error::Error) -> String {
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;

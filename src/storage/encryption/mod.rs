@@ -21,17 +21,17 @@ use ring::rand::{SecureRandom, SystemRandom};
 
 pub use data_key::{DataKey, OVERHEAD_BYTES};
 pub use error::Error;
-pub use key_provider::missing;
+pub use key_provider::missing_key_error;
 
 use crate::config::Encryption;
 use crate::proto::keys::{WrappedKey, WrappedKeys};
 use data_key::KEY_BYTES;
-use key_provider::Keepers;
+use key_provider::KeyProviders;
 
 const MAGIC: &[u8; 8] = b"kelsonky";
 
 /// Writes the list of data keys down, durably; without any it is empty.
-pub type Keep = Box<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
+pub type PersistKeys = Box<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
 
 /// The data keys of one member; clones are the same.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ pub struct Cipher(Arc<Inner>);
 
 struct Inner {
     encryption: Encryption,
-    keep: Keep,
+    persist: PersistKeys,
     // Guards which keys there are; held for a moment, and while the list is written, so that a key is durable before it is used.
     keys: RwLock<Keys>,
 }
@@ -51,7 +51,7 @@ struct Keys {
     /// The newest last.
     all: Vec<Arc<DataKey>>,
     /// Of files that came from elsewhere.
-    others: Vec<Arc<DataKey>>,
+    foreign: Vec<Arc<DataKey>>,
 }
 
 impl std::fmt::Debug for Cipher {
@@ -67,23 +67,23 @@ impl Cipher {
     ///
     /// # Errors
     /// [`Error`]: nothing can be read then.
-    pub fn open(encryption: &Encryption, list: Option<&[u8]>, keep: Keep) -> Result<Option<Self>, Error> {
-        let keepers = Keepers::read(encryption)?;
+    pub fn open(encryption: &Encryption, list: Option<&[u8]>, persist: PersistKeys) -> Result<Option<Self>, Error> {
+        let providers = KeyProviders::load(encryption)?;
         let wrapped = list.map_or(Some(Vec::new()), decode).ok_or(Error::Damaged)?;
-        if keepers.is_empty() && wrapped.is_empty() {
+        if providers.is_empty() && wrapped.is_empty() {
             return Ok(None);
         }
-        let unwrap = |wrapped: WrappedKey| Ok(Arc::new(DataKey::new(&keepers.unwrap(&wrapped)?, wrapped)));
+        let unwrap = |wrapped: WrappedKey| Ok(Arc::new(DataKey::new(&providers.unwrap(&wrapped)?, wrapped)));
         let all = wrapped.into_iter().map(unwrap).collect::<Result<_, Error>>()?;
         let keys = RwLock::new(Keys { all, ..Keys::default() });
-        let cipher = Self(Arc::new(Inner { encryption: encryption.clone(), keep, keys }));
+        let cipher = Self(Arc::new(Inner { encryption: encryption.clone(), persist, keys }));
         if encryption.is_for_reading {
             let mut keys = cipher.0.keys.write();
             keys.current = keys.all.last().cloned();
             drop(keys);
-        } else if let Err(error) = cipher.choose(&keepers) {
+        } else if let Err(error) = cipher.select_current_key(&providers) {
             let mut keys = cipher.0.keys.write();
-            let newest = keys.all.last().filter(|_| error.is_of_kms()).cloned();
+            let newest = keys.all.last().filter(|_| error.is_kms_error()).cloned();
             keys.current = Some(newest.ok_or(error)?);
         }
         Ok(Some(cipher))
@@ -117,14 +117,14 @@ impl Cipher {
     ///
     /// # Errors
     /// [`Error::Missing`] and others of a keeper.
-    pub fn key_of(&self, wrapped: &WrappedKey) -> Result<Arc<DataKey>, Error> {
-        let known = |keys: &Keys| keys.all.iter().chain(&keys.others).find(|key| key.wrapped() == wrapped).cloned();
+    pub fn unwrap_key(&self, wrapped: &WrappedKey) -> Result<Arc<DataKey>, Error> {
+        let known = |keys: &Keys| keys.all.iter().chain(&keys.foreign).find(|key| key.wrapped() == wrapped).cloned();
         if let Some(key) = known(&self.0.keys.read()) {
             return Ok(key);
         }
-        let data_key = Keepers::read(&self.0.encryption)?.unwrap(wrapped)?;
+        let data_key = KeyProviders::load(&self.0.encryption)?.unwrap(wrapped)?;
         let key = Arc::new(DataKey::new(&data_key, wrapped.clone()));
-        self.0.keys.write().others.push(key.clone());
+        self.0.keys.write().foreign.push(key.clone());
         Ok(key)
     }
 
@@ -133,13 +133,13 @@ impl Cipher {
     ///
     /// # Errors
     /// [`Error`]; everything goes on with the keys there are.
-    pub fn follow(&self) -> Result<bool, Error> {
-        let before = self.current_id();
-        let keepers = Keepers::read(&self.0.encryption)?;
-        if before != 0 && keepers.first()?.is_some() {
-            self.choose(&keepers)?;
+    pub fn refresh(&self) -> Result<bool, Error> {
+        let previous = self.current_id();
+        let providers = KeyProviders::load(&self.0.encryption)?;
+        if previous != 0 && providers.primary()?.is_some() {
+            self.select_current_key(&providers)?;
         }
-        Ok(self.current_id() != before)
+        Ok(self.current_id() != previous)
     }
 
     /// Returns whether a data key other than `current` is still kept.
@@ -151,37 +151,37 @@ impl Cipher {
     ///
     /// # Errors
     /// The disk's.
-    pub fn forget_all_but(&self, current: u64) -> io::Result<()> {
+    pub fn retain_only(&self, current: u64) -> io::Result<()> {
         let mut keys = self.0.keys.write();
         if id_of(keys.current.as_deref()) == current && keys.all.iter().any(|key| key.id() != current) {
-            let kept: Vec<_> = keys.all.iter().filter(|key| key.id() == current).cloned().collect();
-            (self.0.keep)(&encode(&kept))?;
-            keys.all = kept;
+            let retained: Vec<_> = keys.all.iter().filter(|key| key.id() == current).cloned().collect();
+            (self.0.persist)(&encode(&retained))?;
+            keys.all = retained;
         }
         Ok(())
     }
 
     /// Takes the data key that the first keeper's key has encrypted, or makes one.
-    fn choose(&self, keepers: &Keepers) -> Result<(), Error> {
-        let Some((keeper, wrapped_by)) = keepers.first()? else {
+    fn select_current_key(&self, providers: &KeyProviders) -> Result<(), Error> {
+        let Some((provider, wrapped_by)) = providers.primary()? else {
             self.0.keys.write().current = None;
             return Ok(());
         };
-        let is_first = |key: &&Arc<DataKey>| {
+        let is_wrapped_by_primary = |key: &&Arc<DataKey>| {
             let wrapped = key.wrapped();
-            wrapped.keeper() == keeper && wrapped.wrapped_by == wrapped_by
+            wrapped.keeper() == provider && wrapped.wrapped_by == wrapped_by
         };
         {
             let mut keys = self.0.keys.write();
-            if let Some(key) = keys.all.last().filter(is_first).cloned() {
+            if let Some(key) = keys.all.last().filter(is_wrapped_by_primary).cloned() {
                 keys.current = Some(key);
                 return Ok(());
             }
         }
-        let id = u64::from_ne_bytes(draw()).max(1);
-        let data_key: [u8; KEY_BYTES] = draw();
+        let id = u64::from_ne_bytes(random_bytes()).max(1);
+        let data_key: [u8; KEY_BYTES] = random_bytes();
         // A KMS may take its time, and the log must not wait for that.
-        let Some(wrapped) = keepers.wrap(id, &data_key)? else { return Ok(()) };
+        let Some(wrapped) = providers.wrap(id, &data_key)? else { return Ok(()) };
         if wrapped.wrapped_by != wrapped_by {
             // Else there would be a new key at each look.
             return Err(Error::Changing { says: wrapped_by, uses: wrapped.wrapped_by });
@@ -189,7 +189,7 @@ impl Cipher {
         let key = Arc::new(DataKey::new(&data_key, wrapped));
         let mut keys = self.0.keys.write();
         let all = [&keys.all[..], std::slice::from_ref(&key)].concat();
-        (self.0.keep)(&encode(&all))?;
+        (self.0.persist)(&encode(&all))?;
         (keys.all, keys.current) = (all, Some(key));
         Ok(())
     }
@@ -213,7 +213,7 @@ fn encode(keys: &[Arc<DataKey>]) -> Vec<u8> {
 }
 
 /// Whether bytes are such a list, undamaged.
-pub fn is_list(bytes: &[u8]) -> bool {
+pub fn is_valid_key_list(bytes: &[u8]) -> bool {
     decode(bytes).is_some()
 }
 
@@ -224,7 +224,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<WrappedKey>> {
 }
 
 /// Bytes that nobody can guess.
-pub fn draw<const N: usize>() -> [u8; N] {
+pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).expect("the system has random numbers");
     bytes
@@ -237,21 +237,21 @@ pub fn for_test(lines: &str, list: &Arc<parking_lot::Mutex<Vec<u8>>>) -> Cipher 
     let path = dir.path().join("keys");
     std::fs::write(&path, lines).expect("there is room");
     let encryption = Encryption { key_file: Some(path), ..Encryption::default() };
-    let (kept, before) = (list.clone(), list.lock().clone());
-    let keep = Box::new(move |bytes: &[u8]| {
-        *kept.lock() = bytes.to_vec();
+    let (shared_list, previous) = (list.clone(), list.lock().clone());
+    let persist = Box::new(move |bytes: &[u8]| {
+        *shared_list.lock() = bytes.to_vec();
         Ok(())
     });
-    let before = Some(&before[..]).filter(|before| !before.is_empty());
-    Cipher::open(&encryption, before, keep).expect("the keys fit").expect("there are keys")
+    let previous = Some(&previous[..]).filter(|previous| !previous.is_empty());
+    Cipher::open(&encryption, previous, persist).expect("the keys fit").expect("there are keys")
 }
 
 #[cfg(test)]
 impl Cipher {
     /// Makes a new data key the current one, as if the keeper had another key.
-    pub fn change(&self) {
-        let wrapped = WrappedKey { id: u64::from_ne_bytes(draw()).max(1), ..WrappedKey::default() };
-        let key = Arc::new(DataKey::new(&draw(), wrapped));
+    pub fn force_rotation(&self) {
+        let wrapped = WrappedKey { id: u64::from_ne_bytes(random_bytes()).max(1), ..WrappedKey::default() };
+        let key = Arc::new(DataKey::new(&random_bytes(), wrapped));
         let mut keys = self.0.keys.write();
         keys.all.push(key.clone());
         keys.current = Some(key);
@@ -271,37 +271,37 @@ mod tests {
     }
 
     #[test]
-    fn a_new_first_key_makes_a_new_data_key_and_the_old_ones_are_there_until_they_are_forgotten() {
+    fn new_primary_key_rotates_data_key_and_retains_old_keys() {
         let list = Arc::new(Mutex::new(Vec::new()));
         let first = for_test(&line(1), &list);
         let old = first.current().unwrap();
-        let text = old.encrypt(b"", b"secret");
+        let ciphertext = old.encrypt(b"", b"secret");
         assert_eq!(for_test(&line(1), &list).current_id(), old.id(), "the same key, the same data key");
         let second = for_test(&(line(2) + &line(1)), &list);
         assert_ne!(second.current_id(), old.id());
-        assert_eq!(second.key(old.id()).unwrap().decrypt(b"", &text).as_deref(), Some(&b"secret"[..]));
-        assert_eq!(second.key_of(old.wrapped()).unwrap().id(), old.id());
-        second.forget_all_but(old.id()).unwrap();
+        assert_eq!(second.key(old.id()).unwrap().decrypt(b"", &ciphertext).as_deref(), Some(&b"secret"[..]));
+        assert_eq!(second.unwrap_key(old.wrapped()).unwrap().id(), old.id());
+        second.retain_only(old.id()).unwrap();
         assert!(second.key(old.id()).is_some());
-        second.forget_all_but(second.current_id()).unwrap();
+        second.retain_only(second.current_id()).unwrap();
         assert!(second.key(old.id()).is_none());
         assert_eq!(for_test(&line(2), &list).current_id(), second.current_id(), "the old key is not needed any more");
         let off = for_test(&("none\n".to_owned() + &line(2)), &list);
         assert_eq!((off.current_id(), off.key(second.current_id()).is_some()), (0, true));
-        off.forget_all_but(0).unwrap();
+        off.retain_only(0).unwrap();
         assert!(list.lock().is_empty());
     }
 
     #[test]
-    fn a_list_reads_back_and_any_flipped_byte_is_noticed() {
+    fn key_list_round_trips_and_rejects_bit_flips() {
         let list = Arc::new(Mutex::new(Vec::new()));
         let cipher = for_test(&line(1), &list);
         let good = list.lock().clone();
         assert_eq!(decode(&good).unwrap(), [cipher.current().unwrap().wrapped().clone()]);
-        for at in 0..good.len() {
+        for offset in 0..good.len() {
             let mut bad = good.clone();
-            bad[at] ^= 1;
-            assert_eq!(decode(&bad), None, "byte {at}");
+            bad[offset] ^= 1;
+            assert_eq!(decode(&bad), None, "byte {offset}");
         }
         assert!(Cipher::open(&Encryption::default(), None, Box::new(|_| Ok(()))).unwrap().is_none());
     }

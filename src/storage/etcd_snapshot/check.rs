@@ -7,16 +7,16 @@ use std::sync::Arc;
 use ring::digest::{Context, SHA256};
 
 use super::layout::HASH_BYTES;
-use super::write::end_hash;
-use super::{Error, io};
+use super::write::finish_hash;
+use super::{Error, io_error};
 use crate::storage::fs::compressed;
-use crate::storage::fs::{Disk, File, Open};
+use crate::storage::fs::{Disk, File, OpenMode};
 
 /// A comparison under way.
 pub struct HashCheck {
     file: Arc<dyn File>,
     path: PathBuf,
-    at: u64,
+    offset: u64,
     image_bytes: u64,
     hash: Context,
 }
@@ -26,13 +26,13 @@ impl HashCheck {
     ///
     /// # Errors
     /// [`Error`]
-    pub fn begin(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
-        let file = disk.open(path, Open::Read).and_then(compressed::read).map_err(io("open", path))?;
-        let bytes = file.len().map_err(io("stat", path))?;
+    pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
+        let file = disk.open(path, OpenMode::Read).and_then(compressed::reader).map_err(io_error("open", path))?;
+        let bytes = file.len().map_err(io_error("stat", path))?;
         let Some(image_bytes) = bytes.checked_sub(HASH_BYTES as u64) else {
             return Err(Error::corrupt(path, format!("{bytes} bytes are no snapshot")));
         };
-        Ok(Self { file, path: path.to_owned(), at: 0, image_bytes, hash: Context::new(&SHA256) })
+        Ok(Self { file, path: path.to_owned(), offset: 0, image_bytes, hash: Context::new(&SHA256) })
     }
 
     /// Reads on; whether that was all of it.
@@ -40,20 +40,20 @@ impl HashCheck {
     /// # Errors
     /// [`Error::Corrupt`] at the end when the hash is another.
     pub fn step(&mut self, bytes: usize) -> Result<bool, Error> {
-        let left = usize::try_from(self.image_bytes - self.at).unwrap_or(usize::MAX);
-        let mut buffer = vec![0; bytes.min(left).max(HASH_BYTES)];
-        let read = self.file.read_at(self.at, &mut buffer).map_err(io("read", &self.path))?;
-        if left > 0 {
-            let image = &buffer[..read.min(left)];
+        let remaining = usize::try_from(self.image_bytes - self.offset).unwrap_or(usize::MAX);
+        let mut buffer = vec![0; bytes.min(remaining).max(HASH_BYTES)];
+        let read = self.file.read_at(self.offset, &mut buffer).map_err(io_error("read", &self.path))?;
+        if remaining > 0 {
+            let image = &buffer[..read.min(remaining)];
             if image.is_empty() {
                 return Err(Error::corrupt(&self.path, "it ends too early"));
             }
             self.hash.update(image);
-            self.at += image.len() as u64;
+            self.offset += image.len() as u64;
             return Ok(false);
         }
-        let found = end_hash(self.hash.clone());
-        if buffer[..read] != found {
+        let computed = finish_hash(self.hash.clone());
+        if buffer[..read] != computed {
             return Err(Error::corrupt(&self.path, "the SHA-256 does not match"));
         }
         Ok(true)

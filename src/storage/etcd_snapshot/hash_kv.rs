@@ -44,21 +44,20 @@ impl SnapshotReader {
         if revision > 0 && revision < compact_revision {
             return Err(HashError::Compacted);
         }
-        let wanted = if revision > 0 { revision } else { i64::MAX };
-        let (newest, current) = self.current_at(wanted, compact_revision)?;
+        let target = if revision > 0 { revision } else { i64::MAX };
+        let (newest, live) = self.live_revisions_at(target, compact_revision)?;
         let newest = newest.max(compact_revision).max(1);
         if revision > newest {
             return Err(HashError::Future);
         }
-        let revision = wanted.min(newest);
+        let revision = target.min(newest);
         let mut hash = crc32c::crc32c(Bucket::Key.name().as_bytes());
-        self.each_revision(|key, bytes, value| {
+        self.for_each_revision(|key, bytes, value| {
             // Where no key is left, etcd takes the empty list for none.
-            let is_dropped =
-                key.main <= compact_revision && !current.is_empty() && !current.contains(&(key.main, key.sub));
+            let is_dropped = key.main <= compact_revision && !live.is_empty() && !live.contains(&(key.main, key.sub));
             // Its versions differ in whether compaction keeps a tombstone at the compacted revision.
-            let is_doubtful = key.main == compact_revision && key.tombstone;
-            if key.main <= revision && !is_dropped && !is_doubtful {
+            let is_boundary_tombstone = key.main == compact_revision && key.tombstone;
+            if key.main <= revision && !is_dropped && !is_boundary_tombstone {
                 hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, bytes), value);
             }
             Ok(())
@@ -68,38 +67,38 @@ impl SnapshotReader {
 
     /// The newest revision of all, and the newest of each key at `revision`, of those that exist then. Without a
     /// compacted revision nobody asks for the latter.
-    fn current_at(&self, revision: i64, compact_revision: i64) -> Result<(i64, HashSet<(i64, i64)>), Error> {
+    fn live_revisions_at(&self, revision: i64, compact_revision: i64) -> Result<(i64, HashSet<(i64, i64)>), Error> {
         if compact_revision < 0 {
             let newest =
                 |key: Vec<u8>| RevisionKey::decode(&key).map(|key| key.main).ok_or_else(|| self.bad_revision(&key));
             return Ok((self.last_key(Bucket::Key)?.map_or(Ok(0), newest)?, HashSet::new()));
         }
         let mut newest = 0;
-        let mut current: HashMap<Box<[u8]>, (i64, i64)> = HashMap::new();
-        self.each_revision(|key, bytes, value| {
+        let mut live: HashMap<Box<[u8]>, (i64, i64)> = HashMap::new();
+        self.for_each_revision(|key, bytes, value| {
             newest = key.main;
             if key.main > revision {
                 return Ok(());
             }
             let name = &value[Fields::parse(value).map_err(|_| self.bad_revision(bytes))?.key];
             if key.tombstone {
-                current.remove(name);
-            } else if let Some(place) = current.get_mut(name) {
-                *place = (key.main, key.sub);
+                live.remove(name);
+            } else if let Some(latest) = live.get_mut(name) {
+                *latest = (key.main, key.sub);
             } else {
-                current.insert(name.into(), (key.main, key.sub));
+                live.insert(name.into(), (key.main, key.sub));
             }
             Ok(())
         })?;
-        Ok((newest, current.into_values().collect()))
+        Ok((newest, live.into_values().collect()))
     }
 
     /// Visits each revision's key, decoded and as it stands, and its record.
-    fn each_revision(
+    fn for_each_revision(
         &self,
         mut visit: impl FnMut(RevisionKey, &[u8], &[u8]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        self.each(Bucket::Key, |key, value| {
+        self.for_each_entry(Bucket::Key, |key, value| {
             visit(RevisionKey::decode(key).ok_or_else(|| self.bad_revision(key))?, key, value)
         })
     }

@@ -12,9 +12,9 @@
 //! ones: etcd never writes one, and readers find the free pages themselves.
 
 /// Bytes before a page's elements.
-pub const PAGE_HEADER: usize = 16;
+pub const PAGE_HEADER_BYTES: usize = 16;
 /// Bytes of one element of a leaf or a branch.
-pub const ELEMENT: usize = 16;
+pub const ELEMENT_BYTES: usize = 16;
 /// Page flag: elements point to pages.
 pub const BRANCH: u16 = 1;
 /// Page flag: elements hold values.
@@ -24,7 +24,7 @@ pub const META: u16 = 4;
 /// Element flag: the value is a bucket.
 pub const BUCKET: u32 = 1;
 /// Bytes of a bucket's value before an inline leaf.
-pub const BUCKET_HEADER: usize = 16;
+pub const BUCKET_HEADER_BYTES: usize = 16;
 /// Bytes of a meta page's body.
 pub const META_BYTES: usize = 64;
 /// Bytes of the SHA-256 that etcd puts behind the image.
@@ -65,7 +65,7 @@ impl Meta {
 
     /// Reads the body of a meta page; `None` when it is none of this version or its checksum does not match.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let good =
+        let is_valid =
             u32_at(bytes, 0)? == MAGIC && u32_at(bytes, 4)? == VERSION && u64_at(bytes, 56)? == fnv1a(bytes.get(..56)?);
         let meta = Self {
             page_bytes: u32_at(bytes, 8)?,
@@ -73,23 +73,23 @@ impl Meta {
             pages: u64_at(bytes, 40)?,
             transaction: u64_at(bytes, 48)?,
         };
-        good.then_some(meta)
+        is_valid.then_some(meta)
     }
 }
 
 /// A number at an offset, if the bytes reach so far.
-pub fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+pub fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    Some(u16::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 /// A number at an offset, if the bytes reach so far.
-pub fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+pub fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 /// A number at an offset, if the bytes reach so far.
-pub fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+pub fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 fn fnv1a(bytes: &[u8]) -> u64 {

@@ -6,64 +6,64 @@ use std::hash::{BuildHasher, RandomState};
 
 /// A mark has, from its highest bits down, 90 of its key's hash, the record's place, and two flags.
 const HASH_SHIFT: u32 = 38;
-const PLACE_SHIFT: u32 = 2;
-const REMOVES: u128 = 1;
+const INDEX_SHIFT: u32 = 2;
+const IS_TOMBSTONE: u128 = 1;
 const IS_COMPACTED: u128 = 2;
 /// So many marks are gathered at least before those of keys that came again are dropped.
-const MARKS_MIN: usize = if cfg!(test) { 3 } else { 1 << 21 };
+const DEDUP_ENTRIES_MIN: usize = if cfg!(test) { 3 } else { 1 << 21 };
 
 /// See the module.
 #[derive(Debug, Default)]
 pub struct LiveKeys {
     /// Two keys that have their hash in common are not met by chance, and nobody can choose any: the seeds are secret.
     seeds: [RandomState; 2],
-    marks: Vec<u128>,
+    entries: Vec<u128>,
     /// How many of them are sorted, and each of a key that existed then.
-    settled: usize,
-    are_superseded: Vec<bool>,
+    deduped_len: usize,
+    superseded: Vec<bool>,
 }
 
 /// What all records have shown.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Counted {
+pub struct LiveKeySummary {
     /// How many keys exist.
     pub keys: usize,
     /// For each record whether it gave a value, and compaction has passed the next one of its key.
-    pub are_superseded: Vec<bool>,
+    pub superseded: Vec<bool>,
 }
 
 impl LiveKeys {
     /// Notes the next record: whether it removes its key, and whether it is no newer than the compacted revision.
-    pub fn note(&mut self, key: &[u8], removes: bool, is_compacted: bool) {
+    pub fn add(&mut self, key: &[u8], is_tombstone: bool, is_compacted: bool) {
         let [high, low] = self.seeds.each_ref().map(|seed| u128::from(seed.hash_one(key)));
-        let (hash, place) = ((high << 64 | low) >> HASH_SHIFT, self.are_superseded.len() as u128);
-        let flags = (u128::from(removes) * REMOVES) | (u128::from(is_compacted) * IS_COMPACTED);
-        self.marks.push(hash << HASH_SHIFT | place << PLACE_SHIFT | flags);
-        self.are_superseded.push(false);
-        if self.marks.len() >= MARKS_MIN.max(2 * self.settled) {
-            self.settle();
+        let (hash, index) = ((high << 64 | low) >> HASH_SHIFT, self.superseded.len() as u128);
+        let flags = (u128::from(is_tombstone) * IS_TOMBSTONE) | (u128::from(is_compacted) * IS_COMPACTED);
+        self.entries.push(hash << HASH_SHIFT | index << INDEX_SHIFT | flags);
+        self.superseded.push(false);
+        if self.entries.len() >= DEDUP_ENTRIES_MIN.max(2 * self.deduped_len) {
+            self.dedup();
         }
     }
 
     /// Behind the last record.
-    pub fn finish(mut self) -> Counted {
-        self.settle();
-        Counted { keys: self.marks.len(), are_superseded: self.are_superseded }
+    pub fn finish(mut self) -> LiveKeySummary {
+        self.dedup();
+        LiveKeySummary { keys: self.entries.len(), superseded: self.superseded }
     }
 
-    fn settle(&mut self) {
-        self.marks.sort_unstable();
-        self.marks.dedup_by(|next, before| {
-            let is_same = *next >> HASH_SHIFT == *before >> HASH_SHIFT;
+    fn dedup(&mut self) {
+        self.entries.sort_unstable();
+        self.entries.dedup_by(|next, previous| {
+            let is_same = *next >> HASH_SHIFT == *previous >> HASH_SHIFT;
             if is_same {
-                let place = ((*before % (1 << HASH_SHIFT)) >> PLACE_SHIFT) as usize;
-                self.are_superseded[place] = *before & REMOVES == 0 && *next & IS_COMPACTED != 0;
-                *before = *next;
+                let index = ((*previous % (1 << HASH_SHIFT)) >> INDEX_SHIFT) as usize;
+                self.superseded[index] = *previous & IS_TOMBSTONE == 0 && *next & IS_COMPACTED != 0;
+                *previous = *next;
             }
             is_same
         });
-        self.marks.retain(|mark| mark & REMOVES == 0);
-        self.settled = self.marks.len();
+        self.entries.retain(|entry| entry & IS_TOMBSTONE == 0);
+        self.deduped_len = self.entries.len();
     }
 }
 
@@ -77,19 +77,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_finds_what_a_table_of_all_keys_does(
+        fn matches_map_based_model(
             records in prop::collection::vec(("[ab]{0,3}", prop::bool::weighted(0.3)), 0..60),
             compacted in 0..60_usize,
         ) {
-            let (mut keys, mut table, mut are_superseded) = (LiveKeys::default(), BTreeMap::new(), Vec::new());
-            for (place, (key, removes)) in records.iter().enumerate() {
-                keys.note(key.as_bytes(), *removes, place < compacted);
-                are_superseded.push(false);
-                if let Some(before) = if *removes { table.remove(key) } else { table.insert(key, place) } {
-                    are_superseded[before] = place < compacted;
+            let (mut keys, mut table, mut superseded) = (LiveKeys::default(), BTreeMap::new(), Vec::new());
+            for (index, (key, is_tombstone)) in records.iter().enumerate() {
+                keys.add(key.as_bytes(), *is_tombstone, index < compacted);
+                superseded.push(false);
+                if let Some(previous) = if *is_tombstone { table.remove(key) } else { table.insert(key, index) } {
+                    superseded[previous] = index < compacted;
                 }
             }
-            prop_assert_eq!(keys.finish(), Counted { keys: table.len(), are_superseded });
+            prop_assert_eq!(keys.finish(), LiveKeySummary { keys: table.len(), superseded });
         }
     }
 }

@@ -35,7 +35,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 pub use self::check::HashCheck;
 pub use self::hash_kv::{HashError, HashKv};
-pub use self::live_keys::{Counted, LiveKeys};
+pub use self::live_keys::{LiveKeySummary, LiveKeys};
 use self::read::BoltFile;
 pub use self::read::{Cursor, Entry};
 pub use self::rewrite::rewrite;
@@ -43,7 +43,7 @@ use self::write::BoltWriter;
 pub use self::write::Layout;
 use super::backend::RevisionKey;
 use super::fs::compressed;
-use super::fs::{Disk, File, Open, RealDisk, parent_of};
+use super::fs::{Disk, File, OpenMode, RealDisk, parent_of};
 use crate::proto::Record;
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
@@ -96,7 +96,7 @@ pub enum Error {
 
 impl Error {
     /// Whether the file itself is at fault: it has gone, or its bytes are others, or the disk cannot read them any more.
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
             Self::Corrupt { .. } => true,
             Self::Io { source, .. } => {
@@ -123,8 +123,8 @@ impl From<Error> for std::io::Error {
 }
 
 /// Makes the `map_err` of a file operation.
-pub fn io<'a>(what: &'static str, path: &'a Path) -> impl Fn(std::io::Error) -> Error + 'a {
-    move |source| Error::Io { what, path: path.to_owned(), source }
+pub fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl Fn(std::io::Error) -> Error + 'a {
+    move |source| Error::Io { what: operation, path: path.to_owned(), source }
 }
 
 /// A bucket of the file; see the module.
@@ -272,7 +272,7 @@ pub struct Auth {
 
 /// What [`SnapshotWriter::finish`] made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Finished {
+pub struct FileSummary {
     /// Bytes of the file, hash included, as its readers see them.
     pub bytes: u64,
     /// The hash behind the image.
@@ -281,9 +281,9 @@ pub struct Finished {
 
 /// How a file is written whose content was measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Manner {
+pub struct WriteOptions {
     /// Whether the process does nothing else: the hash is computed beside the writing then.
-    pub is_alone: bool,
+    pub hash_in_parallel: bool,
     /// Whether a long image may be [`compressed`]. [`SnapshotReader`] reads such files; etcd's tools do not.
     pub is_compressed: bool,
 }
@@ -294,11 +294,11 @@ pub struct SnapshotWriter {
     /// `None` once finished.
     bolt: Option<BoltWriter>,
     /// `None` when it is no file.
-    place: Option<Place>,
+    destination: Option<Destination>,
 }
 
 /// Where a file is to be.
-struct Place {
+struct Destination {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     tmp: PathBuf,
@@ -330,35 +330,35 @@ impl SnapshotWriter {
         disk: Arc<dyn Disk>,
         path: &Path,
         layout: &Layout,
-        manner: Manner,
+        options: WriteOptions,
     ) -> Result<Self, Error> {
         // A member reads its own snapshots back at once.
-        Self::create_with(disk, path, !manner.is_compressed, |file, path| {
-            let is_compressed = manner.is_compressed && layout.bytes() >= COMPRESSED_BYTES_MIN;
-            let file = if is_compressed { compressed::write(file).map_err(io("write", path))? } else { file };
-            BoltWriter::measured(file, path, layout, manner.is_alone)
+        Self::create_with(disk, path, !options.is_compressed, |file, path| {
+            let is_compressed = options.is_compressed && layout.bytes() >= COMPRESSED_BYTES_MIN;
+            let file = if is_compressed { compressed::writer(file).map_err(io_error("write", path))? } else { file };
+            BoltWriter::measured(file, path, layout, options.hash_in_parallel)
         })
     }
 
     fn create_with(
         disk: Arc<dyn Disk>,
         path: &Path,
-        is_long: bool,
-        begin: impl FnOnce(Arc<dyn File>, &Path) -> Result<BoltWriter, Error>,
+        use_direct_io: bool,
+        make_writer: impl FnOnce(Arc<dyn File>, &Path) -> Result<BoltWriter, Error>,
     ) -> Result<Self, Error> {
         let mut tmp = path.as_os_str().to_owned();
         tmp.push(TMP_SUFFIX);
         let tmp = PathBuf::from(tmp);
-        let file = if is_long { disk.create_long(&tmp) } else { disk.open(&tmp, Open::Create) };
-        let file = file.map_err(io("create", &tmp))?;
-        let bolt = begin(file, &tmp)?;
-        Ok(Self { bolt: Some(bolt), place: Some(Place { disk, path: path.to_owned(), tmp }) })
+        let file = if use_direct_io { disk.create_sequential(&tmp) } else { disk.open(&tmp, OpenMode::Create) };
+        let file = file.map_err(io_error("create", &tmp))?;
+        let bolt = make_writer(file, &tmp)?;
+        Ok(Self { bolt: Some(bolt), destination: Some(Destination { disk, path: path.to_owned(), tmp }) })
     }
 
     /// Writes nothing; [`SnapshotWriter::end`] says how long an image of the same content is, which
     /// [`SnapshotWriter::streaming`] has to know.
     pub fn measuring() -> Self {
-        Self { bolt: Some(BoltWriter::measuring(Path::new(STREAM))), place: None }
+        Self { bolt: Some(BoltWriter::measuring(Path::new(STREAM))), destination: None }
     }
 
     /// Writes the image alone to a stream, from its first byte to its last, with the content that was measured.
@@ -366,7 +366,7 @@ impl SnapshotWriter {
     /// # Errors
     /// [`Error::Io`]
     pub fn streaming(stream: Box<dyn Write + Send>, layout: &Layout) -> Result<Self, Error> {
-        Ok(Self { bolt: Some(BoltWriter::streaming(stream, Path::new(STREAM), layout)?), place: None })
+        Ok(Self { bolt: Some(BoltWriter::streaming(stream, Path::new(STREAM), layout)?), destination: None })
     }
 
     fn bolt(&mut self) -> &mut BoltWriter {
@@ -380,8 +380,8 @@ impl SnapshotWriter {
     ///
     /// # Panics
     /// When the bucket was started before.
-    pub fn start(&mut self, bucket: Bucket) -> Result<(), Error> {
-        self.bolt().start(bucket.name().as_bytes())
+    pub fn start_bucket(&mut self, bucket: Bucket) -> Result<(), Error> {
+        self.bolt().start_bucket(bucket.name().as_bytes())
     }
 
     /// Adds an entry to the bucket that was started last.
@@ -402,7 +402,7 @@ impl SnapshotWriter {
     ///
     /// # Panics
     /// As [`SnapshotWriter::put`].
-    pub fn record(&mut self, revision: RevisionKey, record: &[u8]) -> Result<(), Error> {
+    pub fn put_record(&mut self, revision: RevisionKey, record: &[u8]) -> Result<(), Error> {
         self.put(&revision.encode(), record)
     }
 
@@ -410,8 +410,8 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// [`Error::Io`]
-    pub fn meta(&mut self, meta: &Meta) -> Result<(), Error> {
-        self.start(Bucket::Meta)?;
+    pub fn write_meta(&mut self, meta: &Meta) -> Result<(), Error> {
+        self.start_bucket(Bucket::Meta)?;
         self.put(b"confState", &json(&meta.conf_state))?;
         self.put(b"consistent_index", &meta.consistent_index.to_be_bytes())?;
         if let Some(revision) = meta.finished_compact {
@@ -430,8 +430,8 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// [`Error::Io`]
-    pub fn cluster(&mut self, version: &str, downgrade: Option<&str>) -> Result<(), Error> {
-        self.start(Bucket::Cluster)?;
+    pub fn write_cluster(&mut self, version: &str, downgrade: Option<&str>) -> Result<(), Error> {
+        self.start_bucket(Bucket::Cluster)?;
         self.put(b"clusterVersion", version.as_bytes())?;
         let Some(target_version) = downgrade else { return Ok(()) };
         self.put(b"downgrade", &json(&Downgrade { target_version, enabled: true }))
@@ -441,53 +441,53 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// [`Error::Io`]
-    pub fn leases(&mut self, leases: impl IntoIterator<Item = Lease>) -> Result<(), Error> {
+    pub fn write_leases(&mut self, leases: impl IntoIterator<Item = Lease>) -> Result<(), Error> {
         let entry = |lease: Lease| (lease.id.to_be_bytes().to_vec(), lease.encode_to_vec());
-        self.sorted(Bucket::Lease, leases.into_iter().map(entry).collect())
+        self.write_sorted(Bucket::Lease, leases.into_iter().map(entry).collect())
     }
 
     /// Writes the bucket `alarm`; in any order, each once.
     ///
     /// # Errors
     /// [`Error::Io`]
-    pub fn alarms(&mut self, alarms: &[pb::AlarmMember]) -> Result<(), Error> {
-        self.sorted(Bucket::Alarm, alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new())).collect())
+    pub fn write_alarms(&mut self, alarms: &[pb::AlarmMember]) -> Result<(), Error> {
+        self.write_sorted(Bucket::Alarm, alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new())).collect())
     }
 
     /// Writes the bucket `members`; in any order, each id once.
     ///
     /// # Errors
     /// [`Error::Io`]
-    pub fn members(&mut self, members: &[Member]) -> Result<(), Error> {
+    pub fn write_members(&mut self, members: &[Member]) -> Result<(), Error> {
         let entry = |member: &Member| (format!("{:x}", member.id).into_bytes(), json(member));
-        self.sorted(Bucket::Members, members.iter().map(entry).collect())
+        self.write_sorted(Bucket::Members, members.iter().map(entry).collect())
     }
 
     /// Writes the buckets of users and roles; in any order, each name once.
     ///
     /// # Errors
     /// [`Error::Io`]
-    pub fn auth(&mut self, auth: &Auth) -> Result<(), Error> {
-        self.start(Bucket::Auth)?;
+    pub fn write_auth(&mut self, auth: &Auth) -> Result<(), Error> {
+        self.start_bucket(Bucket::Auth)?;
         self.put(b"authEnabled", &[u8::from(auth.enabled)])?;
         self.put(b"authRevision", &auth.revision.to_be_bytes())?;
         let roles = auth.roles.iter().map(|role| (role.name.to_vec(), role.encode_to_vec()));
-        self.sorted(Bucket::AuthRoles, roles.collect())?;
+        self.write_sorted(Bucket::AuthRoles, roles.collect())?;
         let users = auth.users.iter().map(|user| (user.name.to_vec(), user.encode_to_vec()));
-        self.sorted(Bucket::AuthUsers, users.collect())
+        self.write_sorted(Bucket::AuthUsers, users.collect())
     }
 
-    fn sorted(&mut self, bucket: Bucket, mut entries: Vec<(Vec<u8>, Vec<u8>)>) -> Result<(), Error> {
+    fn write_sorted(&mut self, bucket: Bucket, mut entries: Vec<(Vec<u8>, Vec<u8>)>) -> Result<(), Error> {
         entries.sort();
-        self.start(bucket)?;
+        self.start_bucket(bucket)?;
         entries.iter().try_for_each(|(key, value)| self.put(key, value))
     }
 
     /// Adds the buckets not started as empty ones.
     fn complete(&mut self) -> Result<BoltWriter, Error> {
         for bucket in Bucket::ALL {
-            if !self.bolt().has(bucket.name().as_bytes()) {
-                self.start(bucket)?;
+            if !self.bolt().has_bucket(bucket.name().as_bytes()) {
+                self.start_bucket(bucket)?;
             }
         }
         Ok(self.bolt.take().expect("it was just written to"))
@@ -497,8 +497,8 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// [`Error::Io`]
-    pub fn end(mut self) -> Result<Layout, Error> {
-        self.complete()?.end()
+    pub fn finish_stream(mut self) -> Result<Layout, Error> {
+        self.complete()?.finish_image()
     }
 
     /// Ends a file: hash, fsync, and its name.
@@ -508,21 +508,21 @@ impl SnapshotWriter {
     ///
     /// # Panics
     /// When it is no file.
-    pub fn finish(mut self) -> Result<Finished, Error> {
+    pub fn finish(mut self) -> Result<FileSummary, Error> {
         let bolt = self.complete()?;
-        let Place { disk, path, tmp } = self.place.as_ref().expect("only a file is finished");
+        let Destination { disk, path, tmp } = self.destination.as_ref().expect("only a file is finished");
         let (bytes, sha256) = bolt.finish().inspect_err(|_| remove(&**disk, tmp))?;
-        disk.rename(tmp, path).map_err(io("rename", tmp))?;
+        disk.rename(tmp, path).map_err(io_error("rename", tmp))?;
         let dir = parent_of(path);
-        disk.sync_dir(dir).map_err(io("sync", dir))?;
-        Ok(Finished { bytes, sha256 })
+        disk.sync_dir(dir).map_err(io_error("sync", dir))?;
+        Ok(FileSummary { bytes, sha256 })
     }
 }
 
 impl Drop for SnapshotWriter {
     fn drop(&mut self) {
-        if let (Some(_), Some(place)) = (&self.bolt, &self.place) {
-            remove(&*place.disk, &place.tmp);
+        if let (Some(_), Some(destination)) = (&self.bolt, &self.destination) {
+            remove(&*destination.disk, &destination.tmp);
         }
     }
 }
@@ -586,16 +586,16 @@ impl SnapshotReader {
     pub fn while_verifying<T>(
         &self,
         disk: &dyn Disk,
-        act: impl FnOnce() -> T,
+        action: impl FnOnce() -> T,
     ) -> Result<(Result<(), Error>, T), Error> {
         // One of its own, for an encrypted file keeps the piece that was read last.
         let file = BoltFile::open(disk, &self.path)?;
         Ok(std::thread::scope(|scope| {
-            let verifying = scope.spawn(|| file.verify_hash());
-            let done = act();
+            let verifier = scope.spawn(|| file.verify_hash());
+            let output = action();
             let verified =
-                verifying.join().unwrap_or_else(|_| Err(self.corrupt("comparing it with its hash has failed")));
-            (verified.map(drop), done)
+                verifier.join().unwrap_or_else(|_| Err(self.corrupt("comparing it with its hash has failed")));
+            (verified.map(drop), output)
         }))
     }
 
@@ -656,14 +656,14 @@ impl SnapshotReader {
     /// [`Error`]
     pub fn meta(&self) -> Result<Meta, Error> {
         let mut meta = Meta::default();
-        let bad = |name: &[u8]| self.corrupt(format!("meta/{}", name.escape_ascii()));
-        self.each(Bucket::Meta, |key, value| {
-            let number = || value.try_into().map(u64::from_be_bytes).map_err(|_| bad(key));
-            let revision = || RevisionKey::decode(value).map(Some).ok_or_else(|| bad(key));
+        let invalid = |name: &[u8]| self.corrupt(format!("meta/{}", name.escape_ascii()));
+        self.for_each_entry(Bucket::Meta, |key, value| {
+            let number = || value.try_into().map(u64::from_be_bytes).map_err(|_| invalid(key));
+            let revision = || RevisionKey::decode(value).map(Some).ok_or_else(|| invalid(key));
             match key {
                 b"consistent_index" => meta.consistent_index = number()?,
                 b"term" => meta.term = number()?,
-                b"confState" => meta.conf_state = serde_json::from_slice(value).map_err(|_| bad(key))?,
+                b"confState" => meta.conf_state = serde_json::from_slice(value).map_err(|_| invalid(key))?,
                 STORAGE_VERSION_KEY => meta.storage_version = String::from_utf8_lossy(value).into_owned(),
                 b"scheduledCompactRev" => meta.scheduled_compact = revision()?,
                 b"finishedCompactRev" => meta.finished_compact = revision()?,
@@ -688,22 +688,22 @@ impl SnapshotReader {
     /// # Errors
     /// [`Error`]
     pub fn auth(&self) -> Result<Auth, Error> {
-        let named = |name: &[u8], key: &[u8]| name == key && std::str::from_utf8(name).is_ok();
+        let is_valid_name = |name: &[u8], key: &[u8]| name == key && std::str::from_utf8(name).is_ok();
         let mut auth = Auth {
             users: self.list(Bucket::AuthUsers, |key, value| {
-                authpb::User::decode(value).ok().filter(|user| named(&user.name, key))
+                authpb::User::decode(value).ok().filter(|user| is_valid_name(&user.name, key))
             })?,
             roles: self.list(Bucket::AuthRoles, |key, value| {
-                authpb::Role::decode(value).ok().filter(|role| named(&role.name, key))
+                authpb::Role::decode(value).ok().filter(|role| is_valid_name(&role.name, key))
             })?,
             ..Auth::default()
         };
-        self.each(Bucket::Auth, |key, value| {
+        self.for_each_entry(Bucket::Auth, |key, value| {
             match key {
                 b"authEnabled" => auth.enabled = value == [1],
                 b"authRevision" => {
-                    let bad = |_| self.corrupt("auth/authRevision");
-                    auth.revision = value.try_into().map(u64::from_be_bytes).map_err(bad)?;
+                    let invalid = |_| self.corrupt("auth/authRevision");
+                    auth.revision = value.try_into().map(u64::from_be_bytes).map_err(invalid)?;
                 }
                 // Later versions may add what we need not know.
                 _ => {}
@@ -740,7 +740,7 @@ impl SnapshotReader {
 
     fn list<T>(&self, bucket: Bucket, decode: impl Fn(&[u8], &[u8]) -> Option<T>) -> Result<Vec<T>, Error> {
         let mut list = Vec::new();
-        self.each(bucket, |key, value| {
+        self.for_each_entry(bucket, |key, value| {
             let name = bucket.name();
             list.push(decode(key, value).ok_or_else(|| self.corrupt(format!("{name}/{}", key.escape_ascii())))?);
             Ok(())
@@ -748,7 +748,11 @@ impl SnapshotReader {
         Ok(list)
     }
 
-    fn each(&self, bucket: Bucket, mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Error>) -> Result<(), Error> {
+    fn for_each_entry(
+        &self,
+        bucket: Bucket,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let Some(mut cursor) = self.bucket(bucket)? else { return Ok(()) };
         while let Some((key, value)) = cursor.advance()? {
             visit(key, value)?;
@@ -776,9 +780,9 @@ impl Iterator for Records<'_> {
             Ok(None) => None,
             Ok(Some((key, value))) => {
                 let revision = RevisionKey::decode(key);
-                let bad = || self.reader.corrupt(format!("key/{}", key.escape_ascii()));
+                let invalid = || self.reader.corrupt(format!("key/{}", key.escape_ascii()));
                 let record = revision.and_then(|revision| Some((revision, Record::from_bytes(value).ok()?)));
-                Some(record.ok_or_else(bad))
+                Some(record.ok_or_else(invalid))
             }
             Err(error) => Some(Err(error)),
         };

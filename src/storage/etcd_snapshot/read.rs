@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::layout::{
-    BRANCH, BUCKET, BUCKET_HEADER, ELEMENT, HASH_BYTES, LEAF, META_BYTES, Meta, PAGE_HEADER, u16_at, u32_at, u64_at,
+    BRANCH, BUCKET, BUCKET_HEADER_BYTES, ELEMENT_BYTES, HASH_BYTES, LEAF, META_BYTES, Meta, PAGE_HEADER_BYTES, u16_at,
+    u32_at, u64_at,
 };
 use super::write::sha256;
-use super::{Error, io};
+use super::{Error, io_error};
 use crate::storage::fs::compressed;
-use crate::storage::fs::{Disk, File, Open, Stream};
+use crate::storage::fs::{Disk, File, OpenMode, Stream};
 
 /// Longest page with its overflow that is read into memory; values in etcd are limited far below.
 const NODE_BYTES_MAX: u64 = 1 << 30;
@@ -22,9 +23,9 @@ const DEPTH_MAX: usize = 64;
 const PAGE_BYTES_MIN: u64 = 512;
 const PAGE_BYTES_MAX: u64 = 1 << 16;
 /// Where pages follow each other in the file, so many bytes of them are read together at most.
-const AHEAD_BYTES_MAX: u64 = 128 << 10;
+const READ_AHEAD_BYTES_MAX: u64 = 128 << 10;
 /// etcd's own test for a hash behind the image.
-const SECTOR: u64 = 512;
+const SECTOR_BYTES: u64 = 512;
 
 /// See the module.
 #[derive(Debug)]
@@ -42,16 +43,16 @@ impl BoltFile {
     /// # Errors
     /// [`Error`]
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
-        let file = disk.open(path, Open::Read).and_then(compressed::read).map_err(io("open", path))?;
-        let bytes = file.len().map_err(io("stat", path))?;
-        let has_hash = bytes % SECTOR == HASH_BYTES as u64;
+        let file = disk.open(path, OpenMode::Read).and_then(compressed::reader).map_err(io_error("open", path))?;
+        let bytes = file.len().map_err(io_error("stat", path))?;
+        let has_hash = bytes % SECTOR_BYTES == HASH_BYTES as u64;
         let image_bytes = if has_hash { bytes - HASH_BYTES as u64 } else { bytes };
-        let metas = meta_offsets().filter_map(|at| {
+        let metas = meta_offsets().filter_map(|offset| {
             let mut body = [0; META_BYTES];
-            let read = file.read_at(at + PAGE_HEADER as u64, &mut body).ok()?;
+            let read = file.read_at(offset + PAGE_HEADER_BYTES as u64, &mut body).ok()?;
             Meta::decode(&body)
                 .filter(|_| read == META_BYTES)
-                .filter(|meta| at == 0 || at == u64::from(meta.page_bytes))
+                .filter(|meta| offset == 0 || offset == u64::from(meta.page_bytes))
         });
         let Some(meta) = metas.max_by_key(|meta| meta.transaction) else {
             return Err(Error::corrupt(path, "no valid meta page; this is no bbolt file of version 2"));
@@ -82,8 +83,8 @@ impl BoltFile {
     /// # Errors
     /// [`Error::Corrupt`] also when there is no hash.
     pub fn verify_hash(&self) -> Result<[u8; HASH_BYTES], Error> {
-        let [promised, found] = self.hashes()?;
-        if found != promised { Err(self.corrupt("the SHA-256 does not match")) } else { Ok(found) }
+        let [stored, computed] = self.hashes()?;
+        if computed != stored { Err(self.corrupt("the SHA-256 does not match")) } else { Ok(computed) }
     }
 
     /// The hash behind the image, and the one that the image has.
@@ -95,10 +96,10 @@ impl BoltFile {
             return Err(self.corrupt("there is no hash behind the image"));
         }
         let mut image = Stream::new(self.file.clone(), 0, self.image_bytes);
-        let found = sha256(&mut image).map_err(io("read", &self.path))?;
-        let mut promised = [0; HASH_BYTES];
-        self.read_at(&mut promised, self.image_bytes)?;
-        Ok([promised, found])
+        let computed = sha256(&mut image).map_err(io_error("read", &self.path))?;
+        let mut stored = [0; HASH_BYTES];
+        self.read_at(&mut stored, self.image_bytes)?;
+        Ok([stored, computed])
     }
 
     /// Names of the buckets, ascending.
@@ -125,10 +126,10 @@ impl BoltFile {
             if key != name {
                 continue;
             }
-            let page = u64_at(header, 0).filter(|_| header.len() >= BUCKET_HEADER);
+            let page = u64_at(header, 0).filter(|_| header.len() >= BUCKET_HEADER_BYTES);
             return match page {
                 Some(0) => {
-                    let leaf = Node::new(header[BUCKET_HEADER..].to_vec());
+                    let leaf = Node::new(header[BUCKET_HEADER_BYTES..].to_vec());
                     let leaf = leaf.filter(|leaf| leaf.is_leaf).ok_or_else(|| self.corrupt("inline bucket"))?;
                     Ok(Some(Cursor::new(self, leaf, 0)))
                 }
@@ -144,7 +145,7 @@ impl BoltFile {
     }
 
     /// Reads a page with its overflow into the memory of another one.
-    fn node(&self, page: u64, mut bytes: Vec<u8>, ahead: &mut Ahead) -> Result<Node, Error> {
+    fn read_node(&self, page: u64, mut bytes: Vec<u8>, read_ahead: &mut ReadAhead) -> Result<Node, Error> {
         let corrupt = |reason: &str| self.corrupt(format!("page {page}: {reason}"));
         let page_bytes = u64::from(self.meta.page_bytes);
         if page < 2 || page >= self.meta.pages {
@@ -152,7 +153,7 @@ impl BoltFile {
         }
         let read = page_bytes as usize;
         bytes.resize(bytes.len().max(read), 0);
-        ahead.read(self, &mut bytes[..read], page * page_bytes)?;
+        read_ahead.read(self, &mut bytes[..read], page * page_bytes)?;
         if u64_at(&bytes, 0) != Some(page) {
             return Err(corrupt("bears another number"));
         }
@@ -160,20 +161,20 @@ impl BoltFile {
         if overflow >= self.meta.pages - page {
             return Err(corrupt("overflows the file"));
         }
-        let whole = (1 + overflow) * page_bytes;
-        let whole = usize::try_from(whole.min(NODE_BYTES_MAX + 1)).map_err(|_| corrupt("too long"))?;
-        if whole as u64 > NODE_BYTES_MAX {
+        let node_bytes = (1 + overflow) * page_bytes;
+        let node_bytes = usize::try_from(node_bytes.min(NODE_BYTES_MAX + 1)).map_err(|_| corrupt("too long"))?;
+        if node_bytes as u64 > NODE_BYTES_MAX {
             return Err(corrupt("too long"));
         }
-        bytes.resize(whole, 0);
-        if whole > read {
-            ahead.read(self, &mut bytes[read..], page * page_bytes + read as u64)?;
+        bytes.resize(node_bytes, 0);
+        if node_bytes > read {
+            read_ahead.read(self, &mut bytes[read..], page * page_bytes + read as u64)?;
         }
         Node::new(bytes).ok_or_else(|| corrupt("neither leaf nor branch"))
     }
 
-    fn read_at(&self, buffer: &mut [u8], at: u64) -> Result<(), Error> {
-        let read = self.file.read_at(at, buffer).map_err(io("read", &self.path))?;
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<(), Error> {
+        let read = self.file.read_at(offset, buffer).map_err(io_error("read", &self.path))?;
         if read == buffer.len() { Ok(()) } else { Err(self.corrupt("cut while it was read")) }
     }
 
@@ -191,33 +192,34 @@ fn meta_offsets() -> impl Iterator<Item = u64> {
 /// Saves calls of the system where pages follow each other. No more is read ahead than has followed so far, so that a file whose pages lie
 /// anywhere is read twice at worst.
 #[derive(Debug, Default)]
-struct Ahead {
-    at: u64,
+struct ReadAhead {
+    offset: u64,
     bytes: Vec<u8>,
     /// What was asked for last, with all before it that it follows.
     run: Range<u64>,
 }
 
-impl Ahead {
-    fn read(&mut self, file: &BoltFile, buffer: &mut [u8], at: u64) -> Result<(), Error> {
-        let end = at + buffer.len() as u64;
+impl ReadAhead {
+    fn read(&mut self, file: &BoltFile, buffer: &mut [u8], offset: u64) -> Result<(), Error> {
+        let end = offset + buffer.len() as u64;
         // A branch may lie between two leaves.
-        let follows = (self.run.end..=self.run.end + u64::from(file.meta.page_bytes)).contains(&at);
-        self.run = if follows { self.run.start } else { at }..end;
-        if at < self.at || end > self.at + self.bytes.len() as u64 {
-            let wanted = (at - self.run.start).min(AHEAD_BYTES_MAX).min(file.used_bytes() - at) as usize;
-            if wanted < 4 * buffer.len() {
-                return file.read_at(buffer, at);
+        let is_sequential = (self.run.end..=self.run.end + u64::from(file.meta.page_bytes)).contains(&offset);
+        self.run = if is_sequential { self.run.start } else { offset }..end;
+        if offset < self.offset || end > self.offset + self.bytes.len() as u64 {
+            let window_bytes =
+                (offset - self.run.start).min(READ_AHEAD_BYTES_MAX).min(file.used_bytes() - offset) as usize;
+            if window_bytes < 4 * buffer.len() {
+                return file.read_at(buffer, offset);
             }
-            self.at = at;
-            self.bytes.resize(wanted, 0);
-            if file.read_at(&mut self.bytes, at).is_err() {
+            self.offset = offset;
+            self.bytes.resize(window_bytes, 0);
+            if file.read_at(&mut self.bytes, offset).is_err() {
                 // The fault may be in a page that nobody wants.
                 self.bytes.clear();
-                return file.read_at(buffer, at);
+                return file.read_at(buffer, offset);
             }
         }
-        buffer.copy_from_slice(&self.bytes[(at - self.at) as usize..(end - self.at) as usize]);
+        buffer.copy_from_slice(&self.bytes[(offset - self.offset) as usize..(end - self.offset) as usize]);
         Ok(())
     }
 }
@@ -238,24 +240,24 @@ impl Node {
             _ => return None,
         };
         let count = usize::from(u16_at(&bytes, 10)?);
-        (bytes.len() >= PAGE_HEADER + count * ELEMENT).then_some(Self { bytes, is_leaf, count })
+        (bytes.len() >= PAGE_HEADER_BYTES + count * ELEMENT_BYTES).then_some(Self { bytes, is_leaf, count })
     }
 
     /// Flags, key and value of a leaf's element.
     fn entry(&self, index: usize) -> Option<(u32, &[u8], &[u8])> {
-        let at = PAGE_HEADER + index * ELEMENT;
-        let field = |number: usize| u32_at(&self.bytes, at + 4 * number);
+        let offset = PAGE_HEADER_BYTES + index * ELEMENT_BYTES;
+        let field = |number: usize| u32_at(&self.bytes, offset + 4 * number);
         let (key_bytes, value_bytes) = (field(2)? as usize, field(3)? as usize);
-        let start = at.checked_add(field(1)? as usize)?;
-        let middle = start.checked_add(key_bytes)?;
-        let key = self.bytes.get(start..middle)?;
-        let value = self.bytes.get(middle..middle.checked_add(value_bytes)?)?;
+        let start = offset.checked_add(field(1)? as usize)?;
+        let key_end = start.checked_add(key_bytes)?;
+        let key = self.bytes.get(start..key_end)?;
+        let value = self.bytes.get(key_end..key_end.checked_add(value_bytes)?)?;
         Some((field(0)?, key, value))
     }
 
     /// The page a branch's element points to.
     fn child(&self, index: usize) -> Option<u64> {
-        u64_at(&self.bytes, PAGE_HEADER + index * ELEMENT + 8)
+        u64_at(&self.bytes, PAGE_HEADER_BYTES + index * ELEMENT_BYTES + 8)
     }
 }
 
@@ -273,8 +275,8 @@ pub struct Cursor<'a> {
     last_key: Option<Vec<u8>>,
     pages_left: u64,
     /// The memory of the last leaf that was left behind.
-    spare: Vec<u8>,
-    ahead: Ahead,
+    spare_buffer: Vec<u8>,
+    read_ahead: ReadAhead,
 }
 
 impl<'a> Cursor<'a> {
@@ -286,13 +288,13 @@ impl<'a> Cursor<'a> {
             flags,
             last_key: None,
             pages_left,
-            spare: Vec::new(),
-            ahead: Ahead::default(),
+            spare_buffer: Vec::new(),
+            read_ahead: ReadAhead::default(),
         }
     }
 
     fn at_page(file: &'a BoltFile, page: u64, flags: u32) -> Result<Self, Error> {
-        Ok(Self::new(file, file.node(page, Vec::new(), &mut Ahead::default())?, flags))
+        Ok(Self::new(file, file.read_node(page, Vec::new(), &mut ReadAhead::default())?, flags))
     }
 
     /// The next key and value; `None` at the end.
@@ -331,7 +333,7 @@ impl<'a> Cursor<'a> {
             let depth = self.path.len();
             let Some((node, next)) = self.path.last_mut() else { return Ok(false) };
             if *next == node.count {
-                self.spare = self.path.pop().map(|(node, _)| node.bytes).unwrap_or_default();
+                self.spare_buffer = self.path.pop().map(|(node, _)| node.bytes).unwrap_or_default();
                 continue;
             }
             let index = *next;
@@ -346,12 +348,12 @@ impl<'a> Cursor<'a> {
 
     /// Goes to a node below the one at hand.
     fn descend(&mut self, page: u64, depth: usize) -> Result<(), Error> {
-        let node = self.file.node(page, std::mem::take(&mut self.spare), &mut self.ahead)?;
+        let node = self.file.read_node(page, std::mem::take(&mut self.spare_buffer), &mut self.read_ahead)?;
         // With those that it overflows into: no page belongs to two nodes.
         let pages = node.bytes.len() as u64 / u64::from(self.file.meta.page_bytes);
-        let left = self.pages_left.checked_sub(pages).filter(|_| depth < DEPTH_MAX);
+        let remaining = self.pages_left.checked_sub(pages).filter(|_| depth < DEPTH_MAX);
         self.pages_left =
-            left.ok_or_else(|| self.file.corrupt(format!("the pages above page {page} form a circle")))?;
+            remaining.ok_or_else(|| self.file.corrupt(format!("the pages above page {page} form a circle")))?;
         self.path.push((node, 0));
         Ok(())
     }

@@ -8,9 +8,9 @@ use super::*;
 use crate::proto::Put;
 
 /// Written by etcd 3.7.3: three puts, a delete, a leased key, a 9,000-byte value, a compaction at 3, a user, a role.
-const ETCDS: &[u8] = include_bytes!("../../../tests/fixtures/etcd-3.7.3.snapshot");
+const ETCD_SNAPSHOT: &[u8] = include_bytes!("../../../tests/fixtures/etcd-3.7.3.snapshot");
 
-fn file(bytes: &[u8]) -> (tempfile::TempDir, PathBuf) {
+fn temp_file(bytes: &[u8]) -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("snapshot");
     fs::write(&path, bytes).unwrap();
@@ -25,13 +25,13 @@ fn revision(main: i64) -> RevisionKey {
 type Row = (&'static str, Vec<u8>, Vec<u8>);
 
 /// Everything in a file; the first error ends it.
-fn all(path: &Path) -> Result<Vec<Row>, Error> {
+fn read_all(path: &Path) -> Result<Vec<Row>, Error> {
     let reader = SnapshotReader::open(path)?;
-    let mut all = Vec::new();
+    let mut rows = Vec::new();
     reader.buckets()?;
     for bucket in Bucket::ALL {
-        reader.each(bucket, |key, value| {
-            all.push((bucket.name(), key.to_vec(), value.to_vec()));
+        reader.for_each_entry(bucket, |key, value| {
+            rows.push((bucket.name(), key.to_vec(), value.to_vec()));
             Ok(())
         })?;
     }
@@ -42,12 +42,12 @@ fn all(path: &Path) -> Result<Vec<Row>, Error> {
     for record in reader.records()? {
         record?;
     }
-    Ok(all)
+    Ok(rows)
 }
 
 #[test]
-fn a_file_of_etcd_is_read_whole() {
-    let (_dir, path) = file(ETCDS);
+fn reads_snapshot_written_by_etcd() {
+    let (_dir, path) = temp_file(ETCD_SNAPSHOT);
     let reader = SnapshotReader::open(&path).unwrap();
     reader.verify_hash().unwrap();
     let names: Vec<Vec<u8>> =
@@ -65,7 +65,7 @@ fn a_file_of_etcd_is_read_whole() {
     assert_eq!(meta, expected);
     let records: Vec<_> = reader.records().unwrap().map(Result::unwrap).collect();
     let seen: Vec<_> =
-        records.iter().map(|(at, record)| (at.main, at.tombstone, record.key(), record.version())).collect();
+        records.iter().map(|(key, record)| (key.main, key.tombstone, record.key(), record.version())).collect();
     let keys: [(i64, bool, &[u8], i64); 5] = [
         (3, false, b"foo", 2),
         (4, false, b"a", 1),
@@ -83,44 +83,44 @@ fn a_file_of_etcd_is_read_whole() {
 }
 
 #[test]
-fn what_etcd_wrote_comes_back_from_our_writer() {
-    let (dir, path) = file(ETCDS);
+fn etcd_snapshot_round_trips_through_writer() {
+    let (dir, path) = temp_file(ETCD_SNAPSHOT);
     let reader = SnapshotReader::open(&path).unwrap();
-    let ours = dir.path().join("ours");
-    let mut writer = SnapshotWriter::create(&ours).unwrap();
-    writer.meta(&reader.meta().unwrap()).unwrap();
-    writer.leases(reader.leases().unwrap()).unwrap();
-    writer.members(&reader.members().unwrap()).unwrap();
-    writer.cluster("3.7.0", None).unwrap();
+    let rewritten = dir.path().join("ours");
+    let mut writer = SnapshotWriter::create(&rewritten).unwrap();
+    writer.write_meta(&reader.meta().unwrap()).unwrap();
+    writer.write_leases(reader.leases().unwrap()).unwrap();
+    writer.write_members(&reader.members().unwrap()).unwrap();
+    writer.write_cluster("3.7.0", None).unwrap();
     for bucket in [Bucket::Auth, Bucket::AuthRoles, Bucket::AuthUsers, Bucket::Key] {
-        writer.start(bucket).unwrap();
-        reader.each(bucket, |key, value| writer.put(key, value)).unwrap();
+        writer.start_bucket(bucket).unwrap();
+        reader.for_each_entry(bucket, |key, value| writer.put(key, value)).unwrap();
     }
-    let finished = writer.finish().unwrap();
-    assert_eq!(all(&ours).unwrap(), all(&path).unwrap());
-    let again = SnapshotReader::open(&ours).unwrap();
-    assert_eq!(again.verify_hash().unwrap(), finished.sha256);
-    assert_eq!(finished.bytes, fs::metadata(&ours).unwrap().len());
-    assert_eq!(again.buckets().unwrap().len(), Bucket::ALL.len());
+    let summary = writer.finish().unwrap();
+    assert_eq!(read_all(&rewritten).unwrap(), read_all(&path).unwrap());
+    let reopened = SnapshotReader::open(&rewritten).unwrap();
+    assert_eq!(reopened.verify_hash().unwrap(), summary.sha256);
+    assert_eq!(summary.bytes, fs::metadata(&rewritten).unwrap().len());
+    assert_eq!(reopened.buckets().unwrap().len(), Bucket::ALL.len());
 }
 
 /// Where it looks for one that is removed. One that it does not find there stays, with its URLs.
 #[test]
-fn a_member_stands_where_etcd_looks_for_it() {
+fn member_key_is_unpadded_hex() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("snapshot");
     let mut writer = SnapshotWriter::create(&path).unwrap();
-    writer.members(&[Member { id: 0x0abc, ..Member::default() }]).unwrap();
+    writer.write_members(&[Member { id: 0x0abc, ..Member::default() }]).unwrap();
     writer.finish().unwrap();
     let key = SnapshotReader::open(&path).unwrap().last_key(Bucket::Members).unwrap();
     assert_eq!(key.as_deref(), Some(&b"abc"[..]));
 }
 
 #[test]
-fn an_unfinished_file_leaves_nothing_and_does_not_touch_the_old_one() {
-    let (dir, path) = file(b"old");
+fn dropped_writer_cleans_up_and_keeps_existing_file() {
+    let (dir, path) = temp_file(b"old");
     let mut writer = SnapshotWriter::create(&path).unwrap();
-    writer.start(Bucket::Kelson).unwrap();
+    writer.start_bucket(Bucket::Kelson).unwrap();
     writer.put(b"k", b"v").unwrap();
     drop(writer);
     assert_eq!(fs::read(&path).unwrap(), b"old");
@@ -129,32 +129,32 @@ fn an_unfinished_file_leaves_nothing_and_does_not_touch_the_old_one() {
 
 #[test]
 #[should_panic(expected = "keys ascend")]
-fn a_key_out_of_order_is_a_broken_invariant() {
+fn out_of_order_key_panics() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = SnapshotWriter::create(&dir.path().join("snapshot")).unwrap();
-    writer.start(Bucket::Key).unwrap();
-    writer.record(revision(3), b"").unwrap();
-    writer.record(revision(2), b"").unwrap();
+    writer.start_bucket(Bucket::Key).unwrap();
+    writer.put_record(revision(3), b"").unwrap();
+    writer.put_record(revision(2), b"").unwrap();
 }
 
 #[test]
-fn many_revisions_make_branches_over_branches() {
+fn large_bucket_builds_multi_level_tree() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("snapshot");
     let mut writer = SnapshotWriter::create(&path).unwrap();
-    writer.start(Bucket::Key).unwrap();
+    writer.start_bucket(Bucket::Key).unwrap();
     // A leaf holds three, a branch 123: this needs two levels of branches.
     let value = [7; 1000];
     for main in 1..=20_000 {
         let record = Record::put(Put { key: b"k", value: &value, mod_revision: main, ..Put::default() });
-        writer.record(revision(main), record.as_bytes()).unwrap();
+        writer.put_record(revision(main), record.as_bytes()).unwrap();
     }
     writer.finish().unwrap();
     let reader = SnapshotReader::open(&path).unwrap();
     let mut next = 1;
     for item in reader.records().unwrap() {
-        let (at, record) = item.unwrap();
-        assert_eq!((at.main, record.mod_revision()), (next, next));
+        let (revision_key, record) = item.unwrap();
+        assert_eq!((revision_key.main, record.mod_revision()), (next, next));
         next += 1;
     }
     assert_eq!(next, 20_001);
@@ -163,21 +163,21 @@ fn many_revisions_make_branches_over_branches() {
 }
 
 #[test]
-fn a_stream_is_the_image_of_a_file_and_leaves_little_empty() {
+fn all_write_modes_produce_the_same_dense_image() {
     let dir = tempfile::tempdir().unwrap();
     let (path, streamed) = (dir.path().join("snapshot"), dir.path().join("streamed"));
     let fill = |writer: &mut SnapshotWriter| {
-        writer.cluster("3.7.0", None).unwrap();
-        writer.start(Bucket::Key).unwrap();
-        (1..=3000).for_each(|main| writer.record(revision(main), &[main as u8; 2100]).unwrap());
+        writer.write_cluster("3.7.0", None).unwrap();
+        writer.start_bucket(Bucket::Key).unwrap();
+        (1..=3000).for_each(|main| writer.put_record(revision(main), &[main as u8; 2100]).unwrap());
     };
     let mut measured = SnapshotWriter::measuring();
     fill(&mut measured);
-    let layout = measured.end().unwrap();
+    let layout = measured.finish_stream().unwrap();
     let to = fs::File::create(&streamed).unwrap();
     let mut writer = SnapshotWriter::streaming(Box::new(to), &layout).unwrap();
     fill(&mut writer);
-    assert_eq!(writer.end().unwrap(), layout);
+    assert_eq!(writer.finish_stream().unwrap(), layout);
     let mut writer = SnapshotWriter::create(&path).unwrap();
     fill(&mut writer);
     writer.finish().unwrap();
@@ -186,56 +186,56 @@ fn a_stream_is_the_image_of_a_file_and_leaves_little_empty() {
     let entries = || {
         let mut entries = Vec::new();
         let reader = SnapshotReader::open(&path).unwrap();
-        let take = |key: &[u8], value: &[u8]| {
+        let collect = |key: &[u8], value: &[u8]| {
             entries.push((key.to_vec(), value.to_vec()));
             Ok(())
         };
-        reader.each(Bucket::Key, take).unwrap();
+        reader.for_each_entry(Bucket::Key, collect).unwrap();
         (reader.verify_hash().unwrap(), entries)
     };
-    for is_alone in [false, true] {
+    for hash_in_parallel in [false, true] {
         let write = |is_compressed| {
-            let manner = Manner { is_alone, is_compressed };
-            let mut writer = SnapshotWriter::create_measured_on(Arc::new(RealDisk), &path, &layout, manner).unwrap();
+            let options = WriteOptions { hash_in_parallel, is_compressed };
+            let mut writer = SnapshotWriter::create_measured_on(Arc::new(RealDisk), &path, &layout, options).unwrap();
             fill(&mut writer);
             writer.finish().unwrap()
         };
-        let finished = write(false);
+        let summary = write(false);
         assert!(fs::read(&path).unwrap() == file);
-        let in_clear = entries();
-        assert_eq!(write(true), finished);
-        assert!(fs::metadata(&path).unwrap().len() < finished.bytes / 10);
-        assert!(entries() == in_clear, "it reads as the other");
+        let uncompressed = entries();
+        assert_eq!(write(true), summary);
+        assert!(fs::metadata(&path).unwrap().len() < summary.bytes / 10);
+        assert!(entries() == uncompressed, "it reads as the other");
     }
     assert_eq!(streamed.len() as u64, layout.bytes());
     assert!(layout.bytes() < 3000 * 2100 * 11 / 10, "{} bytes", layout.bytes());
 }
 
 #[test]
-fn pages_are_read_whole_whatever_the_one_before_had() {
+fn reused_buffer_handles_varying_node_sizes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("snapshot");
     let value = |main: i64| vec![main as u8; [10, 300_000, 5_000, 70_000, 4_000][main as usize % 5]];
     let mut writer = SnapshotWriter::create(&path).unwrap();
-    writer.start(Bucket::Key).unwrap();
-    (1..=200).for_each(|main| writer.record(revision(main), &value(main)).unwrap());
+    writer.start_bucket(Bucket::Key).unwrap();
+    (1..=200).for_each(|main| writer.put_record(revision(main), &value(main)).unwrap());
     writer.finish().unwrap();
     let reader = SnapshotReader::open(&path).unwrap();
     let mut main = 0;
-    let whole = reader.each(Bucket::Key, |key, found| {
+    let result = reader.for_each_entry(Bucket::Key, |key, actual| {
         main += 1;
-        assert!(key == &revision(main).encode()[..] && found == value(main), "{main}");
+        assert!(key == &revision(main).encode()[..] && actual == value(main), "{main}");
         Ok(())
     });
-    assert!(whole.is_ok() && main == 200);
+    assert!(result.is_ok() && main == 200);
 }
 
 #[test]
-fn long_keys_make_branches_that_overflow() {
+fn long_keys_overflow_branch_pages() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("snapshot");
     let mut writer = SnapshotWriter::create(&path).unwrap();
-    writer.start(Bucket::Kelson).unwrap();
+    writer.start_bucket(Bucket::Kelson).unwrap();
     let key = |number: u32| [&number.to_be_bytes()[..], &[b'k'; 9000]].concat();
     for number in 0..50 {
         writer.put(&key(number), b"v").unwrap();
@@ -244,8 +244,8 @@ fn long_keys_make_branches_that_overflow() {
     let reader = SnapshotReader::open(&path).unwrap();
     let mut seen = 0;
     reader
-        .each(Bucket::Kelson, |found, _| {
-            assert_eq!(found, key(seen));
+        .for_each_entry(Bucket::Kelson, |actual, _| {
+            assert_eq!(actual, key(seen));
             seen += 1;
             Ok(())
         })
@@ -254,36 +254,36 @@ fn long_keys_make_branches_that_overflow() {
 }
 
 #[test]
-fn a_branch_that_points_at_itself_is_an_error() {
+fn page_cycle_is_rejected() {
     // The root of etcd's bucket `key` is page 12, a branch of two.
-    let mut bytes = ETCDS.to_vec();
-    let at = 12 * 4096;
-    assert_eq!(layout::u16_at(&bytes, at + 8), Some(layout::BRANCH));
-    bytes[at + 24..at + 32].copy_from_slice(&12u64.to_le_bytes());
-    let (_dir, path) = file(&bytes);
-    assert!(matches!(all(&path), Err(Error::Corrupt { .. })));
+    let mut bytes = ETCD_SNAPSHOT.to_vec();
+    let offset = 12 * 4096;
+    assert_eq!(layout::u16_at(&bytes, offset + 8), Some(layout::BRANCH));
+    bytes[offset + 24..offset + 32].copy_from_slice(&12u64.to_le_bytes());
+    let (_dir, path) = temp_file(&bytes);
+    assert!(matches!(read_all(&path), Err(Error::Corrupt { .. })));
 }
 
 #[test]
-fn a_damaged_meta_page_is_replaced_by_the_other() {
-    let mut bytes = ETCDS.to_vec();
+fn corrupt_meta_page_falls_back_to_the_other() {
+    let mut bytes = ETCD_SNAPSHOT.to_vec();
     bytes[16] ^= 1;
-    let (_dir, path) = file(&bytes);
+    let (_dir, path) = temp_file(&bytes);
     assert!(SnapshotReader::open(&path).is_ok());
     bytes[4096 + 16] ^= 1;
-    let (_dir, path) = file(&bytes);
+    let (_dir, path) = temp_file(&bytes);
     assert!(matches!(SnapshotReader::open(&path), Err(Error::Corrupt { .. })));
 }
 
 #[test]
-fn a_changed_byte_is_noticed_by_the_hash() {
-    let mut bytes = ETCDS.to_vec();
+fn hash_detects_bit_flip() {
+    let mut bytes = ETCD_SNAPSHOT.to_vec();
     bytes[5 * 4096 + 4000] ^= 1;
-    let (_dir, path) = file(&bytes);
+    let (_dir, path) = temp_file(&bytes);
     assert!(matches!(SnapshotReader::open(&path).unwrap().verify_hash(), Err(Error::Corrupt { .. })));
-    let (_dir, path) = file(&ETCDS[..ETCDS.len() - 32]);
+    let (_dir, path) = temp_file(&ETCD_SNAPSHOT[..ETCD_SNAPSHOT.len() - 32]);
     assert!(SnapshotReader::open(&path).unwrap().verify_hash().is_err(), "there is no hash");
-    assert!(all(&path).is_ok(), "a bare image is read all the same");
+    assert!(read_all(&path).is_ok(), "a bare image is read all the same");
 }
 
 fn entries() -> impl Strategy<Value = std::collections::BTreeMap<Vec<u8>, Vec<u8>>> {
@@ -298,50 +298,50 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_written_is_read(one in entries(), other in entries()) {
+    fn entries_round_trip(one in entries(), other in entries()) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("snapshot");
         let mut writer = SnapshotWriter::create(&path).unwrap();
         for (bucket, entries) in [(Bucket::Kelson, &one), (Bucket::AuthUsers, &other)] {
-            writer.start(bucket).unwrap();
+            writer.start_bucket(bucket).unwrap();
             entries.iter().for_each(|(key, value)| writer.put(key, value).unwrap());
         }
         writer.finish().unwrap();
         let reader = SnapshotReader::open(&path).unwrap();
         reader.verify_hash().unwrap();
         for (bucket, entries) in [(Bucket::Kelson, &one), (Bucket::AuthUsers, &other)] {
-            let mut found = Vec::new();
-            reader.each(bucket, |key, value| { found.push((key.to_vec(), value.to_vec())); Ok(()) }).unwrap();
-            prop_assert_eq!(found, entries.clone().into_iter().collect::<Vec<_>>());
+            let mut actual = Vec::new();
+            reader.for_each_entry(bucket, |key, value| { actual.push((key.to_vec(), value.to_vec())); Ok(()) }).unwrap();
+            prop_assert_eq!(actual, entries.clone().into_iter().collect::<Vec<_>>());
         }
     }
 
     #[test]
-    fn damaged_files_are_read_or_refused_but_never_panic(
-        flips in proptest::collection::vec((0usize..ETCDS.len(), any::<u8>()), 1..40),
-        near in proptest::collection::vec((0usize..14, 0usize..200, any::<u8>()), 0..40),
-        cut in proptest::option::of(0usize..ETCDS.len()),
+    fn corrupt_input_never_panics(
+        flips in proptest::collection::vec((0usize..ETCD_SNAPSHOT.len(), any::<u8>()), 1..40),
+        header_edits in proptest::collection::vec((0usize..14, 0usize..200, any::<u8>()), 0..40),
+        truncate_to in proptest::option::of(0usize..ETCD_SNAPSHOT.len()),
     ) {
-        let mut bytes = ETCDS.to_vec();
+        let mut bytes = ETCD_SNAPSHOT.to_vec();
         // Page and element headers are where damage matters most; the meta pages are spared, as their checksums would
         // refuse everything.
-        for (page, at, byte) in near {
-            bytes[page * 4096 + if page < 2 { 100 } else { 0 } + at] = byte;
+        for (page, offset, byte) in header_edits {
+            bytes[page * 4096 + if page < 2 { 100 } else { 0 } + offset] = byte;
         }
-        for (at, byte) in flips.into_iter().filter(|(at, _)| *at >= 8192) {
-            bytes[at] = byte;
+        for (offset, byte) in flips.into_iter().filter(|(offset, _)| *offset >= 8192) {
+            bytes[offset] = byte;
         }
-        bytes.truncate(cut.unwrap_or(bytes.len()));
-        let (_dir, path) = file(&bytes);
-        match all(&path) {
+        bytes.truncate(truncate_to.unwrap_or(bytes.len()));
+        let (_dir, path) = temp_file(&bytes);
+        match read_all(&path) {
             Ok(_) | Err(Error::Corrupt { .. }) => {}
             Err(error) => prop_assert!(false, "{}", error),
         }
     }
 
     #[test]
-    fn noise_is_refused(bytes in proptest::collection::vec(any::<u8>(), 0..10_000)) {
-        let (_dir, path) = file(&bytes);
-        prop_assert!(matches!(all(&path), Err(Error::Corrupt { .. })), "noise was read");
+    fn random_bytes_are_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..10_000)) {
+        let (_dir, path) = temp_file(&bytes);
+        prop_assert!(matches!(read_all(&path), Err(Error::Corrupt { .. })), "noise was read");
     }
 }

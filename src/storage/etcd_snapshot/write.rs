@@ -13,8 +13,10 @@ use std::thread::JoinHandle;
 
 use ring::digest::{Context, SHA256};
 
-use super::layout::{BRANCH, BUCKET, BUCKET_HEADER, ELEMENT, HASH_BYTES, LEAF, META, Meta, PAGE_HEADER};
-use super::{Error, io};
+use super::layout::{
+    BRANCH, BUCKET, BUCKET_HEADER_BYTES, ELEMENT_BYTES, HASH_BYTES, LEAF, META, Meta, PAGE_HEADER_BYTES,
+};
+use super::{Error, io_error};
 use crate::storage::fs::{File, Stream};
 
 /// bbolt's usual page size, which etcd's files have on every common machine.
@@ -29,12 +31,12 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// A leaf takes further pages, up to so many, while more than this part of it would be left empty: of records of 2 KiB only one
 /// fits into a page.
 const LEAF_PAGES_MAX: usize = 16;
-const EMPTY_ONE_IN: usize = 32;
+const LEAF_SLACK_DIVISOR: usize = 32;
 
 /// See the module.
 pub struct BoltWriter {
     /// `None` while entries are only measured.
-    out: Option<BufWriter<Out>>,
+    out: Option<BufWriter<Output>>,
     /// For errors.
     path: PathBuf,
     next_page: u64,
@@ -46,71 +48,74 @@ pub struct BoltWriter {
 }
 
 /// Where the image goes.
-enum Out {
+enum Output {
     /// With the hash of what is written, unless the first pages are still to come.
     File(Stream, Option<Box<Context>>),
-    Beside(Beside),
+    Parallel(ParallelWriter),
     Stream(Box<dyn Write + Send>),
 }
 
 /// Parts of [`BUFFER_BYTES`] that may wait to be written, or hashed.
-const PARTS_MAX: usize = 32;
+const QUEUED_CHUNKS_MAX: usize = 32;
 
 /// A file that is written and hashed by a thread each, where nobody else needs the processor: either takes as long as all the rest.
-struct Beside {
+struct ParallelWriter {
     /// To the one, and to the other; `None` at the end.
-    parts: Option<[SyncSender<Arc<Vec<u8>>>; 2]>,
-    writing: Option<JoinHandle<std::io::Result<Arc<dyn File>>>>,
-    hashing: Option<JoinHandle<[u8; HASH_BYTES]>>,
+    senders: Option<[SyncSender<Arc<Vec<u8>>>; 2]>,
+    writer: Option<JoinHandle<std::io::Result<Arc<dyn File>>>>,
+    hasher: Option<JoinHandle<[u8; HASH_BYTES]>>,
 }
 
-impl Beside {
+impl ParallelWriter {
     fn new(file: Arc<dyn File>) -> Self {
-        let (to_disk, written) = sync_channel::<Arc<Vec<u8>>>(PARTS_MAX);
-        let (to_hash, hashed) = sync_channel::<Arc<Vec<u8>>>(PARTS_MAX);
-        let writing = std::thread::spawn(move || -> std::io::Result<Arc<dyn File>> {
-            written.into_iter().try_fold(0, |at, part| file.write_at(at, &part).map(|()| at + part.len() as u64))?;
+        let (write_tx, write_rx) = sync_channel::<Arc<Vec<u8>>>(QUEUED_CHUNKS_MAX);
+        let (hash_tx, hash_rx) = sync_channel::<Arc<Vec<u8>>>(QUEUED_CHUNKS_MAX);
+        let writer = std::thread::spawn(move || -> std::io::Result<Arc<dyn File>> {
+            write_rx
+                .into_iter()
+                .try_fold(0, |offset, chunk| file.write_at(offset, &chunk).map(|()| offset + chunk.len() as u64))?;
             Ok(file)
         });
-        let hashing = std::thread::spawn(move || {
+        let hasher = std::thread::spawn(move || {
             let mut hash = Context::new(&SHA256);
-            hashed.into_iter().for_each(|part| hash.update(&part));
-            end_hash(hash)
+            hash_rx.into_iter().for_each(|chunk| hash.update(&chunk));
+            finish_hash(hash)
         });
-        Self { parts: Some([to_disk, to_hash]), writing: Some(writing), hashing: Some(hashing) }
+        Self { senders: Some([write_tx, hash_tx]), writer: Some(writer), hasher: Some(hasher) }
     }
 
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        let part = Arc::new(bytes.to_vec());
-        let takes = |to: &SyncSender<Arc<Vec<u8>>>| to.send(part.clone()).is_ok();
-        if self.parts.as_ref().is_some_and(|parts| parts.iter().all(takes)) {
+        let chunk = Arc::new(bytes.to_vec());
+        let send = |sender: &SyncSender<Arc<Vec<u8>>>| sender.send(chunk.clone()).is_ok();
+        if self.senders.as_ref().is_some_and(|senders| senders.iter().all(send)) {
             return Ok(());
         }
         // Whoever has ended early says why.
-        self.end().and(Err(not_written()))
+        self.finish().and(Err(incomplete_write()))
     }
 
     /// The file with everything in it, and the hash of that.
-    fn end(&mut self) -> std::io::Result<(Arc<dyn File>, [u8; HASH_BYTES])> {
-        self.parts = None;
-        let hash = self.hashing.take().and_then(|hashing| hashing.join().ok());
-        let file = self.writing.take().and_then(|writing| writing.join().ok()).unwrap_or_else(|| Err(not_written()))?;
-        Ok((file, hash.ok_or_else(not_written)?))
+    fn finish(&mut self) -> std::io::Result<(Arc<dyn File>, [u8; HASH_BYTES])> {
+        self.senders = None;
+        let hash = self.hasher.take().and_then(|hasher| hasher.join().ok());
+        let file =
+            self.writer.take().and_then(|writer| writer.join().ok()).unwrap_or_else(|| Err(incomplete_write()))?;
+        Ok((file, hash.ok_or_else(incomplete_write)?))
     }
 }
 
-impl Drop for Beside {
+impl Drop for ParallelWriter {
     fn drop(&mut self) {
         // Nobody writes to a file any more that is removed.
-        drop(self.end());
+        drop(self.finish());
     }
 }
 
-fn not_written() -> std::io::Error {
+fn incomplete_write() -> std::io::Error {
     std::io::Error::other("not all of it was written")
 }
 
-impl Write for Out {
+impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         match self {
             Self::File(file, hash) => {
@@ -120,7 +125,7 @@ impl Write for Out {
                 }
                 Ok(written)
             }
-            Self::Beside(file) => file.write(bytes).map(|()| bytes.len()),
+            Self::Parallel(file) => file.write(bytes).map(|()| bytes.len()),
             Self::Stream(stream) => stream.write(bytes),
         }
     }
@@ -128,7 +133,7 @@ impl Write for Out {
     fn flush(&mut self) -> std::io::Result<()> {
         match self {
             Self::File(file, _) => file.flush(),
-            Self::Beside(_) => Ok(()),
+            Self::Parallel(_) => Ok(()),
             Self::Stream(stream) => stream.flush(),
         }
     }
@@ -154,7 +159,7 @@ impl Layout {
         for (id, transaction) in [(0u64, 2), (1, 1)] {
             pages.extend_from_slice(&id.to_le_bytes());
             pages.extend_from_slice(&META.to_le_bytes());
-            pages.resize(id as usize * PAGE_BYTES + PAGE_HEADER, 0);
+            pages.resize(id as usize * PAGE_BYTES + PAGE_HEADER_BYTES, 0);
             let meta = Meta { page_bytes: PAGE_BYTES as u32, root: self.root, pages: self.pages, transaction };
             pages.extend_from_slice(&meta.encode());
             pages.resize((id as usize + 1) * PAGE_BYTES, 0);
@@ -198,9 +203,9 @@ struct Element {
 }
 
 impl Node {
-    fn push(&mut self, key: &[u8], value: &[u8], flags_or_page: u64, is_measured: bool) {
+    fn push(&mut self, key: &[u8], value: &[u8], flags_or_page: u64, is_measuring: bool) {
         let start = self.data_bytes;
-        if !is_measured {
+        if !is_measuring {
             self.data.extend_from_slice(key);
             self.data.extend_from_slice(value);
         } else if self.elements.is_empty() {
@@ -211,7 +216,7 @@ impl Node {
     }
 
     fn bytes(&self) -> usize {
-        PAGE_HEADER + self.elements.len() * ELEMENT + self.data_bytes
+        PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data_bytes
     }
 
     fn pages(&self) -> usize {
@@ -219,11 +224,11 @@ impl Node {
     }
 
     /// Whether a further element with so many bytes belongs into this leaf.
-    fn has_room(&self, more: usize) -> bool {
+    fn can_append(&self, entry_bytes: usize) -> bool {
         let (bytes, pages) = (self.bytes(), self.pages());
-        let room = pages * PAGE_BYTES;
-        let is_wasteful = pages < LEAF_PAGES_MAX && room - bytes > room / EMPTY_ONE_IN;
-        bytes + ELEMENT + more <= room || is_wasteful
+        let capacity = pages * PAGE_BYTES;
+        let is_wasteful = pages < LEAF_PAGES_MAX && capacity - bytes > capacity / LEAF_SLACK_DIVISOR;
+        bytes + ELEMENT_BYTES + entry_bytes <= capacity || is_wasteful
     }
 
     fn first_key(&self) -> &[u8] {
@@ -232,25 +237,26 @@ impl Node {
 
     /// Writes whole pages.
     fn write(&self, id: u64, flags: u16, out: &mut impl Write) -> std::io::Result<()> {
-        let mut head = Vec::with_capacity(PAGE_HEADER + self.elements.len() * ELEMENT);
-        head.extend_from_slice(&id.to_le_bytes());
-        head.extend_from_slice(&flags.to_le_bytes());
-        head.extend_from_slice(&u16::try_from(self.elements.len()).expect("a page's worth of elements").to_le_bytes());
-        head.extend_from_slice(&as_u32(self.pages() - 1).to_le_bytes());
+        let mut header = Vec::with_capacity(PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES);
+        header.extend_from_slice(&id.to_le_bytes());
+        header.extend_from_slice(&flags.to_le_bytes());
+        header
+            .extend_from_slice(&u16::try_from(self.elements.len()).expect("a page's worth of elements").to_le_bytes());
+        header.extend_from_slice(&as_u32(self.pages() - 1).to_le_bytes());
         for (index, element) in self.elements.iter().enumerate() {
-            let offset = as_u32((self.elements.len() - index) * ELEMENT + element.start).to_le_bytes();
+            let offset = as_u32((self.elements.len() - index) * ELEMENT_BYTES + element.start).to_le_bytes();
             if flags == LEAF {
-                head.extend_from_slice(&(element.flags_or_page as u32).to_le_bytes());
-                head.extend_from_slice(&offset);
-                head.extend_from_slice(&as_u32(element.key_bytes).to_le_bytes());
-                head.extend_from_slice(&as_u32(element.value_bytes).to_le_bytes());
+                header.extend_from_slice(&(element.flags_or_page as u32).to_le_bytes());
+                header.extend_from_slice(&offset);
+                header.extend_from_slice(&as_u32(element.key_bytes).to_le_bytes());
+                header.extend_from_slice(&as_u32(element.value_bytes).to_le_bytes());
             } else {
-                head.extend_from_slice(&offset);
-                head.extend_from_slice(&as_u32(element.key_bytes).to_le_bytes());
-                head.extend_from_slice(&element.flags_or_page.to_le_bytes());
+                header.extend_from_slice(&offset);
+                header.extend_from_slice(&as_u32(element.key_bytes).to_le_bytes());
+                header.extend_from_slice(&element.flags_or_page.to_le_bytes());
             }
         }
-        out.write_all(&head)?;
+        out.write_all(&header)?;
         out.write_all(&self.data)?;
         out.write_all(&[0; PAGE_BYTES][..self.pages() * PAGE_BYTES - self.bytes()])
     }
@@ -268,26 +274,26 @@ impl BoltWriter {
     /// # Errors
     /// [`Error::Io`]
     pub fn new(file: Arc<dyn File>, path: &Path) -> Result<Self, Error> {
-        let room = [0; FIRST_PAGE as usize * PAGE_BYTES];
-        Self::begin(Out::File(Stream::new(file, 0, 0), None), path, &room)
+        let placeholder = [0; FIRST_PAGE as usize * PAGE_BYTES];
+        Self::with_output(Output::File(Stream::new(file, 0, 0), None), path, &placeholder)
     }
 
     /// As [`BoltWriter::new`], for the entries that were measured for a layout. Where nobody else has work, two threads do it.
     ///
     /// # Errors
     /// [`Error::Io`]
-    pub fn measured(file: Arc<dyn File>, path: &Path, layout: &Layout, is_alone: bool) -> Result<Self, Error> {
-        let out = match is_alone {
-            true => Out::Beside(Beside::new(file)),
-            false => Out::File(Stream::beside_log(file), Some(Box::new(Context::new(&SHA256)))),
+    pub fn measured(file: Arc<dyn File>, path: &Path, layout: &Layout, hash_in_parallel: bool) -> Result<Self, Error> {
+        let out = match hash_in_parallel {
+            true => Output::Parallel(ParallelWriter::new(file)),
+            false => Output::File(Stream::background_writer(file), Some(Box::new(Context::new(&SHA256)))),
         };
-        Ok(Self { measured: Some(*layout), ..Self::begin(out, path, &layout.encode())? })
+        Ok(Self { measured: Some(*layout), ..Self::with_output(out, path, &layout.encode())? })
     }
 
-    fn begin(out: Out, path: &Path, first_pages: &[u8]) -> Result<Self, Error> {
-        let buffer_bytes = if matches!(out, Out::Stream(_)) { 0 } else { BUFFER_BYTES };
+    fn with_output(out: Output, path: &Path, meta_pages: &[u8]) -> Result<Self, Error> {
+        let buffer_bytes = if matches!(out, Output::Stream(_)) { 0 } else { BUFFER_BYTES };
         let mut out = BufWriter::with_capacity(buffer_bytes, out);
-        out.write_all(first_pages).map_err(io("write", path))?;
+        out.write_all(meta_pages).map_err(io_error("write", path))?;
         Ok(Self { out: Some(out), ..Self::measuring(path) })
     }
 
@@ -303,11 +309,11 @@ impl BoltWriter {
     /// # Errors
     /// [`Error::Io`]
     pub fn streaming(stream: Box<dyn Write + Send>, path: &Path, layout: &Layout) -> Result<Self, Error> {
-        Self::begin(Out::Stream(stream), path, &layout.encode())
+        Self::with_output(Output::Stream(stream), path, &layout.encode())
     }
 
     /// Whether a bucket of this name was started.
-    pub fn has(&self, name: &[u8]) -> bool {
+    pub fn has_bucket(&self, name: &[u8]) -> bool {
         self.buckets.iter().any(|(bucket, _)| bucket == name)
             || self.open.as_ref().is_some_and(|open| open.name == name)
     }
@@ -319,9 +325,9 @@ impl BoltWriter {
     ///
     /// # Panics
     /// When there is a bucket of this name.
-    pub fn start(&mut self, name: &[u8]) -> Result<(), Error> {
-        assert!(!self.has(name), "bucket {} twice", name.escape_ascii());
-        self.end_bucket()?;
+    pub fn start_bucket(&mut self, name: &[u8]) -> Result<(), Error> {
+        assert!(!self.has_bucket(name), "bucket {} twice", name.escape_ascii());
+        self.finish_bucket()?;
         self.open = Some(OpenBucket { name: name.to_owned(), ..OpenBucket::default() });
         Ok(())
     }
@@ -344,7 +350,7 @@ impl BoltWriter {
             }
             last => *last = Some(key.to_owned()),
         }
-        if !open.leaf.elements.is_empty() && !open.leaf.has_room(key.len() + value.len()) {
+        if !open.leaf.elements.is_empty() && !open.leaf.can_append(key.len() + value.len()) {
             let mut open = self.open.take().expect("it was looked at just now");
             self.write_leaf(&mut open)?;
             self.open.insert(open).leaf.push(key, value, 0, self.out.is_none());
@@ -358,17 +364,17 @@ impl BoltWriter {
     ///
     /// # Errors
     /// [`Error::Io`]
-    pub fn end(&mut self) -> Result<Layout, Error> {
-        self.end_bucket()?;
+    pub fn finish_image(&mut self) -> Result<Layout, Error> {
+        self.finish_bucket()?;
         self.buckets.sort();
         let mut node = Node::default();
         for (name, root) in &self.buckets {
-            let mut header = [0; BUCKET_HEADER];
+            let mut header = [0; BUCKET_HEADER_BYTES];
             header[..8].copy_from_slice(&root.to_le_bytes());
             node.push(name, &header, u64::from(BUCKET), self.out.is_none());
         }
         let root = self.write_node(&mut node, LEAF)?;
-        self.out.as_mut().map_or(Ok(()), Write::flush).map_err(io("write", &self.path))?;
+        self.out.as_mut().map_or(Ok(()), Write::flush).map_err(io_error("write", &self.path))?;
         Ok(Layout { root, pages: self.next_page })
     }
 
@@ -380,33 +386,33 @@ impl BoltWriter {
     /// # Panics
     /// When it is no file.
     pub fn finish(mut self) -> Result<(u64, [u8; HASH_BYTES]), Error> {
-        let layout = self.end()?;
+        let layout = self.finish_image()?;
         let (bytes, path) = (layout.bytes(), self.path);
         if self.measured.is_some_and(|measured| measured != layout) {
             return Err(Error::corrupt(&path, "what is to be written has changed meanwhile"));
         }
-        let out = self.out.map(|out| out.into_inner().map_err(|error| io("write", &path)(error.into_error())));
+        let out = self.out.map(|out| out.into_inner().map_err(|error| io_error("write", &path)(error.into_error())));
         let (file, hash) = match out.transpose()? {
-            Some(Out::File(stream, hash)) => (stream.into_file(), hash.map(|hash| end_hash(*hash))),
-            Some(Out::Beside(mut file)) => {
-                let (file, hash) = file.end().map_err(io("write", &path))?;
+            Some(Output::File(stream, hash)) => (stream.into_file(), hash.map(|hash| finish_hash(*hash))),
+            Some(Output::Parallel(mut file)) => {
+                let (file, hash) = file.finish().map_err(io_error("write", &path))?;
                 (file, Some(hash))
             }
-            Some(Out::Stream(_)) | None => panic!("only a file is finished"),
+            Some(Output::Stream(_)) | None => panic!("only a file is finished"),
         };
         let hash = match hash {
             Some(hash) => hash,
             None => {
-                file.write_at(0, &layout.encode()).map_err(io("write", &path))?;
-                sha256(&mut Stream::new(file.clone(), 0, bytes)).map_err(io("read", &path))?
+                file.write_at(0, &layout.encode()).map_err(io_error("write", &path))?;
+                sha256(&mut Stream::new(file.clone(), 0, bytes)).map_err(io_error("read", &path))?
             }
         };
-        file.write_at(bytes, &hash).map_err(io("write", &path))?;
-        file.sync_all().map_err(io("sync", &path))?;
+        file.write_at(bytes, &hash).map_err(io_error("write", &path))?;
+        file.sync_all().map_err(io_error("sync", &path))?;
         Ok((bytes + HASH_BYTES as u64, hash))
     }
 
-    fn end_bucket(&mut self) -> Result<(), Error> {
+    fn finish_bucket(&mut self) -> Result<(), Error> {
         let Some(mut open) = self.open.take() else { return Ok(()) };
         if open.last_key.is_none() {
             let root = self.write_node(&mut open.leaf, LEAF)?;
@@ -432,24 +438,24 @@ impl BoltWriter {
     fn write_leaf(&mut self, open: &mut OpenBucket) -> Result<(), Error> {
         let first_key = open.leaf.first_key().to_owned();
         let page = self.write_node(&mut open.leaf, LEAF)?;
-        self.push_up(&mut open.branches, 0, &first_key, page)
+        self.add_child(&mut open.branches, 0, &first_key, page)
     }
 
     fn write_branch(&mut self, branches: &mut Vec<Level>, level: usize) -> Result<(), Error> {
         let first_key = branches[level].node.first_key().to_owned();
         let page = self.write_node(&mut branches[level].node, BRANCH)?;
         branches[level].pages_written += 1;
-        self.push_up(branches, level + 1, &first_key, page)
+        self.add_child(branches, level + 1, &first_key, page)
     }
 
     /// Adds a page to the branch above it, which is written when full. It takes two at least, however long their keys:
     /// with one child each, levels would never come to an end.
-    fn push_up(&mut self, branches: &mut Vec<Level>, level: usize, key: &[u8], page: u64) -> Result<(), Error> {
+    fn add_child(&mut self, branches: &mut Vec<Level>, level: usize, key: &[u8], page: u64) -> Result<(), Error> {
         if branches.len() == level {
             branches.push(Level::default());
         }
         let node = &branches[level].node;
-        if node.elements.len() >= 2 && node.bytes() + ELEMENT + key.len() > PAGE_BYTES {
+        if node.elements.len() >= 2 && node.bytes() + ELEMENT_BYTES + key.len() > PAGE_BYTES {
             self.write_branch(branches, level)?;
         }
         branches[level].node.push(key, &[], page, self.out.is_none());
@@ -460,7 +466,7 @@ impl BoltWriter {
         let id = self.next_page;
         self.next_page += node.pages() as u64;
         if let Some(out) = &mut self.out {
-            node.write(id, flags, out).map_err(io("write", &self.path))?;
+            node.write(id, flags, out).map_err(io_error("write", &self.path))?;
         }
         node.clear();
         Ok(id)
@@ -468,17 +474,17 @@ impl BoltWriter {
 }
 
 /// The hash of everything that a context was given.
-pub fn end_hash(context: Context) -> [u8; HASH_BYTES] {
+pub fn finish_hash(context: Context) -> [u8; HASH_BYTES] {
     context.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes")
 }
 
 /// Hashes a stream to its end.
-pub fn sha256(from: &mut impl Read) -> std::io::Result<[u8; HASH_BYTES]> {
+pub fn sha256(reader: &mut impl Read) -> std::io::Result<[u8; HASH_BYTES]> {
     let mut hash = Context::new(&SHA256);
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
-        match from.read(&mut buffer)? {
-            0 => return Ok(end_hash(hash)),
+        match reader.read(&mut buffer)? {
+            0 => return Ok(finish_hash(hash)),
             bytes => hash.update(&buffer[..bytes]),
         }
     }

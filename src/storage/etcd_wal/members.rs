@@ -14,7 +14,7 @@ use prost::Message;
 use serde_json::Value;
 
 use super::message::Entry;
-use crate::storage::etcd_snapshot::{Error, Member, io};
+use crate::storage::etcd_snapshot::{Error, Member, io_error};
 use crate::storage::fs::{self, Disk};
 
 const SUFFIX: &str = ".snap";
@@ -27,13 +27,13 @@ const ATTRIBUTES: &str = "/Children/raftAttributes/Value";
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Members {
     /// Those in the snapshot; nobody where there is none.
-    pub first: Vec<Member>,
+    pub initial: Vec<Member>,
     /// What has changed since, as entries of kind [`Entry::CHANGE`].
     pub changes: Vec<Entry>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-struct File {
+struct SnapFile {
     #[prost(uint32, optional, tag = "1")]
     crc: Option<u32>,
     #[prost(bytes = "bytes", optional, tag = "2")]
@@ -52,23 +52,23 @@ impl Members {
     /// # Errors
     /// [`Error`]; [`Error::Corrupt`] also when the log does not lead from the snapshot to that entry.
     pub fn read(disk: &dyn Disk, snap_dir: &Path, wal_dir: &Path, until: u64) -> Result<Self, Error> {
-        let (after, first) = newest(disk, snap_dir, until)?;
-        let mut changes = super::read_changes(disk, wal_dir, after, until)?;
+        let (after, initial) = newest_snapshot(disk, snap_dir, until)?;
+        let mut changes = super::read_conf_changes(disk, wal_dir, after, until)?;
         changes.retain(|change| change.index.unwrap_or_default() <= until);
-        Ok(Self { first, changes })
+        Ok(Self { initial, changes })
     }
 }
 
 /// The last entry in the newest file that is whole and does not go beyond `until`, and its members; 0 and nobody without one.
-fn newest(disk: &dyn Disk, dir: &Path, until: u64) -> Result<(u64, Vec<Member>), Error> {
-    let names = disk.read_dir(dir).map_err(io("read", dir))?;
+fn newest_snapshot(disk: &dyn Disk, dir: &Path, until: u64) -> Result<(u64, Vec<Member>), Error> {
+    let names = disk.read_dir(dir).map_err(io_error("read", dir))?;
     let mut files: Vec<((u64, u64), String)> =
         names.into_iter().filter_map(|name| Some((parse_name(&name)?, name))).collect();
     files.retain(|((_, index), _)| *index <= until);
     files.sort();
     for ((_, index), name) in files.into_iter().rev() {
         let path = dir.join(name);
-        let bytes = fs::read(disk, &path).map_err(io("read", &path))?;
+        let bytes = fs::read(disk, &path).map_err(io_error("read", &path))?;
         // As etcd does it, the one before takes the place of one that is damaged.
         if let Some(members) = decode(bytes.into()) {
             return Ok((index, members));
@@ -85,14 +85,14 @@ fn parse_name(name: &str) -> Option<(u64, u64)> {
 
 /// The members in a file; `None` if it is damaged, or has none.
 fn decode(file: Bytes) -> Option<Vec<Member>> {
-    let File { crc, data } = File::decode(file).ok()?;
+    let SnapFile { crc, data } = SnapFile::decode(file).ok()?;
     let data = data.filter(|data| crc32c::crc32c(data) == crc.unwrap_or_default())?;
     let tree = RaftSnapshot::decode(data).ok()?.data?;
     let tree: Value = serde_json::from_slice(&tree).ok()?;
     let members = tree.pointer(MEMBERS)?.as_object()?.iter().map(|(id, member)| {
         let attributes = member.pointer(ATTRIBUTES)?.as_str()?;
-        let known: Member = serde_json::from_str(attributes).ok()?;
-        Some(Member { id: u64::from_str_radix(id, 16).ok()?, ..known })
+        let parsed: Member = serde_json::from_str(attributes).ok()?;
+        Some(Member { id: u64::from_str_radix(id, 16).ok()?, ..parsed })
     });
     members.collect()
 }
@@ -109,5 +109,5 @@ pub fn encode(members: &[Member]) -> Vec<u8> {
     let tree =
         serde_json::json!({ "Root": { "Children": { "0": { "Children": { "members": { "Children": members } } } } } });
     let data: Bytes = RaftSnapshot { data: Some(tree.to_string().into()) }.encode_to_vec().into();
-    File { crc: Some(crc32c::crc32c(&data)), data: Some(data) }.encode_to_vec()
+    SnapFile { crc: Some(crc32c::crc32c(&data)), data: Some(data) }.encode_to_vec()
 }

@@ -91,7 +91,7 @@ pub struct Entry {
 
 impl Entry {
     /// Kind of an entry that holds a [`ConfChange`].
-    pub const CHANGE: i32 = 1;
+    pub const CONF_CHANGE: i32 = 1;
 }
 
 /// A change of the membership.

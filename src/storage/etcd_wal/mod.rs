@@ -24,7 +24,7 @@ use self::message::{CRC, ENTRY, METADATA, Metadata, Record, SNAPSHOT, STATE};
 pub use self::message::{ConfChange, ConfState, Entry, HardState, Snapshot};
 use self::segment::Segment;
 pub use self::tail::{Tail, tail};
-use super::etcd_snapshot::{Error, io};
+use super::etcd_snapshot::{Error, io_error};
 use super::fs::{self, Disk};
 
 mod members;
@@ -47,7 +47,7 @@ const GUARD_TEXT: &str = "\n\n\
 
 /// Who a log belongs to, and what is in it.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Wal {
+pub struct WalContents {
     /// The member's id.
     pub member_id: u64,
     /// Its cluster's.
@@ -59,7 +59,7 @@ pub struct Wal {
     /// The entry behind which `entries` begin: the one asked for, or the last in a newer snapshot of a leader's.
     pub after: u64,
     /// Its term; `None` if the log does not hold it any more.
-    pub term_before: Option<u64>,
+    pub prev_term: Option<u64>,
     /// All entries behind it, without a gap.
     pub entries: Vec<Entry>,
 }
@@ -68,14 +68,14 @@ pub struct Wal {
 ///
 /// # Errors
 /// [`Error`]; [`Error::Corrupt`] also when the log begins later.
-pub fn read(disk: &dyn Disk, dir: &Path, after: u64) -> Result<Wal, Error> {
-    read_keeping(disk, dir, after, |_| true)
+pub fn read(disk: &dyn Disk, dir: &Path, after: u64) -> Result<WalContents, Error> {
+    read_filtered(disk, dir, after, |_| true)
 }
 
 /// The changes of the membership behind entry `after`, in a log that has all entries from there to `until`.
-fn read_changes(disk: &dyn Disk, dir: &Path, after: u64, until: u64) -> Result<Vec<Entry>, Error> {
-    let is_change = |entry: &Entry| entry.kind == Some(Entry::CHANGE);
-    let wal = read_keeping(disk, dir, after, is_change)?;
+fn read_conf_changes(disk: &dyn Disk, dir: &Path, after: u64, until: u64) -> Result<Vec<Entry>, Error> {
+    let is_change = |entry: &Entry| entry.kind == Some(Entry::CONF_CHANGE);
+    let wal = read_filtered(disk, dir, after, is_change)?;
     if wal.after != after || after.saturating_add(wal.entries.len() as u64) < until {
         return Err(Error::corrupt(dir, format!("it does not lead from entry {after} to entry {until}")));
     }
@@ -83,10 +83,10 @@ fn read_changes(disk: &dyn Disk, dir: &Path, after: u64, until: u64) -> Result<V
 }
 
 /// As [`read`]; entries that are not kept come without their data, which may be more than fits into memory.
-fn read_keeping(disk: &dyn Disk, dir: &Path, after: u64, keeps: fn(&Entry) -> bool) -> Result<Wal, Error> {
+fn read_filtered(disk: &dyn Disk, dir: &Path, after: u64, keep_data: fn(&Entry) -> bool) -> Result<WalContents, Error> {
     let mut files: Vec<((u64, u64), String)> = disk
         .read_dir(dir)
-        .map_err(io("read", dir))?
+        .map_err(io_error("read", dir))?
         .into_iter()
         .filter_map(|name| Some((parse_name(&name)?, name)))
         .collect();
@@ -98,89 +98,90 @@ fn read_keeping(disk: &dyn Disk, dir: &Path, after: u64, keeps: fn(&Entry) -> bo
     if let Some(gap) = files.windows(2).find(|pair| pair[0].0.0 + 1 != pair[1].0.0) {
         return Err(Error::corrupt(dir, format!("between {} and {} a file is missing", gap[0].1, gap[1].1)));
     }
-    let mut reading = Reading { dir, keeps, crc: 0, metadata: None, wal: Wal { after, ..Wal::default() } };
-    for (place, (_, name)) in files.iter().enumerate() {
+    let mut decoder =
+        WalDecoder { dir, keep_data, crc: 0, metadata: None, wal: WalContents { after, ..WalContents::default() } };
+    for (position, (_, name)) in files.iter().enumerate() {
         let path = dir.join(name);
-        let bytes = Bytes::from(fs::read(disk, &path).map_err(io("read", &path))?);
-        let mut segment = Segment { path, bytes, at: 0, is_last: place + 1 == files.len() };
-        while let Some(record) = segment.next(&mut reading.crc)? {
-            reading.take(&segment.path, record)?;
+        let bytes = Bytes::from(fs::read(disk, &path).map_err(io_error("read", &path))?);
+        let mut segment = Segment { path, bytes, offset: 0, is_last: position + 1 == files.len() };
+        while let Some(record) = segment.next(&mut decoder.crc)? {
+            decoder.apply_record(&segment.path, record)?;
         }
     }
-    let Some(Metadata { member_id, cluster_id }) = reading.metadata else {
+    let Some(Metadata { member_id, cluster_id }) = decoder.metadata else {
         return Err(Error::corrupt(dir, "the log does not say whose it is"));
     };
     let ids = (member_id.unwrap_or_default(), cluster_id.unwrap_or_default());
-    Ok(Wal { member_id: ids.0, cluster_id: ids.1, ..reading.wal })
+    Ok(WalContents { member_id: ids.0, cluster_id: ids.1, ..decoder.wal })
 }
 
-struct Reading<'a> {
+struct WalDecoder<'a> {
     dir: &'a Path,
     /// Whether an entry's data is wanted.
-    keeps: fn(&Entry) -> bool,
+    keep_data: fn(&Entry) -> bool,
     /// Of all records so far.
     crc: u32,
     metadata: Option<Metadata>,
-    wal: Wal,
+    wal: WalContents,
 }
 
-impl Reading<'_> {
-    fn take(&mut self, path: &Path, record: Record) -> Result<(), Error> {
+impl WalDecoder<'_> {
+    fn apply_record(&mut self, path: &Path, record: Record) -> Result<(), Error> {
         let Record { kind, crc, data } = record;
         let data = data.unwrap_or_default();
-        let bad = |what: &str| Error::corrupt(path, format!("{what} in a record whose checksum matches"));
+        let corrupt = |problem: &str| Error::corrupt(path, format!("{problem} in a record whose checksum matches"));
         match kind.unwrap_or_default() {
             CRC => {
-                let before = crc.unwrap_or_default();
-                if self.crc != 0 && self.crc != before {
+                let previous = crc.unwrap_or_default();
+                if self.crc != 0 && self.crc != previous {
                     return Err(Error::corrupt(path, "it does not follow the file before it"));
                 }
-                self.crc = before;
+                self.crc = previous;
             }
             METADATA => {
-                let metadata = Metadata::decode(data).map_err(|_| bad("no metadata"))?;
-                if self.metadata.is_some_and(|before| before != metadata) {
+                let metadata = Metadata::decode(data).map_err(|_| corrupt("no metadata"))?;
+                if self.metadata.is_some_and(|previous| previous != metadata) {
                     return Err(Error::corrupt(path, "it belongs to another member than the file before it"));
                 }
                 self.metadata = Some(metadata);
             }
-            STATE => self.wal.state = HardState::decode(data).map_err(|_| bad("no hard state"))?,
-            SNAPSHOT => self.take_snapshot(Snapshot::decode(data).map_err(|_| bad("no snapshot"))?),
-            ENTRY => self.take_entry(Entry::decode(data).map_err(|_| bad("no entry"))?)?,
-            kind => return Err(bad(&format!("unknown kind {kind}"))),
+            STATE => self.wal.state = HardState::decode(data).map_err(|_| corrupt("no hard state"))?,
+            SNAPSHOT => self.apply_snapshot(Snapshot::decode(data).map_err(|_| corrupt("no snapshot"))?),
+            ENTRY => self.apply_entry(Entry::decode(data).map_err(|_| corrupt("no entry"))?)?,
+            kind => return Err(corrupt(&format!("unknown kind {kind}"))),
         }
         Ok(())
     }
 
     /// A snapshot of what the log does not hold came from a leader, and the log goes on behind it.
-    fn take_snapshot(&mut self, snapshot: Snapshot) {
+    fn apply_snapshot(&mut self, snapshot: Snapshot) {
         let (wal, index) = (&mut self.wal, snapshot.index.unwrap_or_default());
         if index.saturating_sub(wal.after) > wal.entries.len() as u64 {
             wal.entries.clear();
-            (wal.after, wal.term_before) = (index, snapshot.term);
+            (wal.after, wal.prev_term) = (index, snapshot.term);
         } else if index == wal.after {
-            wal.term_before = wal.term_before.or(snapshot.term);
+            wal.prev_term = wal.prev_term.or(snapshot.term);
         }
         wal.snapshots.push(snapshot);
     }
 
     /// An entry takes the place of an earlier one of its index, and of all behind that.
-    fn take_entry(&mut self, entry: Entry) -> Result<(), Error> {
+    fn apply_entry(&mut self, entry: Entry) -> Result<(), Error> {
         let index = entry.index.unwrap_or_default();
-        let Wal { after, term_before, entries, .. } = &mut self.wal;
-        let Some(place) = index.checked_sub(*after).and_then(|behind| behind.checked_sub(1)) else {
+        let WalContents { after, prev_term, entries, .. } = &mut self.wal;
+        let Some(position) = index.checked_sub(*after).and_then(|distance| distance.checked_sub(1)) else {
             entries.clear();
             if index == *after {
-                *term_before = entry.term;
+                *prev_term = entry.term;
             }
             return Ok(());
         };
-        if place > entries.len() as u64 {
+        if position > entries.len() as u64 {
             let last = *after + entries.len() as u64;
             return Err(Error::corrupt(self.dir, format!("entry {index} follows entry {last}")));
         }
-        entries.truncate(place as usize);
-        let is_kept = (self.keeps)(&entry);
+        entries.truncate(position as usize);
+        let is_kept = (self.keep_data)(&entry);
         // What is kept must not keep the whole file.
         let data = entry.data.filter(|_| is_kept).map(|data| Bytes::copy_from_slice(&data));
         entries.push(Entry { data, ..entry });
@@ -195,9 +196,9 @@ pub fn is_segment(name: &str) -> bool {
 
 /// Number and first index in a file's name; `None` if it is not one of etcd's.
 fn parse_name(name: &str) -> Option<(u64, u64)> {
-    let (number, index) = name.strip_suffix(".wal").filter(|_| name != GUARD_FILE)?.split_once('-')?;
+    let (sequence, index) = name.strip_suffix(".wal").filter(|_| name != GUARD_FILE)?.split_once('-')?;
     let parse = |digits: &str| u64::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 16);
-    Some((parse(number)?, parse(index)?))
+    Some((parse(sequence)?, parse(index)?))
 }
 
 /// The first file of a new log, with a snapshot at its end, as `etcdutl snapshot restore` writes it.
@@ -205,7 +206,7 @@ pub fn encode(member_id: u64, cluster_id: u64, entries: &[Entry], state: HardSta
     let (mut out, mut crc) = (Vec::new(), 0);
     let mut push = |kind, data: Vec<u8>| {
         crc = crc32c::crc32c_append(crc, &data);
-        segment::push(&mut out, &Record { kind: Some(kind), crc: Some(crc), data: Some(data.into()) });
+        segment::append_frame(&mut out, &Record { kind: Some(kind), crc: Some(crc), data: Some(data.into()) });
     };
     push(CRC, Vec::new());
     push(METADATA, Metadata { member_id: Some(member_id), cluster_id: Some(cluster_id) }.encode_to_vec());
@@ -221,17 +222,17 @@ pub fn encode(member_id: u64, cluster_id: u64, entries: &[Entry], state: HardSta
 ///
 /// # Errors
 /// The disk's.
-pub fn guard(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
+pub fn write_guard(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
     let path: PathBuf = dir.join(GUARD_FILE);
     if disk.exists(&path)? {
         return Ok(());
     }
     disk.create_dir_all(dir)?;
     let mut bytes = Vec::new();
-    let wrong = !crc32c::crc32c(GUARD_TEXT.as_bytes());
-    segment::push(
+    let bad_crc = !crc32c::crc32c(GUARD_TEXT.as_bytes());
+    segment::append_frame(
         &mut bytes,
-        &Record { kind: Some(METADATA), crc: Some(wrong), data: Some(Bytes::from_static(GUARD_TEXT.as_bytes())) },
+        &Record { kind: Some(METADATA), crc: Some(bad_crc), data: Some(Bytes::from_static(GUARD_TEXT.as_bytes())) },
     );
     fs::replace(disk, &path, &bytes)
 }

@@ -24,7 +24,7 @@ pub struct Segment {
     pub path: PathBuf,
     pub bytes: Bytes,
     /// Where the next record begins.
-    pub at: usize,
+    pub offset: usize,
     /// What etcd was writing when it ended may be cut here, and nowhere else.
     pub is_last: bool,
 }
@@ -35,59 +35,59 @@ impl Segment {
     /// # Errors
     /// [`Error::Corrupt`]
     pub fn next(&mut self, crc: &mut u32) -> Result<Option<Record>, Error> {
-        let rest = &self.bytes[self.at..];
+        let rest = &self.bytes[self.offset..];
         let Some(length) = rest.first_chunk::<LENGTH_BYTES>().map(|bytes| u64::from_le_bytes(*bytes)) else {
-            return if rest.is_empty() { Ok(None) } else { self.cut("ends in the middle of a length") };
+            return if rest.is_empty() { Ok(None) } else { self.on_truncated("ends in the middle of a length") };
         };
         if length == 0 {
             return Ok(None);
         }
         let record_bytes = usize::try_from(length & ((1 << LENGTH_BITS) - 1)).unwrap_or(usize::MAX);
         let padding = if length >> 63 == 1 { (length >> LENGTH_BITS) as usize % ALIGN } else { 0 };
-        let start = self.at + LENGTH_BYTES;
+        let start = self.offset + LENGTH_BYTES;
         let end = record_bytes.checked_add(padding).and_then(|bytes| bytes.checked_add(start));
         let Some(end) = end.filter(|&end| end <= self.bytes.len()) else {
-            return self.cut("ends in the middle of a record");
+            return self.on_truncated("ends in the middle of a record");
         };
         let Ok(record) = Record::decode(self.bytes.slice(start..start + record_bytes)) else {
-            return self.torn(start..end, "no record");
+            return self.on_invalid_record(start..end, "no record");
         };
         if record.kind != Some(CRC) {
-            let found = crc32c::crc32c_append(*crc, record.data.as_deref().unwrap_or_default());
-            if record.crc.unwrap_or_default() != found {
-                return self.torn(start..end, "a checksum that does not match");
+            let computed = crc32c::crc32c_append(*crc, record.data.as_deref().unwrap_or_default());
+            if record.crc.unwrap_or_default() != computed {
+                return self.on_invalid_record(start..end, "a checksum that does not match");
             }
-            *crc = found;
+            *crc = computed;
         }
-        self.at = end;
+        self.offset = end;
         Ok(Some(record))
     }
 
     /// The file ends too early.
-    fn cut(&self, what: &str) -> Result<Option<Record>, Error> {
-        if self.is_last { Ok(None) } else { Err(self.corrupt(what)) }
+    fn on_truncated(&self, problem: &str) -> Result<Option<Record>, Error> {
+        if self.is_last { Ok(None) } else { Err(self.corrupt(problem)) }
     }
 
     /// A record that is none: if one of its sectors was never written, etcd was cut off there, else it is damaged.
-    fn torn(&self, place: std::ops::Range<usize>, what: &str) -> Result<Option<Record>, Error> {
-        let mut from = place.start;
-        while self.is_last && from < place.end {
-            let to = place.end.min((from / SECTOR_BYTES + 1) * SECTOR_BYTES);
+    fn on_invalid_record(&self, range: std::ops::Range<usize>, problem: &str) -> Result<Option<Record>, Error> {
+        let mut from = range.start;
+        while self.is_last && from < range.end {
+            let to = range.end.min((from / SECTOR_BYTES + 1) * SECTOR_BYTES);
             if self.bytes[from..to].iter().all(|byte| *byte == 0) {
                 return Ok(None);
             }
             from = to;
         }
-        Err(self.corrupt(&format!("has {what}")))
+        Err(self.corrupt(&format!("has {problem}")))
     }
 
-    fn corrupt(&self, what: &str) -> Error {
-        Error::corrupt(&self.path, format!("{what} at byte {}", self.at))
+    fn corrupt(&self, problem: &str) -> Error {
+        Error::corrupt(&self.path, format!("{problem} at byte {}", self.offset))
     }
 }
 
 /// Appends a record with its frame.
-pub fn push(out: &mut Vec<u8>, record: &Record) {
+pub fn append_frame(out: &mut Vec<u8>, record: &Record) {
     let record = record.encode_to_vec();
     let padding = record.len().next_multiple_of(ALIGN) - record.len();
     let padding_bits = if padding > 0 { (PADDED | padding as u64) << LENGTH_BITS } else { 0 };

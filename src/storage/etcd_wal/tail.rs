@@ -9,7 +9,7 @@ use prost::Message;
 use super::message::{CRC, ENTRY, Entry, HardState, METADATA, Metadata, SNAPSHOT, STATE, Snapshot};
 use super::parse_name;
 use super::segment::Segment;
-use crate::storage::etcd_snapshot::{Error, io};
+use crate::storage::etcd_snapshot::{Error, io_error};
 use crate::storage::fs::{self, Disk};
 
 /// The end of a WAL.
@@ -31,7 +31,7 @@ pub struct Tail {
 
 impl Tail {
     /// Whether a restore wrote the WAL and etcd never ran on it: no leader is elected in term 1.
-    pub fn is_only_restored(&self) -> bool {
+    pub fn is_fresh_restore(&self) -> bool {
         self.state.term == 1 && self.snapshot_index > 0 && self.snapshot_index == self.last_index
     }
 }
@@ -41,45 +41,45 @@ impl Tail {
 /// # Errors
 /// [`Error`]; [`Error::Corrupt`] also if there is no file.
 pub fn tail(disk: &dyn Disk, dir: &Path) -> Result<Tail, Error> {
-    let names = disk.read_dir(dir).map_err(io("read", dir))?;
-    let mut found: Option<Tail> = None;
+    let names = disk.read_dir(dir).map_err(io_error("read", dir))?;
+    let mut newest: Option<Tail> = None;
     for (name, (_, first_index)) in names.iter().rev().filter_map(|name| Some((name, parse_name(name)?))) {
         let mut file = Tail { file: name.clone(), last_index: first_index.saturating_sub(1), ..Tail::default() };
-        let snapshots = read_file(disk, dir, &mut file, found.is_none())?;
-        let tail = found.get_or_insert(file);
+        let snapshots = read_file(disk, dir, &mut file, newest.is_none())?;
+        let tail = newest.get_or_insert(file);
         if let Some(&index) = snapshots.iter().rfind(|&&index| index <= tail.state.commit) {
             tail.snapshot_index = index;
             break;
         }
     }
-    found.ok_or_else(|| Error::corrupt(dir, "there is no WAL file"))
+    newest.ok_or_else(|| Error::corrupt(dir, "there is no WAL file"))
 }
 
 /// Fills `tail` from the file that it names, and returns the indexes of the file's snapshots.
 fn read_file(disk: &dyn Disk, dir: &Path, tail: &mut Tail, is_last: bool) -> Result<Vec<u64>, Error> {
     let path = dir.join(&tail.file);
-    let bytes = Bytes::from(fs::read(disk, &path).map_err(io("read", &path))?);
-    let bad = |error: prost::DecodeError| Error::corrupt(&path, error.to_string());
-    let mut segment = Segment { path: path.clone(), bytes, at: 0, is_last };
+    let bytes = Bytes::from(fs::read(disk, &path).map_err(io_error("read", &path))?);
+    let corrupt = |error: prost::DecodeError| Error::corrupt(&path, error.to_string());
+    let mut segment = Segment { path: path.clone(), bytes, offset: 0, is_last };
     let (mut crc, mut snapshots) = (0, Vec::new());
     while let Some(record) = segment.next(&mut crc)? {
         let data = record.data.unwrap_or_default();
         match record.kind.unwrap_or_default() {
             CRC => crc = record.crc.unwrap_or_default(),
             METADATA => {
-                let Metadata { member_id, cluster_id } = Metadata::decode(data).map_err(bad)?;
+                let Metadata { member_id, cluster_id } = Metadata::decode(data).map_err(corrupt)?;
                 tail.ids = (member_id.unwrap_or_default(), cluster_id.unwrap_or_default());
             }
-            STATE => tail.state = HardState::decode(data).map_err(bad)?,
-            ENTRY => tail.last_index = Entry::decode(data).map_err(bad)?.index.unwrap_or_default(),
+            STATE => tail.state = HardState::decode(data).map_err(corrupt)?,
+            ENTRY => tail.last_index = Entry::decode(data).map_err(corrupt)?.index.unwrap_or_default(),
             SNAPSHOT => {
-                let index = Snapshot::decode(data).map_err(bad)?.index.unwrap_or_default();
+                let index = Snapshot::decode(data).map_err(corrupt)?.index.unwrap_or_default();
                 tail.last_index = tail.last_index.max(index);
                 snapshots.push(index);
             }
             kind => return Err(Error::corrupt(&path, format!("a record of unknown kind {kind}"))),
         }
     }
-    tail.end = segment.at as u64;
+    tail.end = segment.offset as u64;
     Ok(snapshots)
 }

@@ -18,18 +18,18 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use prost::Message;
 
-use super::{Disk, File, Kind, Lock, Map, Open, PAGE_BYTES, RealDisk, Space};
+use super::{Disk, File, Kind, Lock, Mapping, OpenMode, PAGE_BYTES, RealDisk, Space};
 use crate::config::Encryption;
 use crate::proto::keys::WrappedKey;
 use crate::storage::encryption::{Cipher, DataKey, OVERHEAD_BYTES};
 
 const MAGIC: &[u8; 8] = b"kelsonec";
 const FORMAT: u32 = 1;
-const PIECE_BYTES: usize = 32 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
 /// As a piece lies in the file.
-const STORED_BYTES: usize = PIECE_BYTES + OVERHEAD_BYTES;
-const FILE_BYTES: usize = 16;
-const FIXED_BYTES: usize = MAGIC.len() + 4 + 4 + FILE_BYTES;
+const ENCRYPTED_CHUNK_BYTES: usize = CHUNK_BYTES + OVERHEAD_BYTES;
+const FILE_ID_BYTES: usize = 16;
+const FIXED_HEADER_BYTES: usize = MAGIC.len() + 4 + 4 + FILE_ID_BYTES;
 const CRC_BYTES: usize = 4;
 /// Of an encrypted key; a KMS may add 32 kB to it.
 const KEY_BYTES_MAX: usize = 1 << 20;
@@ -42,7 +42,7 @@ pub struct EncryptedDisk {
 }
 
 /// A disk over another. Without a cipher all is in clear, and an encrypted file says which key is missing.
-pub fn on(disk: Arc<dyn Disk>, cipher: Option<&Cipher>) -> Arc<dyn Disk> {
+pub fn wrap(disk: Arc<dyn Disk>, cipher: Option<&Cipher>) -> Arc<dyn Disk> {
     Arc::new(EncryptedDisk { disk, cipher: cipher.cloned() })
 }
 
@@ -52,7 +52,7 @@ pub fn on(disk: Arc<dyn Disk>, cipher: Option<&Cipher>) -> Arc<dyn Disk> {
 /// # Errors
 /// Of the keepers.
 pub fn disk_for(encryption: &Encryption) -> Result<Arc<dyn Disk>, crate::storage::encryption::Error> {
-    Ok(on(Arc::new(RealDisk), Cipher::for_files(encryption)?.as_ref()))
+    Ok(wrap(Arc::new(RealDisk), Cipher::for_files(encryption)?.as_ref()))
 }
 
 /// With which data key a file is encrypted, as it lies on the disk; 0 if it is in clear.
@@ -60,7 +60,7 @@ pub fn disk_for(encryption: &Encryption) -> Result<Arc<dyn Disk>, crate::storage
 /// # Errors
 /// The disk's; [`io::ErrorKind::InvalidData`] when its header is damaged.
 pub fn key_id(disk: &dyn Disk, path: &Path) -> io::Result<u64> {
-    Ok(Header::read(&*disk.open(path, Open::Read)?)?.map_or(0, |header| header.key.id))
+    Ok(Header::read(&*disk.open(path, OpenMode::Read)?)?.map_or(0, |header| header.key.id))
 }
 
 /// Whether the key of a file can be had, if it is encrypted; a damaged header is not looked at. Blocks.
@@ -68,18 +68,18 @@ pub fn key_id(disk: &dyn Disk, path: &Path) -> io::Result<u64> {
 /// # Errors
 /// The disk's; which key is missing.
 pub fn check_key(disk: &dyn Disk, path: &Path, cipher: Option<&Cipher>) -> io::Result<()> {
-    match Header::read(&*disk.open(path, Open::Read)?) {
-        Ok(Some(header)) => header.key_from(cipher).map(drop),
+    match Header::read(&*disk.open(path, OpenMode::Read)?) {
+        Ok(Some(header)) => header.data_key(cipher).map(drop),
         Ok(None) | Err(_) => Ok(()),
     }
 }
 
 /// The bytes of a small file, encrypted.
-pub fn encode(key: &DataKey, text: &[u8]) -> Vec<u8> {
+pub fn encode(key: &DataKey, plaintext: &[u8]) -> Vec<u8> {
     let header = Header::new(key);
     let mut out = header.encode();
-    for (piece, number) in text.chunks(PIECE_BYTES).zip(0..) {
-        out.extend_from_slice(&key.encrypt(&header.about(number), piece));
+    for (chunk, number) in plaintext.chunks(CHUNK_BYTES).zip(0..) {
+        out.extend_from_slice(&key.encrypt(&header.aad(number), chunk));
     }
     out
 }
@@ -90,22 +90,22 @@ pub fn encode(key: &DataKey, text: &[u8]) -> Vec<u8> {
 /// [`io::ErrorKind::InvalidData`] when they are damaged; when the key cannot be had.
 pub fn decode(cipher: Option<&Cipher>, bytes: Vec<u8>) -> io::Result<Vec<u8>> {
     let Some(header) = Header::decode(&bytes)? else { return Ok(bytes) };
-    let key = header.key_from(cipher)?;
-    let mut text = Vec::with_capacity(bytes.len());
-    let pieces = bytes.get(header.bytes()..).ok_or_else(damaged)?;
-    for (piece, number) in pieces.chunks(STORED_BYTES).zip(0..) {
-        text.extend_from_slice(&key.decrypt(&header.about(number), piece).ok_or_else(damaged)?);
+    let key = header.data_key(cipher)?;
+    let mut plaintext = Vec::with_capacity(bytes.len());
+    let chunks = bytes.get(header.bytes()..).ok_or_else(corrupt)?;
+    for (chunk, number) in chunks.chunks(ENCRYPTED_CHUNK_BYTES).zip(0..) {
+        plaintext.extend_from_slice(&key.decrypt(&header.aad(number), chunk).ok_or_else(corrupt)?);
     }
-    Ok(text)
+    Ok(plaintext)
 }
 
-fn damaged() -> io::Error {
+fn corrupt() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "an encrypted file is not as it was written")
 }
 
 /// What stands before the pieces.
 struct Header {
-    file: [u8; FILE_BYTES],
+    file_id: [u8; FILE_ID_BYTES],
     key: WrappedKey,
     /// Of the key as it stands there.
     key_bytes: usize,
@@ -114,21 +114,22 @@ struct Header {
 impl Header {
     fn new(key: &DataKey) -> Self {
         let key = key.wrapped().clone();
-        Self { file: crate::storage::encryption::draw(), key_bytes: key.encoded_len(), key }
+        Self { file_id: crate::storage::encryption::random_bytes(), key_bytes: key.encoded_len(), key }
     }
 
     fn bytes(&self) -> usize {
-        (FIXED_BYTES + self.key_bytes + CRC_BYTES).next_multiple_of(PAGE_BYTES)
+        (FIXED_HEADER_BYTES + self.key_bytes + CRC_BYTES).next_multiple_of(PAGE_BYTES)
     }
 
     /// What a piece is bound to.
-    fn about(&self, number: u64) -> Vec<u8> {
-        [&self.file[..], &number.to_le_bytes()].concat()
+    fn aad(&self, number: u64) -> Vec<u8> {
+        [&self.file_id[..], &number.to_le_bytes()].concat()
     }
 
     fn encode(&self) -> Vec<u8> {
         let key = self.key.encode_to_vec();
-        let mut out = [&MAGIC[..], &FORMAT.to_le_bytes(), &(key.len() as u32).to_le_bytes(), &self.file, &key].concat();
+        let mut out =
+            [&MAGIC[..], &FORMAT.to_le_bytes(), &(key.len() as u32).to_le_bytes(), &self.file_id, &key].concat();
         out.extend_from_slice(&crc32fast::hash(&out).to_le_bytes());
         out.resize(self.bytes(), 0);
         out
@@ -137,20 +138,26 @@ impl Header {
     /// `None` when the file is in clear.
     fn decode(bytes: &[u8]) -> io::Result<Option<Self>> {
         let Some(rest) = bytes.strip_prefix(MAGIC) else { return Ok(None) };
-        let fixed = rest.get(..FIXED_BYTES - MAGIC.len()).ok_or_else(damaged)?;
-        let int = |at: usize| u32::from_le_bytes([fixed[at], fixed[at + 1], fixed[at + 2], fixed[at + 3]]);
+        let fixed = rest.get(..FIXED_HEADER_BYTES - MAGIC.len()).ok_or_else(corrupt)?;
+        let int = |offset: usize| {
+            u32::from_le_bytes([fixed[offset], fixed[offset + 1], fixed[offset + 2], fixed[offset + 3]])
+        };
         if int(0) != FORMAT {
             let reason =
                 format!("it is encrypted in format {}, this version reads {FORMAT}: use a newer kelson", int(0));
             return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
         }
-        let end = FIXED_BYTES + (int(4) as usize).min(KEY_BYTES_MAX);
-        let crc = bytes.get(end..end + CRC_BYTES).ok_or_else(damaged)?;
+        let end = FIXED_HEADER_BYTES + (int(4) as usize).min(KEY_BYTES_MAX);
+        let crc = bytes.get(end..end + CRC_BYTES).ok_or_else(corrupt)?;
         if crc32fast::hash(&bytes[..end]).to_le_bytes() != crc {
-            return Err(damaged());
+            return Err(corrupt());
         }
-        let key = WrappedKey::decode(&bytes[FIXED_BYTES..end]).map_err(|_| damaged())?;
-        Ok(Some(Self { file: fixed[8..].try_into().map_err(|_| damaged())?, key, key_bytes: end - FIXED_BYTES }))
+        let key = WrappedKey::decode(&bytes[FIXED_HEADER_BYTES..end]).map_err(|_| corrupt())?;
+        Ok(Some(Self {
+            file_id: fixed[8..].try_into().map_err(|_| corrupt())?,
+            key,
+            key_bytes: end - FIXED_HEADER_BYTES,
+        }))
     }
 
     fn read(file: &dyn File) -> io::Result<Option<Self>> {
@@ -159,9 +166,9 @@ impl Header {
         bytes.truncate(read);
         let key_bytes = bytes.starts_with(MAGIC).then(|| bytes.get(12..16)).flatten();
         if let Some(key_bytes) = key_bytes.and_then(|bytes| bytes.try_into().ok()).map(u32::from_le_bytes) {
-            let whole = FIXED_BYTES + (key_bytes as usize).min(KEY_BYTES_MAX) + CRC_BYTES;
-            if whole > bytes.len() {
-                bytes.resize(whole, 0);
+            let header_bytes = FIXED_HEADER_BYTES + (key_bytes as usize).min(KEY_BYTES_MAX) + CRC_BYTES;
+            if header_bytes > bytes.len() {
+                bytes.resize(header_bytes, 0);
                 let read = file.read_at(0, &mut bytes)?;
                 bytes.truncate(read);
             }
@@ -169,14 +176,14 @@ impl Header {
         Self::decode(&bytes)
     }
 
-    fn key_from(&self, cipher: Option<&Cipher>) -> io::Result<Arc<DataKey>> {
-        let found = match cipher {
-            Some(cipher) => cipher.key_of(&self.key),
-            None => Err(crate::storage::encryption::missing(&self.key)),
+    fn data_key(&self, cipher: Option<&Cipher>) -> io::Result<Arc<DataKey>> {
+        let result = match cipher {
+            Some(cipher) => cipher.unwrap_key(&self.key),
+            None => Err(crate::storage::encryption::missing_key_error(&self.key)),
         };
-        found.map_err(|error| {
+        result.map_err(|error| {
             // A file or a KMS that cannot be asked now may have the key another time.
-            let kind = if error.is_of_key() { io::ErrorKind::InvalidData } else { io::ErrorKind::Other };
+            let kind = if error.is_key_unavailable() { io::ErrorKind::InvalidData } else { io::ErrorKind::Other };
             io::Error::new(kind, error)
         })
     }
@@ -188,37 +195,37 @@ struct EncryptedFile {
     key: Arc<DataKey>,
     header: Header,
     /// The piece that was read or written last; held while one is, so that there is one writer at a time.
-    recent: Mutex<Option<(u64, Vec<u8>)>>,
+    cache: Mutex<Option<(u64, Vec<u8>)>>,
 }
 
 impl EncryptedFile {
-    fn stored_at(&self, number: u64) -> u64 {
-        self.header.bytes() as u64 + number * STORED_BYTES as u64
+    fn chunk_offset(&self, number: u64) -> u64 {
+        self.header.bytes() as u64 + number * ENCRYPTED_CHUNK_BYTES as u64
     }
 
     /// Makes the piece `number` the recent one; empty where the file ends before.
-    fn load<'a>(&self, recent: &'a mut Option<(u64, Vec<u8>)>, number: u64) -> io::Result<&'a mut Vec<u8>> {
-        if recent.as_ref().is_none_or(|(found, _)| *found != number) {
-            let mut stored = vec![0; STORED_BYTES];
-            let read = self.file.read_at(self.stored_at(number), &mut stored)?;
-            let text = match &stored[..read] {
+    fn load<'a>(&self, cache: &'a mut Option<(u64, Vec<u8>)>, number: u64) -> io::Result<&'a mut Vec<u8>> {
+        if cache.as_ref().is_none_or(|(cached, _)| *cached != number) {
+            let mut ciphertext = vec![0; ENCRYPTED_CHUNK_BYTES];
+            let read = self.file.read_at(self.chunk_offset(number), &mut ciphertext)?;
+            let plaintext = match &ciphertext[..read] {
                 [] => Vec::new(),
-                stored => self.key.decrypt(&self.header.about(number), stored).ok_or_else(damaged)?,
+                ciphertext => self.key.decrypt(&self.header.aad(number), ciphertext).ok_or_else(corrupt)?,
             };
-            *recent = Some((number, text));
+            *cache = Some((number, plaintext));
         }
-        Ok(&mut recent.as_mut().expect("it was just put there").1)
+        Ok(&mut cache.as_mut().expect("it was just put there").1)
     }
 }
 
 impl File for EncryptedFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut recent = self.recent.lock();
+        let mut cache = self.cache.lock();
         let mut read = 0;
         while read < buffer.len() {
-            let at = offset + read as u64;
-            let piece = self.load(&mut recent, at / PIECE_BYTES as u64)?;
-            let rest = piece.get(at as usize % PIECE_BYTES..).unwrap_or_default();
+            let position = offset + read as u64;
+            let chunk = self.load(&mut cache, position / CHUNK_BYTES as u64)?;
+            let rest = chunk.get(position as usize % CHUNK_BYTES..).unwrap_or_default();
             let bytes = rest.len().min(buffer.len() - read);
             if bytes == 0 {
                 break;
@@ -234,19 +241,19 @@ impl File for EncryptedFile {
         if offset > end {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "an encrypted file has no holes"));
         }
-        let mut recent = self.recent.lock();
+        let mut cache = self.cache.lock();
         let mut written = 0;
         while written < bytes.len() {
-            let at = offset + written as u64;
-            let (number, from) = (at / PIECE_BYTES as u64, at as usize % PIECE_BYTES);
-            let part = (PIECE_BYTES - from).min(bytes.len() - written);
-            let piece = self.load(&mut recent, number)?;
-            piece.resize(piece.len().max(from + part), 0);
-            piece[from..from + part].copy_from_slice(&bytes[written..written + part]);
+            let position = offset + written as u64;
+            let (number, from) = (position / CHUNK_BYTES as u64, position as usize % CHUNK_BYTES);
+            let part = (CHUNK_BYTES - from).min(bytes.len() - written);
+            let chunk = self.load(&mut cache, number)?;
+            chunk.resize(chunk.len().max(from + part), 0);
+            chunk[from..from + part].copy_from_slice(&bytes[written..written + part]);
             // Each time with another nonce, whatever was there before.
-            let stored = self.key.encrypt(&self.header.about(number), piece);
-            if let Err(error) = self.file.write_at(self.stored_at(number), &stored) {
-                *recent = None;
+            let ciphertext = self.key.encrypt(&self.header.aad(number), chunk);
+            if let Err(error) = self.file.write_at(self.chunk_offset(number), &ciphertext) {
+                *cache = None;
                 return Err(error);
             }
             written += part;
@@ -270,38 +277,39 @@ impl File for EncryptedFile {
         self.file.sync_all()
     }
 
-    fn map(&self) -> io::Result<Arc<dyn Map>> {
+    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
     fn len(&self) -> io::Result<u64> {
-        let stored = self.file.len()?.saturating_sub(self.header.bytes() as u64);
-        let (whole, rest) = (stored / STORED_BYTES as u64, stored % STORED_BYTES as u64);
-        Ok(whole * PIECE_BYTES as u64 + rest.saturating_sub(OVERHEAD_BYTES as u64))
+        let body_bytes = self.file.len()?.saturating_sub(self.header.bytes() as u64);
+        let (full_chunks, rest) =
+            (body_bytes / ENCRYPTED_CHUNK_BYTES as u64, body_bytes % ENCRYPTED_CHUNK_BYTES as u64);
+        Ok(full_chunks * CHUNK_BYTES as u64 + rest.saturating_sub(OVERHEAD_BYTES as u64))
     }
 }
 
 impl Disk for EncryptedDisk {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
-        let file = self.disk.open(path, how)?;
-        let (header, key) = if how == Open::Create {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        let file = self.disk.open(path, mode)?;
+        let (header, key) = if mode == OpenMode::Create {
             let Some(key) = self.cipher.as_ref().and_then(Cipher::current) else { return Ok(file) };
             let header = Header::new(&key);
             file.write_at(0, &header.encode())?;
             (header, key)
         } else {
             let Some(header) = Header::read(&*file)? else { return Ok(file) };
-            let key = header.key_from(self.cipher.as_ref())?;
+            let key = header.data_key(self.cipher.as_ref())?;
             (header, key)
         };
-        Ok(Arc::new(EncryptedFile { file, key, header, recent: Mutex::new(None) }))
+        Ok(Arc::new(EncryptedFile { file, key, header, cache: Mutex::new(None) }))
     }
 
-    fn create_long(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+    fn create_sequential(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         match self.cipher.as_ref().and_then(Cipher::current) {
             // Its last piece is written again and again.
-            Some(_) => self.open(path, Open::Create),
-            None => self.disk.create_long(path),
+            Some(_) => self.open(path, OpenMode::Create),
+            None => self.disk.create_sequential(path),
         }
     }
 
@@ -360,54 +368,54 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(40))]
 
         #[test]
-        fn a_file_reads_as_it_was_written_and_holds_nothing_in_clear(
+        fn file_round_trips_and_contains_no_plaintext(
             writes in prop::collection::vec((0_usize..=100, 1_usize..100_000), 1..8),
             reads in prop::collection::vec((0_usize..300_000, 0_usize..100_000), 4),
         ) {
-            let bare: Arc<dyn Disk> = Arc::new(SimDisk::new());
+            let raw_disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
             let path = Path::new("/file");
-            let disk = on(bare.clone(), Some(&cipher(KEY)));
-            let file = disk.open(path, Open::Create).unwrap();
+            let disk = wrap(raw_disk.clone(), Some(&cipher(KEY)));
+            let file = disk.open(path, OpenMode::Create).unwrap();
             let mut expected = Vec::new();
-            for (write, (place, bytes)) in writes.into_iter().enumerate() {
-                let at = expected.len() * place / 100;
-                let text: Vec<u8> = b"plain text ".iter().map(|byte| byte + write as u8).cycle().take(bytes).collect();
-                file.write_at(at as u64, &text).unwrap();
-                expected.resize(expected.len().max(at + bytes), 0);
-                expected[at..at + bytes].copy_from_slice(&text);
+            for (write, (percent, bytes)) in writes.into_iter().enumerate() {
+                let offset = expected.len() * percent / 100;
+                let plaintext: Vec<u8> = b"plain text ".iter().map(|byte| byte + write as u8).cycle().take(bytes).collect();
+                file.write_at(offset as u64, &plaintext).unwrap();
+                expected.resize(expected.len().max(offset + bytes), 0);
+                expected[offset..offset + bytes].copy_from_slice(&plaintext);
             }
-            let again = disk.open(path, Open::Read).unwrap();
-            prop_assert_eq!(again.len().unwrap(), expected.len() as u64);
-            for (at, bytes) in reads {
+            let reopened = disk.open(path, OpenMode::Read).unwrap();
+            prop_assert_eq!(reopened.len().unwrap(), expected.len() as u64);
+            for (offset, bytes) in reads {
                 let mut read = vec![0; bytes];
-                let count = again.read_at(at as u64, &mut read).unwrap();
-                let there = expected.get(at..).unwrap_or_default();
-                prop_assert_eq!(&read[..count], &there[..bytes.min(there.len())]);
+                let count = reopened.read_at(offset as u64, &mut read).unwrap();
+                let tail = expected.get(offset..).unwrap_or_default();
+                prop_assert_eq!(&read[..count], &tail[..bytes.min(tail.len())]);
             }
-            let stored = crate::storage::fs::read(&*bare, path).unwrap();
-            prop_assert!(!stored.windows(6).any(|part| part == b"plain "));
-            prop_assert_ne!(key_id(&*bare, path).unwrap(), 0);
+            let ciphertext = crate::storage::fs::read(&*raw_disk, path).unwrap();
+            prop_assert!(!ciphertext.windows(6).any(|part| part == b"plain "));
+            prop_assert_ne!(key_id(&*raw_disk, path).unwrap(), 0);
         }
     }
 
     #[test]
-    fn files_in_clear_are_read_too_and_a_flipped_byte_is_noticed() {
-        let bare: Arc<dyn Disk> = Arc::new(SimDisk::new());
+    fn plaintext_passes_through_and_bit_flips_are_detected() {
+        let raw_disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
         let (path, cipher) = (Path::new("/file"), cipher(KEY));
-        bare.open(path, Open::Create).unwrap().write_at(0, b"in clear").unwrap();
-        let disk = on(bare.clone(), Some(&cipher));
+        raw_disk.open(path, OpenMode::Create).unwrap().write_at(0, b"in clear").unwrap();
+        let disk = wrap(raw_disk.clone(), Some(&cipher));
         assert_eq!(crate::storage::fs::read(&*disk, path).unwrap(), b"in clear");
-        assert_eq!(key_id(&*bare, path).unwrap(), 0);
+        assert_eq!(key_id(&*raw_disk, path).unwrap(), 0);
         let good = encode(&cipher.current().unwrap(), b"secret");
         assert_eq!(decode(Some(&cipher), good.clone()).unwrap(), b"secret");
         assert_eq!(decode(None, b"in clear".to_vec()).unwrap(), b"in clear");
-        let refused = decode(None, good.clone()).unwrap_err().to_string();
-        assert!(refused.contains("--encryption-key-file"), "{refused}");
-        let text = good.len() - 6 - OVERHEAD_BYTES;
-        for at in (8..64).chain(text..good.len()) {
+        let error = decode(None, good.clone()).unwrap_err().to_string();
+        assert!(error.contains("--encryption-key-file"), "{error}");
+        let body_offset = good.len() - 6 - OVERHEAD_BYTES;
+        for offset in (8..64).chain(body_offset..good.len()) {
             let mut bad = good.clone();
-            bad[at] ^= 1;
-            assert!(decode(Some(&cipher), bad).is_err(), "byte {at}");
+            bad[offset] ^= 1;
+            assert!(decode(Some(&cipher), bad).is_err(), "byte {offset}");
         }
     }
 }

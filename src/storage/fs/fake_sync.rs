@@ -5,17 +5,17 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Disk, File, Kind, Lock, Map, Open, Space};
+use super::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
 use crate::base::mutants::{Mutant, planted};
 
 /// The log's disk, with what is planted in it.
-pub struct LyingDisk(pub Arc<dyn Disk>);
+pub struct FakeSyncDisk(pub Arc<dyn Disk>);
 
-struct LyingFile(Arc<dyn File>);
+struct FakeSyncFile(Arc<dyn File>);
 
-impl Disk for LyingDisk {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(LyingFile(self.0.open(path, how)?)))
+impl Disk for FakeSyncDisk {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        Ok(Arc::new(FakeSyncFile(self.0.open(path, mode)?)))
     }
 
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
@@ -55,7 +55,7 @@ impl Disk for LyingDisk {
     }
 }
 
-impl File for LyingFile {
+impl File for FakeSyncFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.read_at(offset, buffer)
     }
@@ -84,7 +84,7 @@ impl File for LyingFile {
         self.0.sync_all()
     }
 
-    fn map(&self) -> io::Result<Arc<dyn Map>> {
+    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
         self.0.map()
     }
 

@@ -31,13 +31,13 @@ pub use sim::{Faults, SimDisk};
 pub const PAGE_BYTES: usize = 4096;
 
 /// Bytes of a large file between two syncs.
-const PACE_BYTES: u64 = 4 << 20;
+const SYNC_INTERVAL_BYTES: u64 = 4 << 20;
 /// The same for one that is written slowly, beside the log. With steps of 4 MiB the p99 of puts was 2.3 times its usual; with these it is 1.3.
-pub const STEP_BYTES: u64 = 512 << 10;
+pub const BACKGROUND_SYNC_BYTES: u64 = 512 << 10;
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Open {
+pub enum OpenMode {
     /// An existing file, to be read.
     Read,
     /// An existing file, to be read and written.
@@ -46,27 +46,27 @@ pub enum Open {
     /// disk has them. Others who have the file open see what was written. Whoever reads whole pages gets what the disk has, which is
     /// less than others see after a failed sync. `InvalidInput` or `Unsupported` where there is
     /// no such thing; `InvalidInput` from a write, of which nothing was done, where pages are larger.
-    WritePages,
+    Direct,
     /// To be read and written; made if absent (mode 0600), emptied if present.
     Create,
 }
 
 /// The disk as a log has it: with the bugs that are planted in it, in a build that has any.
-pub fn of_log(disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
+pub fn for_wal(disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
     #[cfg(feature = "mutants")]
-    let disk = Arc::new(fake_sync::LyingDisk(disk));
+    let disk = Arc::new(fake_sync::FakeSyncDisk(disk));
     disk
 }
 
 /// Whether an error says that the machine lacked something for a moment, such as memory or room for one more open file, and nothing of
 /// what was to be read: whoever tries again may find all in order.
-pub fn is_passing(error: &(dyn std::error::Error + 'static)) -> bool {
-    let Some(error) = error.downcast_ref::<io::Error>() else { return error.source().is_some_and(is_passing) };
-    let is_itself =
+pub fn is_transient(error: &(dyn std::error::Error + 'static)) -> bool {
+    let Some(error) = error.downcast_ref::<io::Error>() else { return error.source().is_some_and(is_transient) };
+    let is_transient_kind =
         matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock)
             || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE));
     // What it was made of is not its source.
-    is_itself || error.get_ref().is_some_and(|cause| is_passing(cause))
+    is_transient_kind || error.get_ref().is_some_and(|cause| is_transient(cause))
 }
 
 /// What a path names.
@@ -97,15 +97,15 @@ pub trait Lock: Send + Sync {}
 /// or not at all. Any number of threads may call at once.
 pub trait Disk: Send + Sync + 'static {
     /// Opens a file. `NotFound` if it, or for [`Open::Create`] its directory, is absent.
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>>;
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>>;
     /// As [`Open::Create`], for a file that may become long, is written from its start to its end, and is not read soon. What is written
     /// may wait in the process until the file is synced or read through this handle, and an error may come only then.
-    fn create_long(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        self.open(path, Open::Create)
+    fn create_sequential(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.open(path, OpenMode::Create)
     }
     /// As [`Open::Create`], but `AlreadyExists` if the path names anything.
     fn create_new(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        if self.exists(path)? { Err(io::ErrorKind::AlreadyExists.into()) } else { self.open(path, Open::Create) }
+        if self.exists(path)? { Err(io::ErrorKind::AlreadyExists.into()) } else { self.open(path, OpenMode::Create) }
     }
     /// What the path names, `None` if nothing.
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>>;
@@ -131,7 +131,7 @@ pub trait Disk: Send + Sync + 'static {
 
     /// As [`Disk::lock`], for who only reads, where nothing may be written: on a file that is there, `NotFound` if it is not.
     /// Others may have the same lock, and nobody the exclusive one.
-    fn lock_to_read(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+    fn lock_shared(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
         match self.kind(path)? {
             Some(_) => self.lock(path),
             None => Err(io::ErrorKind::NotFound.into()),
@@ -144,7 +144,7 @@ pub trait Disk: Send + Sync + 'static {
     }
 
     /// Something that is another after a power cut, and the same until then; `None` where nobody can tell.
-    fn life(&self) -> Option<String> {
+    fn boot_id(&self) -> Option<String> {
         None
     }
 
@@ -189,7 +189,7 @@ pub trait File: Send + Sync {
     /// As [`File::sync_data`], with all metadata (`fsync`).
     fn sync_all(&self) -> io::Result<()>;
     /// All of the file as memory. From then on nobody may write to it or cut it.
-    fn map(&self) -> io::Result<Arc<dyn Map>>;
+    fn map(&self) -> io::Result<Arc<dyn Mapping>>;
     /// Length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Whether the length is 0.
@@ -201,14 +201,14 @@ pub trait File: Send + Sync {
 /// A file as memory: a page of it is read from the disk when somebody looks at it.
 ///
 /// Contract: a file that can no longer be read ends the process. So it holds only what has another copy, for the next start.
-pub trait Map: Send + Sync {
+pub trait Mapping: Send + Sync {
     /// What lies in the file.
     fn bytes(&self) -> &[u8];
     /// Gives back the memory of the pages that were looked at; the next look brings them again.
-    fn forget(&self);
+    fn evict(&self);
     /// Whether a look that has to wait for the disk brings what lies around it, too: good for whoever reads one after the other,
     /// and a waste where memory is short.
-    fn read_around(&self, is_on: bool);
+    fn set_read_ahead(&self, enabled: bool);
 }
 
 impl std::fmt::Debug for dyn File {
@@ -225,7 +225,7 @@ pub struct PageBuffer {
 
 impl PageBuffer {
     /// The parts behind each other, and zeroes up to the end of a page.
-    pub fn of(&mut self, parts: &[&[u8]]) -> &mut [u8] {
+    pub fn fill_from(&mut self, parts: &[&[u8]]) -> &mut [u8] {
         let len = parts.iter().map(|part| part.len()).sum::<usize>().next_multiple_of(PAGE_BYTES);
         if self.bytes.len() < len + PAGE_BYTES {
             self.bytes = vec![0; len.next_power_of_two() + PAGE_BYTES];
@@ -234,9 +234,9 @@ impl PageBuffer {
         let pages = &mut self.bytes[start..start + len];
         let mut rest = &mut *pages;
         for part in parts {
-            let (to, behind) = rest.split_at_mut(part.len());
-            to.copy_from_slice(part);
-            rest = behind;
+            let (target, tail) = rest.split_at_mut(part.len());
+            target.copy_from_slice(part);
+            rest = tail;
         }
         rest.fill(0);
         pages
@@ -254,21 +254,21 @@ impl PageBuffer {
 #[derive(Debug)]
 pub struct Stream {
     file: Arc<dyn File>,
-    at: u64,
+    offset: u64,
     end: u64,
     /// Between two syncs.
-    step_bytes: u64,
+    sync_interval_bytes: u64,
 }
 
 impl Stream {
     /// The bytes of `from .. end`.
     pub fn new(file: Arc<dyn File>, from: u64, end: u64) -> Self {
-        Self { file, at: from, end, step_bytes: PACE_BYTES }
+        Self { file, offset: from, end, sync_interval_bytes: SYNC_INTERVAL_BYTES }
     }
 
     /// An empty file to be written beside a log, and so synced every [`STEP_BYTES`].
-    pub fn beside_log(file: Arc<dyn File>) -> Self {
-        Self { file, at: 0, end: 0, step_bytes: STEP_BYTES }
+    pub fn background_writer(file: Arc<dyn File>) -> Self {
+        Self { file, offset: 0, end: 0, sync_interval_bytes: BACKGROUND_SYNC_BYTES }
     }
 
     /// Back to the file.
@@ -279,18 +279,18 @@ impl Stream {
 
 impl io::Read for Stream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = usize::try_from(self.end.saturating_sub(self.at)).unwrap_or(usize::MAX);
-        let want = buffer.len().min(left);
-        let read = self.file.read_at(self.at, &mut buffer[..want])?;
-        self.at += read as u64;
+        let remaining = usize::try_from(self.end.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        let len = buffer.len().min(remaining);
+        let read = self.file.read_at(self.offset, &mut buffer[..len])?;
+        self.offset += read as u64;
         Ok(read)
     }
 }
 
 impl io::Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        write_in_steps(&*self.file, self.at, bytes, self.step_bytes)?;
-        self.at += bytes.len() as u64;
+        write_and_sync_every(&*self.file, self.offset, bytes, self.sync_interval_bytes)?;
+        self.offset += bytes.len() as u64;
         Ok(bytes.len())
     }
 
@@ -301,14 +301,14 @@ impl io::Write for Stream {
 
 /// Adds to a file that may become large, and syncs it every `PACE_BYTES`: were it synced only at its end, the log's own
 /// syncs would wait behind all of it on the same disk.
-pub fn write_paced(file: &dyn File, at: u64, bytes: &[u8]) -> io::Result<()> {
-    write_in_steps(file, at, bytes, PACE_BYTES)
+pub fn write_with_periodic_sync(file: &dyn File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    write_and_sync_every(file, offset, bytes, SYNC_INTERVAL_BYTES)
 }
 
-fn write_in_steps(file: &dyn File, at: u64, bytes: &[u8], step_bytes: u64) -> io::Result<()> {
-    file.write_at(at, bytes)?;
-    let end = at + bytes.len() as u64;
-    if end / step_bytes > at / step_bytes { file.sync_data() } else { Ok(()) }
+fn write_and_sync_every(file: &dyn File, offset: u64, bytes: &[u8], sync_interval_bytes: u64) -> io::Result<()> {
+    file.write_at(offset, bytes)?;
+    let end = offset + bytes.len() as u64;
+    if end / sync_interval_bytes > offset / sync_interval_bytes { file.sync_data() } else { Ok(()) }
 }
 
 /// The directory that holds `path`'s name; the current one for a bare name.
@@ -322,7 +322,7 @@ pub fn parent_of(path: &Path) -> &Path {
 
 /// The whole content of a small file.
 pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
-    let file = disk.open(path, Open::Read)?;
+    let file = disk.open(path, OpenMode::Read)?;
     let mut bytes = vec![0; file.len()? as usize];
     let read = file.read_at(0, &mut bytes)?;
     bytes.truncate(read);
@@ -334,10 +334,10 @@ pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
 pub fn replace(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
-    let new = Path::new(&name);
-    let file = disk.open(new, Open::Create)?;
+    let temp_path = Path::new(&name);
+    let file = disk.open(temp_path, OpenMode::Create)?;
     file.write_at(0, bytes)?;
     file.sync_all()?;
-    disk.rename(new, path)?;
+    disk.rename(temp_path, path)?;
     disk.sync_dir(parent_of(path))
 }

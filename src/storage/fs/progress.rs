@@ -6,42 +6,45 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{Disk, File, Kind, Lock, Map, Open, Space};
+use super::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
 
 /// Hears how many bytes are done, and of how many; on any thread.
-pub type Note = Arc<dyn Fn(u64, u64) + Send + Sync>;
+pub type ProgressCallback = Arc<dyn Fn(u64, u64) + Send + Sync>;
 
 /// A disk over another, which tells `note` after each read and each write how many bytes all of them have come to, of
 /// `expected_bytes` and never more. Its files cannot be mapped, for nobody could count what is read then.
-pub fn on(disk: Arc<dyn Disk>, expected_bytes: u64, note: Note) -> Arc<dyn Disk> {
-    Arc::new(CountedDisk { disk, count: Arc::new(Count { bytes: AtomicU64::new(0), expected_bytes, note }) })
+pub fn wrap(disk: Arc<dyn Disk>, expected_bytes: u64, on_progress: ProgressCallback) -> Arc<dyn Disk> {
+    Arc::new(ProgressDisk {
+        disk,
+        counter: Arc::new(ByteCounter { bytes: AtomicU64::new(0), expected_bytes, on_progress }),
+    })
 }
 
-struct Count {
+struct ByteCounter {
     bytes: AtomicU64,
     expected_bytes: u64,
-    note: Note,
+    on_progress: ProgressCallback,
 }
 
-impl Count {
+impl ByteCounter {
     fn add(&self, bytes: usize) {
         let bytes = self.bytes.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
-        (self.note)(bytes.min(self.expected_bytes), self.expected_bytes);
+        (self.on_progress)(bytes.min(self.expected_bytes), self.expected_bytes);
     }
 }
 
-struct CountedDisk {
+struct ProgressDisk {
     disk: Arc<dyn Disk>,
-    count: Arc<Count>,
+    counter: Arc<ByteCounter>,
 }
 
-impl Disk for CountedDisk {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(CountedFile { file: self.disk.open(path, how)?, count: self.count.clone() }))
+impl Disk for ProgressDisk {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        Ok(Arc::new(ProgressFile { file: self.disk.open(path, mode)?, counter: self.counter.clone() }))
     }
 
-    fn create_long(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(CountedFile { file: self.disk.create_long(path)?, count: self.count.clone() }))
+    fn create_sequential(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        Ok(Arc::new(ProgressFile { file: self.disk.create_sequential(path)?, counter: self.counter.clone() }))
     }
 
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
@@ -81,18 +84,18 @@ impl Disk for CountedDisk {
     }
 }
 
-struct CountedFile {
+struct ProgressFile {
     file: Arc<dyn File>,
-    count: Arc<Count>,
+    counter: Arc<ByteCounter>,
 }
 
-impl File for CountedFile {
+impl File for ProgressFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file.read_at(offset, buffer).inspect(|read| self.count.add(*read))
+        self.file.read_at(offset, buffer).inspect(|read| self.counter.add(*read))
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_at(offset, bytes).inspect(|()| self.count.add(bytes.len()))
+        self.file.write_at(offset, bytes).inspect(|()| self.counter.add(bytes.len()))
     }
 
     fn preallocate(&self, len: u64) -> io::Result<()> {
@@ -111,7 +114,7 @@ impl File for CountedFile {
         self.file.sync_all()
     }
 
-    fn map(&self) -> io::Result<Arc<dyn Map>> {
+    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
@@ -128,18 +131,18 @@ mod tests {
     use crate::storage::fs::SimDisk;
 
     #[test]
-    fn what_is_read_and_written_adds_up_to_what_was_expected_and_no_further() {
-        let heard = Arc::new(Mutex::new(Vec::new()));
-        let note = Arc::new({
-            let heard = heard.clone();
-            move |bytes, of| heard.lock().push((bytes, of))
+    fn progress_counts_reads_and_writes_up_to_expected_total() {
+        let reports = Arc::new(Mutex::new(Vec::new()));
+        let on_progress = Arc::new({
+            let reports = reports.clone();
+            move |bytes, total| reports.lock().push((bytes, total))
         });
-        let disk = on(Arc::new(SimDisk::new()), 10, note);
-        disk.open(Path::new("/file"), Open::Create).unwrap().write_at(0, b"four").unwrap();
-        let (file, mut buffer) = (disk.open(Path::new("/file"), Open::Read).unwrap(), [0; 100]);
+        let disk = wrap(Arc::new(SimDisk::new()), 10, on_progress);
+        disk.open(Path::new("/file"), OpenMode::Create).unwrap().write_at(0, b"four").unwrap();
+        let (file, mut buffer) = (disk.open(Path::new("/file"), OpenMode::Read).unwrap(), [0; 100]);
         for _ in 0..2 {
             assert_eq!(file.read_at(0, &mut buffer).unwrap(), 4);
         }
-        assert_eq!(*heard.lock(), [(4, 10), (8, 10), (10, 10)]);
+        assert_eq!(*reports.lock(), [(4, 10), (8, 10), (10, 10)]);
     }
 }

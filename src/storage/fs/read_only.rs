@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Disk, File, Kind, Lock, Open, Space};
+use super::{Disk, File, Kind, Lock, OpenMode, Space};
 
 /// A read-only view of another disk.
 pub struct ReadOnlyDisk(pub Arc<dyn Disk>);
@@ -16,9 +16,9 @@ fn rejected<T>() -> io::Result<T> {
 
 impl Disk for ReadOnlyDisk {
     /// A file that is requested for writing is opened for reading, so only a write to it fails.
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
-        match how {
-            Open::Read | Open::Write => self.0.open(path, Open::Read),
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        match mode {
+            OpenMode::Read | OpenMode::Write => self.0.open(path, OpenMode::Read),
             _ => rejected(),
         }
     }
@@ -55,15 +55,15 @@ impl Disk for ReadOnlyDisk {
         rejected()
     }
 
-    fn lock_to_read(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
-        self.0.lock_to_read(path)
+    fn lock_shared(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+        self.0.lock_shared(path)
     }
 
     fn space(&self, dir: &Path) -> io::Result<Option<Space>> {
         self.0.space(dir)
     }
 
-    fn life(&self) -> Option<String> {
-        self.0.life()
+    fn boot_id(&self) -> Option<String> {
+        self.0.boot_id()
     }
 }

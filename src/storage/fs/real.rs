@@ -10,8 +10,8 @@ use std::sync::{Arc, LazyLock};
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags, fallocate, flock};
 use rustix::io::Errno;
 
-use super::direct_writer::LongFile;
-use super::{Disk, File, Kind, Lock, Map, Open, Space};
+use super::direct_writer::DirectWriter;
+use super::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
 
 /// Nobody but the owner reads a member's files, as with etcd.
 const FILE_MODE: u32 = 0o600;
@@ -23,32 +23,32 @@ pub struct RealDisk;
 
 struct RealFile(fs::File);
 
-struct RealMap {
+struct RealMapping {
     map: memmap2::Mmap,
-    _mapped: Mapped,
+    _permit: MappingPermit,
 }
 
 /// Files that this process has mapped.
-static MAPPED: AtomicU64 = AtomicU64::new(0);
+static MAPPINGS: AtomicU64 = AtomicU64::new(0);
 /// As many as it may have: the heap and each thread need maps, too, and the process ends where they get none.
-static MAPPED_MAX: LazyLock<u64> = LazyLock::new(|| {
+static MAPPINGS_MAX: LazyLock<u64> = LazyLock::new(|| {
     let allowed = fs::read_to_string("/proc/sys/vm/max_map_count").ok();
     allowed.and_then(|allowed| allowed.trim().parse::<u64>().ok()).map_or(u64::MAX, |allowed| allowed / 4 * 3)
 });
 
 /// Counts a mapped file for as long as it is there.
-struct Mapped;
+struct MappingPermit;
 
-impl Mapped {
+impl MappingPermit {
     fn new() -> io::Result<Self> {
-        let (mapped, before) = (Self, MAPPED.fetch_add(1, Ordering::Relaxed));
-        if before < *MAPPED_MAX { Ok(mapped) } else { Err(Errno::NOMEM.into()) }
+        let (permit, in_use) = (Self, MAPPINGS.fetch_add(1, Ordering::Relaxed));
+        if in_use < *MAPPINGS_MAX { Ok(permit) } else { Err(Errno::NOMEM.into()) }
     }
 }
 
-impl Drop for Mapped {
+impl Drop for MappingPermit {
     fn drop(&mut self) {
-        MAPPED.fetch_sub(1, Ordering::Relaxed);
+        MAPPINGS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -61,23 +61,23 @@ struct RealLock {
 impl Lock for RealLock {}
 
 impl Disk for RealDisk {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         let mut options = fs::OpenOptions::new();
         options.read(true).mode(FILE_MODE);
-        match how {
-            Open::Read => &mut options,
-            Open::Write => options.write(true),
-            Open::WritePages => options.write(true).custom_flags(OFlags::DIRECT.bits() as i32),
-            Open::Create => options.write(true).create(true).truncate(true),
+        match mode {
+            OpenMode::Read => &mut options,
+            OpenMode::Write => options.write(true),
+            OpenMode::Direct => options.write(true).custom_flags(OFlags::DIRECT.bits() as i32),
+            OpenMode::Create => options.write(true).create(true).truncate(true),
         };
         Ok(Arc::new(RealFile(options.open(path)?)))
     }
 
-    fn create_long(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let file = self.open(path, Open::Create)?;
+    fn create_sequential(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        let file = self.open(path, OpenMode::Create)?;
         // Not every file system can.
-        let Ok(pages) = self.open(path, Open::WritePages) else { return Ok(file) };
-        Ok(Arc::new(LongFile::new(file, pages)))
+        let Ok(direct) = self.open(path, OpenMode::Direct) else { return Ok(file) };
+        Ok(Arc::new(DirectWriter::new(file, direct)))
     }
 
     fn create_new(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -134,14 +134,14 @@ impl Disk for RealDisk {
     }
 
     fn space(&self, dir: &Path) -> io::Result<Option<Space>> {
-        let found = rustix::fs::statvfs(dir)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+        let stats = rustix::fs::statvfs(dir)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
         // No blocks means unknown or unlimited: ramfs, tmpfs with `size=0`, FUSE without statfs.
-        Ok((found.f_blocks > 0)
-            .then(|| Space { free_bytes: bytes(found.f_bavail), total_bytes: bytes(found.f_blocks) }))
+        Ok((stats.f_blocks > 0)
+            .then(|| Space { free_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) }))
     }
 
-    fn life(&self) -> Option<String> {
+    fn boot_id(&self) -> Option<String> {
         fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
     }
 
@@ -155,13 +155,13 @@ impl Disk for RealDisk {
         take_lock(file, FlockOperation::NonBlockingLockExclusive)
     }
 
-    fn lock_to_read(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+    fn lock_shared(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
         take_lock(fs::File::open(path)?, FlockOperation::NonBlockingLockShared)
     }
 }
 
-fn take_lock(file: fs::File, how: FlockOperation) -> io::Result<Option<Box<dyn Lock>>> {
-    match flock(&file, how) {
+fn take_lock(file: fs::File, operation: FlockOperation) -> io::Result<Option<Box<dyn Lock>>> {
+    match flock(&file, operation) {
         Ok(()) => Ok(Some(Box::new(RealLock { _file: file }))),
         Err(Errno::WOULDBLOCK) => Ok(None),
         Err(errno) => Err(errno.into()),
@@ -214,12 +214,12 @@ impl File for RealFile {
     }
 
     #[expect(unsafe_code, reason = "a file as memory saves a copy of all that is stored; there is no safe way to it")]
-    fn map(&self) -> io::Result<Arc<dyn Map>> {
-        let mapped = Mapped::new()?;
+    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
+        let permit = MappingPermit::new()?;
         // SAFETY: the bytes must not change while somebody reads them. By the contract of `File::map` nobody writes to the
         // file any more; who starts a process here holds the lock on the directory.
         let map = unsafe { memmap2::Mmap::map(&self.0)? };
-        Ok(Arc::new(RealMap { map, _mapped: mapped }))
+        Ok(Arc::new(RealMapping { map, _permit: permit }))
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -227,22 +227,22 @@ impl File for RealFile {
     }
 }
 
-impl Map for RealMap {
+impl Mapping for RealMapping {
     fn bytes(&self) -> &[u8] {
         &self.map
     }
 
     #[expect(unsafe_code, reason = "the only way to give back memory of a file that is still being read")]
-    fn forget(&self) {
+    fn evict(&self) {
         // SAFETY: of a shared mapping of a file that nobody changes, the same bytes are there again at the next look.
-        let given_back = unsafe { self.map.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
-        if let Err(error) = given_back {
+        let result = unsafe { self.map.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
+        if let Err(error) = result {
             tracing::debug!(%error, "memory of a mapped file was not given back");
         }
     }
 
-    fn read_around(&self, is_on: bool) {
-        let advice = if is_on { memmap2::Advice::Normal } else { memmap2::Advice::Random };
+    fn set_read_ahead(&self, enabled: bool) {
+        let advice = if enabled { memmap2::Advice::Normal } else { memmap2::Advice::Random };
         if let Err(error) = self.map.advise(advice) {
             tracing::debug!(%error, "the system reads a mapped file as it likes");
         }

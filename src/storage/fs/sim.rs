@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 
-use super::{Disk, File, Kind, Lock, Map, Open, PAGE_BYTES, Space, parent_of};
+use super::{Disk, File, Kind, Lock, Mapping, OpenMode, PAGE_BYTES, Space, parent_of};
 
 /// What small disks write wholly or not at all.
 const SECTOR_BYTES: usize = 512;
@@ -46,11 +46,11 @@ pub struct Faults {
     /// Every change fails with EROFS.
     pub read_only: bool,
     /// Syncs of files say yes and do nothing: the disk that tests must be able to catch.
-    pub lying_sync: bool,
+    pub fake_sync: bool,
     /// Writes past the cache fail with EINVAL, as on a file system that wants them in larger units.
-    pub refuse_pages: bool,
+    pub fail_direct_writes: bool,
     /// Files are mapped no more, which fails with ENOMEM.
-    pub refuse_maps: bool,
+    pub fail_mmap: bool,
 }
 
 /// A disk in memory; clones are the same disk.
@@ -59,8 +59,8 @@ pub struct SimDisk(Arc<Machine>);
 
 struct Machine {
     /// Names, live and durable. A lock of its own: writing to open files does not take it.
-    names: Mutex<Names>,
-    faults: Mutex<Active>,
+    names: Mutex<Namespace>,
+    faults: Mutex<FaultState>,
     /// Changed only by `crash`; a handle from before it is dead.
     generation: AtomicU64,
     boundaries: AtomicU64,
@@ -69,17 +69,17 @@ struct Machine {
 }
 
 #[derive(Default)]
-struct Active {
+struct FaultState {
     faults: Faults,
     powered_off: bool,
 }
 
 #[derive(Default)]
-struct Names {
+struct Namespace {
     live: BTreeMap<PathBuf, Node>,
     durable: BTreeMap<PathBuf, Node>,
     /// Changes of names not yet synced, oldest first.
-    pending: Vec<Change>,
+    pending: Vec<DirChange>,
     locks: BTreeSet<PathBuf>,
 }
 
@@ -89,30 +89,30 @@ enum Node {
     File(Arc<Inode>),
 }
 
-enum Change {
+enum DirChange {
     Set(PathBuf, Node),
     Remove(PathBuf),
     Rename(PathBuf, PathBuf, Node),
 }
 
 struct Inode {
-    data: RwLock<Data>,
+    data: RwLock<FileData>,
     used_bytes: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
-struct Data {
+struct FileData {
     len: u64,
     durable_len: u64,
     len_dirty: bool,
-    slots: Vec<Slot>,
+    slots: Vec<PageSlot>,
     /// Pages written since the last sync, failed ones included.
     dirty: BTreeSet<usize>,
 }
 
 /// One page, live and durable; `None` is a page of zeroes.
 #[derive(Clone, Default)]
-struct Slot {
+struct PageSlot {
     live: Option<Arc<Page>>,
     durable: Option<Arc<Page>>,
 }
@@ -123,7 +123,7 @@ struct SimFile {
     generation: u64,
     writable: bool,
     /// Opened past the cache.
-    whole_pages: bool,
+    is_direct: bool,
 }
 
 struct SimLock {
@@ -142,8 +142,8 @@ impl SimDisk {
     /// An empty disk without faults. `/`, and `.` for relative paths, exist.
     pub fn new() -> Self {
         Self(Arc::new(Machine {
-            names: Mutex::new(Names::default()),
-            faults: Mutex::new(Active::default()),
+            names: Mutex::new(Namespace::default()),
+            faults: Mutex::new(FaultState::default()),
             generation: AtomicU64::new(0),
             boundaries: AtomicU64::new(0),
             used_bytes: Arc::new(AtomicU64::new(0)),
@@ -168,21 +168,21 @@ impl SimDisk {
     /// Cuts the power and starts again: what was not synced is kept with probability `keep` (0 to 1) each, chosen by
     /// `seed`; handles and locks from before are dead; faults are gone.
     pub fn crash(&self, keep: f64, seed: u64) {
-        self.crash_by(Dice { state: seed, keep, is_garbage: false });
+        self.crash_with(CrashRng { state: seed, keep, is_garbage: false });
     }
 
     /// As [`SimDisk::crash`], at the worst moment for what was written to files and not synced: garbage is left of it, and
     /// names are kept.
     pub fn crash_to_garbage(&self, seed: u64) {
-        self.crash_by(Dice { state: seed, keep: 1.0, is_garbage: true });
+        self.crash_with(CrashRng { state: seed, keep: 1.0, is_garbage: true });
     }
 
-    fn crash_by(&self, mut dice: Dice) {
+    fn crash_with(&self, mut rng: CrashRng) {
         let mut names = self.0.names.lock();
         self.0.generation.fetch_add(1, Ordering::SeqCst);
-        *self.0.faults.lock() = Active::default();
+        *self.0.faults.lock() = FaultState::default();
         for change in std::mem::take(&mut names.pending) {
-            if dice.kept() {
+            if rng.survives() {
                 change.apply(&mut names.durable);
             }
         }
@@ -191,7 +191,7 @@ impl SimDisk {
             let reachable = is_root(parent_of(path)) || live.contains_key(parent_of(path));
             if reachable {
                 if let Node::File(inode) = node {
-                    inode.crash(&mut dice);
+                    inode.crash(&mut rng);
                 }
                 live.insert(path.clone(), node.clone());
             }
@@ -205,10 +205,10 @@ impl SimDisk {
     pub fn flip_bit(&self, path: &Path, offset: u64, bit: u8) -> io::Result<()> {
         let inode = self.0.inode(path)?;
         let mut data = inode.data.write();
-        let (page, within) = (offset as usize / PAGE_BYTES, offset as usize % PAGE_BYTES);
+        let (page, page_offset) = (offset as usize / PAGE_BYTES, offset as usize % PAGE_BYTES);
         let slot = data.slots.get_mut(page).ok_or_else(not_found)?;
         for page in [&mut slot.live, &mut slot.durable] {
-            Arc::make_mut(page.get_or_insert_with(|| Arc::new([0; PAGE_BYTES])))[within] ^= 1 << bit;
+            Arc::make_mut(page.get_or_insert_with(|| Arc::new([0; PAGE_BYTES])))[page_offset] ^= 1 << bit;
         }
         Ok(())
     }
@@ -232,14 +232,14 @@ impl Machine {
     }
 
     /// Called before every change: counts it and says whether the machine still runs.
-    fn boundary(&self) -> io::Result<()> {
+    fn count_boundary(&self) -> io::Result<()> {
         self.boundaries.fetch_add(1, Ordering::Relaxed);
         let mut active = self.faults.lock();
-        if let Some(left) = &mut active.faults.power_off_after {
-            if *left == 0 {
+        if let Some(remaining) = &mut active.faults.power_off_after {
+            if *remaining == 0 {
                 active.powered_off = true;
             } else {
-                *left -= 1;
+                *remaining -= 1;
             }
         }
         if active.powered_off {
@@ -248,29 +248,29 @@ impl Machine {
         if active.faults.read_only { Err(Errno::ROFS.into()) } else { Ok(()) }
     }
 
-    fn powered(&self) -> io::Result<()> {
+    fn check_power(&self) -> io::Result<()> {
         if self.faults.lock().powered_off { Err(Errno::IO.into()) } else { Ok(()) }
     }
 
     /// Counts one of `select`'s faults down; true when it is this call's turn to fail.
-    fn fails(&self, select: impl Fn(&mut Faults) -> &mut Option<u64>) -> bool {
+    fn should_fail(&self, select: impl Fn(&mut Faults) -> &mut Option<u64>) -> bool {
         let mut active = self.faults.lock();
-        let left = select(&mut active.faults);
-        match left {
+        let remaining = select(&mut active.faults);
+        match remaining {
             Some(0) => {
-                *left = None;
+                *remaining = None;
                 true
             }
-            Some(more) => {
-                *more -= 1;
+            Some(count) => {
+                *count -= 1;
                 false
             }
             None => false,
         }
     }
 
-    fn change_names(&self, change: impl FnOnce(&mut Names) -> io::Result<Change>) -> io::Result<()> {
-        self.boundary()?;
+    fn change_names(&self, change: impl FnOnce(&mut Namespace) -> io::Result<DirChange>) -> io::Result<()> {
+        self.count_boundary()?;
         let mut names = self.names.lock();
         let change = change(&mut names)?;
         change.apply(&mut names.live);
@@ -279,7 +279,7 @@ impl Machine {
     }
 }
 
-impl Names {
+impl Namespace {
     fn require_dir(&self, path: &Path) -> io::Result<()> {
         match self.live.get(path) {
             Some(Node::Dir) => Ok(()),
@@ -290,7 +290,7 @@ impl Names {
     }
 }
 
-impl Change {
+impl DirChange {
     fn apply(&self, names: &mut BTreeMap<PathBuf, Node>) {
         match self {
             Self::Set(path, node) => {
@@ -303,9 +303,9 @@ impl Change {
                 names.remove(from);
                 names.insert(to.clone(), node.clone());
                 // What is in a directory goes with it.
-                let inside = names.extract_if(.., |path, _| path.starts_with(from)).collect::<Vec<_>>();
+                let children = names.extract_if(.., |path, _| path.starts_with(from)).collect::<Vec<_>>();
                 let moved = |path: &Path| Some(to.join(path.strip_prefix(from).ok()?));
-                names.extend(inside.into_iter().filter_map(|(path, node)| Some((moved(&path)?, node))));
+                names.extend(children.into_iter().filter_map(|(path, node)| Some((moved(&path)?, node))));
             }
         }
     }
@@ -319,17 +319,17 @@ impl Change {
 }
 
 impl Disk for SimDisk {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
-        self.0.powered()?;
-        if self.0.fails(|faults| &mut faults.fail_open_after) {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        self.0.check_power()?;
+        if self.0.should_fail(|faults| &mut faults.fail_open_after) {
             return Err(Errno::MFILE.into());
         }
-        if how == Open::Create && !self.exists(path)? {
+        if mode == OpenMode::Create && !self.exists(path)? {
             let used_bytes = self.0.used_bytes.clone();
             self.0.change_names(|names| {
                 names.require_dir(parent_of(path))?;
                 let inode = Inode { data: RwLock::default(), used_bytes };
-                Ok(Change::Set(path.to_owned(), Node::File(Arc::new(inode))))
+                Ok(DirChange::Set(path.to_owned(), Node::File(Arc::new(inode))))
             })?;
         }
         let generation = self.0.generation.load(Ordering::SeqCst);
@@ -338,17 +338,17 @@ impl Disk for SimDisk {
             machine: self.0.clone(),
             inode,
             generation,
-            writable: how != Open::Read,
-            whole_pages: how == Open::WritePages,
+            writable: mode != OpenMode::Read,
+            is_direct: mode == OpenMode::Direct,
         };
-        if how == Open::Create && file.len()? > 0 {
+        if mode == OpenMode::Create && file.len()? > 0 {
             file.set_len(0)?;
         }
         Ok(Arc::new(file))
     }
 
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
-        self.0.powered()?;
+        self.0.check_power()?;
         match self.0.names.lock().live.get(path) {
             Some(Node::File(_)) => Ok(Some(Kind::File)),
             Some(Node::Dir) => Ok(Some(Kind::Dir)),
@@ -357,11 +357,11 @@ impl Disk for SimDisk {
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.0.powered()?;
+        self.0.check_power()?;
         let names = self.0.names.lock();
         names.require_dir(path)?;
-        let inside = names.live.keys().filter(|name| parent_of(name) == path && *name != path);
-        Ok(inside.filter_map(|name| Some(name.file_name()?.to_string_lossy().into_owned())).collect())
+        let children = names.live.keys().filter(|name| parent_of(name) == path && *name != path);
+        Ok(children.filter_map(|name| Some(name.file_name()?.to_string_lossy().into_owned())).collect())
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
@@ -369,7 +369,7 @@ impl Disk for SimDisk {
             names.require_dir(parent_of(path))?;
             match names.live.contains_key(path) {
                 true => Err(io::ErrorKind::AlreadyExists.into()),
-                false => Ok(Change::Set(path.to_owned(), Node::Dir)),
+                false => Ok(DirChange::Set(path.to_owned(), Node::Dir)),
             }
         })
     }
@@ -378,13 +378,13 @@ impl Disk for SimDisk {
         self.0.change_names(|names| {
             names.require_dir(parent_of(to))?;
             let node = names.live.get(from).cloned().ok_or_else(not_found)?;
-            Ok(Change::Rename(from.to_owned(), to.to_owned(), node))
+            Ok(DirChange::Rename(from.to_owned(), to.to_owned(), node))
         })
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.0.change_names(|names| match names.live.get(path) {
-            Some(Node::File(_)) => Ok(Change::Remove(path.to_owned())),
+            Some(Node::File(_)) => Ok(DirChange::Remove(path.to_owned())),
             Some(Node::Dir) => Err(io::ErrorKind::IsADirectory.into()),
             None => Err(not_found()),
         })
@@ -395,7 +395,7 @@ impl Disk for SimDisk {
             Some(Node::Dir) if names.live.keys().any(|name| parent_of(name) == path) => {
                 Err(io::ErrorKind::DirectoryNotEmpty.into())
             }
-            Some(Node::Dir) => Ok(Change::Remove(path.to_owned())),
+            Some(Node::Dir) => Ok(DirChange::Remove(path.to_owned())),
             Some(Node::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
             None => Err(not_found()),
         })
@@ -408,7 +408,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.0.boundary()?;
+        self.0.count_boundary()?;
         let mut names = self.0.names.lock();
         names.require_dir(path)?;
         let all = std::mem::take(&mut names.pending);
@@ -420,13 +420,13 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn life(&self) -> Option<String> {
+    fn boot_id(&self) -> Option<String> {
         Some(self.0.generation.load(Ordering::SeqCst).to_string())
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
         if !self.exists(path)? {
-            self.open(path, Open::Create)?;
+            self.open(path, OpenMode::Create)?;
         }
         let generation = self.0.generation.load(Ordering::SeqCst);
         if !self.0.names.lock().locks.insert(path.to_owned()) {
@@ -448,21 +448,21 @@ impl Drop for SimLock {
 }
 
 impl SimFile {
-    fn alive(&self) -> io::Result<()> {
+    fn check_valid(&self) -> io::Result<()> {
         if self.generation != self.machine.generation.load(Ordering::SeqCst) {
             return Err(Errno::IO.into());
         }
-        self.machine.powered()
+        self.machine.check_power()
     }
 
     fn before_change(&self) -> io::Result<()> {
-        self.alive()?;
-        self.machine.boundary()?;
+        self.check_valid()?;
+        self.machine.count_boundary()?;
         if self.writable { Ok(()) } else { Err(Errno::BADF.into()) }
     }
 
     /// Grows the file if `len` is past its end and the disk has room.
-    fn grow(&self, data: &mut Data, len: u64) -> io::Result<()> {
+    fn grow(&self, data: &mut FileData, len: u64) -> io::Result<()> {
         if len <= data.len {
             return Ok(());
         }
@@ -478,30 +478,30 @@ impl SimFile {
 
 impl File for SimFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        self.alive()?;
+        self.check_valid()?;
         let pages = offset / PAGE_BYTES as u64..(offset + buffer.len() as u64).div_ceil(PAGE_BYTES as u64);
         let bad_page = self.machine.faults.lock().faults.bad_page;
         let is_bad = bad_page.is_some_and(|page| pages.contains(&page));
-        if is_bad || self.machine.fails(|faults| &mut faults.fail_read_after) {
+        if is_bad || self.machine.should_fail(|faults| &mut faults.fail_read_after) {
             return Err(Errno::IO.into());
         }
-        if self.whole_pages {
-            assert_whole(offset, buffer);
+        if self.is_direct {
+            assert_page_aligned(offset, buffer);
         }
-        Ok(self.inode.data.read().read_at(offset, buffer, self.whole_pages))
+        Ok(self.inode.data.read().read_at(offset, buffer, self.is_direct))
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.before_change()?;
-        if self.whole_pages {
-            assert_whole(offset, bytes);
-            if self.machine.faults.lock().faults.refuse_pages {
+        if self.is_direct {
+            assert_page_aligned(offset, bytes);
+            if self.machine.faults.lock().faults.fail_direct_writes {
                 return Err(Errno::INVAL.into());
             }
         }
         let mut data = self.inode.data.write();
         self.grow(&mut data, offset + bytes.len() as u64)?;
-        if self.machine.fails(|faults| &mut faults.fail_write_after) {
+        if self.machine.should_fail(|faults| &mut faults.fail_write_after) {
             data.write_at(offset, &bytes[..bytes.len() / 2]);
             return Err(Errno::IO.into());
         }
@@ -524,9 +524,9 @@ impl File for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.before_change()?;
-        let failed = self.machine.fails(|faults| &mut faults.fail_sync_after);
-        let kept = !failed && !self.machine.faults.lock().faults.lying_sync;
-        self.inode.data.write().sync(kept);
+        let failed = self.machine.should_fail(|faults| &mut faults.fail_sync_after);
+        let persist = !failed && !self.machine.faults.lock().faults.fake_sync;
+        self.inode.data.write().sync(persist);
         if failed { Err(Errno::IO.into()) } else { Ok(()) }
     }
 
@@ -534,9 +534,9 @@ impl File for SimFile {
         self.sync_data()
     }
 
-    fn map(&self) -> io::Result<Arc<dyn Map>> {
-        self.alive()?;
-        if self.machine.faults.lock().faults.refuse_maps {
+    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
+        self.check_valid()?;
+        if self.machine.faults.lock().faults.fail_mmap {
             return Err(Errno::NOMEM.into());
         }
         let data = self.inode.data.read();
@@ -546,13 +546,13 @@ impl File for SimFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.alive()?;
+        self.check_valid()?;
         Ok(self.inode.data.read().len)
     }
 }
 
 /// Past the cache there is nothing smaller than a page.
-fn assert_whole(offset: u64, bytes: &[u8]) {
+fn assert_page_aligned(offset: u64, bytes: &[u8]) {
     let numbers = [offset as usize, bytes.len(), bytes.as_ptr().addr()];
     assert!(numbers.iter().all(|number| number.is_multiple_of(PAGE_BYTES)), "whole pages, not {numbers:x?}");
 }
@@ -560,27 +560,27 @@ fn assert_whole(offset: u64, bytes: &[u8]) {
 /// A copy, for nobody changes the file.
 struct SimMap(Vec<u8>);
 
-impl Map for SimMap {
+impl Mapping for SimMap {
     fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    fn forget(&self) {}
+    fn evict(&self) {}
 
-    fn read_around(&self, _: bool) {}
+    fn set_read_ahead(&self, _: bool) {}
 }
 
 impl Inode {
-    fn set_len(&self, data: &mut Data, len: u64) {
+    fn set_len(&self, data: &mut FileData, len: u64) {
         self.used_bytes.fetch_add(len.wrapping_sub(data.len), Ordering::Relaxed);
         data.set_len(len);
     }
 
-    fn crash(&self, dice: &mut Dice) {
+    fn crash(&self, rng: &mut CrashRng) {
         let mut data = self.data.write();
-        let len = if data.len_dirty && dice.kept() { data.len } else { data.durable_len };
+        let len = if data.len_dirty && rng.survives() { data.len } else { data.durable_len };
         for page in std::mem::take(&mut data.dirty) {
-            data.slots[page].durable = dice.page(&data.slots[page]);
+            data.slots[page].durable = rng.page_after_crash(&data.slots[page]);
         }
         for slot in &mut data.slots {
             slot.live = slot.durable.clone();
@@ -596,21 +596,23 @@ impl Drop for Inode {
     }
 }
 
-impl Data {
+impl FileData {
     /// What others see; or, past the cache, what the disk has, which gets first what was written and not synced.
-    fn read_at(&self, offset: u64, buffer: &mut [u8], past_cache: bool) -> usize {
+    fn read_at(&self, offset: u64, buffer: &mut [u8], direct: bool) -> usize {
         let bytes = (self.len.saturating_sub(offset) as usize).min(buffer.len());
         let mut done = 0;
         while done < bytes {
-            let (page, within) = ((offset as usize + done) / PAGE_BYTES, (offset as usize + done) % PAGE_BYTES);
-            let part = (PAGE_BYTES - within).min(bytes - done);
+            let (page, page_offset) = ((offset as usize + done) / PAGE_BYTES, (offset as usize + done) % PAGE_BYTES);
+            let chunk_len = (PAGE_BYTES - page_offset).min(bytes - done);
             let slot = &self.slots[page];
-            let seen = if past_cache && !self.dirty.contains(&page) { &slot.durable } else { &slot.live };
-            match seen {
-                Some(page) => buffer[done..done + part].copy_from_slice(&page[within..within + part]),
-                None => buffer[done..done + part].fill(0),
+            let source = if direct && !self.dirty.contains(&page) { &slot.durable } else { &slot.live };
+            match source {
+                Some(page) => {
+                    buffer[done..done + chunk_len].copy_from_slice(&page[page_offset..page_offset + chunk_len])
+                }
+                None => buffer[done..done + chunk_len].fill(0),
             }
-            done += part;
+            done += chunk_len;
         }
         bytes
     }
@@ -619,11 +621,11 @@ impl Data {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) {
         let mut done = 0;
         while done < bytes.len() {
-            let (page, within) = ((offset as usize + done) / PAGE_BYTES, (offset as usize + done) % PAGE_BYTES);
-            let part = (PAGE_BYTES - within).min(bytes.len() - done);
-            self.slots[page].write(within, &bytes[done..done + part]);
+            let (page, page_offset) = ((offset as usize + done) / PAGE_BYTES, (offset as usize + done) % PAGE_BYTES);
+            let chunk_len = (PAGE_BYTES - page_offset).min(bytes.len() - done);
+            self.slots[page].write(page_offset, &bytes[done..done + chunk_len]);
             self.dirty.insert(page);
-            done += part;
+            done += chunk_len;
         }
     }
 
@@ -637,23 +639,23 @@ impl Data {
                 self.slots[page].live = None;
                 self.dirty.insert(page);
             }
-            let within = len as usize % PAGE_BYTES;
-            if within > 0 {
-                self.slots[pages - 1].write(within, &[0; PAGE_BYTES][within..]);
+            let page_offset = len as usize % PAGE_BYTES;
+            if page_offset > 0 {
+                self.slots[pages - 1].write(page_offset, &[0; PAGE_BYTES][page_offset..]);
                 self.dirty.insert(pages - 1);
             }
         } else if pages > self.slots.len() {
-            self.slots.resize(pages, Slot::default());
+            self.slots.resize(pages, PageSlot::default());
         }
         self.len = len;
         self.len_dirty = true;
     }
 
     /// Everything counts as clean afterwards; it is durable only if `kept`.
-    fn sync(&mut self, kept: bool) {
+    fn sync(&mut self, persist: bool) {
         let dirty = std::mem::take(&mut self.dirty);
         self.len_dirty = false;
-        if kept {
+        if persist {
             for page in dirty {
                 self.slots[page].durable = self.slots[page].live.clone();
             }
@@ -663,27 +665,27 @@ impl Data {
     }
 }
 
-impl Slot {
-    fn write(&mut self, within: usize, bytes: &[u8]) {
+impl PageSlot {
+    fn write(&mut self, page_offset: usize, bytes: &[u8]) {
         let zeroes = bytes.iter().all(|byte| *byte == 0);
         if zeroes && (bytes.len() == PAGE_BYTES || self.live.is_none()) {
             self.live = None;
             return;
         }
         let page = self.live.get_or_insert_with(|| Arc::new([0; PAGE_BYTES]));
-        Arc::make_mut(page)[within..within + bytes.len()].copy_from_slice(bytes);
+        Arc::make_mut(page)[page_offset..page_offset + bytes.len()].copy_from_slice(bytes);
     }
 }
 
 /// Seeded choices (SplitMix64), so that the same seed gives the same crash.
-struct Dice {
+struct CrashRng {
     state: u64,
     keep: f64,
     /// Every page that was not synced is.
     is_garbage: bool,
 }
 
-impl Dice {
+impl CrashRng {
     fn next(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;
@@ -692,17 +694,17 @@ impl Dice {
         mixed ^ (mixed >> 31)
     }
 
-    fn kept(&mut self) -> bool {
+    fn survives(&mut self) -> bool {
         ((self.next() >> 11) as f64 / (1_u64 << 53) as f64) < self.keep
     }
 
     /// What a power cut leaves of a page that was not synced.
-    fn page(&mut self, slot: &Slot) -> Option<Arc<Page>> {
+    fn page_after_crash(&mut self, slot: &PageSlot) -> Option<Arc<Page>> {
         if !self.is_garbage && !self.next().is_multiple_of(TORN_ONE_IN) {
-            return if self.kept() { slot.live.clone() } else { slot.durable.clone() };
+            return if self.survives() { slot.live.clone() } else { slot.durable.clone() };
         }
         // The write had begun, and did not end.
-        if self.is_garbage || self.kept() && !self.kept() {
+        if self.is_garbage || self.survives() && !self.survives() {
             let mut garbage = [0; PAGE_BYTES];
             garbage.chunks_mut(8).for_each(|bytes| bytes.copy_from_slice(&self.next().to_le_bytes()));
             return Some(Arc::new(garbage));
@@ -710,7 +712,7 @@ impl Dice {
         let mut torn: Page = slot.durable.as_deref().copied().unwrap_or([0; PAGE_BYTES]);
         let live: Page = slot.live.as_deref().copied().unwrap_or([0; PAGE_BYTES]);
         for sector in (0..PAGE_BYTES).step_by(SECTOR_BYTES) {
-            if self.kept() {
+            if self.survives() {
                 torn[sector..sector + SECTOR_BYTES].copy_from_slice(&live[sector..sector + SECTOR_BYTES]);
             }
         }

@@ -2,36 +2,36 @@
 
 use super::*;
 
-fn written(disk: &SimDisk, path: &Path, bytes: &[u8]) -> Arc<dyn File> {
-    let file = disk.open(path, Open::Create).unwrap();
+fn unsynced_file(disk: &SimDisk, path: &Path, bytes: &[u8]) -> Arc<dyn File> {
+    let file = disk.open(path, OpenMode::Create).unwrap();
     file.write_at(0, bytes).unwrap();
     file
 }
 
 fn durable_file(disk: &SimDisk, path: &Path, bytes: &[u8]) -> Arc<dyn File> {
-    let file = written(disk, path, bytes);
+    let file = unsynced_file(disk, path, bytes);
     file.sync_all().unwrap();
     disk.sync_dir(parent_of(path)).unwrap();
     file
 }
 
 #[test]
-fn pages_are_whole_begin_at_a_page_and_end_in_zeroes() {
+fn page_buffer_is_aligned_and_zero_padded() {
     let mut pages = PageBuffer::default();
     let long = vec![7; 3 * PAGE_BYTES];
     for (parts, len) in [(vec![], 0), (vec![&b"a"[..], b"", b"bc"], PAGE_BYTES), (vec![&long[..]], 3 * PAGE_BYTES)] {
-        let whole = pages.of(&parts);
-        assert_eq!((whole.len(), whole.as_ptr().addr() % PAGE_BYTES), (len, 0));
-        let given = parts.concat();
-        assert_eq!(whole[..given.len()], given);
-        assert!(whole[given.len()..].iter().all(|byte| *byte == 0), "nothing of what was there before");
+        let padded = pages.fill_from(&parts);
+        assert_eq!((padded.len(), padded.as_ptr().addr() % PAGE_BYTES), (len, 0));
+        let input = parts.concat();
+        assert_eq!(padded[..input.len()], input);
+        assert!(padded[input.len()..].iter().all(|byte| *byte == 0), "nothing of what was there before");
     }
     pages.shrink_to(PAGE_BYTES);
     assert_eq!(pages.bytes.capacity(), 0);
 }
 
 #[test]
-fn what_was_not_synced_is_lost_or_kept_as_the_crash_says() {
+fn unsynced_writes_survive_a_crash_with_the_given_probability() {
     let disk = SimDisk::new();
     let path = Path::new("f");
     let file = durable_file(&disk, path, b"old");
@@ -39,7 +39,7 @@ fn what_was_not_synced_is_lost_or_kept_as_the_crash_says() {
     assert_eq!(read(&disk, path).unwrap(), b"new");
     disk.crash(0.0, 1);
     assert_eq!(read(&disk, path).unwrap(), b"old");
-    let file = disk.open(path, Open::Write).unwrap();
+    let file = disk.open(path, OpenMode::Write).unwrap();
     file.write_at(0, b"new").unwrap();
     disk.crash(1.0, 1);
     assert_eq!(read(&disk, path).unwrap(), b"new");
@@ -47,11 +47,11 @@ fn what_was_not_synced_is_lost_or_kept_as_the_crash_says() {
 }
 
 #[test]
-fn names_need_a_sync_of_their_directory() {
+fn directory_changes_are_durable_only_after_a_directory_sync() {
     let disk = SimDisk::new();
     let (dir, path) = (Path::new("d"), Path::new("d/f"));
     disk.create_dir_all(dir).unwrap();
-    written(&disk, path, b"x").sync_all().unwrap();
+    unsynced_file(&disk, path, b"x").sync_all().unwrap();
     disk.crash(0.0, 1);
     assert!(disk.exists(dir).unwrap());
     assert!(!disk.exists(path).unwrap());
@@ -65,13 +65,13 @@ fn names_need_a_sync_of_their_directory() {
 }
 
 #[test]
-fn pages_are_torn_at_sectors_or_altogether() {
+fn crash_tears_or_garbles_unsynced_pages() {
     let disk = SimDisk::new();
     let path = Path::new("f");
     let (mut torn, mut garbage) = (0, 0);
     for seed in 0..50 {
         durable_file(&disk, path, &[1; 2 * PAGE_BYTES]);
-        disk.open(path, Open::Write).unwrap().write_at(0, &[2; PAGE_BYTES]).unwrap();
+        disk.open(path, OpenMode::Write).unwrap().write_at(0, &[2; PAGE_BYTES]).unwrap();
         disk.crash(0.5, seed);
         let bytes = read(&disk, path).unwrap();
         assert_eq!(bytes[PAGE_BYTES..], [1; PAGE_BYTES], "nobody wrote there");
@@ -85,7 +85,7 @@ fn pages_are_torn_at_sectors_or_altogether() {
 }
 
 #[test]
-fn after_a_failed_sync_the_next_one_does_not_bring_the_bytes_back() {
+fn retrying_a_failed_sync_does_not_persist_the_data() {
     let disk = SimDisk::new();
     let path = Path::new("f");
     let file = durable_file(&disk, path, b"old");
@@ -99,14 +99,14 @@ fn after_a_failed_sync_the_next_one_does_not_bring_the_bytes_back() {
 }
 
 #[test]
-fn past_the_cache_there_is_what_the_disk_has() {
+fn direct_reads_bypass_the_page_cache() {
     let disk = SimDisk::new();
     let path = Path::new("f");
     let file = durable_file(&disk, path, &[1; PAGE_BYTES]);
     let read = || {
         let mut pages = PageBuffer::default();
-        let page = pages.of(&[&[0; PAGE_BYTES]]);
-        assert_eq!(disk.open(path, Open::WritePages).unwrap().read_at(0, page).unwrap(), PAGE_BYTES);
+        let page = pages.fill_from(&[&[0; PAGE_BYTES]]);
+        assert_eq!(disk.open(path, OpenMode::Direct).unwrap().read_at(0, page).unwrap(), PAGE_BYTES);
         page[0]
     };
     file.write_at(0, &[2; PAGE_BYTES]).unwrap();
@@ -117,10 +117,10 @@ fn past_the_cache_there_is_what_the_disk_has() {
 }
 
 #[test]
-fn space_is_counted_and_given_back() {
+fn disk_space_is_tracked_and_released() {
     let disk = SimDisk::new();
     disk.set_faults(Faults { capacity_bytes: Some(10_000), ..Faults::default() });
-    let file = disk.open(Path::new("f"), Open::Create).unwrap();
+    let file = disk.open(Path::new("f"), OpenMode::Create).unwrap();
     file.preallocate(8_000).unwrap();
     file.write_at(7_000, &[1; 1_000]).unwrap();
     let full = file.write_at(7_500, &[1; 5_000]).unwrap_err();
@@ -134,7 +134,7 @@ fn space_is_counted_and_given_back() {
 }
 
 #[test]
-fn power_off_stops_everything_until_the_crash() {
+fn all_calls_fail_after_power_off_until_reboot() {
     let disk = SimDisk::new();
     let path = Path::new("f");
     let file = durable_file(&disk, path, b"old");
@@ -142,7 +142,7 @@ fn power_off_stops_everything_until_the_crash() {
     file.write_at(0, b"new").unwrap();
     assert!(file.sync_data().is_err());
     assert!(file.read_at(0, &mut [0]).is_err());
-    assert!(disk.open(path, Open::Read).is_err());
+    assert!(disk.open(path, OpenMode::Read).is_err());
     disk.crash(0.0, 1);
     assert_eq!(read(&disk, path).unwrap(), b"old");
 }
@@ -158,7 +158,7 @@ fn both_disks_agree_on_reads_lengths_and_locks() {
         replace(disk, &path, b"hello").unwrap();
         assert_eq!(disk.read_dir(&inner).unwrap(), ["f"]);
         assert_eq!(disk.read_dir(base).unwrap(), ["a"]);
-        let file = disk.open(&path, Open::Write).unwrap();
+        let file = disk.open(&path, OpenMode::Write).unwrap();
         let mut buffer = [9; 8];
         assert_eq!(file.read_at(3, &mut buffer).unwrap(), 2);
         file.preallocate(6_000).unwrap();
@@ -169,7 +169,7 @@ fn both_disks_agree_on_reads_lengths_and_locks() {
         file.set_len(4).unwrap();
         file.sync_all().unwrap();
         assert_eq!(read(disk, &path).unwrap(), b"hell");
-        assert_eq!(disk.open(&inner.join("g"), Open::Write).err().unwrap().kind(), io::ErrorKind::NotFound);
+        assert_eq!(disk.open(&inner.join("g"), OpenMode::Write).err().unwrap().kind(), io::ErrorKind::NotFound);
         let lock = disk.lock(&inner.join("lock")).unwrap();
         assert!(lock.is_some());
         assert!(disk.lock(&inner.join("lock")).unwrap().is_none());
@@ -184,7 +184,7 @@ fn both_disks_agree_on_reads_lengths_and_locks() {
 }
 
 #[test]
-fn threads_may_create_directories_below_the_same_new_parent() {
+fn concurrent_create_dir_all_with_a_shared_parent_succeeds() {
     let (root, barrier) = (tempfile::tempdir().unwrap(), std::sync::Barrier::new(4));
     let create = |name: &str| {
         let round = |round: u32| {

@@ -54,7 +54,7 @@ pub const SEGMENT_FORMAT: u32 = 2;
 /// Version of new segments whose entries are encrypted.
 pub const ENCRYPTED_FORMAT: u32 = 3;
 /// Stubs at the end of a segment.
-pub const STUBS: usize = 2;
+pub const TAIL_PAGES: usize = 2;
 /// Bytes of a segment's header; a page, so that no record shares one with it.
 pub const SEGMENT_HEADER_BYTES: usize = 4096;
 /// Bytes of a record before its payload.
@@ -87,7 +87,7 @@ pub enum Kind {
     /// Nothing but `durable`; its payload fills a page up.
     Durable = 7,
     /// The beginning of a page that was not full yet.
-    Stub = 8,
+    TailPage = 8,
 }
 
 impl Kind {
@@ -100,7 +100,7 @@ impl Kind {
             5 => Self::Truncate,
             6 => Self::Purge,
             7 => Self::Durable,
-            8 => Self::Stub,
+            8 => Self::TailPage,
             _ => return None,
         })
     }
@@ -153,7 +153,7 @@ pub struct SegmentHeader {
 pub enum HeaderError {
     /// Other magic, other CRC or too short.
     #[error("it has no valid segment header")]
-    Damaged,
+    Corrupt,
     /// Written by a version with another format.
     #[error("it has log format {0}, this version reads up to {ENCRYPTED_FORMAT}")]
     Format(u32),
@@ -167,7 +167,7 @@ impl SegmentHeader {
     }
 
     /// Whether what does not fill a page yet goes to a stub.
-    pub fn has_stubs(&self) -> bool {
+    pub fn has_tail_pages(&self) -> bool {
         self.format > 1
     }
 
@@ -196,7 +196,7 @@ impl SegmentHeader {
             || &page[0..8] != MAGIC
             || crc32fast::hash(&page[12..HEADER_FIELDS_END]) != u32_at(page, 8)
         {
-            return Err(HeaderError::Damaged);
+            return Err(HeaderError::Corrupt);
         }
         let format = u32_at(page, 12);
         if !(1..=ENCRYPTED_FORMAT).contains(&format) {
@@ -204,33 +204,33 @@ impl SegmentHeader {
         }
         let mut key = 0;
         if format == ENCRYPTED_FORMAT {
-            let is_whole = page.len() >= KEY_END + 4
+            let is_intact = page.len() >= KEY_END + 4
                 && crc32fast::hash(&page[HEADER_FIELDS_END..KEY_END]) == u32_at(page, KEY_END);
-            key = if is_whole { u64_at(page, HEADER_FIELDS_END) } else { return Err(HeaderError::Damaged) };
+            key = if is_intact { u64_at(page, HEADER_FIELDS_END) } else { return Err(HeaderError::Corrupt) };
         }
         Ok(Self { segment: u32_at(page, 16), epoch: u64_at(page, 24), bytes: u64_at(page, 32), format, key })
     }
 
     /// Where records end at the latest, in bytes from the start of the file.
     pub fn records_end(&self) -> u64 {
-        if self.has_stubs() { self.bytes.saturating_sub((STUBS * PAGE_BYTES) as u64) } else { self.bytes }
+        if self.has_tail_pages() { self.bytes.saturating_sub((TAIL_PAGES * PAGE_BYTES) as u64) } else { self.bytes }
     }
 
     /// Where the record behind one that ends at this offset begins.
     pub fn next_offset(&self, end: usize) -> usize {
-        let is_too_near = PAGE_BYTES - end % PAGE_BYTES < RECORD_HEADER_BYTES;
-        if self.has_stubs() && is_too_near { end.next_multiple_of(PAGE_BYTES) } else { end }
+        let header_crosses_page = PAGE_BYTES - end % PAGE_BYTES < RECORD_HEADER_BYTES;
+        if self.has_tail_pages() && header_crosses_page { end.next_multiple_of(PAGE_BYTES) } else { end }
     }
 
     /// The page of a stub: `begun` is what the page at `offset` begins with.
-    pub fn stub(&self, offset: usize, begun: &[u8], durable: Position) -> Vec<u8> {
+    pub fn encode_tail_page(&self, offset: usize, partial: &[u8], durable: Position) -> Vec<u8> {
         let mut page = Vec::with_capacity(PAGE_BYTES);
-        let stub = Record { index: offset as u64, ..Record::plain(Kind::Stub, begun) };
-        stub.encode(self.epoch, durable, &mut page);
+        let tail_page = Record { index: offset as u64, ..Record::plain(Kind::TailPage, partial) };
+        tail_page.encode(self.epoch, durable, &mut page);
         assert!(
             page.len() <= PAGE_BYTES,
             "no record begins so near to a page's end that {} bytes precede it",
-            begun.len()
+            partial.len()
         );
         page.resize(PAGE_BYTES, 0);
         page
@@ -238,34 +238,36 @@ impl SegmentHeader {
 
     /// Finds the stubs in the bytes of the whole file, and puts what they hold at its place among the records, which end at
     /// [`SegmentHeader::records_end`]: there it is already, if the page was written since.
-    pub fn place_stubs(&self, bytes: &mut [u8]) -> Vec<Stub> {
+    pub fn apply_tail_pages(&self, bytes: &mut [u8]) -> Vec<TailPage> {
         let records_end = (self.records_end() as usize).min(bytes.len());
-        let (bytes, behind) = bytes.split_at_mut(records_end);
-        let mut stubs = Vec::new();
-        for page in behind.chunks(PAGE_BYTES) {
-            if let Some((Record { kind: Kind::Stub, index, payload, .. }, durable)) = Record::decode(page, self.epoch)
+        let (bytes, trailer) = bytes.split_at_mut(records_end);
+        let mut tail_pages = Vec::new();
+        for page in trailer.chunks(PAGE_BYTES) {
+            if let Some((Record { kind: Kind::TailPage, index, payload, .. }, durable)) =
+                Record::decode(page, self.epoch)
                 && let Ok(offset) = usize::try_from(index)
                 && offset.is_multiple_of(PAGE_BYTES)
                 && offset >= SEGMENT_HEADER_BYTES
-                && let Some(place) = offset.checked_add(payload.len()).and_then(|end| bytes.get_mut(offset..end))
+                && let Some(target) = offset.checked_add(payload.len()).and_then(|end| bytes.get_mut(offset..end))
             {
                 // Of two for one page the longer one has all that the other one has.
                 let end = offset + payload.len();
-                let is_known = stubs.iter().any(|stub: &Stub| stub.offset == offset && stub.end >= end);
-                let is_missing = !is_known && place != payload;
+                let is_superseded =
+                    tail_pages.iter().any(|tail_page: &TailPage| tail_page.offset == offset && tail_page.end >= end);
+                let is_missing = !is_superseded && target != payload;
                 if is_missing {
-                    place.copy_from_slice(payload);
+                    target.copy_from_slice(payload);
                 }
-                stubs.push(Stub { offset, end, durable, is_missing });
+                tail_pages.push(TailPage { offset, end, durable, is_missing });
             }
         }
-        stubs
+        tail_pages
     }
 }
 
 /// What a stub said.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stub {
+pub struct TailPage {
     /// Of its page in the file.
     pub offset: usize,
     /// Where what it holds of the page ends.
@@ -379,10 +381,10 @@ impl StreamState {
         let mut out = Vec::new();
         out.extend_from_slice(&self.previous_end.0.to_le_bytes());
         out.extend_from_slice(&self.purged.as_ref().map_or(0, |(index, _)| *index).to_le_bytes());
-        for part in [self.purged.as_ref().map(|(_, id)| id), self.vote.as_ref(), self.committed.as_ref()] {
-            let length = part.map_or(u32::MAX, |part| part.len() as u32);
+        for field in [self.purged.as_ref().map(|(_, id)| id), self.vote.as_ref(), self.committed.as_ref()] {
+            let length = field.map_or(u32::MAX, |field| field.len() as u32);
             out.extend_from_slice(&length.to_le_bytes());
-            out.extend_from_slice(part.map_or(&[], |part| part));
+            out.extend_from_slice(field.map_or(&[], |field| field));
         }
         out
     }
@@ -393,21 +395,21 @@ impl StreamState {
         let mut take = |bytes: usize| rest.split_off(..bytes);
         let previous_end = Position(u64_at(take(8)?, 0));
         let purged_index = u64_at(take(8)?, 0);
-        let mut part = || {
+        let mut field = || {
             let length = u32_at(take(4)?, 0);
             Some(if length == u32::MAX { None } else { Some(Bytes::copy_from_slice(take(length as usize)?)) })
         };
-        let purged = part()?.map(|id| (purged_index, id));
-        Some(Self { previous_end, next_index: record.index, purged, vote: part()?, committed: part()? })
+        let purged = field()?.map(|id| (purged_index, id));
+        Some(Self { previous_end, next_index: record.index, purged, vote: field()?, committed: field()? })
     }
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
 }
 
 #[cfg(test)]
@@ -426,7 +428,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_come_back_and_any_flip_is_seen(
+        fn record_round_trips_and_detects_bit_flips(
             kind in kinds(), tag: u8, index: u64, term: u64, epoch: u64, durable: u64,
             payload in proptest::collection::vec(any::<u8>(), 0..100), flip: prop::sample::Index,
         ) {
@@ -437,14 +439,14 @@ mod tests {
             prop_assert_eq!(Record::decode(&bytes, epoch), Some((record, Position(durable))));
             prop_assert_eq!(Record::decode(&bytes, epoch ^ 1), None);
             let flip = flip.index((RECORD_HEADER_BYTES + payload.len()) * 8);
-            let mut damaged = bytes.clone();
-            damaged[flip / 8] ^= 1 << (flip % 8);
-            prop_assert_eq!(Record::decode(&damaged, epoch), None);
+            let mut corrupted = bytes.clone();
+            corrupted[flip / 8] ^= 1 << (flip % 8);
+            prop_assert_eq!(Record::decode(&corrupted, epoch), None);
             prop_assert_eq!(Record::decode(&bytes[..RECORD_HEADER_BYTES + payload.len() - 1], epoch), None);
         }
 
         #[test]
-        fn stream_states_come_back(
+        fn stream_state_round_trips(
             previous_end: u64, next_index: u64, purged_index: u64, purged in opaque(), vote in opaque(), committed in opaque(),
         ) {
             let purged = purged.map(|id| (purged_index, id));
@@ -458,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_come_back_and_flips_and_newer_formats_are_told_apart() {
+    fn header_round_trips_and_distinguishes_corruption_from_newer_formats() {
         let header = SegmentHeader::new(7, 9, 1 << 24, 0);
         let encrypted = SegmentHeader::new(7, 9, 1 << 24, u64::MAX);
         let page = header.encode();
@@ -466,9 +468,9 @@ mod tests {
             let page = header.encode();
             assert_eq!(SegmentHeader::decode(&page), Ok(header));
             for bit in 0..fields_end * 8 {
-                let mut damaged = page;
-                damaged[bit / 8] ^= 1 << (bit % 8);
-                assert_eq!(SegmentHeader::decode(&damaged), Err(HeaderError::Damaged), "bit {bit}");
+                let mut corrupted = page;
+                corrupted[bit / 8] ^= 1 << (bit % 8);
+                assert_eq!(SegmentHeader::decode(&corrupted), Err(HeaderError::Corrupt), "bit {bit}");
             }
         }
         let mut newer = page;
@@ -479,25 +481,32 @@ mod tests {
     }
 
     #[test]
-    fn the_longer_stub_of_a_page_counts_and_none_of_another_epoch() {
+    fn longer_tail_page_wins_and_other_epochs_are_ignored() {
         let header = SegmentHeader::new(7, 9, 6 * 4096, 0);
-        let file = |stubs: [Vec<u8>; 2]| [vec![1; header.records_end() as usize], stubs.concat()].concat();
+        let file = |tail_pages: [Vec<u8>; 2]| [vec![1; header.records_end() as usize], tail_pages.concat()].concat();
         let durable = Position::new(7, 4096);
-        let (short, long) = (header.stub(8192, b"ab", durable), header.stub(8192, b"abc", durable));
-        for stubs in [[short.clone(), long.clone()], [long.clone(), short.clone()]] {
-            let mut bytes = file(stubs);
-            assert_eq!(header.place_stubs(&mut bytes).len(), 2);
+        let (short, long) =
+            (header.encode_tail_page(8192, b"ab", durable), header.encode_tail_page(8192, b"abc", durable));
+        for tail_pages in [[short.clone(), long.clone()], [long.clone(), short.clone()]] {
+            let mut bytes = file(tail_pages);
+            assert_eq!(header.apply_tail_pages(&mut bytes).len(), 2);
             assert_eq!(bytes[8191..8196], b"\x01abc\x01"[..]);
         }
-        let old = SegmentHeader { epoch: 8, ..header }.stub(8192, b"old", durable);
-        let mut bytes = file([old, header.stub(4096, b"x", durable)]);
-        assert_eq!(header.place_stubs(&mut bytes), [Stub { offset: 4096, end: 4097, durable, is_missing: true }]);
+        let old = SegmentHeader { epoch: 8, ..header }.encode_tail_page(8192, b"old", durable);
+        let mut bytes = file([old, header.encode_tail_page(4096, b"x", durable)]);
+        assert_eq!(
+            header.apply_tail_pages(&mut bytes),
+            [TailPage { offset: 4096, end: 4097, durable, is_missing: true }]
+        );
         let fullest = header.next_offset(4096 - RECORD_HEADER_BYTES);
-        assert_eq!((header.stub(0, &vec![0; fullest], durable).len(), header.next_offset(fullest + 8)), (4096, 4096));
+        assert_eq!(
+            (header.encode_tail_page(0, &vec![0; fullest], durable).len(), header.next_offset(fullest + 8)),
+            (4096, 4096)
+        );
     }
 
     #[test]
-    fn a_record_has_the_bytes_that_format_1_has() {
+    fn record_format_1_is_stable() {
         let record = Record { kind: Kind::Entry, tag: 5, index: 3, term: 2, payload: b"abc" };
         let mut bytes = Vec::new();
         record.encode(4, Position::new(1, 4096), &mut bytes);

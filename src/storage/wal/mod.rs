@@ -42,13 +42,13 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
 
-use self::index::Index;
-use self::offsets::Place;
-use self::recover::{Patch, Pending};
+use self::index::EntryIndex;
+use self::offsets::EntryLocation;
+use self::recover::{Patch, RepairPlan};
 use self::segment::Segment;
 use self::writer::Writer;
 use super::fs::{Disk, PAGE_BYTES};
-use crate::base::blocking::{Bell, Loop};
+use crate::base::blocking::{Notifier, WorkerLoop};
 use crate::base::clock::Clock;
 use crate::base::memory_budget;
 use crate::storage::encryption::Cipher;
@@ -57,7 +57,7 @@ use format::{Kind, Record};
 /// Default length of a segment file.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
 /// From this length on a member's log is not read whole at its start; less takes no time worth the doubt.
-pub const LONG_BYTES: u64 = 128 << 20;
+pub const INDEXED_SCAN_MIN_BYTES: u64 = 128 << 20;
 /// Largest payload of an entry; far above any request limit, far below what offsets can address.
 pub const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 /// Largest index, and largest term, that is believed: no log gets so far, and what says that one did was not written by
@@ -70,11 +70,11 @@ const QUEUE_REQUESTS_MAX: usize = 1 << 16;
 /// Bytes of entries read from disk with one call.
 const READ_BYTES_MAX: usize = 1 << 20;
 /// After this long without a request the log notes what is durable.
-const IDLE_PAUSE: Duration = Duration::from_millis(50);
+const IDLE_DELAY: Duration = Duration::from_millis(50);
 
 /// Called on the log thread when a request is durable, or with the error that ended the log. Must not block and must
 /// not call the log.
-pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
+pub type Completion = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Called on the log thread after each sync, with the time it took.
 pub type FsyncObserver = Arc<dyn Fn(Duration) + Send + Sync>;
@@ -98,15 +98,15 @@ pub struct LogEntry {
 
 /// How a log is kept.
 #[derive(Clone)]
-pub struct LogOptions {
+pub struct WalOptions {
     /// Length of a segment file; rounded up to whole pages, at least six.
     pub segment_bytes: u64,
     /// Budget for the newest entries kept in memory, in bytes.
-    pub tail_bytes_max: usize,
+    pub cache_bytes_max: usize,
     /// Purged files kept for reuse.
     pub spares_max: usize,
     /// Whether a thread prepares segments ahead, written with zeroes; else they are made when needed.
-    pub prepare_ahead: bool,
+    pub preallocate: bool,
     /// Do not sync: a power cut loses acknowledged entries (etcd's `--unsafe-no-fsync`).
     pub unsafe_no_fsync: bool,
     /// Refuse a directory without a log instead of starting a new one.
@@ -116,10 +116,10 @@ pub struct LogOptions {
     pub watermark: Option<PathBuf>,
     /// Of a log whose files have so many bytes, opening reads only the newest; the owner [checks](Log::check_from) what he needs of the
     /// others. With `None` every log is read whole, and nothing is written by which it need not be.
-    pub long_bytes: Option<u64>,
+    pub indexed_scan_min_bytes: Option<u64>,
     /// After this long without a request the log writes what it knows to be durable, so that damage to the last
     /// acknowledged batch can be told from a torn tail.
-    pub idle_pause: Duration,
+    pub idle_delay: Duration,
     /// Has the keys with which entries are encrypted; `None` when all are in clear.
     pub cipher: Option<Cipher>,
     /// Measures syncs.
@@ -131,19 +131,19 @@ pub struct LogOptions {
     pub sync_latency: Option<SyncLatency>,
 }
 
-impl LogOptions {
+impl WalOptions {
     /// For a log on a real disk.
     pub fn new(clock: Clock) -> Self {
         Self {
             segment_bytes: SEGMENT_BYTES,
-            tail_bytes_max: memory_budget::LOG_TAIL.bytes(),
+            cache_bytes_max: memory_budget::WAL_TAIL.bytes(),
             spares_max: SPARES_MAX,
-            prepare_ahead: true,
+            preallocate: true,
             unsafe_no_fsync: false,
             must_exist: false,
             watermark: None,
-            long_bytes: None,
-            idle_pause: IDLE_PAUSE,
+            indexed_scan_min_bytes: None,
+            idle_delay: IDLE_DELAY,
             cipher: None,
             clock,
             observe_fsync: None,
@@ -154,13 +154,7 @@ impl LogOptions {
 
     /// For a log on a [`super::fs::SimDisk`]: one thread, small segments, purged memory given back.
     pub fn in_memory(clock: Clock) -> Self {
-        Self {
-            segment_bytes: 1 << 20,
-            tail_bytes_max: 1 << 20,
-            spares_max: 0,
-            prepare_ahead: false,
-            ..Self::new(clock)
-        }
+        Self { segment_bytes: 1 << 20, cache_bytes_max: 1 << 20, spares_max: 0, preallocate: false, ..Self::new(clock) }
     }
 
     fn segment_bytes(&self) -> u64 {
@@ -170,7 +164,7 @@ impl LogOptions {
 
 /// What opening a log found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Recovered {
+pub struct WalState {
     /// Index of the oldest entry, or that the next one must have if there is none.
     pub first_index: u64,
     /// Index and term of the newest entry, if there is one.
@@ -185,26 +179,26 @@ pub struct Recovered {
 
 /// What in a log is not as it would be written now: in clear, or encrypted with an older key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Outdated {
+pub struct StaleSegments {
     /// Bytes of such segments.
     pub bytes: u64,
     /// The last entry in them; purged up to there, the log is rid of them.
     pub last_index: u64,
     /// Whether the last segment is one of them; see [`Log::rekey`].
-    pub is_tail: bool,
+    pub includes_active: bool,
 }
 
 /// Sizes of a log, for metrics and for deciding when to purge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogSizes {
+pub struct WalSizes {
     /// Entries not purged.
     pub entries: u64,
     /// Bytes of their payloads.
     pub entry_bytes: u64,
     /// Memory that the newest entries take.
-    pub tail_bytes: u64,
+    pub cache_bytes: u64,
     /// Memory for where each entry stands.
-    pub place_bytes: u64,
+    pub offset_table_bytes: u64,
     /// Segment files in use; files prepared or kept for reuse are not counted.
     pub segments: u64,
     /// Bytes of these files.
@@ -278,36 +272,36 @@ pub enum Error {
 }
 
 /// For `map_err`: names what was tried.
-fn at<'a>(what: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {
-    move |source| Error::Io { what, path: path.to_owned(), source }
+fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {
+    move |source| Error::Io { what: operation, path: path.to_owned(), source }
 }
 
 /// For `map_err` of a read from `offset` on: what the disk cannot read any more is damaged like what it has changed.
-fn unread<'a>(path: &'a Path, offset: u64) -> impl FnOnce(io::Error) -> Error + 'a {
+fn read_error<'a>(path: &'a Path, offset: u64) -> impl FnOnce(io::Error) -> Error + 'a {
     move |source| match Errno::from_io_error(&source) {
-        Some(Errno::IO) => recover::damaged(path, offset, format!("the disk cannot read it any more ({source})")),
-        _ => at("read", path)(source),
+        Some(Errno::IO) => recover::corrupt_at(path, offset, format!("the disk cannot read it any more ({source})")),
+        _ => io_error("read", path)(source),
     }
 }
 
 /// A running log; clones are the same log. Dropping the last one [ends](Log::end) it.
 #[derive(Clone)]
-pub struct Log(Arc<Handle>);
+pub struct Wal(Arc<Handle>);
 
 /// The second half of opening a WAL, which makes it writable. Dropping it changes nothing.
 pub struct Repair {
-    log: Log,
-    options: LogOptions,
-    pending: Pending,
+    wal: Wal,
+    options: WalOptions,
+    pending: RepairPlan,
 }
 
 struct Handle {
     shared: Arc<Shared>,
     /// `None` before [`Repair::run`] and after the end.
-    writing: Mutex<Option<Loop>>,
+    writer_thread: Mutex<Option<WorkerLoop>>,
     disk: Arc<dyn Disk>,
     /// From this entry on, opening has read all.
-    unread_end: u64,
+    verified_from: u64,
     /// The file and the offset at which the scan found the end.
     scanned_end: (PathBuf, u64),
 }
@@ -319,27 +313,27 @@ struct Shared {
     state: Mutex<State>,
     /// Guards the hint alone, which comes right behind entries, when the log thread has just been woken and holds `state`; taken
     /// after that one.
-    hint: Mutex<Hint>,
+    hint: Mutex<CommitHint>,
     /// The log thread waits without a time limit, so that a hint must wake it.
     is_parked: AtomicBool,
     /// The log thread waits here for requests.
-    work: Bell,
+    work_ready: Notifier,
     /// Callers wait here for room in the queue.
-    room: Condvar,
+    queue_not_full: Condvar,
     written_bytes: AtomicU64,
     fsyncs: AtomicU64,
     cipher: Option<Cipher>,
 }
 
 struct State {
-    queue: Vec<Queued>,
+    queue: Vec<QueuedRequest>,
     queued_bytes: usize,
     closing: bool,
     /// Whether the log fails where it would wait for room.
-    hurries: bool,
+    fail_on_full_disk: bool,
     /// Why the log takes no more.
     failed: Option<String>,
-    index: Index,
+    index: EntryIndex,
     segments: BTreeMap<u32, Arc<Segment>>,
     /// What reads must overlay on the files. `Some` until the repair; the WAL is read-only till then.
     patches: Option<Arc<[Patch]>>,
@@ -348,21 +342,21 @@ struct State {
 }
 
 /// How far the log is committed, as far as it was told.
-struct Hint {
+struct CommitHint {
     newest: Option<Bytes>,
     /// It is in no record yet.
     is_unwritten: bool,
 }
 
-impl Hint {
+impl CommitHint {
     fn take_unwritten(&mut self) -> Option<Bytes> {
         std::mem::take(&mut self.is_unwritten).then(|| self.newest.clone()).flatten()
     }
 }
 
-struct Queued {
+struct QueuedRequest {
     request: Request,
-    done: Done,
+    done: Completion,
 }
 
 enum Request {
@@ -386,29 +380,29 @@ impl Request {
     }
 }
 
-impl Log {
+impl Wal {
     /// Opens the log in an existing directory, or starts one there; everything recovered is durable on return.
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: LogOptions) -> Result<(Self, Recovered), Error> {
-        let (log, recovered, repair) = Self::scan(disk, dir, options)?;
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: WalOptions) -> Result<(Self, WalState), Error> {
+        let (wal, recovered, repair) = Self::scan(disk, dir, options)?;
         repair.run()?;
-        Ok((log, recovered))
+        Ok((wal, recovered))
     }
 
     /// Reads and checks an existing WAL without changing any file. Entries can be read at once;
     /// writes need [`Repair::run`] first. Where there is no WAL and none must exist, creates one.
-    pub fn scan(disk: Arc<dyn Disk>, dir: &Path, options: LogOptions) -> Result<(Self, Recovered, Repair), Error> {
-        let found = match recover::scan(&*disk, dir, &options)? {
-            Some(found) => found,
+    pub fn scan(disk: Arc<dyn Disk>, dir: &Path, options: WalOptions) -> Result<(Self, WalState, Repair), Error> {
+        let scan = match recover::scan(&*disk, dir, &options)? {
+            Some(scan) => scan,
             None if options.must_exist => return Err(Error::Missing { dir: dir.to_owned() }),
             None => {
-                writer::create(&*disk, dir, &options).map_err(at("create a log in", dir))?;
+                writer::create(&*disk, dir, &options).map_err(io_error("create a log in", dir))?;
                 recover::scan(&*disk, dir, &options)?.ok_or_else(|| Error::Missing { dir: dir.to_owned() })?
             }
         };
-        let stream = &found.pending.tail.stream;
-        let recovered = Recovered {
-            first_index: found.index.first(),
-            last: found.index.last(),
+        let stream = &scan.plan.tail.stream;
+        let recovered = WalState {
+            first_index: scan.index.first(),
+            last: scan.index.last(),
             purged: stream.purged.as_ref().map(|(_, id)| id.clone()),
             vote: stream.vote.clone(),
             committed: stream.committed.clone(),
@@ -418,41 +412,41 @@ impl Log {
                 queue: Vec::new(),
                 queued_bytes: 0,
                 closing: false,
-                hurries: false,
+                fail_on_full_disk: false,
                 failed: None,
-                index: found.index,
-                segments: found.segments,
-                patches: Some(found.patches.into()),
+                index: scan.index,
+                segments: scan.segments,
+                patches: Some(scan.patches.into()),
                 purged: recovered.purged.clone(),
                 vote: recovered.vote.clone(),
             }),
-            hint: Mutex::new(Hint { newest: recovered.committed.clone(), is_unwritten: false }),
+            hint: Mutex::new(CommitHint { newest: recovered.committed.clone(), is_unwritten: false }),
             is_parked: AtomicBool::new(false),
-            work: Bell::default(),
-            room: Condvar::new(),
+            work_ready: Notifier::default(),
+            queue_not_full: Condvar::new(),
             written_bytes: AtomicU64::new(0),
             fsyncs: AtomicU64::new(0),
             cipher: options.cipher.clone(),
         });
-        let tail = &found.pending.tail;
-        let (unread_end, scanned_end) = (found.unread_end, (tail.segment.path.clone(), tail.end.offset().into()));
-        let log = Self(Arc::new(Handle { shared, writing: Mutex::new(None), disk, unread_end, scanned_end }));
-        Ok((log.clone(), recovered, Repair { log, options, pending: found.pending }))
+        let tail = &scan.plan.tail;
+        let (verified_from, scanned_end) = (scan.verified_from, (tail.segment.path.clone(), tail.end.offset().into()));
+        let wal = Self(Arc::new(Handle { shared, writer_thread: Mutex::new(None), disk, verified_from, scanned_end }));
+        Ok((wal.clone(), recovered, Repair { wal, options, pending: scan.plan }))
     }
 
     /// An error that blames the end of the WAL, for a caller that has proof of missing entries.
-    pub fn lost_tail(&self, reason: String) -> Error {
+    pub fn lost_tail_error(&self, reason: String) -> Error {
         let (file, offset) = &self.0.scanned_end;
-        recover::damaged(file, *offset, reason)
+        recover::corrupt_at(file, *offset, reason)
     }
 
     /// Reads the entries from `index` on that opening has [passed over](LogOptions::long_bytes). Blocks.
     ///
     /// # Errors
     /// As [`Log::open`] would have given for them.
-    pub fn check_from(&self, index: u64) -> Result<(), Error> {
+    pub fn verify_from(&self, index: u64) -> Result<(), Error> {
         let mut next = index.max(self.first_index());
-        while let Some(last) = self.read(next, self.0.unread_end, READ_BYTES_MAX)?.last() {
+        while let Some(last) = self.read(next, self.0.verified_from, READ_BYTES_MAX)?.last() {
             next = last.index + 1;
         }
         Ok(())
@@ -460,7 +454,7 @@ impl Log {
 
     /// Appends entries, which must follow the last one without a gap, and can be read when this returns. Waits while
     /// the queue is full.
-    pub fn append(&self, entries: Vec<LogEntry>, done: Done) {
+    pub fn append(&self, entries: Vec<LogEntry>, done: Completion) {
         for entry in &entries {
             assert!(entry.payload.len() <= PAYLOAD_BYTES_MAX, "entry {} is too large", entry.index);
         }
@@ -468,12 +462,12 @@ impl Log {
             for entry in &entries {
                 state.index.append(entry.clone());
             }
-            Request::Append(entries, state.index.cut())
+            Request::Append(entries, state.index.generation())
         });
     }
 
     /// Saves the vote; ordered with the entries.
-    pub fn save_vote(&self, vote: Bytes, done: Done) {
+    pub fn save_vote(&self, vote: Bytes, done: Completion) {
         self.submit(done, |state| {
             state.vote = Some(vote.clone());
             Request::Vote(vote)
@@ -484,29 +478,29 @@ impl Log {
     /// log has been idle for a while.
     pub fn save_committed(&self, committed: Bytes) {
         let shared = &self.0.shared;
-        *shared.hint.lock() = Hint { newest: Some(committed), is_unwritten: true };
+        *shared.hint.lock() = CommitHint { newest: Some(committed), is_unwritten: true };
         // The log thread looks for a hint after it has said that it parks, and holds `state` until it sleeps.
         if shared.is_parked.load(Ordering::SeqCst) {
             drop(shared.state.lock());
-            shared.work.ring();
+            shared.work_ready.notify();
         }
     }
 
     /// Removes the entries behind `index`, or all if it is `None`.
-    pub fn truncate_after(&self, index: Option<u64>, done: Done) {
+    pub fn truncate_after(&self, index: Option<u64>, done: Completion) {
         let from = index.map_or(0, |index| index + 1);
         self.submit(done, |state| {
-            let purged = state.index.first();
-            assert!(from >= purged || index.is_none(), "truncate after {index:?}, but {purged} is the first");
-            state.index.truncate_from(from.max(purged));
-            Request::Truncate(from.max(purged))
+            let first = state.index.first();
+            assert!(from >= first || index.is_none(), "truncate after {index:?}, but {first} is the first");
+            state.index.truncate_from(from.max(first));
+            Request::Truncate(from.max(first))
         });
     }
 
     /// Forgets the entries up to `index`; `purged` is the owner's id of that entry, given back at the next opening.
     /// If `index` is past the last entry, the log is empty and goes on behind it. Whole files behind `index` are
     /// freed once the purge is durable.
-    pub fn purge(&self, index: u64, purged: Bytes, done: Done) {
+    pub fn purge(&self, index: u64, purged: Bytes, done: Completion) {
         self.submit(done, |state| {
             state.index.purge_before(index + 1);
             state.purged = Some(purged.clone());
@@ -516,20 +510,20 @@ impl Log {
 
     /// Entries of `start .. end` that there are, at most `bytes_max` bytes of payload but at least one.
     pub fn read(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<LogEntry>, Error> {
-        let (places, in_memory, segments, patches) = {
+        let (locations, in_memory, segments, patches) = {
             let state = self.0.shared.state.lock();
             state.check_readable(start)?;
-            let (places, in_memory) = state.index.select(start, end, bytes_max);
-            let numbers = places.iter().map(|place| place.position.segment());
+            let (locations, in_memory) = state.index.select(start, end, bytes_max);
+            let numbers = locations.iter().map(|location| location.position.segment());
             let segments: BTreeMap<_, _> =
                 numbers.filter_map(|number| Some((number, state.segments.get(&number)?.clone()))).collect();
-            (places, in_memory, segments, state.patches.clone())
+            (locations, in_memory, segments, state.patches.clone())
         };
-        if places.is_empty() {
+        if locations.is_empty() {
             return Ok(in_memory);
         }
-        let mut entries = Vec::with_capacity(places.len() + in_memory.len());
-        let read = read_places(&places, &segments, patches.as_deref().unwrap_or_default(), &mut entries);
+        let mut entries = Vec::with_capacity(locations.len() + in_memory.len());
+        let read = read_entries(&locations, &segments, patches.as_deref().unwrap_or_default(), &mut entries);
         // A purge may have given the file away meanwhile; that is no damage.
         self.0.shared.state.lock().check_readable(start)?;
         // What is known is not passed over: the next start reads this file, and says what is to be done.
@@ -550,23 +544,27 @@ impl Log {
     }
 
     /// What is not encrypted with data key `key`, or not in clear if that is 0.
-    pub fn outdated(&self, key: u64) -> Outdated {
+    pub fn stale_segments(&self, key: u64) -> StaleSegments {
         let state = self.0.shared.state.lock();
-        let outdated = state.segments.values().filter(|segment| segment.header.key != key);
+        let stale = state.segments.values().filter(|segment| segment.header.key != key);
         let (bytes, last) =
-            outdated.fold((0, None), |(bytes, _), segment| (bytes + segment.header.bytes, Some(segment.number())));
-        let last_index = last.map_or(0, |last| state.index.last_in(last));
-        Outdated { bytes, last_index, is_tail: last.is_some() && last == state.segments.keys().next_back().copied() }
+            stale.fold((0, None), |(bytes, _), segment| (bytes + segment.header.bytes, Some(segment.number())));
+        let last_index = last.map_or(0, |last| state.index.last_in_segment(last));
+        StaleSegments {
+            bytes,
+            last_index,
+            includes_active: last.is_some() && last == state.segments.keys().next_back().copied(),
+        }
     }
 
     /// Begins a segment with the current key, if the last one has another: without this, the next write does.
-    pub fn rekey(&self, done: Done) {
+    pub fn rekey(&self, done: Completion) {
         self.submit(done, |_| Request::Rekey);
     }
 
     /// Has the files removed that are kept for reuse, and those that are purged before another segment is begun: little is being
     /// written. They may still be there when the request is done.
-    pub fn remove_spares(&self, done: Done) {
+    pub fn remove_spares(&self, done: Completion) {
         self.submit(done, |_| Request::RemoveSpares);
     }
 
@@ -576,16 +574,16 @@ impl Log {
     }
 
     /// The last entry that stands in one file with this one: purged up to there, the log is rid of that file, unless it is still written.
-    pub fn last_beside(&self, index: u64) -> u64 {
+    pub fn last_index_in_same_segment(&self, index: u64) -> u64 {
         let state = self.0.shared.state.lock();
-        let is_there = (state.index.first()..state.index.next()).contains(&index);
-        let place = is_there.then(|| state.index.select(index, index + 1, 0).0.pop()).flatten();
-        place.map_or(index, |place| state.index.last_in(place.position.segment()))
+        let is_retained = (state.index.first()..state.index.next()).contains(&index);
+        let location = is_retained.then(|| state.index.select(index, index + 1, 0).0.pop()).flatten();
+        location.map_or(index, |location| state.index.last_in_segment(location.position.segment()))
     }
 
     /// Whether a read from this entry on waits for no disk.
-    pub fn is_in_memory(&self, index: u64) -> bool {
-        index >= self.0.shared.state.lock().index.in_memory_from()
+    pub fn is_cached(&self, index: u64) -> bool {
+        index >= self.0.shared.state.lock().index.first_cached()
     }
 
     /// Why the log takes no more, if it has failed; the owner must stop then. A log that was idle fails unasked, and no
@@ -595,20 +593,20 @@ impl Log {
     }
 
     /// From now on a full disk fails the log, which else waits for room: the member ends and must not wait with it.
-    pub fn stop_waiting_for_room(&self) {
-        self.0.shared.state.lock().hurries = true;
-        self.0.shared.work.ring();
+    pub fn stop_waiting_for_space(&self) {
+        self.0.shared.state.lock().fail_on_full_disk = true;
+        self.0.shared.work_ready.notify();
     }
 
     /// Writes what is queued and ends the threads, whoever still has a handle: the log takes no more then. Blocks.
-    pub fn end(&self) {
-        self.0.end();
+    pub fn close(&self) {
+        self.0.close();
     }
 
     /// What [`Log::open`] would find if all requests were durable.
-    pub fn state(&self) -> Recovered {
+    pub fn state(&self) -> WalState {
         let state = self.0.shared.state.lock();
-        Recovered {
+        WalState {
             first_index: state.index.first(),
             last: state.index.last(),
             purged: state.purged.clone(),
@@ -618,25 +616,25 @@ impl Log {
     }
 
     /// Bytes of payload of the entries behind `index`.
-    pub fn bytes_behind(&self, index: u64) -> u64 {
-        self.0.shared.state.lock().index.bytes_behind(index)
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        self.0.shared.state.lock().index.bytes_after(index)
     }
 
     /// The least index behind which the entries have no more than `bytes` of payload.
-    pub fn least_with_behind(&self, bytes: u64) -> u64 {
-        self.0.shared.state.lock().index.least_with_behind(bytes)
+    pub fn purge_index_retaining(&self, bytes: u64) -> u64 {
+        self.0.shared.state.lock().index.purge_index_retaining(bytes)
     }
 
     /// How large the log is.
-    pub fn sizes(&self) -> LogSizes {
+    pub fn sizes(&self) -> WalSizes {
         let shared = &self.0.shared;
         let state = shared.state.lock();
-        let (entry_bytes, tail_bytes) = state.index.bytes();
-        LogSizes {
+        let (entry_bytes, cache_bytes) = state.index.bytes();
+        WalSizes {
             entries: state.index.next() - state.index.first(),
             entry_bytes,
-            tail_bytes: tail_bytes as u64,
-            place_bytes: state.index.place_bytes() as u64,
+            cache_bytes: cache_bytes as u64,
+            offset_table_bytes: state.index.offset_table_bytes() as u64,
             segments: state.segments.len() as u64,
             disk_bytes: state.segments.values().map(|segment| segment.header.bytes).sum(),
             written_bytes: shared.written_bytes.load(Ordering::Relaxed),
@@ -645,12 +643,12 @@ impl Log {
     }
 
     /// Changes the memory and queues the request, in one step; or answers at once if the log has failed.
-    fn submit(&self, done: Done, change: impl FnOnce(&mut State) -> Request) {
+    fn submit(&self, done: Completion, change: impl FnOnce(&mut State) -> Request) {
         let shared = &self.0.shared;
         let mut state = shared.state.lock();
         assert!(state.patches.is_none(), "the WAL is read-only until it is repaired");
         while state.failed.is_none() && state.is_full() {
-            shared.room.wait(&mut state);
+            shared.queue_not_full.wait(&mut state);
         }
         if let Some(failed) = state.failed.clone() {
             drop(state);
@@ -658,11 +656,11 @@ impl Log {
         }
         let request = change(&mut state);
         state.queued_bytes += request.bytes();
-        state.queue.push(Queued { request, done });
+        state.queue.push(QueuedRequest { request, done });
         let is_first = state.queue.len() == 1;
         drop(state);
         if is_first {
-            shared.work.ring();
+            shared.work_ready.notify();
         }
     }
 }
@@ -670,28 +668,30 @@ impl Log {
 impl Repair {
     /// Repairs the tail and starts the writer. Everything that the scan found is durable on return.
     pub fn run(self) -> Result<(), Error> {
-        let Self { log: Log(handle), options, pending } = self;
-        let Handle { shared, disk, writing, .. } = &*handle;
+        let Self { wal: Wal(handle), options, pending } = self;
+        let Handle { shared, disk, writer_thread, .. } = &*handle;
         let (segments, patches) = {
             let state = shared.state.lock();
             (state.segments.clone(), state.patches.clone().unwrap_or_default())
         };
         let tail = repair::repair(&**disk, &segments, &patches, pending)?;
-        let dir = tail.stock.dir.clone();
+        let dir = tail.inventory.dir.clone();
         {
             let mut state = shared.state.lock();
             state.segments.insert(tail.segment.number(), tail.segment.clone());
             state.patches = None;
         }
-        let writer = Writer::new(disk.clone(), tail, shared.clone(), options).map_err(at("start threads for", &dir))?;
-        *writing.lock() = Some(Loop::start("log", writer.run()).map_err(at("start a thread for", &dir))?);
+        let writer =
+            Writer::new(disk.clone(), tail, shared.clone(), options).map_err(io_error("start threads for", &dir))?;
+        *writer_thread.lock() =
+            Some(WorkerLoop::start("log", writer.run()).map_err(io_error("start a thread for", &dir))?);
         Ok(())
     }
 }
 
 impl State {
     fn is_full(&self) -> bool {
-        self.queued_bytes >= memory_budget::LOG_QUEUE.bytes() || self.queue.len() >= QUEUE_REQUESTS_MAX
+        self.queued_bytes >= memory_budget::WAL_QUEUE.bytes() || self.queue.len() >= QUEUE_REQUESTS_MAX
     }
 
     fn check_readable(&self, start: u64) -> Result<(), Error> {
@@ -704,67 +704,69 @@ impl State {
 }
 
 /// Reads entries from disk, several with one call where they stand together.
-fn read_places(
-    places: &[Place],
+fn read_entries(
+    locations: &[EntryLocation],
     segments: &BTreeMap<u32, Arc<Segment>>,
     patches: &[Patch],
     entries: &mut Vec<LogEntry>,
 ) -> Result<(), Error> {
-    let end_of = |place: &Place| {
-        let payload = segments[&place.position.segment()].payload_bytes(place.payload_bytes as usize);
-        place.position.offset() as usize + format::record_bytes(payload)
+    let end_of = |location: &EntryLocation| {
+        let payload = segments[&location.position.segment()].stored_bytes(location.payload_bytes as usize);
+        location.position.offset() as usize + format::record_bytes(payload)
     };
-    let mut rest = places;
+    let mut rest = locations;
     while let Some(first) = rest.first() {
         let start = first.position.offset() as usize;
-        let together = rest.iter().take_while(|place| {
-            place.position.segment() == first.position.segment()
-                && (place.index == first.index || end_of(place) - start <= READ_BYTES_MAX)
+        let adjacent = rest.iter().take_while(|location| {
+            location.position.segment() == first.position.segment()
+                && (location.index == first.index || end_of(location) - start <= READ_BYTES_MAX)
         });
-        let (run, later) = rest.split_at(together.count());
+        let (run, later) = rest.split_at(adjacent.count());
         rest = later;
         let segment = &segments[&first.position.segment()];
         let mut bytes = vec![0; end_of(&run[run.len() - 1]) - start];
-        let read = segment.file.read_at(start as u64, &mut bytes).map_err(unread(&segment.path, start as u64))?;
+        let read = segment.file.read_at(start as u64, &mut bytes).map_err(read_error(&segment.path, start as u64))?;
         bytes.truncate(read);
         patches.iter().for_each(|patch| patch.apply(first.position, &mut bytes));
         let bytes = Bytes::from(bytes);
-        for place in run {
-            entries.push(decode_place(place, segment, &bytes, start)?);
+        for location in run {
+            entries.push(decode_entry(location, segment, &bytes, start)?);
         }
     }
     Ok(())
 }
 
-fn decode_place(place: &Place, segment: &Segment, bytes: &Bytes, start: usize) -> Result<LogEntry, Error> {
-    let offset = place.position.offset() as usize - start;
+fn decode_entry(location: &EntryLocation, segment: &Segment, bytes: &Bytes, start: usize) -> Result<LogEntry, Error> {
+    let offset = location.position.offset() as usize - start;
     let decoded = bytes.get(offset..).and_then(|bytes| Record::decode(bytes, segment.header.epoch));
     match decoded {
-        Some((entry, _)) if entry.kind == Kind::Entry && (entry.index, entry.term) == (place.index, place.term) => {
-            let offset = u64::from(place.position.offset());
+        Some((entry, _))
+            if entry.kind == Kind::Entry && (entry.index, entry.term) == (location.index, location.term) =>
+        {
+            let offset = u64::from(location.position.offset());
             let decrypted =
-                segment.decrypt(&entry).map_err(|reason| recover::damaged(&segment.path, offset, reason))?;
+                segment.decrypt(&entry).map_err(|reason| recover::corrupt_at(&segment.path, offset, reason))?;
             let payload = decrypted.map_or_else(|| bytes.slice_ref(entry.payload), Bytes::from);
             Ok(LogEntry { index: entry.index, term: entry.term, kind: entry.tag, payload })
         }
         _ => {
-            let reason = format!("entry {} is not there as it was written", place.index);
-            Err(recover::damaged(&segment.path, u64::from(place.position.offset()), reason))
+            let reason = format!("entry {} is not there as it was written", location.index);
+            Err(recover::corrupt_at(&segment.path, u64::from(location.position.offset()), reason))
         }
     }
 }
 
 impl Handle {
-    fn end(&self) {
-        let Some(writing) = self.writing.lock().take() else { return };
+    fn close(&self) {
+        let Some(writer_thread) = self.writer_thread.lock().take() else { return };
         let mut state = self.shared.state.lock();
         state.closing = true;
         state.failed.get_or_insert_with(|| "the member has ended".to_owned());
         drop(state);
-        self.shared.work.ring();
-        self.shared.room.notify_all();
+        self.shared.work_ready.notify();
+        self.shared.queue_not_full.notify_all();
         // A completion may have held the last handle, and is called by the log itself.
-        if !writing.join() {
+        if !writer_thread.join() {
             tracing::error!("the log thread panicked");
         }
     }
@@ -772,6 +774,6 @@ impl Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.end();
+        self.close();
     }
 }

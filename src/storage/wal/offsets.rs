@@ -6,23 +6,23 @@ use std::collections::VecDeque;
 use crate::storage::wal::format::Position;
 
 /// Entries in one chunk. Chunks keep growth from ever moving millions of entries under the log's lock.
-const CHUNK: usize = 4096;
+const CHUNK_ENTRIES: usize = 4096;
 
 /// What an entry in memory takes besides its payload, about.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// One entry's place on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct EntryLocation {
     pub index: u64,
     pub term: u64,
     pub position: Position,
     pub payload_bytes: u32,
     /// Truncations before the entry was appended; tells it from a later entry of the same index.
-    pub cut: u32,
+    pub generation: u32,
 }
 
-impl Place {
+impl EntryLocation {
     /// What the entry takes in memory.
     pub fn memory_bytes(&self) -> usize {
         self.payload_bytes as usize + ENTRY_OVERHEAD_BYTES
@@ -37,12 +37,12 @@ struct Slot {
     /// Payload of all entries that ever stood before it, so that the difference of two is what lies between them.
     bytes_before: u64,
     payload_bytes: u32,
-    cut: u32,
+    generation: u32,
 }
 
 /// Entries `first .. next`, without gaps.
 #[derive(Debug, Default)]
-pub(super) struct Places {
+pub(super) struct OffsetTable {
     first: u64,
     len: usize,
     /// All but the last are full; of the first one, `skipped` are gone.
@@ -51,7 +51,7 @@ pub(super) struct Places {
     bytes_end: u64,
 }
 
-impl Places {
+impl OffsetTable {
     /// Nothing yet; the first entry must have index `first`.
     pub fn new(first: u64) -> Self {
         Self { first, ..Self::default() }
@@ -59,7 +59,7 @@ impl Places {
 
     /// What they take in memory.
     pub fn memory_bytes(&self) -> usize {
-        self.chunks.len() * CHUNK * size_of::<Slot>()
+        self.chunks.len() * CHUNK_ENTRIES * size_of::<Slot>()
     }
 
     /// Index of the oldest entry, or of the next one if there is none.
@@ -73,30 +73,30 @@ impl Places {
     }
 
     fn slot(&self, offset: usize) -> &Slot {
-        let at = self.skipped + offset;
-        &self.chunks[at / CHUNK][at % CHUNK]
+        let slot_index = self.skipped + offset;
+        &self.chunks[slot_index / CHUNK_ENTRIES][slot_index % CHUNK_ENTRIES]
     }
 
     /// The entry at `index`, which must be there.
-    pub fn get(&self, index: u64) -> Place {
-        let Slot { term, position, payload_bytes, cut, .. } = *self.slot((index - self.first) as usize);
-        Place { index, term, position, payload_bytes, cut }
+    pub fn get(&self, index: u64) -> EntryLocation {
+        let Slot { term, position, payload_bytes, generation, .. } = *self.slot((index - self.first) as usize);
+        EntryLocation { index, term, position, payload_bytes, generation }
     }
 
     /// The newest entry.
-    pub fn last(&self) -> Option<Place> {
+    pub fn last(&self) -> Option<EntryLocation> {
         (self.len > 0).then(|| self.get(self.next() - 1))
     }
 
     /// Adds an entry, which must have the next index.
-    pub fn push(&mut self, place: Place) {
-        assert_eq!(place.index, self.next(), "entries come without gaps");
-        let Place { term, position, payload_bytes, cut, .. } = place;
-        let slot = Slot { term, position, bytes_before: self.bytes_end, payload_bytes, cut };
+    pub fn push(&mut self, location: EntryLocation) {
+        assert_eq!(location.index, self.next(), "entries come without gaps");
+        let EntryLocation { term, position, payload_bytes, generation, .. } = location;
+        let slot = Slot { term, position, bytes_before: self.bytes_end, payload_bytes, generation };
         match self.chunks.back_mut() {
-            Some(chunk) if chunk.len() < CHUNK => chunk.push(slot),
+            Some(chunk) if chunk.len() < CHUNK_ENTRIES => chunk.push(slot),
             _ => {
-                let mut chunk = Vec::with_capacity(CHUNK);
+                let mut chunk = Vec::with_capacity(CHUNK_ENTRIES);
                 chunk.push(slot);
                 self.chunks.push_back(chunk);
             }
@@ -106,7 +106,7 @@ impl Places {
     }
 
     /// Takes the newest entry out.
-    pub fn pop(&mut self) -> Option<Place> {
+    pub fn pop(&mut self) -> Option<EntryLocation> {
         let last = self.last()?;
         let slot = self.chunks.back_mut().and_then(Vec::pop).expect("no chunk is empty");
         if self.chunks.back().is_some_and(Vec::is_empty) {
@@ -121,26 +121,26 @@ impl Places {
     }
 
     /// Notes where an entry was written, unless it was truncated or purged since.
-    pub fn written(&mut self, index: u64, cut: u32, position: Position) {
+    pub fn mark_written(&mut self, index: u64, generation: u32, position: Position) {
         let Some(offset) = index.checked_sub(self.first).filter(|offset| *offset < self.len as u64) else { return };
-        let at = self.skipped + offset as usize;
-        let slot = &mut self.chunks[at / CHUNK][at % CHUNK];
-        if slot.cut == cut {
+        let slot_index = self.skipped + offset as usize;
+        let slot = &mut self.chunks[slot_index / CHUNK_ENTRIES][slot_index % CHUNK_ENTRIES];
+        if slot.generation == generation {
             slot.position = position;
         }
     }
 
     /// Forgets the entries before `first`; if that is past the end, the next entry is `first`.
     pub fn purge_before(&mut self, first: u64) {
-        let Some(gone) = first.checked_sub(self.first) else { return };
-        if gone >= self.len as u64 {
+        let Some(purged) = first.checked_sub(self.first) else { return };
+        if purged >= self.len as u64 {
             return self.clear(first);
         }
         self.first = first;
-        self.len -= gone as usize;
-        self.skipped += gone as usize;
-        self.chunks.drain(..self.skipped / CHUNK);
-        self.skipped %= CHUNK;
+        self.len -= purged as usize;
+        self.skipped += purged as usize;
+        self.chunks.drain(..self.skipped / CHUNK_ENTRIES);
+        self.skipped %= CHUNK_ENTRIES;
     }
 
     fn clear(&mut self, first: u64) {
@@ -164,12 +164,12 @@ impl Places {
     }
 
     /// Bytes of payload of the entries behind `index`.
-    pub fn bytes_behind(&self, index: u64) -> u64 {
+    pub fn bytes_after(&self, index: u64) -> u64 {
         self.bytes_from((index + 1).saturating_sub(self.first) as usize)
     }
 
     /// The least index behind which the entries have no more than `bytes` of payload.
-    pub fn least_with_behind(&self, bytes: u64) -> u64 {
+    pub fn purge_index_retaining(&self, bytes: u64) -> u64 {
         let (mut from, mut to) = (0, self.len);
         while from < to {
             let middle = usize::midpoint(from, to);
@@ -184,52 +184,70 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_counted_behind_an_entry_and_from_the_end() {
-        let mut places = Places::new(10);
-        let place = |index, payload_bytes| Place { index, term: 1, position: Position(0), payload_bytes, cut: 0 };
+    fn size_queries_account_for_purges() {
+        let mut table = OffsetTable::new(10);
+        let location = |index, payload_bytes| EntryLocation {
+            index,
+            term: 1,
+            position: Position(0),
+            payload_bytes,
+            generation: 0,
+        };
         for (index, bytes) in (10..15).zip([5, 1, 2, 3, 4]) {
-            places.push(place(index, bytes));
+            table.push(location(index, bytes));
         }
-        assert_eq!([0, 9, 10, 13, 14, 99].map(|behind| places.bytes_behind(behind)), [15, 15, 10, 4, 0, 0]);
-        assert_eq!([0, 3, 4, 9, 10, 15, 99].map(|bytes| places.least_with_behind(bytes)), [14, 14, 13, 11, 10, 9, 9]);
-        places.purge_before(13);
-        assert_eq!((places.bytes(), places.bytes_behind(0), places.least_with_behind(99)), (7, 7, 12));
-        places.purge_before(20);
-        assert_eq!((places.bytes(), places.bytes_behind(0), places.least_with_behind(99)), (0, 0, 19));
-        assert_eq!(Places::new(0).least_with_behind(99), 0);
+        assert_eq!([0, 9, 10, 13, 14, 99].map(|index| table.bytes_after(index)), [15, 15, 10, 4, 0, 0]);
+        assert_eq!(
+            [0, 3, 4, 9, 10, 15, 99].map(|bytes| table.purge_index_retaining(bytes)),
+            [14, 14, 13, 11, 10, 9, 9]
+        );
+        table.purge_before(13);
+        assert_eq!((table.bytes(), table.bytes_after(0), table.purge_index_retaining(99)), (7, 7, 12));
+        table.purge_before(20);
+        assert_eq!((table.bytes(), table.bytes_after(0), table.purge_index_retaining(99)), (0, 0, 19));
+        assert_eq!(OffsetTable::new(0).purge_index_retaining(99), 0);
     }
 
     /// As a list with one item after the other has it, over the borders of chunks.
     #[test]
-    fn chunks_do_not_show() {
-        let (mut places, mut model) = (Places::new(3), VecDeque::<Place>::new());
+    fn table_matches_the_model_across_chunk_boundaries() {
+        let (mut table, mut model) = (OffsetTable::new(3), VecDeque::<EntryLocation>::new());
         let mut index = 3;
-        for (pushed, popped, purged) in
-            [(CHUNK, 0, 1), (2 * CHUNK, 5, CHUNK - 2), (1, 1, 0), (CHUNK, 2 * CHUNK, 3), (9, 0, 0)]
-        {
+        for (pushed, popped, purged) in [
+            (CHUNK_ENTRIES, 0, 1),
+            (2 * CHUNK_ENTRIES, 5, CHUNK_ENTRIES - 2),
+            (1, 1, 0),
+            (CHUNK_ENTRIES, 2 * CHUNK_ENTRIES, 3),
+            (9, 0, 0),
+        ] {
             for _ in 0..pushed {
                 let position = Position(index * 7);
-                let place = Place { index, term: index / 9, position, payload_bytes: index as u32 % 50, cut: 0 };
-                places.push(place);
-                model.push_back(place);
+                let location =
+                    EntryLocation { index, term: index / 9, position, payload_bytes: index as u32 % 50, generation: 0 };
+                table.push(location);
+                model.push_back(location);
                 index += 1;
             }
             for _ in 0..popped {
-                assert_eq!(places.pop(), model.pop_back());
+                assert_eq!(table.pop(), model.pop_back());
                 index -= 1;
             }
             model.drain(..purged);
-            places.purge_before(places.first() + purged as u64);
-            assert_eq!((places.len, places.next()), (model.len(), index));
-            assert!(model.iter().all(|place| places.get(place.index) == *place));
-            let behind = |from| -> u64 {
-                model.iter().filter(|place| place.index > from).map(|place| u64::from(place.payload_bytes)).sum()
+            table.purge_before(table.first() + purged as u64);
+            assert_eq!((table.len, table.next()), (model.len(), index));
+            assert!(model.iter().all(|location| table.get(location.index) == *location));
+            let model_bytes_after = |from| -> u64 {
+                model
+                    .iter()
+                    .filter(|location| location.index > from)
+                    .map(|location| u64::from(location.payload_bytes))
+                    .sum()
             };
-            for from in [0, places.first(), places.first() + 1, index - 2, index] {
-                assert_eq!(places.bytes_behind(from), behind(from), "behind {from}");
+            for from in [0, table.first(), table.first() + 1, index - 2, index] {
+                assert_eq!(table.bytes_after(from), model_bytes_after(from), "behind {from}");
             }
         }
-        while places.pop().is_some() {}
-        assert_eq!((places.len, places.bytes()), (0, 0));
+        while table.pop().is_some() {}
+        assert_eq!((table.len, table.bytes()), (0, 0));
     }
 }

@@ -11,9 +11,9 @@ use std::thread::JoinHandle;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::segment::{self, Hurry, Maker, Segment, open_header};
+use super::segment::{self, FillControl, Segment, SegmentBuilder, open_header};
 use super::segment_index;
-use crate::storage::disk_space::look_for;
+use crate::storage::disk_space::require_free_space;
 use crate::storage::encryption::{Cipher, DataKey};
 use crate::storage::fs::{Disk, PAGE_BYTES};
 use crate::storage::wal::format::SegmentHeader;
@@ -22,10 +22,10 @@ use crate::storage::wal::format::SegmentHeader;
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// A purged file is kept for reuse where the disk has room for so many more.
-const SPARE_ONE_IN: u64 = 8;
+const RECYCLE_MIN_FREE_SEGMENTS: u64 = 8;
 
 /// What a [`Preparer`] starts with.
-pub(super) struct Stock {
+pub(super) struct SegmentInventory {
     pub dir: PathBuf,
     pub segment_bytes: u64,
     /// Purged files kept for reuse; more are removed.
@@ -41,28 +41,28 @@ pub(super) struct Stock {
 }
 
 /// Makes and recycles segments; owned by the log thread.
-pub(super) struct Preparer {
-    shop: Arc<Shop>,
+pub(super) struct Preallocator {
+    pool: Arc<SegmentPool>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct Shop {
+struct SegmentPool {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     segment_bytes: u64,
     spares_max: usize,
     cipher: Option<Cipher>,
     /// Held only for moments, never while a file is written.
-    shelf: Mutex<Shelf>,
+    state: Mutex<PoolState>,
     /// Signalled when there is a job, and when one is done.
     changed: Condvar,
 }
 
-struct Shelf {
+struct PoolState {
     jobs: VecDeque<Job>,
     preparing: bool,
     /// The log thread waits for what is being prepared.
-    wanted: bool,
+    writer_waiting: bool,
     ready: Option<Segment>,
     spares: Vec<Spare>,
     /// Whether purged files are kept; not from when the spares were removed until the next segment is taken.
@@ -87,37 +87,37 @@ enum Job {
     RemoveSpares,
 }
 
-impl Preparer {
+impl Preallocator {
     /// Starts the thread if `background`.
-    pub fn start(disk: Arc<dyn Disk>, stock: Stock, background: bool) -> io::Result<Self> {
-        let key = stock.cipher.as_ref().map_or(0, Cipher::current_id);
-        let shelf = Shelf {
+    pub fn start(disk: Arc<dyn Disk>, inventory: SegmentInventory, background: bool) -> io::Result<Self> {
+        let key = inventory.cipher.as_ref().map_or(0, Cipher::current_id);
+        let state = PoolState {
             jobs: VecDeque::new(),
             preparing: false,
-            wanted: false,
-            ready: stock.ready,
-            spares: stock.spares.into_iter().map(|path| Spare { path, key }).collect(),
+            writer_waiting: false,
+            ready: inventory.ready,
+            spares: inventory.spares.into_iter().map(|path| Spare { path, key }).collect(),
             keeps_spares: true,
-            last_epoch: stock.last_epoch,
+            last_epoch: inventory.last_epoch,
             failed: None,
             closing: false,
         };
-        let Stock { dir, segment_bytes, spares_max, cipher, .. } = stock;
-        let (shelf, changed) = (shelf.into(), Condvar::new());
-        let shop = Arc::new(Shop { disk, dir, segment_bytes, spares_max, cipher, shelf, changed });
-        let worker = shop.clone();
+        let SegmentInventory { dir, segment_bytes, spares_max, cipher, .. } = inventory;
+        let (state, changed) = (state.into(), Condvar::new());
+        let pool = Arc::new(SegmentPool { disk, dir, segment_bytes, spares_max, cipher, state, changed });
+        let worker = pool.clone();
         let spawn = || std::thread::Builder::new().name("log-prepare".to_owned()).spawn(move || worker.run());
         let thread = background.then(spawn).transpose()?;
-        Ok(Self { shop, thread })
+        Ok(Self { pool, thread })
     }
 
     /// Asks for segment `number` to be ready soon, written with zeroes or not. Does nothing without a thread, or if it is.
-    pub fn request(&self, number: u32, is_filled: bool) {
-        let mut shelf = self.shop.shelf.lock();
-        if self.thread.is_some() && !shelf.preparing && shelf.ready.is_none() && shelf.failed != Some(number) {
-            shelf.preparing = true;
-            shelf.jobs.push_back(Job::Prepare(number, is_filled));
-            self.shop.changed.notify_all();
+    pub fn request(&self, number: u32, zero_fill: bool) {
+        let mut state = self.pool.state.lock();
+        if self.thread.is_some() && !state.preparing && state.ready.is_none() && state.failed != Some(number) {
+            state.preparing = true;
+            state.jobs.push_back(Job::Prepare(number, zero_fill));
+            self.pool.changed.notify_all();
         }
     }
 
@@ -125,14 +125,14 @@ impl Preparer {
     pub fn take(&self, number: u32, bytes_min: u64, key: Option<&Arc<DataKey>>) -> io::Result<Segment> {
         let key_id = key.map_or(0, |key| key.id());
         let ready = {
-            let mut shelf = self.shop.shelf.lock();
-            shelf.wanted = true;
-            while shelf.preparing {
-                self.shop.changed.wait(&mut shelf);
+            let mut state = self.pool.state.lock();
+            state.writer_waiting = true;
+            while state.preparing {
+                self.pool.changed.wait(&mut state);
             }
-            shelf.wanted = false;
-            shelf.keeps_spares = true;
-            shelf.ready.take()
+            state.writer_waiting = false;
+            state.keeps_spares = true;
+            state.ready.take()
         };
         match ready {
             Some(ready)
@@ -141,13 +141,13 @@ impl Preparer {
                 Ok(ready)
             }
             // Too small for a giant entry, or made before the key changed: the new file replaces it under the same name.
-            _ => match self.shop.make(number, self.shop.segment_bytes.max(bytes_min), key.cloned(), None) {
+            _ => match self.pool.create(number, self.pool.segment_bytes.max(bytes_min), key.cloned(), None) {
                 // What is left of the disk may do for what makes room again.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => self
-                    .shop
-                    .make(number, SMALL_SEGMENT_BYTES.min(self.shop.segment_bytes).max(bytes_min), key.cloned(), None)
-                    .map_err(|_| self.shop.full(error)),
-                made => made,
+                    .pool
+                    .create(number, SMALL_SEGMENT_BYTES.min(self.pool.segment_bytes).max(bytes_min), key.cloned(), None)
+                    .map_err(|_| self.pool.describe_disk_full(error)),
+                result => result,
             },
         }
     }
@@ -155,27 +155,27 @@ impl Preparer {
     /// Takes files that hold nothing needed any more; they must be gone from the log's own list.
     pub fn retire(&self, paths: Vec<PathBuf>) {
         if self.thread.is_none() {
-            return self.shop.retire(paths);
+            return self.pool.retire(paths);
         }
-        self.shop.shelf.lock().jobs.push_back(Job::Retire(paths));
-        self.shop.changed.notify_all();
+        self.pool.state.lock().jobs.push_back(Job::Retire(paths));
+        self.pool.changed.notify_all();
     }
 
     /// Removes the files that are kept for reuse, and keeps no more until the next segment is taken.
     pub fn remove_spares(&self) {
-        self.shop.shelf.lock().keeps_spares = false;
+        self.pool.state.lock().keeps_spares = false;
         if self.thread.is_none() {
-            return self.shop.remove_spares();
+            return self.pool.remove_spares();
         }
-        self.shop.shelf.lock().jobs.push_back(Job::RemoveSpares);
-        self.shop.changed.notify_all();
+        self.pool.state.lock().jobs.push_back(Job::RemoveSpares);
+        self.pool.changed.notify_all();
     }
 }
 
-impl Drop for Preparer {
+impl Drop for Preallocator {
     fn drop(&mut self) {
-        self.shop.shelf.lock().closing = true;
-        self.shop.changed.notify_all();
+        self.pool.state.lock().closing = true;
+        self.pool.changed.notify_all();
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
@@ -184,90 +184,90 @@ impl Drop for Preparer {
     }
 }
 
-impl Shop {
+impl SegmentPool {
     fn run(&self) {
         loop {
             let job = {
-                let mut shelf = self.shelf.lock();
+                let mut state = self.state.lock();
                 loop {
-                    if let Some(job) = shelf.jobs.pop_front() {
+                    if let Some(job) = state.jobs.pop_front() {
                         break job;
                     }
-                    if shelf.closing {
+                    if state.closing {
                         return;
                     }
-                    self.changed.wait(&mut shelf);
+                    self.changed.wait(&mut state);
                 }
             };
             match job {
                 Job::Retire(paths) => self.retire(paths),
                 Job::RemoveSpares => self.remove_spares(),
-                Job::Prepare(number, is_filled) => self.prepare(number, is_filled),
+                Job::Prepare(number, zero_fill) => self.prepare(number, zero_fill),
             }
         }
     }
 
     /// Failing here is no error yet: the log thread tries again when it needs the segment, and reports.
-    fn prepare(&self, number: u32, is_filled: bool) {
-        let hurry = || match *self.shelf.lock() {
-            Shelf { closing: true, .. } => Hurry::GiveUp,
-            Shelf { wanted: true, .. } => Hurry::Skip,
-            _ => Hurry::No,
+    fn prepare(&self, number: u32, zero_fill: bool) {
+        let poll_control = || match *self.state.lock() {
+            PoolState { closing: true, .. } => FillControl::Abort,
+            PoolState { writer_waiting: true, .. } => FillControl::Skip,
+            _ => FillControl::Continue,
         };
         let key = self.cipher.as_ref().and_then(Cipher::current);
-        let fill = is_filled.then_some(&hurry as &dyn Fn() -> Hurry);
-        let made = self.make(number, self.segment_bytes, key, fill).map_err(|error| self.full(error));
-        let mut shelf = self.shelf.lock();
-        shelf.preparing = false;
-        match made {
-            Ok(segment) => shelf.ready = Some(segment),
+        let fill = zero_fill.then_some(&poll_control as &dyn Fn() -> FillControl);
+        let result = self.create(number, self.segment_bytes, key, fill).map_err(|error| self.describe_disk_full(error));
+        let mut state = self.state.lock();
+        state.preparing = false;
+        match result {
+            Ok(segment) => state.ready = Some(segment),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
-                shelf.failed = Some(number);
+                state.failed = Some(number);
                 tracing::warn!(%error, number, "log segment not prepared ahead");
             }
         }
-        drop(shelf);
+        drop(state);
         self.changed.notify_all();
     }
 
     /// Says which disk is full, and how much it lacks.
-    fn full(&self, error: io::Error) -> io::Error {
+    fn describe_disk_full(&self, error: io::Error) -> io::Error {
         if error.kind() != io::ErrorKind::StorageFull {
             return error;
         }
-        look_for(&*self.disk, &self.dir, self.segment_bytes).err().unwrap_or(error)
+        require_free_space(&*self.disk, &self.dir, self.segment_bytes).err().unwrap_or(error)
     }
 
     /// Makes a segment of so many bytes from a spare or anew; with `fill` given, anew means written with zeroes.
-    fn make(
+    fn create(
         &self,
         number: u32,
         bytes: u64,
         key: Option<Arc<DataKey>>,
-        fill: Option<&dyn Fn() -> Hurry>,
+        fill: Option<&dyn Fn() -> FillControl>,
     ) -> io::Result<Segment> {
         let bytes = bytes.next_multiple_of(PAGE_BYTES as u64);
         let key_id = key.as_ref().map_or(0, |key| key.id());
-        let (epoch, spare, outdated) = {
-            let mut shelf = self.shelf.lock();
-            let epoch = segment::epoch_after(shelf.last_epoch);
-            shelf.last_epoch = epoch;
-            let outdated: Vec<Spare> = shelf.spares.extract_if(.., |spare| spare.key != key_id).collect();
-            (epoch, if bytes == self.segment_bytes { shelf.spares.pop() } else { None }, outdated)
+        let (epoch, spare, stale) = {
+            let mut state = self.state.lock();
+            let epoch = segment::epoch_after(state.last_epoch);
+            state.last_epoch = epoch;
+            let stale: Vec<Spare> = state.spares.extract_if(.., |spare| spare.key != key_id).collect();
+            (epoch, if bytes == self.segment_bytes { state.spares.pop() } else { None }, stale)
         };
-        for Spare { path, .. } in outdated {
+        for Spare { path, .. } in stale {
             // The next start removes what stays.
             if let Err(error) = self.disk.remove(&path) {
                 tracing::warn!(%error, file = %path.display(), "a purged log segment with an old key is not removed");
             }
         }
         let header = SegmentHeader::new(number, epoch, bytes, key_id);
-        let maker = Maker { disk: &*self.disk, dir: &self.dir, header, key };
+        let builder = SegmentBuilder { disk: &*self.disk, dir: &self.dir, header, key };
         match (spare, fill) {
-            (Some(spare), _) => maker.recycle(&spare.path),
-            (None, Some(hurry)) => maker.fill(hurry),
-            (None, None) => maker.reserve(None),
+            (Some(spare), _) => builder.recycle(&spare.path),
+            (None, Some(poll_control)) => builder.zero_fill(poll_control),
+            (None, None) => builder.reserve(None),
         }
     }
 
@@ -282,7 +282,7 @@ impl Shop {
 
     /// One that a power cut brings back is a spare as before.
     fn remove_spares(&self) {
-        let spares = std::mem::take(&mut self.shelf.lock().spares);
+        let spares = std::mem::take(&mut self.state.lock().spares);
         for Spare { path, .. } in spares {
             if let Err(error) = self.disk.remove(&path) {
                 tracing::warn!(%error, file = %path.display(), "purged log segment not removed");
@@ -299,12 +299,13 @@ impl Shop {
         let key = self.cipher.as_ref().map_or(0, Cipher::current_id);
         let is_current = header.is_ok_and(|header| header.key == key);
         // On a small or full disk the room is worth more than the time that a spare saves.
-        let has_room = look_for(&*self.disk, &self.dir, SPARE_ONE_IN * self.segment_bytes).is_ok();
-        let is_wanted = {
-            let shelf = self.shelf.lock();
-            shelf.keeps_spares && shelf.spares.len() < self.spares_max
+        let has_space =
+            require_free_space(&*self.disk, &self.dir, RECYCLE_MIN_FREE_SEGMENTS * self.segment_bytes).is_ok();
+        let needs_spare = {
+            let state = self.state.lock();
+            state.keeps_spares && state.spares.len() < self.spares_max
         };
-        if size != self.segment_bytes || !is_current || !has_room || !is_wanted {
+        if size != self.segment_bytes || !is_current || !has_space || !needs_spare {
             self.disk.remove(path)?;
             return self.disk.sync_dir(&self.dir);
         }
@@ -313,7 +314,7 @@ impl Shop {
         let spare = Spare { path: path.with_extension(segment::SPARE), key };
         self.disk.rename(path, &spare.path)?;
         self.disk.sync_dir(&self.dir)?;
-        self.shelf.lock().spares.push(spare);
+        self.state.lock().spares.push(spare);
         Ok(())
     }
 }

@@ -20,68 +20,70 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::index::Index;
-use super::preallocate::Stock;
-use super::segment::{self, FIRST_OFFSET, LOG, NEW, OUTLINE, SPARE, Segment, open_header};
-use super::segment_buf::Image;
-use super::segment_index::{Draft, Outline, Step};
+use super::index::EntryIndex;
+use super::preallocate::SegmentInventory;
+use super::segment::{self, FIRST_OFFSET, LOG, NEW, SEGMENT_INDEX, SPARE, Segment, open_header};
+use super::segment_buf::SegmentBuf;
+use super::segment_index::{IndexOp, SegmentIndex, SegmentIndexBuilder};
 use super::watermark::Watermark;
-use super::{Error, INDEX_MAX, LogEntry, LogOptions, at, unread};
+use super::{Error, INDEX_MAX, LogEntry, WalOptions, io_error, read_error};
 use crate::base::mutants::{Mutant, planted};
 use crate::storage::encryption::{self, Cipher};
 use crate::storage::fs::{Disk, File, PAGE_BYTES, parent_of};
 use crate::storage::wal::format::{
     HeaderError, Kind, Position, RECORD_ALIGN, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader,
-    StreamState, Stub,
+    StreamState, TailPage,
 };
 
 /// The result of a scan.
-pub(super) struct Found {
+pub(super) struct ScanResult {
     /// By number, without gaps; the last one is written next.
     pub segments: BTreeMap<u32, Arc<Segment>>,
-    pub index: Index,
+    pub index: EntryIndex,
     /// All entries from this one on were read.
-    pub unread_end: u64,
+    pub verified_from: u64,
     /// Content that only stubs hold. Readers need it until the repair has written it to its place.
     pub patches: Vec<Patch>,
-    pub pending: Pending,
+    pub plan: RepairPlan,
 }
 
 /// Everything that the repair has to do.
-pub(super) struct Pending {
-    pub tail: Tail,
-    pub ending: Ending,
-    pub rest: Rest,
+pub(super) struct RepairPlan {
+    pub tail: ResumeState,
+    pub contents: TailContents,
+    pub trailing: TrailingSegments,
     /// Unfinished segments and unusable spares.
     pub leftovers: Vec<PathBuf>,
     /// Segments whose entries are purged or were never acknowledged.
     pub unusable: Vec<PathBuf>,
     /// Segments that have an outline but are not full segments of the stream.
-    pub stale_outlines: Vec<PathBuf>,
+    pub stale_indexes: Vec<PathBuf>,
     /// Outlines to write, with the end of each one's segment.
-    pub drafts: Vec<(Draft, Position)>,
+    pub new_indexes: Vec<(SegmentIndexBuilder, Position)>,
 }
 
 /// A page that is incomplete or corrupt at its place, completed from a stub.
 pub(super) struct Patch {
-    pub at: Position,
+    pub position: Position,
     pub page: Bytes,
 }
 
 impl Patch {
     /// Overlays the page on `bytes`, which were read at `start`, where the two overlap.
     pub fn apply(&self, start: Position, bytes: &mut [u8]) {
-        let (from, to) =
-            (self.at.0.max(start.0), (self.at.0 + self.page.len() as u64).min(start.0 + bytes.len() as u64));
+        let (from, to) = (
+            self.position.0.max(start.0),
+            (self.position.0 + self.page.len() as u64).min(start.0 + bytes.len() as u64),
+        );
         if from < to {
             let within = |base: Position| (from - base.0) as usize..(to - base.0) as usize;
-            bytes[within(start)].copy_from_slice(&self.page[within(self.at)]);
+            bytes[within(start)].copy_from_slice(&self.page[within(self.position)]);
         }
     }
 }
 
 /// Where and how the writer goes on.
-pub(super) struct Tail {
+pub(super) struct ResumeState {
     /// The segment written next.
     pub segment: Arc<Segment>,
     /// Of each segment, an index from which on no entry stands in an older one.
@@ -91,20 +93,20 @@ pub(super) struct Tail {
     /// Where the next record goes; everything before is durable.
     pub end: Position,
     /// The highest `durable` that a record states.
-    pub stated: Position,
+    pub recorded_durable: Position,
     /// End of the last record that was promised to anybody.
     pub content_end: Position,
     /// Of the segment written next, so far.
-    pub outline: Draft,
-    pub stock: Stock,
+    pub index_builder: SegmentIndexBuilder,
+    pub inventory: SegmentInventory,
 }
 
 /// Reads the WAL in `dir` without changing it; `None` if there is none yet.
-pub(super) fn scan(disk: &dyn Disk, dir: &Path, options: &LogOptions) -> Result<Option<Found>, Error> {
+pub(super) fn scan(disk: &dyn Disk, dir: &Path, options: &WalOptions) -> Result<Option<ScanResult>, Error> {
     let cipher = options.cipher.as_ref();
-    let files = list(disk, dir, options.segment_bytes(), cipher.map_or(0, Cipher::current_id))?;
+    let files = list_files(disk, dir, options.segment_bytes(), cipher.map_or(0, Cipher::current_id))?;
     let watermark = match &options.watermark {
-        Some(path) => Watermark::read(disk, path).map_err(at("read", path))?,
+        Some(path) => Watermark::read(disk, path).map_err(io_error("read", path))?,
         None => None,
     };
     let Some(last) = files.numbers.last().copied() else {
@@ -120,17 +122,17 @@ pub(super) fn scan(disk: &dyn Disk, dir: &Path, options: &LogOptions) -> Result<
     let mut unusable = Vec::new();
     for number in first..=last {
         match open_segment(disk, dir, number, cipher)? {
-            Opened::Segment(segment) => segments.push(Arc::new(segment)),
-            Opened::NoHeader(path) if number == last && number > first => unusable.push(path),
-            Opened::NoHeader(path) => return Err(damaged(&path, 0, HeaderError::Damaged.to_string())),
+            OpenOutcome::Segment(segment) => segments.push(Arc::new(segment)),
+            OpenOutcome::NoHeader(path) if number == last && number > first => unusable.push(path),
+            OpenOutcome::NoHeader(path) => return Err(corrupt_at(&path, 0, HeaderError::Corrupt.to_string())),
         }
     }
     let headers = segments.iter().map(|segment| segment.header.epoch).chain(files.spare_epochs);
     let last_epoch = headers.max().unwrap_or(0);
     if last_epoch >= u64::MAX / 2 {
-        return Err(damaged(dir, 0, "a segment has the last epoch there is".to_owned()));
+        return Err(corrupt_at(dir, 0, "a segment has the last epoch there is".to_owned()));
     }
-    let stock = Stock {
+    let inventory = SegmentInventory {
         dir: dir.to_owned(),
         segment_bytes: options.segment_bytes(),
         spares_max: options.spares_max,
@@ -141,77 +143,82 @@ pub(super) fn scan(disk: &dyn Disk, dir: &Path, options: &LogOptions) -> Result<
     };
     let (mut replay, used) = replay(disk, &segments, options)?;
     let newest = segments.last().expect("the first segment was read").clone();
-    let rest = segments.split_off(used);
-    let (ending, are_used) = replay.check_tail(&segments, &rest)?;
+    let trailing = segments.split_off(used);
+    let (contents, has_records) = replay.check_tail(&segments, &trailing)?;
     if !planted(Mutant::LostWalTailAccepted) {
-        check_successor(&newest, &files.outlines)?;
+        check_successor(&newest, &files.indexed)?;
         watermark.map_or(Ok(()), |watermark| replay.check_watermark(&segments, watermark))?;
     }
-    let (drafts, mut patches) = (std::mem::take(&mut replay.drafts), std::mem::take(&mut replay.patches));
-    let unread_end = replay.last_unread;
-    let (index, tail) = replay.finish(&segments, stock)?;
-    patches.extend(patches_of(&tail.segment, &ending.bytes, &ending.stubs));
+    let (new_indexes, mut patches) = (std::mem::take(&mut replay.new_indexes), std::mem::take(&mut replay.patches));
+    let verified_from = replay.last_skipped;
+    let (index, tail) = replay.finish(&segments, inventory)?;
+    patches.extend(patches_of(&tail.segment, &contents.bytes, &contents.tail_pages));
     // The tail goes on, so an outline of it would no longer be true.
     let full = first..tail.segment.number();
     let path_of = |number: &u32| segment::path(dir, *number, LOG);
-    let stale_outlines = files.outlines.iter().filter(|number| !full.contains(number)).map(path_of).collect();
+    let stale_indexes = files.indexed.iter().filter(|number| !full.contains(number)).map(path_of).collect();
     unusable.extend(files.numbers.iter().filter(|number| **number < first).map(path_of));
-    let rest = rest.into_iter().zip(are_used).collect();
-    Ok(Some(Found {
+    let trailing = trailing.into_iter().zip(has_records).collect();
+    Ok(Some(ScanResult {
         segments: segments.into_iter().map(|segment| (segment.number(), segment)).collect(),
-        unread_end: unread_end.map_or(0, |number| index.last_in(number) + 1),
+        verified_from: verified_from.map_or(0, |number| index.last_in_segment(number) + 1),
         index,
         patches,
-        pending: Pending { tail, ending, rest, leftovers: files.leftovers, unusable, stale_outlines, drafts },
+        plan: RepairPlan { tail, contents, trailing, leftovers: files.leftovers, unusable, stale_indexes, new_indexes },
     }))
 }
 
 /// Checks that no segment is missing after the newest one. The writer creates the outline of a
 /// segment only when the next segment is durable.
-fn check_successor(newest: &Segment, outlines: &[u32]) -> Result<(), Error> {
-    let Some(full) = outlines.iter().find(|number| **number >= newest.number()) else { return Ok(()) };
-    let reason = format!("the file is missing or has no header, but {full:010}.{OUTLINE} shows that it was in use");
-    Err(damaged(&successor(newest), 0, reason))
+fn check_successor(newest: &Segment, indexed: &[u32]) -> Result<(), Error> {
+    let Some(full) = indexed.iter().find(|number| **number >= newest.number()) else { return Ok(()) };
+    let reason =
+        format!("the file is missing or has no header, but {full:010}.{SEGMENT_INDEX} shows that it was in use");
+    Err(corrupt_at(&successor(newest), 0, reason))
 }
 
 fn successor(segment: &Segment) -> PathBuf {
     segment::path(parent_of(&segment.path), segment.number().saturating_add(1), LOG)
 }
 
-fn patches_of<'a>(segment: &'a Segment, bytes: &'a [u8], stubs: &'a [Stub]) -> impl Iterator<Item = Patch> + 'a {
-    stubs.iter().filter(|stub| stub.is_missing).map(|stub| Patch {
-        at: Position::new(segment.number(), stub.offset as u32),
-        page: Bytes::copy_from_slice(&bytes[stub.offset..bytes.len().min(stub.offset + PAGE_BYTES)]),
+fn patches_of<'a>(
+    segment: &'a Segment,
+    bytes: &'a [u8],
+    tail_pages: &'a [TailPage],
+) -> impl Iterator<Item = Patch> + 'a {
+    tail_pages.iter().filter(|tail_page| tail_page.is_missing).map(|tail_page| Patch {
+        position: Position::new(segment.number(), tail_page.offset as u32),
+        page: Bytes::copy_from_slice(&bytes[tail_page.offset..bytes.len().min(tail_page.offset + PAGE_BYTES)]),
     })
 }
 
 /// Goes through the stream, by outlines if it is long; also gives how many of the segments belong to it.
-fn replay(disk: &dyn Disk, segments: &[Arc<Segment>], options: &LogOptions) -> Result<(Replay, usize), Error> {
+fn replay(disk: &dyn Disk, segments: &[Arc<Segment>], options: &WalOptions) -> Result<(Replay, usize), Error> {
     let bytes: u64 = segments.iter().map(|segment| segment.header.bytes).sum();
-    let is_long = options.long_bytes.is_some_and(|long_bytes| bytes >= long_bytes);
-    if is_long {
-        let mut replay = Replay::new(options.tail_bytes_max, is_long);
-        match replay.run(segments, &|segment| Outline::read(disk, segment)) {
-            Ok(used) if replay.last_unread != Some(segments[used - 1].number()) => return Ok((replay, used)),
-            Err(error) if replay.last_unread.is_none() => return Err(error),
+    let use_indexes = options.indexed_scan_min_bytes.is_some_and(|min_bytes| bytes >= min_bytes);
+    if use_indexes {
+        let mut replay = Replay::new(options.cache_bytes_max, use_indexes);
+        match replay.run(segments, &|segment| SegmentIndex::read(disk, segment)) {
+            Ok(used) if replay.last_skipped != Some(segments[used - 1].number()) => return Ok((replay, used)),
+            Err(error) if replay.last_skipped.is_none() => return Err(error),
             Ok(_) | Err(_) => tracing::warn!("the log is not as its outlines say, and is read whole"),
         }
     }
-    let mut replay = Replay::new(options.tail_bytes_max, is_long);
+    let mut replay = Replay::new(options.cache_bytes_max, use_indexes);
     let used = replay.run(segments, &|_| None)?;
     Ok((replay, used))
 }
 
-pub(super) fn damaged(file: &Path, offset: u64, reason: String) -> Error {
+pub(super) fn corrupt_at(file: &Path, offset: u64, reason: String) -> Error {
     Error::Damaged { file: file.to_owned(), offset, reason }
 }
 
 #[derive(Default)]
-struct Files {
+struct WalFiles {
     /// Of segments, ascending.
     numbers: Vec<u32>,
     /// The numbers that have an outline.
-    outlines: Vec<u32>,
+    indexed: Vec<u32>,
     spares: Vec<PathBuf>,
     spare_epochs: Vec<u64>,
     /// See [`Pending::leftovers`].
@@ -219,13 +226,13 @@ struct Files {
 }
 
 /// Classifies the directory's files.
-fn list(disk: &dyn Disk, dir: &Path, segment_bytes: u64, key: u64) -> Result<Files, Error> {
-    let mut files = Files::default();
-    for name in disk.read_dir(dir).map_err(at("list", dir))? {
+fn list_files(disk: &dyn Disk, dir: &Path, segment_bytes: u64, key: u64) -> Result<WalFiles, Error> {
+    let mut files = WalFiles::default();
+    for name in disk.read_dir(dir).map_err(io_error("list", dir))? {
         let path = dir.join(&name);
         match segment::parse_name(&name) {
             Some((number, LOG)) => files.numbers.push(number),
-            Some((number, OUTLINE)) => files.outlines.push(number),
+            Some((number, SEGMENT_INDEX)) => files.indexed.push(number),
             Some((_, NEW)) => files.leftovers.push(path),
             Some((_, SPARE)) => match spare_epoch(disk, &path, segment_bytes, key) {
                 Ok(Some(epoch)) => {
@@ -245,61 +252,61 @@ fn list(disk: &dyn Disk, dir: &Path, segment_bytes: u64, key: u64) -> Result<Fil
 /// back to life under a new header; or with another key, for what is in it is to go.
 fn spare_epoch(disk: &dyn Disk, path: &Path, segment_bytes: u64, key: u64) -> Result<Option<u64>, Error> {
     let (file, header) = open_header(disk, path)?;
-    let len = file.len().map_err(at("read", path))?;
+    let len = file.len().map_err(io_error("read", path))?;
     Ok(header.ok().filter(|header| len == segment_bytes && header.key == key).map(|header| header.epoch))
 }
 
-enum Opened {
+enum OpenOutcome {
     Segment(Segment),
     /// The header is bad, and no record behind it is known to have been acknowledged.
     NoHeader(PathBuf),
 }
 
-fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, cipher: Option<&Cipher>) -> Result<Opened, Error> {
+fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, cipher: Option<&Cipher>) -> Result<OpenOutcome, Error> {
     let path = segment::path(dir, number, LOG);
     let (file, header) = open_header(disk, &path)?;
-    let len = file.len().map_err(at("read", &path))?;
+    let len = file.len().map_err(io_error("read", &path))?;
     let header = match header {
         Ok(header) => header,
         Err(HeaderError::Format(found)) => return Err(Error::Format { file: path, found }),
-        Err(HeaderError::Damaged) => {
-            let bytes = read_whole(&*file, len).map_err(unread(&path, 0))?;
+        Err(HeaderError::Corrupt) => {
+            let bytes = read_sparse(&*file, len).map_err(read_error(&path, 0))?;
             // Records of the file's earlier uses state smaller segment numbers.
-            let strays = stray_records(&bytes, FIRST_OFFSET as usize, None);
-            let promised = strays.iter().any(|durable| *durable > Position::new(number, 0));
-            if promised || len < SEGMENT_HEADER_BYTES as u64 {
-                return Err(damaged(&path, 0, HeaderError::Damaged.to_string()));
+            let durable_positions = probe_records(&bytes, FIRST_OFFSET as usize, None);
+            let has_acknowledged = durable_positions.iter().any(|durable| *durable > Position::new(number, 0));
+            if has_acknowledged || len < SEGMENT_HEADER_BYTES as u64 {
+                return Err(corrupt_at(&path, 0, HeaderError::Corrupt.to_string()));
             }
-            return Ok(Opened::NoHeader(path));
+            return Ok(OpenOutcome::NoHeader(path));
         }
     };
     if header.segment != number {
-        return Err(damaged(&path, 0, format!("it is segment {}, under another's name", header.segment)));
+        return Err(corrupt_at(&path, 0, format!("it is segment {}, under another's name", header.segment)));
     }
     if header.bytes > u64::from(u32::MAX) {
-        return Err(damaged(&path, 0, format!("it says that it was made with {} bytes", header.bytes)));
+        return Err(corrupt_at(&path, 0, format!("it says that it was made with {} bytes", header.bytes)));
     }
     if len < header.bytes {
-        return Err(damaged(&path, len, format!("the file ends there, but was made with {} bytes", header.bytes)));
+        return Err(corrupt_at(&path, len, format!("the file ends there, but was made with {} bytes", header.bytes)));
     }
     let key = cipher.and_then(|cipher| cipher.key(header.key));
-    Ok(Opened::Segment(Segment { header, path, file, key }))
+    Ok(OpenOutcome::Segment(Segment { header, path, file, key }))
 }
 
 /// Pages of zeroes, of which a new segment consists, take no memory: nobody writes to them here.
-fn read_whole(file: &dyn File, len: u64) -> io::Result<Image> {
+fn read_sparse(file: &dyn File, len: u64) -> io::Result<SegmentBuf> {
     static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
-    let mut bytes = Image::zeroed(len as usize)?;
-    let mut piece = ZEROES.to_vec();
+    let mut bytes = SegmentBuf::zeroed(len as usize)?;
+    let mut chunk = ZEROES.to_vec();
     let mut end = 0;
     while end < bytes.len() {
-        let wanted = piece.len().min(bytes.len() - end);
-        let read = file.read_at(end as u64, &mut piece[..wanted])?;
-        if piece[..read] != ZEROES[..read] {
-            bytes[end..end + read].copy_from_slice(&piece[..read]);
+        let chunk_len = chunk.len().min(bytes.len() - end);
+        let read = file.read_at(end as u64, &mut chunk[..chunk_len])?;
+        if chunk[..read] != ZEROES[..read] {
+            bytes[end..end + read].copy_from_slice(&chunk[..read]);
         }
         end += read;
-        if read < wanted {
+        if read < chunk_len {
             break;
         }
     }
@@ -308,8 +315,8 @@ fn read_whole(file: &dyn File, len: u64) -> io::Result<Image> {
 }
 
 /// The same of a segment that is full, into memory that was used before.
-fn read_full(file: &dyn File, len: u64, bytes: Image) -> io::Result<Image> {
-    let mut bytes = bytes.used(len as usize)?;
+fn read_full(file: &dyn File, len: u64, bytes: SegmentBuf) -> io::Result<SegmentBuf> {
+    let mut bytes = bytes.reuse(len as usize)?;
     let read = file.read_at(0, &mut bytes)?;
     bytes.truncate(read);
     Ok(bytes)
@@ -317,9 +324,9 @@ fn read_full(file: &dyn File, len: u64, bytes: Image) -> io::Result<Image> {
 
 /// Finds records by trying, not by following the stream: what each valid one at or behind `from` states as durable,
 /// wherever it begins; of one epoch or of any.
-fn stray_records(bytes: &[u8], from: usize, epoch: Option<u64>) -> Vec<Position> {
+fn probe_records(bytes: &[u8], from: usize, epoch: Option<u64>) -> Vec<Position> {
     const ZEROES: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
-    let mut found = Vec::new();
+    let mut positions = Vec::new();
     let mut offset = from;
     while offset + RECORD_HEADER_BYTES <= bytes.len() {
         if offset.is_multiple_of(PAGE_BYTES) && bytes.get(offset..offset + PAGE_BYTES) == Some(&ZEROES) {
@@ -328,18 +335,18 @@ fn stray_records(bytes: &[u8], from: usize, epoch: Option<u64>) -> Vec<Position>
         }
         let epoch = epoch.unwrap_or_else(|| Record::epoch_of(&bytes[offset..]));
         if let Some((_, durable)) = Record::decode(&bytes[offset..], epoch) {
-            found.push(durable);
+            positions.push(durable);
         }
         offset += RECORD_ALIGN;
     }
-    found
+    positions
 }
 
 /// Whether a segment may have a first record, at its place or in a stub: what is only prepared need not be read whole to see that.
-fn may_begin(segment: &Segment) -> io::Result<bool> {
+fn may_have_start_record(segment: &Segment) -> io::Result<bool> {
     let SegmentHeader { epoch, bytes, .. } = segment.header;
-    let stubs = (segment.header.records_end()..bytes).step_by(PAGE_BYTES);
-    for offset in std::iter::once(u64::from(FIRST_OFFSET)).chain(stubs) {
+    let tail_pages = (segment.header.records_end()..bytes).step_by(PAGE_BYTES);
+    for offset in std::iter::once(u64::from(FIRST_OFFSET)).chain(tail_pages) {
         let mut record = [0; RECORD_HEADER_BYTES];
         segment.file.read_at(offset, &mut record)?;
         if Record::epoch_of(&record) == epoch {
@@ -350,66 +357,66 @@ fn may_begin(segment: &Segment) -> io::Result<bool> {
 }
 
 /// The place behind a record of so many bytes.
-fn behind(segment: &Segment, position: Position, record_bytes: usize) -> Position {
+fn next_position(segment: &Segment, position: Position, record_bytes: usize) -> Position {
     let end = segment.header.next_offset(position.offset() as usize + record_bytes);
     Position::new(segment.number(), end as u32)
 }
 
 /// The segments behind the tail, and whether each has a record.
-pub(super) type Rest = Vec<(Arc<Segment>, bool)>;
+pub(super) type TrailingSegments = Vec<(Arc<Segment>, bool)>;
 
 /// How the tail segment ends.
-pub(super) struct Ending {
+pub(super) struct TailContents {
     /// The bytes of its records, with what the stubs held in its place.
-    pub bytes: Image,
-    pub stubs: Vec<Stub>,
+    pub bytes: SegmentBuf,
+    pub tail_pages: Vec<TailPage>,
     /// Behind the last good record stands something that is to be cut.
     pub is_torn: bool,
 }
 
 /// Reads the stream in order and keeps what it says.
 struct Replay {
-    index: Index,
+    index: EntryIndex,
     stream: StreamState,
     starts: VecDeque<(u32, u64)>,
     end: Position,
-    stated: Position,
+    recorded_durable: Position,
     content_end: Position,
     /// Of the segment read last that has records, the bytes of these and the stubs, for the tail to be checked.
-    bytes: Image,
-    stubs: Vec<Stub>,
-    tail_bytes_max: usize,
+    bytes: SegmentBuf,
+    tail_pages: Vec<TailPage>,
+    cache_bytes_max: usize,
     /// Whether so much follows that nothing of the segment at hand will stay in memory.
     is_old: bool,
     /// Of the segment at hand.
-    outline: Draft,
+    index_builder: SegmentIndexBuilder,
     /// Of a long log, those of the full segments that had to be read, and where these end.
-    drafts: Vec<(Draft, Position)>,
+    new_indexes: Vec<(SegmentIndexBuilder, Position)>,
     /// Of the full segments that were read.
     patches: Vec<Patch>,
-    is_long: bool,
+    use_indexes: bool,
     /// The last segment that was taken from its outline.
-    last_unread: Option<u32>,
+    last_skipped: Option<u32>,
 }
 
 impl Replay {
-    fn new(tail_bytes_max: usize, is_long: bool) -> Self {
+    fn new(cache_bytes_max: usize, use_indexes: bool) -> Self {
         Self {
-            index: Index::new(0, tail_bytes_max),
+            index: EntryIndex::new(0, cache_bytes_max),
             stream: StreamState::default(),
             starts: VecDeque::new(),
             end: Position::default(),
-            stated: Position::default(),
+            recorded_durable: Position::default(),
             content_end: Position::default(),
-            bytes: Image::default(),
-            stubs: Vec::new(),
-            tail_bytes_max,
+            bytes: SegmentBuf::default(),
+            tail_pages: Vec::new(),
+            cache_bytes_max,
             is_old: false,
-            outline: Draft::default(),
-            drafts: Vec::new(),
+            index_builder: SegmentIndexBuilder::default(),
+            new_indexes: Vec::new(),
             patches: Vec::new(),
-            is_long,
-            last_unread: None,
+            use_indexes,
+            last_skipped: None,
         }
     }
 
@@ -417,80 +424,87 @@ impl Replay {
     fn run(
         &mut self,
         segments: &[Arc<Segment>],
-        outline_of: &dyn Fn(&Segment) -> Option<Outline>,
+        read_index: &dyn Fn(&Segment) -> Option<SegmentIndex>,
     ) -> Result<usize, Error> {
-        let mut buffer = Image::default();
+        let mut buffer = SegmentBuf::default();
         for (used, segment) in segments.iter().enumerate() {
             // The last two may be nearly empty.
             let full = segments[used + 1..].split_last_chunk::<2>().map(|(full, _)| full);
             let full_bytes = full.unwrap_or_default().iter().map(|segment| segment.header.bytes).sum::<u64>();
-            self.is_old = full_bytes > self.tail_bytes_max as u64;
+            self.is_old = full_bytes > self.cache_bytes_max as u64;
             let previous = used.checked_sub(1).map(|previous| &*segments[previous]);
             if self.is_old
-                && let Some(outline) = outline_of(segment)
+                && let Some(segment_index) = read_index(segment)
             {
-                self.pass_over(segment, previous, outline)?;
+                self.load_segment_index(segment, previous, segment_index)?;
                 continue;
             }
-            if used > 0 && !may_begin(segment).map_err(unread(&segment.path, 0))? {
+            if used > 0 && !may_have_start_record(segment).map_err(read_error(&segment.path, 0))? {
                 return Ok(used);
             }
             let (file, len) = (&*segment.file, segment.header.bytes);
             let read = match full {
                 Some(_) => read_full(file, len, std::mem::take(&mut buffer)),
-                None => read_whole(file, len),
+                None => read_sparse(file, len),
             };
-            let mut bytes = read.map_err(unread(&segment.path, 0))?;
-            let stubs = segment.header.place_stubs(&mut bytes);
+            let mut bytes = read.map_err(read_error(&segment.path, 0))?;
+            let tail_pages = segment.header.apply_tail_pages(&mut bytes);
             bytes.truncate(segment.header.records_end() as usize);
             let records = bytes.get(FIRST_OFFSET as usize..).unwrap_or_default();
             let first = Record::decode(records, segment.header.epoch);
             let start = first.and_then(|(record, durable)| Some((StreamState::decode(&record)?, record, durable)));
             match start {
-                Some((start, record, durable)) => self.begin(segment, previous, start, (record.bytes(), durable))?,
+                Some((start, record, durable)) => {
+                    self.begin_segment(segment, previous, start, (record.bytes(), durable))?
+                }
                 None if used == 0 => {
                     let reason = "the first record is bad, and no older segment is there".to_owned();
-                    return Err(damaged(&segment.path, u64::from(FIRST_OFFSET), reason));
+                    return Err(corrupt_at(&segment.path, u64::from(FIRST_OFFSET), reason));
                 }
                 None => return Ok(used),
             }
             self.collect_patches(previous);
-            self.records(segment, &bytes)?;
+            self.replay_records(segment, &bytes)?;
             buffer = std::mem::replace(&mut self.bytes, bytes);
-            self.stubs = stubs;
+            self.tail_pages = tail_pages;
         }
         Ok(segments.len())
     }
 
     /// Notes what the stubs of the segment that was read last, which is full, restore of its pages.
     fn collect_patches(&mut self, previous: Option<&Segment>) {
-        if let (Some(previous), stubs) = (previous, std::mem::take(&mut self.stubs)) {
-            self.patches.extend(patches_of(previous, &self.bytes, &stubs));
+        if let (Some(previous), tail_pages) = (previous, std::mem::take(&mut self.tail_pages)) {
+            self.patches.extend(patches_of(previous, &self.bytes, &tail_pages));
         }
     }
 
     /// Takes a segment's entries from its outline; all else that it says, the next one begins with.
-    fn pass_over(&mut self, segment: &Segment, previous: Option<&Segment>, outline: Outline) -> Result<(), Error> {
-        let begun = self.begin(segment, previous, outline.start, (0, Position::default()));
-        self.last_unread = Some(segment.number());
-        begun?;
+    fn load_segment_index(
+        &mut self,
+        segment: &Segment,
+        previous: Option<&Segment>,
+        segment_index: SegmentIndex,
+    ) -> Result<(), Error> {
+        let result = self.begin_segment(segment, previous, segment_index.start, (0, Position::default()));
+        self.last_skipped = Some(segment.number());
+        result?;
         self.collect_patches(previous);
-        for step in outline.steps {
-            match step {
-                Step::Entry { term, offset, payload_bytes } => {
+        for op in segment_index.ops {
+            match op {
+                IndexOp::Entry { term, offset, payload_bytes } => {
                     let position = Position::new(segment.number(), offset);
-                    let payload_bytes = segment.plain_bytes(payload_bytes as usize) as u32;
+                    let payload_bytes = segment.plaintext_bytes(payload_bytes as usize) as u32;
                     self.index.append_on_disk(self.index.next(), term, position, payload_bytes);
                 }
-                Step::Truncate(index) => self.truncate_from(index),
-                Step::Purge(index) => self.index.purge_before(index + 1),
+                IndexOp::Truncate(index) => self.truncate_from(index),
+                IndexOp::Purge(index) => self.index.purge_before(index + 1),
             }
         }
-        self.end = outline.end;
+        self.end = segment_index.end;
         Ok(())
     }
 
-    fn begin(
+    fn begin_segment(
         &mut self,
         segment: &Segment,
         previous: Option<&Segment>,
@@ -501,39 +515,40 @@ impl Replay {
             if start.previous_end != self.end {
                 let reason =
                     format!("the next segment says that this one has valid records up to {}", start.previous_end);
-                return Err(damaged(&previous.path, u64::from(self.end.offset()), reason));
+                return Err(corrupt_at(&previous.path, u64::from(self.end.offset()), reason));
             }
             if start.next_index != self.index.next() {
-                let (next, stated) = (self.index.next(), start.next_index);
-                let reason = format!("it goes on at entry {stated}, but the segment before ends before {next}");
-                return Err(damaged(&segment.path, u64::from(FIRST_OFFSET), reason));
+                let (next, start_index) = (self.index.next(), start.next_index);
+                let reason = format!("it goes on at entry {start_index}, but the segment before ends before {next}");
+                return Err(corrupt_at(&segment.path, u64::from(FIRST_OFFSET), reason));
             }
         } else {
-            self.index = Index::new(start.next_index, self.tail_bytes_max);
+            self.index = EntryIndex::new(start.next_index, self.cache_bytes_max);
         }
-        let before = std::mem::replace(&mut self.outline, Draft::new(&segment.header, &start));
-        if self.is_long && previous.is_some_and(|previous| self.last_unread != Some(previous.number())) {
-            self.drafts.push((before, self.end));
+        let previous_index =
+            std::mem::replace(&mut self.index_builder, SegmentIndexBuilder::new(&segment.header, &start));
+        if self.use_indexes && previous.is_some_and(|previous| self.last_skipped != Some(previous.number())) {
+            self.new_indexes.push((previous_index, self.end));
         }
         self.starts.push_back((segment.number(), start.next_index));
         let purged = start.purged.as_ref().map_or(0, |(index, _)| *index);
         let first = Position::new(segment.number(), FIRST_OFFSET);
         self.check_index(segment, first, start.next_index.max(purged))?;
         self.stream = start;
-        self.check_stated(segment, first, durable)?;
-        self.end = behind(segment, first, start_bytes);
+        self.track_durable(segment, first, durable)?;
+        self.end = next_position(segment, first, start_bytes);
         self.content_end = self.end;
         Ok(())
     }
 
     /// Reads the records behind a segment's first, to the first bad one.
-    fn records(&mut self, segment: &Segment, bytes: &[u8]) -> Result<(), Error> {
+    fn replay_records(&mut self, segment: &Segment, bytes: &[u8]) -> Result<(), Error> {
         while let Some((record, durable)) = Record::decode(&bytes[self.end.offset() as usize..], segment.header.epoch) {
-            self.check_stated(segment, self.end, durable)?;
+            self.track_durable(segment, self.end, durable)?;
             self.check_index(segment, self.end, record.index.max(record.term))?;
-            self.record(segment, &record)?;
-            self.outline.note(&record, self.end);
-            self.end = behind(segment, self.end, record.bytes());
+            self.apply_record(segment, &record)?;
+            self.index_builder.add(&record, self.end);
+            self.end = next_position(segment, self.end, record.bytes());
             if !matches!(record.kind, Kind::Durable | Kind::Committed) {
                 self.content_end = self.end;
             }
@@ -542,12 +557,12 @@ impl Replay {
     }
 
     /// Notes what the record at `position` states as durable, which was written before it.
-    fn check_stated(&mut self, segment: &Segment, position: Position, durable: Position) -> Result<(), Error> {
+    fn track_durable(&mut self, segment: &Segment, position: Position, durable: Position) -> Result<(), Error> {
         if durable > position {
             let reason = format!("the record there says that {durable} was reached before it");
-            return Err(damaged(&segment.path, u64::from(position.offset()), reason));
+            return Err(corrupt_at(&segment.path, u64::from(position.offset()), reason));
         }
-        self.stated = self.stated.max(durable);
+        self.recorded_durable = self.recorded_durable.max(durable);
         Ok(())
     }
 
@@ -556,33 +571,33 @@ impl Replay {
             return Ok(());
         }
         let reason = format!("the record there speaks of entry {index}");
-        Err(damaged(&segment.path, u64::from(position.offset()), reason))
+        Err(corrupt_at(&segment.path, u64::from(position.offset()), reason))
     }
 
-    fn record(&mut self, segment: &Segment, record: &Record<'_>) -> Result<(), Error> {
+    fn apply_record(&mut self, segment: &Segment, record: &Record<'_>) -> Result<(), Error> {
         let payload = || Bytes::copy_from_slice(record.payload);
         match record.kind {
             Kind::Start => {
                 let reason = "a segment begins again in its middle".to_owned();
-                return Err(damaged(&segment.path, u64::from(self.end.offset()), reason));
+                return Err(corrupt_at(&segment.path, u64::from(self.end.offset()), reason));
             }
-            Kind::Stub => {
+            Kind::TailPage => {
                 let reason = "the beginning of a page stands among the records".to_owned();
-                return Err(damaged(&segment.path, u64::from(self.end.offset()), reason));
+                return Err(corrupt_at(&segment.path, u64::from(self.end.offset()), reason));
             }
             Kind::Entry if record.index != self.index.next() => {
                 let reason = format!("entry {} stands where {} must", record.index, self.index.next());
-                return Err(damaged(&segment.path, u64::from(self.end.offset()), reason));
+                return Err(corrupt_at(&segment.path, u64::from(self.end.offset()), reason));
             }
             // A key is forgotten when what it has encrypted is purged, though the files may be there still: `finish` looks.
-            Kind::Entry if self.is_old || segment.is_sealed() => {
-                let payload_bytes = segment.plain_bytes(record.payload.len()) as u32;
+            Kind::Entry if self.is_old || segment.is_key_missing() => {
+                let payload_bytes = segment.plaintext_bytes(record.payload.len()) as u32;
                 self.index.append_on_disk(record.index, record.term, self.end, payload_bytes);
             }
             Kind::Entry => {
                 let decrypted = segment.decrypt(record);
                 let decrypted =
-                    decrypted.map_err(|reason| damaged(&segment.path, u64::from(self.end.offset()), reason))?;
+                    decrypted.map_err(|reason| corrupt_at(&segment.path, u64::from(self.end.offset()), reason))?;
                 let payload = decrypted.map_or_else(payload, Bytes::from);
                 let entry = LogEntry { index: record.index, term: record.term, kind: record.tag, payload };
                 self.index.append_at(entry, self.end);
@@ -606,45 +621,49 @@ impl Replay {
 
     /// Decides whether what stands behind the end may be cut. `rest` are the segments behind the tail; also gives whether each has a
     /// record.
-    fn check_tail(&mut self, segments: &[Arc<Segment>], rest: &[Arc<Segment>]) -> Result<(Ending, Vec<bool>), Error> {
+    fn check_tail(
+        &mut self,
+        segments: &[Arc<Segment>],
+        trailing: &[Arc<Segment>],
+    ) -> Result<(TailContents, Vec<bool>), Error> {
         let tail = segments.last().expect("the first segment was read");
         let bytes = std::mem::take(&mut self.bytes);
         let from = self.end.offset() as usize;
         let epoch = tail.header.epoch;
         let mut is_torn = bytes.len() - from >= RECORD_HEADER_BYTES && Record::epoch_of(&bytes[from..]) == epoch;
-        for durable in stray_records(&bytes, from, Some(epoch)) {
-            self.check_promise(&tail.path, from, durable)?;
+        for durable in probe_records(&bytes, from, Some(epoch)) {
+            self.check_unacknowledged(&tail.path, from, durable)?;
             is_torn = true;
         }
-        let stubs = std::mem::take(&mut self.stubs);
-        for stub in &stubs {
-            self.check_promise(&tail.path, from, stub.durable)?;
-            self.stated = self.stated.max(stub.durable);
-            is_torn |= stub.end > from;
+        let tail_pages = std::mem::take(&mut self.tail_pages);
+        for tail_page in &tail_pages {
+            self.check_unacknowledged(&tail.path, from, tail_page.durable)?;
+            self.recorded_durable = self.recorded_durable.max(tail_page.durable);
+            is_torn |= tail_page.end > from;
         }
-        let mut are_used = Vec::with_capacity(rest.len());
-        for segment in rest {
-            let bytes = read_whole(&*segment.file, segment.header.bytes).map_err(unread(&segment.path, 0))?;
-            let strays = stray_records(&bytes, FIRST_OFFSET as usize, Some(segment.header.epoch));
-            are_used.push(!strays.is_empty());
-            for durable in strays {
+        let mut has_records = Vec::with_capacity(trailing.len());
+        for segment in trailing {
+            let bytes = read_sparse(&*segment.file, segment.header.bytes).map_err(read_error(&segment.path, 0))?;
+            let durable_positions = probe_records(&bytes, FIRST_OFFSET as usize, Some(segment.header.epoch));
+            has_records.push(!durable_positions.is_empty());
+            for durable in durable_positions {
                 // Past the next segment's start, it is that start which is bad.
-                if durable > Position::new(rest[0].number(), FIRST_OFFSET) {
-                    self.check_promise(&rest[0].path, FIRST_OFFSET as usize, durable)?;
+                if durable > Position::new(trailing[0].number(), FIRST_OFFSET) {
+                    self.check_unacknowledged(&trailing[0].path, FIRST_OFFSET as usize, durable)?;
                 }
-                self.check_promise(&tail.path, from, durable)?;
+                self.check_unacknowledged(&tail.path, from, durable)?;
             }
         }
-        Ok((Ending { bytes, stubs, is_torn }, are_used))
+        Ok((TailContents { bytes, tail_pages, is_torn }, has_records))
     }
 
-    fn check_promise(&self, path: &Path, offset: usize, durable: Position) -> Result<(), Error> {
+    fn check_unacknowledged(&self, path: &Path, offset: usize, durable: Position) -> Result<(), Error> {
         if durable <= self.end {
             return Ok(());
         }
         let reason =
             format!("no valid record stands there, but a later one says that {durable} was reached and synced");
-        Err(damaged(path, offset as u64, reason))
+        Err(corrupt_at(path, offset as u64, reason))
     }
 
     /// Checks that this is the WAL which the watermark describes, and that it reaches that far.
@@ -653,7 +672,7 @@ impl Replay {
         let named = segments.iter().find(|segment| segment.number() == end.segment());
         if let Some(other) = named.filter(|segment| segment.header.epoch != epoch) {
             let reason = "it is not the file that this member wrote: the WAL is from another member or another time";
-            return Err(damaged(&other.path, 0, reason.to_owned()));
+            return Err(corrupt_at(&other.path, 0, reason.to_owned()));
         }
         if end <= self.end {
             return Ok(());
@@ -667,36 +686,40 @@ impl Replay {
         Err(match named {
             Some(_) => {
                 let reason = format!("the file is corrupt or an older copy: {evidence}");
-                damaged(&tail.path, u64::from(self.end.offset()), reason)
+                corrupt_at(&tail.path, u64::from(self.end.offset()), reason)
             }
-            None => damaged(&successor(tail), 0, format!("the file is missing or an older copy: {evidence}")),
+            None => corrupt_at(&successor(tail), 0, format!("the file is missing or an older copy: {evidence}")),
         })
     }
 
-    fn finish(mut self, segments: &[Arc<Segment>], stock: Stock) -> Result<(Index, Tail), Error> {
+    fn finish(
+        mut self,
+        segments: &[Arc<Segment>],
+        inventory: SegmentInventory,
+    ) -> Result<(EntryIndex, ResumeState), Error> {
         let needed_from = self.stream.purged.as_ref().map_or(0, |(index, _)| index + 1);
         if self.index.first() > needed_from {
             let oldest = &segments[0];
             let missing = oldest.path.with_file_name(format!("{:010}.{LOG}", oldest.number().saturating_sub(1)));
             let reason = format!("the file is missing, with entries {} to {}", needed_from, self.index.first() - 1);
-            return Err(damaged(&missing, 0, reason));
+            return Err(corrupt_at(&missing, 0, reason));
         }
         self.index.purge_before(needed_from);
         let is_needed = |segment: &Segment| self.index.first_segment().is_some_and(|first| first <= segment.number());
-        if let Some(sealed) = segments.iter().find(|segment| segment.is_sealed() && is_needed(segment)) {
-            let reason = encryption::Error::Unknown(sealed.header.key).to_string();
-            return Err(damaged(&sealed.path, u64::from(FIRST_OFFSET), reason));
+        if let Some(undecryptable) = segments.iter().find(|segment| segment.is_key_missing() && is_needed(segment)) {
+            let reason = encryption::Error::Unknown(undecryptable.header.key).to_string();
+            return Err(corrupt_at(&undecryptable.path, u64::from(FIRST_OFFSET), reason));
         }
         self.stream.next_index = self.index.next();
-        let tail = Tail {
+        let tail = ResumeState {
             segment: segments.last().expect("the first segment was read").clone(),
             starts: self.starts,
             stream: self.stream,
             end: self.end,
-            stated: self.stated,
+            recorded_durable: self.recorded_durable,
             content_end: self.content_end,
-            outline: self.outline,
-            stock,
+            index_builder: self.index_builder,
+            inventory,
         };
         Ok((self.index, tail))
     }

@@ -8,53 +8,53 @@ use bytes::Bytes;
 
 use super::segment::{self, FIRST_OFFSET, LOG, Segment};
 use super::watermark::Watermark;
-use super::{Error, LogEntry, at};
+use super::{Error, LogEntry, io_error};
 use crate::storage::encryption::Cipher;
-use crate::storage::fs::{Disk, Open, PAGE_BYTES};
+use crate::storage::fs::{Disk, OpenMode, PAGE_BYTES};
 use crate::storage::wal::format::{
     Kind, RECORD_ALIGN, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader, StreamState,
 };
 
 /// What was found.
 #[derive(Default)]
-pub struct Salvaged {
+pub struct SalvageResult {
     /// Entries by their index, in which there may be gaps.
     pub entries: BTreeMap<u64, LogEntry>,
     /// Those that were there, and cannot be decrypted.
-    pub sealed: BTreeSet<u64>,
+    pub undecryptable: BTreeSet<u64>,
     /// Places that cannot be read, though the log went on behind them.
-    pub damage: Vec<String>,
+    pub corruption: Vec<String>,
 }
 
 /// Reads all entries from `from` on that are whole; blocks.
 ///
 /// # Errors
 /// The disk's.
-pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) -> Result<Salvaged, Error> {
-    let mut found = Salvaged::default();
+pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) -> Result<SalvageResult, Error> {
+    let mut result = SalvageResult::default();
     let mut numbers: Vec<u32> =
-        disk.read_dir(dir).map_err(at("list", dir))?.iter().filter_map(|name| number(name)).collect();
+        disk.read_dir(dir).map_err(io_error("list", dir))?.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     for number in numbers {
         let path = segment::path(dir, number, LOG);
-        let file = disk.open(&path, Open::Read).map_err(at("open", &path))?;
-        let mut bytes = vec![0; file.len().map_err(at("read", &path))? as usize];
+        let file = disk.open(&path, OpenMode::Read).map_err(io_error("open", &path))?;
+        let mut bytes = vec![0; file.len().map_err(io_error("read", &path))? as usize];
         for (offset, page) in (0_u64..).step_by(PAGE_BYTES).zip(bytes.chunks_mut(PAGE_BYTES)) {
             // What the disk cannot read any more is as good as damaged; the rest is still wanted.
             if let Err(error) = file.read_at(offset, page) {
                 page.fill(0);
-                found.damage.push(format!("{}: byte {offset}: {error}", path.display()));
+                result.corruption.push(format!("{}: byte {offset}: {error}", path.display()));
             }
         }
         match SegmentHeader::decode(&bytes[..bytes.len().min(SEGMENT_HEADER_BYTES)]) {
             Ok(header) => {
                 let key = cipher.and_then(|cipher| cipher.key(header.key));
-                found.read_segment(&Segment { header, path, file, key }, bytes, from);
+                result.read_segment(&Segment { header, path, file, key }, bytes, from);
             }
-            Err(error) => found.damage.push(format!("{}: {error}", path.display())),
+            Err(error) => result.corruption.push(format!("{}: {error}", path.display())),
         }
     }
-    Ok(found)
+    Ok(result)
 }
 
 /// The last entry that a WAL once held durably, according to its watermark file.
@@ -62,52 +62,52 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) 
 /// # Errors
 /// A transient error of the disk.
 pub fn last_synced(disk: &dyn Disk, watermark: &Path) -> Result<Option<u64>, Error> {
-    let watermark = Watermark::read(disk, watermark).map_err(at("read", watermark))?;
+    let watermark = Watermark::read(disk, watermark).map_err(io_error("read", watermark))?;
     Ok(watermark.and_then(|watermark| watermark.next_index.checked_sub(1)))
 }
 
-fn number(name: &str) -> Option<u32> {
+fn segment_number(name: &str) -> Option<u32> {
     segment::parse_name(name).filter(|(_, extension)| *extension == LOG).map(|(number, _)| number)
 }
 
-impl Salvaged {
+impl SalvageResult {
     fn read_segment(&mut self, segment: &Segment, mut bytes: Vec<u8>, from: u64) {
         let Segment { header, path, .. } = segment;
         // They hold the last pages, which are not written to their place yet.
-        header.place_stubs(&mut bytes);
+        header.apply_tail_pages(&mut bytes);
         bytes.truncate(header.records_end() as usize);
         let mut offset = FIRST_OFFSET as usize;
-        let mut damaged_at = None;
+        let mut corrupt_from = None;
         while offset + RECORD_HEADER_BYTES <= bytes.len() {
             let Some((record, _)) = Record::decode(&bytes[offset..], header.epoch) else {
-                damaged_at.get_or_insert(offset);
+                corrupt_from.get_or_insert(offset);
                 offset += RECORD_ALIGN;
                 continue;
             };
-            if let Some(begin) = damaged_at.take() {
-                self.damage.push(format!("{}: bytes {begin} to {}", path.display(), offset - 1));
+            if let Some(begin) = corrupt_from.take() {
+                self.corruption.push(format!("{}: bytes {begin} to {}", path.display(), offset - 1));
             }
-            if let Err(reason) = self.take(segment, &record, from) {
+            if let Err(reason) = self.apply_record(segment, &record, from) {
                 // Without a key it is the same of every entry.
                 let reason = format!("{}: {reason}", path.display());
-                if self.damage.last() != Some(&reason) {
-                    self.damage.push(reason);
+                if self.corruption.last() != Some(&reason) {
+                    self.corruption.push(reason);
                 }
             }
             offset = header.next_offset(offset + record.bytes());
         }
     }
 
-    fn take(&mut self, segment: &Segment, record: &Record<'_>, from: u64) -> Result<(), String> {
+    fn apply_record(&mut self, segment: &Segment, record: &Record<'_>, from: u64) -> Result<(), String> {
         match record.kind {
             Kind::Entry => {
                 // Another entry stood there, and the record that took it and all behind it away is damaged.
-                if self.entries.get(&record.index).is_some_and(|before| before.term != record.term) {
+                if self.entries.get(&record.index).is_some_and(|existing| existing.term != record.term) {
                     self.truncate(record.index);
                 }
                 if record.index >= from {
                     let decrypted = segment.decrypt(record).inspect_err(|_| {
-                        self.sealed.insert(record.index);
+                        self.undecryptable.insert(record.index);
                     })?;
                     let payload = decrypted.map_or_else(|| Bytes::copy_from_slice(record.payload), Bytes::from);
                     let entry = LogEntry { index: record.index, term: record.term, kind: record.tag, payload };
@@ -121,13 +121,13 @@ impl Salvaged {
                     self.truncate(start.next_index);
                 }
             }
-            Kind::Vote | Kind::Committed | Kind::Purge | Kind::Durable | Kind::Stub => {}
+            Kind::Vote | Kind::Committed | Kind::Purge | Kind::Durable | Kind::TailPage => {}
         }
         Ok(())
     }
 
     fn truncate(&mut self, from: u64) {
         self.entries.split_off(&from);
-        self.sealed.split_off(&from);
+        self.undecryptable.split_off(&from);
     }
 }

@@ -8,13 +8,13 @@ use memmap2::MmapMut;
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Image {
+pub(super) struct SegmentBuf {
     /// `None` where there are no bytes.
     memory: Option<MmapMut>,
     len: usize,
 }
 
-impl Image {
+impl SegmentBuf {
     /// Zeroes, which take no memory until they are written to.
     pub fn zeroed(len: usize) -> io::Result<Self> {
         let memory = if len > 0 { Some(MmapMut::map_anon(len)?) } else { None };
@@ -22,7 +22,7 @@ impl Image {
     }
 
     /// Whatever was there before, for whoever writes to all of it.
-    pub fn used(self, len: usize) -> io::Result<Self> {
+    pub fn reuse(self, len: usize) -> io::Result<Self> {
         match self.memory {
             Some(memory) if memory.len() >= len => Ok(Self { memory: Some(memory), len }),
             _ => Self::zeroed(len),
@@ -30,7 +30,7 @@ impl Image {
     }
 
     /// Puts bytes behind its end, where the segment has room for them.
-    pub fn push(&mut self, bytes: &[u8]) {
+    pub fn extend_from_slice(&mut self, bytes: &[u8]) {
         let end = self.len;
         self.len += bytes.len();
         self[end..].copy_from_slice(bytes);
@@ -42,7 +42,7 @@ impl Image {
     }
 }
 
-impl Deref for Image {
+impl Deref for SegmentBuf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -50,7 +50,7 @@ impl Deref for Image {
     }
 }
 
-impl DerefMut for Image {
+impl DerefMut for SegmentBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
         self.memory.as_mut().map_or(&mut [], |memory| &mut memory[..self.len])
     }

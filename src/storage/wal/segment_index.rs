@@ -17,8 +17,8 @@ use std::path::Path;
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::INDEX_MAX;
-use super::segment::{FIRST_OFFSET, OUTLINE, Segment};
-use crate::storage::fs::{self, Disk, Open};
+use super::segment::{FIRST_OFFSET, SEGMENT_INDEX, Segment};
+use crate::storage::fs::{self, Disk, OpenMode};
 use crate::storage::wal::format::{Kind, Position, Record, SegmentHeader, StreamState};
 
 const FORMAT: u64 = 1;
@@ -33,7 +33,7 @@ const PURGE: u64 = 4;
 
 /// Of a segment that is being written, or read whole.
 #[derive(Default)]
-pub(super) struct Draft {
+pub(super) struct SegmentIndexBuilder {
     bytes: Vec<u8>,
     /// Of the entry before.
     offset: u32,
@@ -41,16 +41,16 @@ pub(super) struct Draft {
 }
 
 /// Of a segment that is full.
-pub(super) struct Outline {
+pub(super) struct SegmentIndex {
     /// What its first record says of its place in the stream, and no more.
     pub start: StreamState,
-    pub steps: Vec<Step>,
+    pub ops: Vec<IndexOp>,
     /// Where its records end.
     pub end: Position,
 }
 
 /// A record that changes which entries there are.
-pub(super) enum Step {
+pub(super) enum IndexOp {
     /// The payload's length is that in the file.
     Entry {
         term: u64,
@@ -61,76 +61,76 @@ pub(super) enum Step {
     Purge(u64),
 }
 
-impl Draft {
+impl SegmentIndexBuilder {
     /// Of a segment that begins so.
     pub fn new(header: &SegmentHeader, start: &StreamState) -> Self {
-        let mut draft = Self { offset: FIRST_OFFSET, ..Self::default() };
-        draft.put([FORMAT, header.segment.into(), header.epoch, start.previous_end.0, start.next_index]);
-        draft
+        let mut builder = Self { offset: FIRST_OFFSET, ..Self::default() };
+        builder.put_varints([FORMAT, header.segment.into(), header.epoch, start.previous_end.0, start.next_index]);
+        builder
     }
 
     /// Takes the segment's next record.
-    pub fn note(&mut self, record: &Record<'_>, position: Position) {
+    pub fn add(&mut self, record: &Record<'_>, position: Position) {
         match record.kind {
             Kind::Entry => {
                 if std::mem::replace(&mut self.term, record.term) != record.term {
-                    self.put([TERM, record.term]);
+                    self.put_varints([TERM, record.term]);
                 }
-                let before = std::mem::replace(&mut self.offset, position.offset());
-                self.put([ENTRY, (position.offset() - before).into(), record.payload.len() as u64]);
+                let previous = std::mem::replace(&mut self.offset, position.offset());
+                self.put_varints([ENTRY, (position.offset() - previous).into(), record.payload.len() as u64]);
             }
-            Kind::Truncate => self.put([TRUNCATE, record.index]),
-            Kind::Purge => self.put([PURGE, record.index]),
-            Kind::Start | Kind::Vote | Kind::Committed | Kind::Durable | Kind::Stub => {}
+            Kind::Truncate => self.put_varints([TRUNCATE, record.index]),
+            Kind::Purge => self.put_varints([PURGE, record.index]),
+            Kind::Start | Kind::Vote | Kind::Committed | Kind::Durable | Kind::TailPage => {}
         }
     }
 
     /// Puts it beside its segment, whose records up to `end` are all that it will have, and are durable at their places. Failing costs a
     /// start some time.
-    pub fn leave(mut self, disk: &dyn Disk, segment: &Segment, end: Position) {
-        self.put([END, end.0]);
+    pub fn write(mut self, disk: &dyn Disk, segment: &Segment, end: Position) {
+        self.put_varints([END, end.0]);
         let crc = crc32fast::hash(&self.bytes);
         self.bytes.extend_from_slice(&crc.to_le_bytes());
-        let path = segment.path.with_extension(OUTLINE);
-        if let Err(error) = disk.open(&path, Open::Create).and_then(|file| file.write_at(0, &self.bytes)) {
+        let path = segment.path.with_extension(SEGMENT_INDEX);
+        if let Err(error) = disk.open(&path, OpenMode::Create).and_then(|file| file.write_at(0, &self.bytes)) {
             tracing::debug!(%error, file = %path.display(), "a log segment has no outline, and is read whole at a start");
         }
     }
 
-    fn put<const N: usize>(&mut self, numbers: [u64; N]) {
+    fn put_varints<const N: usize>(&mut self, numbers: [u64; N]) {
         for number in numbers {
             encode_varint(number, &mut self.bytes);
         }
     }
 }
 
-impl Outline {
+impl SegmentIndex {
     /// That of this very segment, if it is there and whole.
     pub fn read(disk: &dyn Disk, segment: &Segment) -> Option<Self> {
-        let bytes = fs::read(disk, &segment.path.with_extension(OUTLINE)).ok()?;
+        let bytes = fs::read(disk, &segment.path.with_extension(SEGMENT_INDEX)).ok()?;
         let (bytes, crc) = bytes.split_last_chunk::<CRC_BYTES>()?;
         (crc32fast::hash(bytes) == u32::from_le_bytes(*crc)).then(|| Self::decode(bytes, &segment.header))?
     }
 
     fn decode(mut rest: &[u8], header: &SegmentHeader) -> Option<Self> {
-        let mut up_to = |most: u64| decode_varint(&mut rest).ok().filter(|number| *number <= most);
+        let mut read_varint = |max: u64| decode_varint(&mut rest).ok().filter(|number| *number <= max);
         for expected in [FORMAT, header.segment.into(), header.epoch] {
-            up_to(u64::MAX).filter(|found| *found == expected)?;
+            read_varint(u64::MAX).filter(|actual| *actual == expected)?;
         }
-        let (previous_end, next_index) = (Position(up_to(u64::MAX)?), up_to(INDEX_MAX)?);
+        let (previous_end, next_index) = (Position(read_varint(u64::MAX)?), read_varint(INDEX_MAX)?);
         let start = StreamState { previous_end, next_index, ..StreamState::default() };
-        let (mut steps, mut offset, mut term) = (Vec::new(), u64::from(FIRST_OFFSET), 0);
+        let (mut ops, mut offset, mut term) = (Vec::new(), u64::from(FIRST_OFFSET), 0);
         loop {
-            match up_to(u64::MAX)? {
-                END => return Some(Self { start, steps, end: Position(up_to(u64::MAX)?) }),
+            match read_varint(u64::MAX)? {
+                END => return Some(Self { start, ops, end: Position(read_varint(u64::MAX)?) }),
                 ENTRY => {
-                    offset += up_to(header.bytes.checked_sub(offset)?)?;
-                    let payload_bytes = up_to(header.bytes - offset)?.try_into().ok()?;
-                    steps.push(Step::Entry { term, offset: offset.try_into().ok()?, payload_bytes });
+                    offset += read_varint(header.bytes.checked_sub(offset)?)?;
+                    let payload_bytes = read_varint(header.bytes - offset)?.try_into().ok()?;
+                    ops.push(IndexOp::Entry { term, offset: offset.try_into().ok()?, payload_bytes });
                 }
-                TERM => term = up_to(INDEX_MAX)?,
-                TRUNCATE => steps.push(Step::Truncate(up_to(INDEX_MAX)?)),
-                PURGE => steps.push(Step::Purge(up_to(INDEX_MAX)?)),
+                TERM => term = read_varint(INDEX_MAX)?,
+                TRUNCATE => ops.push(IndexOp::Truncate(read_varint(INDEX_MAX)?)),
+                PURGE => ops.push(IndexOp::Purge(read_varint(INDEX_MAX)?)),
                 _ => return None,
             }
         }
@@ -139,7 +139,7 @@ impl Outline {
 
 /// Removes the outline of the segment at this path, if it has one.
 pub(super) fn remove(disk: &dyn Disk, segment: &Path) -> io::Result<()> {
-    let path = segment.with_extension(OUTLINE);
+    let path = segment.with_extension(SEGMENT_INDEX);
     if !disk.exists(&path)? {
         return Ok(());
     }

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 
-use crate::storage::fs::{Disk, File, Open, is_passing};
+use crate::storage::fs::{Disk, File, OpenMode, is_transient};
 use crate::storage::wal::format::Position;
 
 const MAGIC: &[u8; 8] = b"kelsonwm";
@@ -46,9 +46,9 @@ impl Watermark {
     /// Only transient ones, such as too many open files: the check must not be skipped for them.
     pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Self>> {
         let mut bytes = [0; FILE_BYTES];
-        match disk.open(path, Open::Read).and_then(|file| file.read_at(0, &mut bytes)) {
+        match disk.open(path, OpenMode::Read).and_then(|file| file.read_at(0, &mut bytes)) {
             Ok(_) => Ok(Self::decode(&bytes)),
-            Err(error) if is_passing(&error) => Err(error),
+            Err(error) if is_transient(&error) => Err(error),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => {
                 tracing::warn!(%error, file = %path.display(), "cannot read the WAL watermark; ignoring it");
@@ -108,8 +108,10 @@ impl WatermarkFile {
     fn write(&mut self, watermark: Watermark) -> io::Result<()> {
         let file = match &self.file {
             Some(file) => file,
-            None => self.file.insert(match self.disk.open(&self.path, Open::Write) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => self.disk.open(&self.path, Open::Create)?,
+            None => self.file.insert(match self.disk.open(&self.path, OpenMode::Write) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    self.disk.open(&self.path, OpenMode::Create)?
+                }
                 opened => opened?,
             }),
         };

@@ -8,18 +8,18 @@ use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::raft;
 use crate::state::Command;
 
-async fn put(cluster: &Cluster, number: usize, key: &str) -> Result<i64, tonic::Status> {
+async fn put(cluster: &Cluster, index: usize, key: &str) -> Result<i64, tonic::Status> {
     let request = pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..pb::PutRequest::default() };
-    let answer = KvClient::new(cluster.member(number).channel()).put(request).await?.into_inner();
-    Ok(answer.header.unwrap().revision)
+    let response = KvClient::new(cluster.member(index).channel()).put(request).await?.into_inner();
+    Ok(response.header.unwrap().revision)
 }
 
 #[tokio::test]
-async fn clusters_of_every_small_size_start_and_agree() {
+async fn small_clusters_start_and_converge() {
     for size in [1, 2, 3, 5] {
         let cluster = Cluster::start(size).await.unwrap();
-        for number in 0..size {
-            put(&cluster, number, "k").await.unwrap();
+        for index in 0..size {
+            put(&cluster, index, "k").await.unwrap();
         }
         assert_eq!(cluster.await_same_state().await.revision, 1 + size as i64);
         assert_eq!(cluster.membership().len(), size);
@@ -30,7 +30,7 @@ async fn clusters_of_every_small_size_start_and_agree() {
 
 /// Raft hears of no answer that commits nothing, if another one is to come; of the last one it must.
 #[tokio::test]
-async fn a_leader_gets_to_know_how_far_everybody_is() {
+async fn leader_learns_every_followers_match_index() {
     let cluster = Cluster::start(3).await.unwrap();
     let leader = cluster.leader().await;
     for n in 0..100 {
@@ -39,11 +39,11 @@ async fn a_leader_gets_to_know_how_far_everybody_is() {
     let node = cluster.member(leader).server().node();
     for other in cluster.running().into_iter().filter(|&other| other != leader) {
         let id = cluster.member(other).id();
-        let is_known = || {
-            let (last, matched) = node.progress(id);
+        let is_matched = || {
+            let (last, matched) = node.replication_progress(id);
             matched == Some(last)
         };
-        while !is_known() {
+        while !is_matched() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -51,7 +51,7 @@ async fn a_leader_gets_to_know_how_far_everybody_is() {
 }
 
 #[tokio::test]
-async fn a_killed_cluster_comes_back_with_everything_that_was_answered() {
+async fn killed_cluster_keeps_acknowledged_writes() {
     for on_disk in [false, true] {
         let builder = Cluster::builder();
         let mut cluster = if on_disk { builder.on_disk() } else { builder }.start().await.unwrap();
@@ -69,15 +69,15 @@ async fn a_killed_cluster_comes_back_with_everything_that_was_answered() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_alone_again_has_its_snapshot_and_the_log_behind_it() {
+async fn single_member_recovers_from_snapshot_and_wal() {
     let mut cluster =
         Cluster::builder().members(1).config(|config| config.snapshot_catchup_entries = 0).start().await.unwrap();
     for n in 0..10 {
         put(&cluster, 0, &format!("k{n}")).await.unwrap();
     }
     cluster.snapshot(0).await;
-    let log = || cluster.member(0).server().node().log().sizes().entries;
-    while log() > 5 {
+    let wal_entries = || cluster.member(0).server().node().wal().sizes().entries;
+    while wal_entries() > 5 {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     put(&cluster, 0, "behind").await.unwrap();
@@ -87,9 +87,9 @@ async fn a_member_that_is_alone_again_has_its_snapshot_and_the_log_behind_it() {
 }
 
 #[tokio::test]
-async fn a_cut_is_one_way_and_healing_opens_every_way() {
+async fn cut_is_one_way_and_heal_restores_links() {
     let cluster = Cluster::start(3).await.unwrap();
-    let id = |number| cluster.member(number).id();
+    let id = |index| cluster.member(index).id();
     cluster.cut(0, 1);
     assert!(!cluster.links.is_open(id(0), id(1)) && cluster.links.is_open(id(1), id(0)));
     cluster.partition(&[&[0], &[1, 2]]);
@@ -100,7 +100,7 @@ async fn a_cut_is_one_way_and_healing_opens_every_way() {
 }
 
 #[tokio::test]
-async fn members_come_go_stand_still_and_go_on() {
+async fn members_can_be_added_paused_and_removed() {
     let mut cluster = Cluster::start(3).await.unwrap();
     let added = cluster.add_member().await.unwrap();
     put(&cluster, added, "k").await.unwrap();
@@ -121,7 +121,7 @@ async fn members_come_go_stand_still_and_go_on() {
 /// Followers first spoke to each other after five seconds, and five more passed until one of them, leading by then, could take
 /// another member.
 #[tokio::test]
-async fn followers_are_connected_to_each_other_as_soon_as_to_the_leader() {
+async fn followers_connect_to_each_other_promptly() {
     let cluster = Cluster::start(3).await.unwrap();
     let connected_for = |from: usize, to: usize| {
         let node = cluster.member(from).server().node();
@@ -143,28 +143,28 @@ async fn followers_are_connected_to_each_other_as_soon_as_to_the_leader() {
 /// The leader before had begun to remove it. Its next change was made upon that half, so that it had no place in the
 /// membership any more when it was to write the second half of its own: a broken invariant where there are debug assertions.
 #[tokio::test]
-async fn a_leader_whose_removal_is_half_done_finishes_that_before_it_changes_anything() {
+async fn leader_completes_own_pending_removal_before_next_change() {
     let mut cluster = Cluster::start(3).await.unwrap();
     let leader = cluster.leader().await;
-    let (gone, last) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (victim, last) = ((leader + 1) % 3, (leader + 2) % 3);
     let node = cluster.member(leader).server().node().clone();
     node.begin_removal(cluster.member(leader).id()).await;
-    let removal = node.change(Change::Remove(cluster.member(gone).id()));
+    let removal = node.change_membership(Change::Remove(cluster.member(victim).id()));
     tokio::select! {
         reason = cluster.failed() => assert!(reason.contains("permanently removed"), "{reason}"),
         // Whoever leads next has done it.
         _ = async { drop(removal.await); std::future::pending::<()>().await } => unreachable!("for ever"),
     }
     cluster.kill(leader).await;
-    let by = cluster.leader_among(&[gone, last]).await;
-    let members = cluster.member(by).server().node().members();
+    let new_leader = cluster.leader_among(&[victim, last]).await;
+    let members = cluster.member(new_leader).server().node().members();
     assert!(members.iter().all(|member| member.id != cluster.member(leader).id()));
     cluster.shutdown().await;
 }
 
 /// It was called certain that nothing had been proposed; the next leader may have it in its log all the same.
 #[tokio::test]
-async fn what_a_leader_has_proposed_when_it_loses_its_quorum_is_unknown() {
+async fn proposal_outcome_is_unknown_after_quorum_loss() {
     // It is to be the leader still when it is asked, on whatever machine.
     let cluster = Cluster::builder().timing(50, 3000).start().await.unwrap();
     let leader = cluster.leader().await;
@@ -181,33 +181,33 @@ async fn what_a_leader_has_proposed_when_it_loses_its_quorum_is_unknown() {
 
 /// Its answer is lost, and whether it was made nobody knows; it used to be called timed out.
 #[tokio::test]
-async fn a_removal_whose_leader_dies_before_it_answers_is_asked_for_again() {
+async fn removal_is_retried_if_leader_dies() {
     let mut cluster = Cluster::start(3).await.unwrap();
     cluster.await_connections().await;
     let leader = cluster.leader().await;
-    let asked = cluster.member((leader + 1) % 3).server().node().clone();
+    let follower = cluster.member((leader + 1) % 3).server().node().clone();
     let id = cluster.member(leader).id();
     cluster.pause(leader).await;
-    let node = asked.clone();
-    let removal = tokio::spawn(async move { node.change(Change::Remove(id)).await });
+    let node = follower.clone();
+    let removal = tokio::spawn(async move { node.change_membership(Change::Remove(id)).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
     cluster.kill(leader).await;
     removal.await.unwrap().expect("the next leader does it");
-    assert!(asked.members().iter().all(|member| member.id != id));
+    assert!(follower.members().iter().all(|member| member.id != id));
     cluster.shutdown().await;
 }
 
 /// Until it is whole, nothing is decided without a majority of those who were there before.
 #[tokio::test]
-async fn a_removal_that_is_half_done_is_finished_without_being_asked_for_again() {
+async fn joint_removal_completes_without_retry() {
     let mut cluster = Cluster::start(3).await.unwrap();
     let leader = cluster.leader().await;
-    let gone = (leader + 1) % 3;
+    let victim = (leader + 1) % 3;
     let node = cluster.member(leader).server().node().clone();
-    node.begin_removal(cluster.member(gone).id()).await;
+    node.begin_removal(cluster.member(victim).id()).await;
     let reason = cluster.failed().await;
     assert!(reason.contains("permanently removed"), "{reason}");
-    cluster.kill(gone).await;
+    cluster.kill(victim).await;
     // Whoever was removed may know it sooner.
     while node.members().len() != 2 {
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -219,13 +219,14 @@ async fn a_removal_that_is_half_done_is_finished_without_being_asked_for_again()
 /// It had no business to: openraft is no leader any more and still takes what it is given, which ended the member with a
 /// broken invariant where there are debug assertions.
 #[tokio::test]
-async fn a_leader_that_has_removed_itself_changes_the_membership_no_more() {
+async fn removed_leader_makes_no_further_membership_changes() {
     let mut cluster = Cluster::start(2).await.unwrap();
     cluster.await_connections().await;
     let leader = cluster.leader().await;
     let node = cluster.member(leader).server().node().clone();
-    let removal = node.change(Change::Remove(node.status().member_id));
-    let addition = node.change(Change::Add { peer_urls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true });
+    let removal = node.change_membership(Change::Remove(node.status().member_id));
+    let addition =
+        node.change_membership(Change::Add { peer_urls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true });
     let (removed, reason) = tokio::join!(removal, async {
         tokio::select! {
             reason = cluster.failed() => reason,
@@ -242,16 +243,16 @@ async fn a_leader_that_has_removed_itself_changes_the_membership_no_more() {
 
 /// Test runners use all cores, and the usual 1024 are too few for twenty clusters at a time.
 #[tokio::test]
-async fn a_process_may_open_files_for_many_clusters() {
+async fn open_file_limit_is_raised() {
     let limit = getrlimit(Resource::Nofile);
-    let wanted = limit.maximum.unwrap_or(u64::MAX).min(FILES);
-    setrlimit(Resource::Nofile, Rlimit { current: Some(wanted.min(FILES / 4)), ..limit }).unwrap();
+    let wanted = limit.maximum.unwrap_or(u64::MAX).min(OPEN_FILES_TARGET);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(wanted.min(OPEN_FILES_TARGET / 4)), ..limit }).unwrap();
     Cluster::start(1).await.unwrap().shutdown().await;
     assert!(getrlimit(Resource::Nofile).current.is_none_or(|current| current >= wanted));
 }
 
 #[tokio::test]
-async fn the_clusters_client_goes_to_whoever_can_serve() {
+async fn cluster_client_fails_over() {
     let mut cluster = Cluster::start(3).await.unwrap();
     let client = cluster.client();
     client.put("k", "0").await.unwrap();
@@ -264,18 +265,18 @@ async fn the_clusters_client_goes_to_whoever_can_serve() {
     cluster.partition(&[&[0], &[1, 2]]);
     client.put("k", "3").await.unwrap();
     cluster.heal();
-    let own = cluster.member(0).client();
-    assert_eq!(own.get("k").await.unwrap().unwrap().value, "3");
+    let member_client = cluster.member(0).client();
+    assert_eq!(member_client.get("k").await.unwrap().unwrap().value, "3");
     cluster.kill(0).await;
-    assert!(matches!(own.get("k").await, Err(client::Error::NobodyRuns)));
+    assert!(matches!(member_client.get("k").await, Err(client::Error::NobodyRuns)));
     cluster.restart(0).await.unwrap();
-    let found = own.get("k").await.unwrap().unwrap();
-    assert_eq!((found.value, found.mod_revision, found.version), ("3".into(), 5, 4));
+    let kv = member_client.get("k").await.unwrap().unwrap();
+    assert_eq!((kv.value, kv.mod_revision, kv.version), ("3".into(), 5, 4));
 }
 
 /// It ended with its member, and while that was paused it heard nothing of what others took.
 #[tokio::test]
-async fn a_watch_goes_where_its_client_goes_and_misses_nothing() {
+async fn watch_fails_over_without_missing_events() {
     let mut cluster = Cluster::start(3).await.unwrap();
     let client = cluster.client();
     let mut watch = client.watch("k").await.unwrap();
@@ -285,19 +286,19 @@ async fn a_watch_goes_where_its_client_goes_and_misses_nothing() {
     cluster.restart(0).await.unwrap();
     // So that the next watch begins behind it.
     assert_eq!(client.get("k").await.unwrap().unwrap().value, "1");
-    let mut of_paused = client.watch("k").await.unwrap();
+    let mut paused_watch = client.watch("k").await.unwrap();
     cluster.pause(0).await;
     client.put("k", "2").await.unwrap();
     for value in ["0", "1", "2"] {
         assert_eq!(watch.next().await.unwrap().value.unwrap(), value);
     }
-    assert_eq!(of_paused.next().await.unwrap().value.unwrap(), "2");
+    assert_eq!(paused_watch.next().await.unwrap().value.unwrap(), "2");
     cluster.shutdown().await;
 }
 
 /// It counted as paused from then on: nobody led, and the cluster's client was told that no member runs.
 #[tokio::test]
-async fn a_pause_that_nobody_ends_is_over_by_itself() {
+async fn pause_expires_automatically() {
     let mut cluster = Cluster::start(1).await.unwrap();
     cluster.members[0].pause(Duration::from_millis(50)).await;
     cluster.reroute();
@@ -311,24 +312,24 @@ async fn a_pause_that_nobody_ends_is_over_by_itself() {
 }
 
 #[tokio::test]
-async fn a_client_does_all_that_a_test_needs() {
+async fn client_supports_kv_watch_txn_and_lease() {
     use crate::client::{Compare, Error, Event, Op, Txn};
     let cluster = Cluster::start(1).await.unwrap();
     let client = cluster.client();
     let mut watch = client.watch_prefix("a/").await.unwrap();
     // So impatient a client may not live to see its own watch begin.
-    let impatient = client.patience(Duration::from_millis(20));
+    let short_timeout = client.with_timeout(Duration::from_millis(20));
     let mut other = loop {
-        match impatient.watch("b").await {
+        match short_timeout.watch("b").await {
             Err(Error::Late(_)) => {}
-            begun => break begun.unwrap(),
+            result => break result.unwrap(),
         }
     };
     let client = cluster.client();
     for key in ["a/1", "a/2", "c"] {
         client.put(key, "v").await.unwrap();
     }
-    let keys: Vec<_> = client.get_prefix("a/").await.unwrap().into_iter().map(|found| found.key).collect();
+    let keys: Vec<_> = client.get_prefix("a/").await.unwrap().into_iter().map(|kv| kv.key).collect();
     assert_eq!(keys, ["a/1", "a/2"]);
     assert_eq!(client.get_prefix("").await.unwrap().len(), 3);
     assert!(client.delete("a/1").await.unwrap() && !client.delete("a/1").await.unwrap());
@@ -360,8 +361,8 @@ async fn a_client_does_all_that_a_test_needs() {
     assert!(!client.keep_alive(lease).await.unwrap() && client.get("leased").await.unwrap().is_none());
     assert!(client.get("lock").await.unwrap().is_none());
     assert_eq!(client.delete_prefix("").await.unwrap(), 1);
-    let refused = client.put("", "v").await.unwrap_err();
-    assert_eq!(refused.to_string(), "etcdserver: key is not provided");
+    let error = client.put("", "v").await.unwrap_err();
+    assert_eq!(error.to_string(), "etcdserver: key is not provided");
     client.compact(first.revision).await.unwrap();
     let ended = client.watch_prefix_from("", 2).await.unwrap().next().await.unwrap_err();
     assert!(matches!(ended, Error::WatchEnded(_)), "{ended}");
@@ -370,7 +371,7 @@ async fn a_client_does_all_that_a_test_needs() {
 /// Each `#[tokio::test]` has a runtime of its own. The client's connection was in that of the test which had started the cluster: the
 /// others waited in vain, and when that test was over, no call worked any more.
 #[test]
-fn one_cluster_serves_tests_with_runtimes_of_their_own() {
+fn cluster_is_usable_from_several_runtimes() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (first, second) = (runtime(), runtime());
     let mut cluster = first.block_on(Cluster::start(1)).unwrap();
@@ -385,7 +386,7 @@ fn one_cluster_serves_tests_with_runtimes_of_their_own() {
 }
 
 #[test]
-fn a_cluster_serves_a_test_without_a_runtime_and_threads_of_it() {
+fn blocking_cluster_is_usable_from_several_threads() {
     let mut cluster = blocking::Cluster::start(3).unwrap();
     let (client, mut watch) = (cluster.client(), cluster.client_of(1).watch_prefix("").unwrap());
     let writers: Vec<_> = (0..4)
@@ -408,7 +409,7 @@ fn a_cluster_serves_a_test_without_a_runtime_and_threads_of_it() {
 }
 
 #[tokio::test]
-async fn a_directory_takes_one_cluster_of_several_and_a_lone_member_again_and_again() {
+async fn directory_is_reusable_only_by_a_configured_member() {
     let directory = tempfile::tempdir().unwrap();
     let three = || Cluster::builder().directory(directory.path().join("three"));
     let mut cluster = three().start().await.unwrap();
@@ -416,15 +417,15 @@ async fn a_directory_takes_one_cluster_of_several_and_a_lone_member_again_and_ag
     cluster.restart_all(&[0, 1, 2]).await.unwrap();
     assert_eq!(cluster.client().get("k").await.unwrap().unwrap().value, "v");
     cluster.shutdown().await;
-    let refused = three().start().await.err().expect("its members had other addresses").to_string();
-    assert!(refused.contains("member-0") && refused.contains("choose a new directory"), "{refused}");
+    let error = three().start().await.err().expect("its members had other addresses").to_string();
+    assert!(error.contains("member-0") && error.contains("choose a new directory"), "{error}");
 
-    let alone = || {
+    let single = || {
         let data_dir = Some(directory.path().join("alone"));
         Cluster::builder().config(|config| config.data_dir = data_dir).as_configured()
     };
     for version in 1..3 {
-        let mut cluster = alone().start().await.unwrap();
+        let mut cluster = single().start().await.unwrap();
         let client = cluster.client();
         client.put("k", "v").await.unwrap();
         cluster.restart(0).await.unwrap();

@@ -16,17 +16,17 @@ async fn without_elections() -> Cluster {
     let cluster = Cluster::builder().timing(50, 2000).start().await.unwrap();
     cluster.leader().await;
     for number in cluster.running() {
-        cluster.member(number).server().node().forbid_elections();
+        cluster.member(number).server().node().disable_elections();
     }
     cluster
 }
 
-fn assert_is_stopped(refusal: &Status) {
-    assert_eq!((refusal.code(), refusal.message()), (Code::Unavailable, "etcdserver: server stopped"));
+fn assert_is_stopped(error: &Status) {
+    assert_eq!((error.code(), error.message()), (Code::Unavailable, "etcdserver: server stopped"));
 }
 
 #[tokio::test]
-async fn a_leader_that_is_stopped_gives_the_leadership_to_another() {
+async fn stopping_leader_transfers_leadership() {
     let mut cluster = without_elections().await;
     let old = cluster.leader().await;
     cluster.stop(old).await;
@@ -38,47 +38,47 @@ async fn a_leader_that_is_stopped_gives_the_leadership_to_another() {
 
 /// openraft tells it once, and its leader is silent from then on: everybody waited for an election.
 #[tokio::test]
-async fn a_leadership_is_offered_again_when_nobody_has_heard_of_it() {
+async fn lost_leadership_transfer_is_retried() {
     let cluster = without_elections().await;
     let leader = cluster.leader().await;
-    let to = (leader + 1) % 3;
-    cluster.cut(leader, to);
+    let target = (leader + 1) % 3;
+    cluster.cut(leader, target);
     let node = cluster.member(leader).server().node();
     let healing = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         cluster.heal();
     };
-    let (moved, ()) = tokio::join!(node.change(Change::MoveLeader(cluster.member(to).id())), healing);
+    let (moved, ()) = tokio::join!(node.change_membership(Change::MoveLeader(cluster.member(target).id())), healing);
     moved.expect("it hears of it in the end");
-    assert_eq!(cluster.leader().await, to);
+    assert_eq!(cluster.leader().await, target);
     cluster.shutdown().await;
 }
 
 /// Their leader went on looking for somebody to lead after it.
 #[tokio::test]
-async fn members_that_stop_at_the_same_time_wait_for_no_leader() {
+async fn leadership_transfer_ends_when_all_peers_stop() {
     let mut cluster = without_elections().await;
     let leader = cluster.leader().await;
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     // Nobody hears of the offer.
     others.into_iter().for_each(|other| cluster.cut(leader, other));
-    let server = cluster.members[leader].take().unwrap();
+    let server = cluster.members[leader].take_server().unwrap();
     let stopping = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         for other in others {
-            cluster.members[other].take().unwrap().stop().await;
+            cluster.members[other].take_server().unwrap().stop().await;
         }
     };
-    let handing_over = tokio::time::timeout(PATIENCE, server.hand_over(2 * PATIENCE));
-    let (handed_over, ()) = tokio::join!(handing_over, stopping);
-    handed_over.expect("nobody is left");
+    let transfer = tokio::time::timeout(WAIT_TIMEOUT, server.transfer_leadership(2 * WAIT_TIMEOUT));
+    let (transferred, ()) = tokio::join!(transfer, stopping);
+    transferred.expect("nobody is left");
     server.stop().await;
 }
 
 /// The port for other members closed with that for clients, while the next leader was looking for where this member's log agrees with its
 /// own. So what these calls waited for did not come any more, and after a second they were refused.
 #[tokio::test]
-async fn calls_under_way_at_a_leader_that_stops_are_answered() {
+async fn in_flight_calls_complete_when_leader_stops() {
     let mut cluster = without_elections().await;
     let leader = cluster.leader().await;
     let writers: Vec<_> = (0..16)
@@ -87,8 +87,8 @@ async fn calls_under_way_at_a_leader_that_stops_are_answered() {
             let request = pb::PutRequest { key: format!("k{n}").into(), ..pb::PutRequest::default() };
             tokio::spawn(async move {
                 loop {
-                    if let Err(refusal) = client.put(request.clone()).await {
-                        return refusal;
+                    if let Err(error) = client.put(request.clone()).await {
+                        return error;
                     }
                 }
             })
@@ -97,32 +97,32 @@ async fn calls_under_way_at_a_leader_that_stops_are_answered() {
     while cluster.member(leader).server().node().store().revision() < 1000 {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let server = cluster.members[leader].take().unwrap();
-    server.hand_over(PATIENCE).await;
-    server.stop_within(PATIENCE).await;
+    let server = cluster.members[leader].take_server().unwrap();
+    server.transfer_leadership(WAIT_TIMEOUT).await;
+    server.stop_within(WAIT_TIMEOUT).await;
     for writer in writers {
         // In the end there is nobody at that port, which is not the member's word.
-        let refusal = writer.await.unwrap();
-        assert!(!refusal.message().starts_with("etcdserver"), "{refusal}");
+        let error = writer.await.unwrap();
+        assert!(!error.message().starts_with("etcdserver"), "{error}");
     }
     assert_ne!(cluster.leader().await, leader);
     cluster.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_member_that_stops_follows_the_leader_until_its_clients_have_gone() {
+async fn stopping_member_replicates_until_clients_drain() {
     let mut cluster = Cluster::start(3).await.unwrap();
     let leader = cluster.leader().await;
     let stopped = (leader + 1) % 3;
     // A call that ends when its client likes.
-    let (questions, asked) = tokio::sync::mpsc::channel::<ServerReflectionRequest>(1);
+    let (requests, receiver) = tokio::sync::mpsc::channel::<ServerReflectionRequest>(1);
     let mut reflection = ServerReflectionClient::new(cluster.member(stopped).channel());
-    let answers = reflection.server_reflection_info(ReceiverStream::new(asked)).await.unwrap();
+    let responses = reflection.server_reflection_info(ReceiverStream::new(receiver)).await.unwrap();
     let mut health = HealthClient::new(cluster.member(stopped).channel());
     let mut states = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
-    let server = cluster.members[stopped].take().unwrap();
+    let server = cluster.members[stopped].take_server().unwrap();
     let node = server.node().clone();
-    let stopping = tokio::spawn(server.stop_within(PATIENCE));
+    let stopping = tokio::spawn(server.stop_within(WAIT_TIMEOUT));
     while states.message().await.unwrap().unwrap().status != ServingStatus::NotServing as i32 {}
 
     // Whoever leads has to begin the stream of entries anew.
@@ -135,43 +135,43 @@ async fn a_member_that_stops_follows_the_leader_until_its_clients_have_gone() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(PATIENCE, following).await.expect("it is still let in");
-    drop((questions, answers, reflection, node));
+    tokio::time::timeout(WAIT_TIMEOUT, following).await.expect("it is still let in");
+    drop((requests, responses, reflection, node));
     stopping.await.unwrap();
     cluster.shutdown().await;
 }
 
 /// It waited for a second, and left nothing of that for the state that the next process begins with.
 #[tokio::test]
-async fn a_member_that_stops_waits_for_no_client_that_renews_leases() {
+async fn shutdown_does_not_wait_for_keepalive_streams() {
     let mut cluster = Cluster::start(1).await.unwrap();
-    let (requests, asked) = tokio::sync::mpsc::channel(1);
+    let (requests, receiver) = tokio::sync::mpsc::channel(1);
     requests.send(pb::LeaseKeepAliveRequest { id: 1 }).await.unwrap();
     let mut client = LeaseClient::new(cluster.member(0).channel());
-    let mut answers = client.lease_keep_alive(ReceiverStream::new(asked)).await.unwrap().into_inner();
-    assert_eq!(answers.message().await.unwrap().unwrap().ttl, 0, "there is no such lease");
-    cluster.members[0].take().unwrap().stop_within(PATIENCE).await;
-    assert_is_stopped(&answers.message().await.unwrap_err());
+    let mut responses = client.lease_keep_alive(ReceiverStream::new(receiver)).await.unwrap().into_inner();
+    assert_eq!(responses.message().await.unwrap().unwrap().ttl, 0, "there is no such lease");
+    cluster.members[0].take_server().unwrap().stop_within(WAIT_TIMEOUT).await;
+    assert_is_stopped(&responses.message().await.unwrap_err());
     drop(requests);
 }
 
 /// As long as they were there it waited, for up to a second and a half.
 #[tokio::test]
-async fn a_member_that_stops_waits_for_nobody_who_watches_its_health() {
+async fn shutdown_does_not_wait_for_health_watchers() {
     let mut cluster = Cluster::start(1).await.unwrap();
     let mut health = HealthClient::new(cluster.member(0).channel());
     let mut states = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
     for status in [ServingStatus::Serving, ServingStatus::NotServing] {
         assert_eq!(states.message().await.unwrap().unwrap().status, status as i32);
-        if let Some(member) = cluster.members[0].take() {
-            member.stop_within(PATIENCE).await;
+        if let Some(member) = cluster.members[0].take_server() {
+            member.stop_within(WAIT_TIMEOUT).await;
         }
     }
     assert_is_stopped(&states.message().await.unwrap_err());
 }
 
 #[tokio::test]
-async fn calls_that_nobody_can_answer_are_refused_when_their_member_stops() {
+async fn shutdown_rejects_calls_that_lack_a_quorum() {
     let mut cluster = Cluster::start(3).await.unwrap();
     let member = (cluster.leader().await + 1) % 3;
     cluster.partition(&[]);

@@ -4,7 +4,7 @@ use super::*;
 
 async fn assert_connects(files: &Files, case: &str) {
     let transports = open(&files.config()).unwrap_or_else(|error| panic!("{case}: {error}"));
-    let (connected, accepted) = meet(&transports.dialer, &transports.peer.unwrap()).await;
+    let (connected, accepted) = handshake_pair(&transports.dialer, &transports.peer.unwrap()).await;
     let outcome = (connected.map(drop), accepted.map(drop));
     assert!(matches!(outcome, (Ok(()), Ok(()))), "{case}: {outcome:?}");
 }
@@ -88,9 +88,9 @@ fn errors_name_the_file_its_contents_and_the_expected_form() {
 fn a_truncated_crl_or_a_certificate_is_not_read_as_an_empty_crl() {
     let authority = Authority::new("ours");
     let (pem, der) = authority.revoke(&[&authority.issue("a", &[])]);
-    assert!((0..der.len()).all(|length| Revoked::parse(&der[..length]).is_err()));
-    assert!(Revoked::parse(format!("{pem}{}", &pem[..80]).as_bytes()).is_err());
+    assert!((0..der.len()).all(|length| RevocationList::parse(&der[..length]).is_err()));
+    assert!(RevocationList::parse(format!("{pem}{}", &pem[..80]).as_bytes()).is_err());
     for name in ["v1.crt", "p521.crt"] {
-        assert!(Revoked::parse(&key_file::chain(fixture(name).as_bytes()).unwrap()[0]).is_err(), "{name}");
+        assert!(RevocationList::parse(&key_file::chain(fixture(name).as_bytes()).unwrap()[0]).is_err(), "{name}");
     }
 }

@@ -3,7 +3,7 @@
 use rustls::sign::CertifiedKey;
 
 use super::*;
-use crate::tls::files::{Pair, Sources};
+use crate::tls::files::{KeyPairSource, Sources};
 use crate::tls::x509::{Certificate, Usage};
 
 fn der(pem: &str) -> Vec<u8> {
@@ -14,7 +14,7 @@ fn der(pem: &str) -> Vec<u8> {
 async fn the_key_exchange_is_post_quantum() {
     let files = Files::new();
     let transports = files.open();
-    let (_, accepted) = meet(&transports.dialer, &transports.peer.unwrap()).await;
+    let (_, accepted) = handshake_pair(&transports.dialer, &transports.peer.unwrap()).await;
     let group = accepted.unwrap().get_ref().1.negotiated_key_exchange_group().unwrap();
     assert_eq!(group.name(), rustls::NamedGroup::X25519MLKEM768);
 }
@@ -26,11 +26,12 @@ async fn a_valid_chain_without_its_private_key_is_rejected_in_both_directions() 
     for version in [TlsVersion::Tls12, TlsVersion::Tls13] {
         let config = Config { tls_max_version: Some(version), ..files.config() };
         let (key, _) = key_file::private_key(other.key.as_bytes(), &provider(&config)).unwrap();
-        let pair = Pair::Held(Arc::new(CertifiedKey::new(vec![der(&leaf.cert).into()], key)));
+        let pair = KeyPairSource::InMemory(Arc::new(CertifiedKey::new(vec![der(&leaf.cert).into()], key)));
         let sources = Sources { pair: Some(pair), ..Sources::new(Side::Peer, &files.tls, None) };
         let honest = open(&config).unwrap();
-        let (_, accepted) = meet(&Dialer::new(&config, &sources).unwrap(), &honest.peer.unwrap()).await;
-        let (connected, _) = meet(&honest.dialer, &Acceptor::new(Side::Peer, &config, sources).unwrap().unwrap()).await;
+        let (_, accepted) = handshake_pair(&Dialer::new(&config, &sources).unwrap(), &honest.peer.unwrap()).await;
+        let (connected, _) =
+            handshake_pair(&honest.dialer, &Acceptor::new(Side::Peer, &config, sources).unwrap().unwrap()).await;
         for error in [accepted.map(drop), connected.map(drop)].map(|outcome| outcome.unwrap_err().to_string()) {
             assert!(error.ends_with("the handshake was not signed with its key"), "{error}");
         }
@@ -47,7 +48,7 @@ async fn allowed_host_names_match_a_short_wildcard_and_may_be_any_text() {
     let acceptor = files.open().peer.unwrap();
     for (name, is_allowed) in [("*.etcd", true), ("::1", true), ("*.etcd-0.etcd", false), ("etcd", false)] {
         let leaf = files.authority.issue("peer", &[name]);
-        assert_eq!(visit(&acceptor, &files.authority, Some(&leaf)).await.is_ok(), is_allowed, "{name}");
+        assert_eq!(connect_as(&acceptor, &files.authority, Some(&leaf)).await.is_ok(), is_allowed, "{name}");
     }
 }
 

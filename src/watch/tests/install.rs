@@ -1,49 +1,49 @@
 //! A snapshot is put in the place of the state under open watches: a real store behind the hub, as on a follower.
 
-use super::contract::told;
+use super::contract::format_events;
 use super::*;
 use crate::state::{Command, Store};
 
 /// A leader's store that the follower's was a copy of once, and the follower's with its hub.
-struct Pair {
-    ahead: Store,
-    behind: Arc<Store>,
+struct Fixture {
+    leader: Store,
+    follower: Arc<Store>,
     hub: Arc<Hub>,
 }
 
-impl Pair {
+impl Fixture {
     fn new() -> Self {
-        let behind = Arc::new(Store::new());
-        let hub = Arc::new(Hub::new(behind.clone(), header, Options::default()));
-        Self { ahead: Store::new(), behind, hub }
+        let follower = Arc::new(Store::new());
+        let hub = Arc::new(Hub::new(follower.clone(), header, Options::default()));
+        Self { leader: Store::new(), follower, hub }
     }
 
     /// A write that both apply.
     fn put(&self, key: &str, value: &str) {
-        self.put_ahead(key, value);
-        let (_, effects) = self.behind.apply(&put(key, value));
-        self.hub.publish(&[effects.events.unwrap()], self.behind.revision());
+        self.put_on_leader(key, value);
+        let (_, effects) = self.follower.apply(&put(key, value));
+        self.hub.publish(&[effects.events.unwrap()], self.follower.revision());
     }
 
     /// A write that comes to the follower in a snapshot alone.
-    fn put_ahead(&self, key: &str, value: &str) {
-        assert!(self.ahead.apply(&put(key, value)).0.response.is_ok());
+    fn put_on_leader(&self, key: &str, value: &str) {
+        assert!(self.leader.apply(&put(key, value)).0.response.is_ok());
     }
 
-    fn compact_ahead(&self, revision: i64) {
+    fn compact_on_leader(&self, revision: i64) {
         let compact = Command::Compact(pb::CompactionRequest { revision, physical: false });
-        assert!(self.ahead.apply(&compact).0.response.is_ok());
+        assert!(self.leader.apply(&compact).0.response.is_ok());
     }
 
     /// The state and then the hub, as install does it.
     fn install(&self) {
-        self.replace();
-        self.hub.publish(&[], self.behind.revision());
+        self.replace_store();
+        self.hub.publish(&[], self.follower.revision());
     }
 
-    fn replace(&self) {
-        let records = self.ahead.view().records().into_iter().map(Ok::<_, std::convert::Infallible>);
-        drop(self.behind.replace(Store::restore(self.ahead.meta(), records).unwrap()));
+    fn replace_store(&self) {
+        let records = self.leader.view().records().into_iter().map(Ok::<_, std::convert::Infallible>);
+        drop(self.follower.replace(Store::restore(self.leader.meta(), records).unwrap()));
     }
 }
 
@@ -52,13 +52,13 @@ fn put(key: &str, value: &str) -> Command {
     Command::Put(pb::PutRequest { key, value, ..pb::PutRequest::default() })
 }
 
-fn with_previous(request: pb::WatchCreateRequest) -> pb::WatchCreateRequest {
+fn with_prev_kv(request: pb::WatchCreateRequest) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { prev_kv: true, ..request }
 }
 
 /// A client with one watch, whose creation it has seen.
-fn watching(pair: &Pair, request: pb::WatchCreateRequest) -> Client {
-    let mut client = Client::new(&pair.hub);
+fn open_watch(fixture: &Fixture, request: pb::WatchCreateRequest) -> Client {
+    let mut client = Client::new(&fixture.hub);
     client.watch(request);
     assert!(client.next().created);
     client
@@ -66,7 +66,7 @@ fn watching(pair: &Pair, request: pb::WatchCreateRequest) -> Client {
 
 /// The events of all responses that are there.
 fn events(client: &mut Client) -> Vec<String> {
-    client.drain().iter().flat_map(told).collect()
+    client.drain().iter().flat_map(format_events).collect()
 }
 
 fn compacted_at(client: &mut Client) -> i64 {
@@ -78,81 +78,81 @@ fn compacted_at(client: &mut Client) -> i64 {
 }
 
 #[test]
-fn a_synced_watcher_is_told_all_between_once_and_what_follows() {
-    let pair = Pair::new();
-    pair.put("a", "1");
-    let mut client = watching(&pair, with_previous(key("a")));
-    pair.put("a", "2");
+fn synced_watcher_receives_snapshot_events_exactly_once() {
+    let fixture = Fixture::new();
+    fixture.put("a", "1");
+    let mut client = open_watch(&fixture, with_prev_kv(key("a")));
+    fixture.put("a", "2");
     assert_eq!(events(&mut client), ["PUT a=2 @3 was 1"]);
-    pair.put_ahead("a", "3");
-    pair.put_ahead("b", "1");
-    pair.put_ahead("a", "4");
-    pair.install();
+    fixture.put_on_leader("a", "3");
+    fixture.put_on_leader("b", "1");
+    fixture.put_on_leader("a", "4");
+    fixture.install();
     assert!(client.woken());
     assert_eq!(events(&mut client), ["PUT a=3 @4 was 2", "PUT a=4 @6 was 3"]);
-    pair.put("a", "5");
+    fixture.put("a", "5");
     assert_eq!(events(&mut client), ["PUT a=5 @7 was 4"]);
 }
 
 #[test]
-fn what_a_slow_client_had_not_taken_comes_once() {
-    let pair = Pair::new();
-    let mut client = watching(&pair, key("a"));
-    pair.put("a", "1");
-    pair.put("a", "2");
-    pair.put_ahead("a", "3");
-    pair.install();
-    pair.put("a", "4");
+fn undelivered_events_are_sent_once_after_install() {
+    let fixture = Fixture::new();
+    let mut client = open_watch(&fixture, key("a"));
+    fixture.put("a", "1");
+    fixture.put("a", "2");
+    fixture.put_on_leader("a", "3");
+    fixture.install();
+    fixture.put("a", "4");
     assert_eq!(events(&mut client), ["PUT a=1 @2", "PUT a=2 @3", "PUT a=3 @4", "PUT a=4 @5"]);
 }
 
 #[test]
-fn a_watcher_that_was_catching_up_goes_on_where_it_was() {
-    let pair = Pair::new();
-    (0..1500).for_each(|n| pair.put("a", &n.to_string()));
-    let mut client = watching(&pair, from(2, key("a")));
+fn unsynced_watcher_resumes_after_install() {
+    let fixture = Fixture::new();
+    (0..1500).for_each(|n| fixture.put("a", &n.to_string()));
+    let mut client = open_watch(&fixture, starting_at(2, key("a")));
     let first = client.next();
     assert_eq!(first.events.len(), 1000, "a slice");
-    pair.put_ahead("a", "last");
-    pair.compact_ahead(1002);
-    pair.install();
+    fixture.put_on_leader("a", "last");
+    fixture.compact_on_leader(1002);
+    fixture.install();
     let rest = events(&mut client);
     assert_eq!((rest.len(), &rest[0][..]), (501, "PUT a=1000 @1002"));
     assert_eq!(rest[500], "PUT a=last @1502");
 }
 
 #[test]
-fn a_watcher_whose_next_revision_is_gone_is_cancelled_with_the_compacted_revision() {
-    let pair = Pair::new();
-    pair.put("a", "1");
-    let mut synced = watching(&pair, key("a"));
-    let mut slow = watching(&pair, key("a"));
-    pair.put("a", "2");
+fn watcher_is_cancelled_if_snapshot_compacts_its_next_revision() {
+    let fixture = Fixture::new();
+    fixture.put("a", "1");
+    let mut synced = open_watch(&fixture, key("a"));
+    let mut slow = open_watch(&fixture, key("a"));
+    fixture.put("a", "2");
     assert_eq!(events(&mut synced), ["PUT a=2 @3"]);
-    let mut awaits = watching(&pair, from(5, key("a")));
-    let mut awaits_later = watching(&pair, from(9, key("a")));
-    (3..7).for_each(|n| pair.put_ahead("a", &n.to_string()));
-    pair.compact_ahead(6);
-    pair.install();
+    let mut near_future = open_watch(&fixture, starting_at(5, key("a")));
+    let mut far_future = open_watch(&fixture, starting_at(9, key("a")));
+    (3..7).for_each(|n| fixture.put_on_leader("a", &n.to_string()));
+    fixture.compact_on_leader(6);
+    fixture.install();
     assert_eq!(compacted_at(&mut synced), 6);
     assert_eq!(compacted_at(&mut slow), 6, "also of what it had not taken before");
-    assert_eq!(compacted_at(&mut awaits), 6, "a start that lay in the future is now in the past");
-    assert!(awaits_later.poll().is_pending());
-    pair.put("a", "8");
-    pair.put("a", "9");
-    assert_eq!(events(&mut awaits_later), ["PUT a=9 @9"]);
-    assert_eq!((pair.hub.watchers(), pair.hub.unsynced_watchers()), (1, 0));
+    assert_eq!(compacted_at(&mut near_future), 6, "a start that lay in the future is now in the past");
+    assert!(far_future.poll().is_pending());
+    fixture.put("a", "8");
+    fixture.put("a", "9");
+    assert_eq!(events(&mut far_future), ["PUT a=9 @9"]);
+    assert_eq!((fixture.hub.watchers(), fixture.hub.unsynced_watchers()), (1, 0));
 }
 
 #[test]
-fn a_watcher_that_needs_the_mark_itself_goes_on_without_the_value_before() {
-    let pair = Pair::new();
-    pair.put("a", "1");
-    let mut client = watching(&pair, with_previous(key("a")));
-    pair.put_ahead("a", "2");
-    pair.put_ahead("a", "3");
-    pair.compact_ahead(3);
-    pair.install();
+fn watcher_at_compact_revision_continues_without_prev_kv() {
+    let fixture = Fixture::new();
+    fixture.put("a", "1");
+    let mut client = open_watch(&fixture, with_prev_kv(key("a")));
+    fixture.put_on_leader("a", "2");
+    fixture.put_on_leader("a", "3");
+    fixture.compact_on_leader(3);
+    fixture.install();
     assert_eq!(
         events(&mut client),
         ["PUT a=2 @3", "PUT a=3 @4 was 2"],
@@ -161,52 +161,52 @@ fn a_watcher_that_needs_the_mark_itself_goes_on_without_the_value_before() {
 }
 
 #[test]
-fn a_start_that_the_snapshot_reaches_is_served_from_there() {
-    let pair = Pair::new();
-    let mut client = watching(&pair, with_previous(from(4, key("a"))));
-    (1..5).for_each(|n| pair.put_ahead("a", &n.to_string()));
-    pair.install();
+fn future_start_revision_inside_snapshot_is_served() {
+    let fixture = Fixture::new();
+    let mut client = open_watch(&fixture, with_prev_kv(starting_at(4, key("a"))));
+    (1..5).for_each(|n| fixture.put_on_leader("a", &n.to_string()));
+    fixture.install();
     assert_eq!(events(&mut client), ["PUT a=3 @4 was 2", "PUT a=4 @5 was 3"]);
 }
 
 #[test]
-fn progress_is_told_only_of_what_was_sent() {
-    let pair = Pair::new();
-    let mut client = watching(&pair, key("a"));
-    pair.put_ahead("a", "1");
-    client.ask_progress();
+fn progress_never_precedes_snapshot_events() {
+    let fixture = Fixture::new();
+    let mut client = open_watch(&fixture, key("a"));
+    fixture.put_on_leader("a", "1");
+    client.request_progress();
     assert_eq!(client.next().header, Some(header(1)));
-    pair.replace();
-    client.ask_progress();
+    fixture.replace_store();
+    client.request_progress();
     assert!(client.poll().is_pending(), "the state shows revision 2, the hub has not handed it out");
-    pair.hub.publish(&[], pair.behind.revision());
+    fixture.hub.publish(&[], fixture.follower.revision());
     let responses = client.drain();
-    assert_eq!(told(&responses[0]), ["PUT a=1 @2"]);
+    assert_eq!(format_events(&responses[0]), ["PUT a=1 @2"]);
     assert_eq!((responses.len(), responses[1].header), (2, Some(header(2))));
 }
 
 #[test]
-fn a_watch_made_between_the_state_and_the_hub_misses_nothing() {
-    let pair = Pair::new();
-    pair.put_ahead("a", "1");
-    pair.replace();
-    let mut now = watching(&pair, key("a"));
-    let mut earlier = watching(&pair, from(2, key("a")));
-    pair.hub.publish(&[], pair.behind.revision());
+fn watch_created_during_install_misses_nothing() {
+    let fixture = Fixture::new();
+    fixture.put_on_leader("a", "1");
+    fixture.replace_store();
+    let mut now = open_watch(&fixture, key("a"));
+    let mut earlier = open_watch(&fixture, starting_at(2, key("a")));
+    fixture.hub.publish(&[], fixture.follower.revision());
     assert!(now.poll().is_pending(), "it was created at revision 2");
     assert_eq!(events(&mut earlier), ["PUT a=1 @2"]);
-    pair.put("a", "2");
+    fixture.put("a", "2");
     assert_eq!(events(&mut now), ["PUT a=2 @3"]);
     assert_eq!(events(&mut earlier), ["PUT a=2 @3"]);
 }
 
 #[test]
-fn a_snapshot_that_changes_no_key_disturbs_nobody() {
-    let pair = Pair::new();
-    pair.put("a", "1");
-    let mut client = watching(&pair, key("a"));
-    pair.put("a", "2");
-    pair.install();
-    pair.put("a", "3");
+fn snapshot_without_changes_does_not_affect_watchers() {
+    let fixture = Fixture::new();
+    fixture.put("a", "1");
+    let mut client = open_watch(&fixture, key("a"));
+    fixture.put("a", "2");
+    fixture.install();
+    fixture.put("a", "3");
     assert_eq!(events(&mut client), ["PUT a=2 @3", "PUT a=3 @4"]);
 }

@@ -25,30 +25,30 @@ use crate::state::{Change, ChangeKind, EventBatch};
 
 /// A history in a map, which can be told to forget or to lie.
 #[derive(Debug, Default)]
-struct Shelf(Mutex<Books>);
+struct FakeHistory(Mutex<HistoryState>);
 
 #[derive(Debug)]
-struct Books {
+struct HistoryState {
     batches: BTreeMap<i64, Arc<EventBatch>>,
     records: BTreeMap<Vec<u8>, Record>,
     revision: i64,
     compacted: i64,
     /// Batches in one answer at most, whatever is asked for.
-    answer_max: usize,
+    batches_max: usize,
     /// Leaves out the batches of revisions that this divides; 0 = none. For the proof that tests notice.
-    loses_every: i64,
+    drop_every: i64,
     reads: usize,
 }
 
-impl Default for Books {
+impl Default for HistoryState {
     fn default() -> Self {
         Self {
             batches: BTreeMap::new(),
             records: BTreeMap::new(),
             revision: 1,
             compacted: 0,
-            answer_max: usize::MAX,
-            loses_every: 0,
+            batches_max: usize::MAX,
+            drop_every: 0,
             reads: 0,
         }
     }
@@ -57,15 +57,15 @@ impl Default for Books {
 /// An operation of one revision: a key, and the value to put or `None` to delete.
 type Op<'a> = (&'a str, Option<&'a str>);
 
-impl Shelf {
+impl FakeHistory {
     /// Applies operations as one revision; `None` when they change nothing.
     fn apply(&self, ops: &[Op<'_>]) -> Option<Arc<EventBatch>> {
-        let mut books = self.0.lock();
-        let revision = books.revision + 1;
+        let mut state = self.0.lock();
+        let revision = state.revision + 1;
         let mut changes = Vec::new();
         for &(key, value) in ops {
             let key = key.as_bytes();
-            let previous = books.records.get(key).cloned();
+            let previous = state.records.get(key).cloned();
             let (kind, record) = match value {
                 Some(value) => {
                     let (create_revision, version) =
@@ -73,12 +73,12 @@ impl Shelf {
                     let value = value.as_bytes();
                     let record =
                         Record::put(Put { key, value, create_revision, mod_revision: revision, version, lease: 0 });
-                    books.records.insert(key.to_vec(), record.clone());
+                    state.records.insert(key.to_vec(), record.clone());
                     (ChangeKind::Put, record)
                 }
                 None if previous.is_none() => continue,
                 None => {
-                    books.records.remove(key);
+                    state.records.remove(key);
                     (ChangeKind::Delete, Record::tombstone(key, revision))
                 }
             };
@@ -88,15 +88,15 @@ impl Shelf {
             return None;
         }
         let batch = Arc::new(EventBatch { revision, changes });
-        books.batches.insert(revision, batch.clone());
-        books.revision = revision;
+        state.batches.insert(revision, batch.clone());
+        state.revision = revision;
         Some(batch)
     }
 
     fn compact(&self, compacted: i64) {
-        let mut books = self.0.lock();
-        books.compacted = compacted;
-        books.batches = books.batches.split_off(&compacted);
+        let mut state = self.0.lock();
+        state.compacted = compacted;
+        state.batches = state.batches.split_off(&compacted);
     }
 
     fn reads(&self) -> usize {
@@ -104,7 +104,7 @@ impl Shelf {
     }
 }
 
-impl History for Shelf {
+impl History for FakeHistory {
     fn revision(&self) -> i64 {
         self.0.lock().revision
     }
@@ -120,20 +120,20 @@ impl History for Shelf {
         revisions_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Arc<EventBatch>>, CompactedAt> {
-        let mut books = self.0.lock();
-        books.reads += 1;
-        if after + 1 < books.compacted {
-            return Err(CompactedAt(books.compacted));
+        let mut state = self.0.lock();
+        state.reads += 1;
+        if after + 1 < state.compacted {
+            return Err(CompactedAt(state.compacted));
         }
         let mut bytes = 0;
-        let batches = books.batches.range(after + 1..=up_to).map(|(_, batch)| batch);
-        let kept = batches.filter(|batch| books.loses_every == 0 || batch.revision % books.loses_every != 0);
-        let within = kept.take(revisions_max.min(books.answer_max)).take_while(|batch| {
+        let batches = state.batches.range(after + 1..=up_to).map(|(_, batch)| batch);
+        let retained = batches.filter(|batch| state.drop_every == 0 || batch.revision % state.drop_every != 0);
+        let limited = retained.take(revisions_max.min(state.batches_max)).take_while(|batch| {
             let fits = bytes == 0 || bytes < bytes_max;
             bytes += batch.changes.iter().map(|change| change.record.as_bytes().len()).sum::<usize>();
             fits
         });
-        Ok(within.cloned().collect())
+        Ok(limited.cloned().collect())
     }
 }
 
@@ -141,23 +141,23 @@ fn header(revision: i64) -> pb::ResponseHeader {
     pb::ResponseHeader { cluster_id: 7, member_id: 8, revision, raft_term: 2 }
 }
 
-fn hub(options: Options) -> (Arc<Shelf>, Arc<Hub>) {
-    let shelf = Arc::new(Shelf::default());
-    let hub = Arc::new(Hub::new(shelf.clone(), header, options));
-    (shelf, hub)
+fn hub(options: Options) -> (Arc<FakeHistory>, Arc<Hub>) {
+    let history = Arc::new(FakeHistory::default());
+    let hub = Arc::new(Hub::new(history.clone(), header, options));
+    (history, hub)
 }
 
 /// Applies operations as one revision and publishes it, as the raft thread does.
-fn write(shelf: &Shelf, hub: &Hub, ops: &[Op<'_>]) -> i64 {
-    let batch = shelf.apply(ops).expect("the operations change something");
+fn write(history: &FakeHistory, hub: &Hub, ops: &[Op<'_>]) -> i64 {
+    let batch = history.apply(ops).expect("the operations change something");
     hub.publish(std::slice::from_ref(&batch), batch.revision);
     batch.revision
 }
 
 #[derive(Debug, Default)]
-struct Alarm(AtomicBool);
+struct WakeFlag(AtomicBool);
 
-impl Wake for Alarm {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -167,18 +167,18 @@ impl Wake for Alarm {
 struct Client {
     stream: WatchStream<ReceiverStream<Result<pb::WatchRequest, Status>>>,
     requests: Option<mpsc::Sender<Result<pb::WatchRequest, Status>>>,
-    alarm: Arc<Alarm>,
+    wake_flag: Arc<WakeFlag>,
 }
 
 impl Client {
     fn new(hub: &Arc<Hub>) -> Self {
-        Self::with(hub, StreamOptions::default())
+        Self::with_options(hub, StreamOptions::default())
     }
 
-    fn with(hub: &Arc<Hub>, options: StreamOptions) -> Self {
+    fn with_options(hub: &Arc<Hub>, options: StreamOptions) -> Self {
         let (requests, inbound) = mpsc::channel(4096);
         let stream = hub.stream(ReceiverStream::new(inbound), options);
-        Self { stream, requests: Some(requests), alarm: Arc::default() }
+        Self { stream, requests: Some(requests), wake_flag: Arc::default() }
     }
 
     fn send(&self, request: RequestUnion) {
@@ -194,14 +194,14 @@ impl Client {
         self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
     }
 
-    fn ask_progress(&self) {
+    fn request_progress(&self) {
         self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
     fn poll(&mut self) -> Poll<Option<Result<pb::WatchResponse, Status>>> {
-        let waker = Waker::from(self.alarm.clone());
+        let waker = Waker::from(self.wake_flag.clone());
         loop {
-            self.alarm.0.store(false, Ordering::SeqCst);
+            self.wake_flag.0.store(false, Ordering::SeqCst);
             let poll = Pin::new(&mut self.stream).poll_next(&mut Context::from_waker(&waker));
             // A stream that gave up its turn woke itself.
             if poll.is_ready() || !self.woken() {
@@ -211,7 +211,7 @@ impl Client {
     }
 
     fn woken(&self) -> bool {
-        self.alarm.0.load(Ordering::SeqCst)
+        self.wake_flag.0.load(Ordering::SeqCst)
     }
 
     /// The next response, which has to be there.
@@ -231,7 +231,7 @@ impl Client {
         responses
     }
 
-    fn end(&mut self) -> Status {
+    fn expect_error(&mut self) -> Status {
         match self.poll() {
             Poll::Ready(Some(Err(status))) => {
                 assert!(matches!(self.poll(), Poll::Ready(None)), "nothing follows an error");
@@ -251,6 +251,6 @@ fn range(key: &str, range_end: &str) -> pb::WatchCreateRequest {
 }
 
 /// Everything on and after a revision.
-fn from(start_revision: i64, request: pb::WatchCreateRequest) -> pb::WatchCreateRequest {
+fn starting_at(start_revision: i64, request: pb::WatchCreateRequest) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { start_revision, ..request }
 }

@@ -27,11 +27,11 @@ enum Action {
     /// A snapshot is installed: the state is ahead, and the batches in between never come. The hub is told at once, or
     /// finds out by the next batch.
     Jump {
-        told: bool,
+        notified: bool,
     },
     /// The same, with a compacted revision of its own, which may lie in what the hub was never given.
     Install {
-        told: bool,
+        notified: bool,
         back: i64,
     },
     Compact {
@@ -49,15 +49,15 @@ enum Action {
         stream: usize,
         nth: usize,
     },
-    AskProgress {
+    RequestProgress {
         stream: usize,
     },
     Tick {
         stream: usize,
     },
     /// Whoever catches up is next, or who is synced.
-    Turn {
-        catch_up: bool,
+    Schedule {
+        unsynced_next: bool,
     },
     /// The client has room for so many responses.
     Read {
@@ -74,48 +74,48 @@ fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
         10 => prop::collection::vec((prop::bool::weighted(0.7), 0..KEYS.len()), 1..4).prop_map(Action::Write),
         8 => Just(Action::Publish),
-        1 => any::<bool>().prop_map(|told| Action::Jump { told }),
-        1 => (any::<bool>(), 0_i64..8).prop_map(|(told, back)| Action::Install { told, back }),
+        1 => any::<bool>().prop_map(|notified| Action::Jump { notified }),
+        1 => (any::<bool>(), 0_i64..8).prop_map(|(notified, back)| Action::Install { notified, back }),
         1 => (0_i64..8).prop_map(|back| Action::Compact { back }),
         // Starts: 0 = now, 1.. = that far back, negative = that far ahead or, rarely, invalid.
         6 => (stream.clone(), 0..RANGES.len(), -3_i64..20, -2_i64..4, any::<u8>(), 1_usize..5)
             .prop_map(|(stream, range, start, id, flags, times)| Action::Create { times, stream, range, start, id: id.max(0), flags }),
         1 => (stream.clone(), 0_usize..8).prop_map(|(stream, nth)| Action::Cancel { stream, nth }),
-        2 => stream.clone().prop_map(|stream| Action::AskProgress { stream }),
+        2 => stream.clone().prop_map(|stream| Action::RequestProgress { stream }),
         2 => stream.clone().prop_map(|stream| Action::Tick { stream }),
         8 => (stream.clone(), 1_usize..6).prop_map(|(stream, responses)| Action::Read { stream, responses }),
-        4 => any::<bool>().prop_map(|catch_up| Action::Turn { catch_up }),
+        4 => any::<bool>().prop_map(|unsynced_next| Action::Schedule { unsynced_next }),
         1 => stream.prop_map(|stream| Action::Reconnect { stream }),
     ]
 }
 
 /// Watchers on two keys, opened many at a time, some behind and some not; a stream that is read response by response,
 /// and another that watches the same and is not read, so that the groups keep what the first may still need.
-fn crowd() -> impl Strategy<Value = Vec<Action>> {
+fn watcher_bursts() -> impl Strategy<Value = Vec<Action>> {
     let create = |(range, start)| Action::Create { stream: 0, range, start, id: 0, flags: 0, times: 1 };
     let write = |key| vec![Action::Write(vec![(true, key)]), Action::Publish];
-    let read = |catch_up| vec![Action::Turn { catch_up }, Action::Read { stream: 0, responses: 1 }];
+    let read = |unsynced_next| vec![Action::Schedule { unsynced_next }, Action::Read { stream: 0, responses: 1 }];
     let open = prop::collection::vec((0_usize..2, 0_i64..4), 4..16);
-    let go_on =
+    let step =
         prop_oneof![1 => prop::sample::select(vec![0, 0, 0, 3]).prop_map(write), 3 => any::<bool>().prop_map(read)];
-    let scene = (open, prop::collection::vec(go_on, 10..50)).prop_map(move |(watches, then)| {
+    let phase = (open, prop::collection::vec(step, 10..50)).prop_map(move |(watches, then)| {
         watches.into_iter().map(create).chain(then.into_iter().flatten()).collect::<Vec<_>>()
     });
-    let laggard = |range| Action::Create { stream: 1, range, start: 0, id: 0, flags: 0, times: 1 };
-    let before = vec![laggard(0), laggard(1), Action::Read { stream: 1, responses: 4 }];
-    prop::collection::vec(scene, 1..4).prop_map(move |scenes| [before.clone(), scenes.concat()].concat())
+    let stalled_watch = |range| Action::Create { stream: 1, range, start: 0, id: 0, flags: 0, times: 1 };
+    let setup = vec![stalled_watch(0), stalled_watch(1), Action::Read { stream: 1, responses: 4 }];
+    prop::collection::vec(phase, 1..4).prop_map(move |phases| [setup.clone(), phases.concat()].concat())
 }
 
 /// What is broken on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
-    Nothing,
+    NoFault,
     /// The history leaves out some batches.
     LostInHistory,
     /// Groups are given batches without their last change.
-    LostAtTheTip,
+    LostOnPublish,
     /// A revision comes to the groups in two parts.
-    SplitAtTheTip,
+    ReorderedOnPublish,
     /// Groups are given batches of a revision where the values before are not.
     NoPrevious,
     /// The client is told of progress one revision ahead.
@@ -139,21 +139,21 @@ struct Watch {
 /// A client that checks what it is told.
 struct Checker {
     client: Client,
-    asked: VecDeque<pb::WatchCreateRequest>,
+    pending_creates: VecDeque<pb::WatchCreateRequest>,
     watches: BTreeMap<i64, Watch>,
     /// Compacted and not cancelled.
     ended: BTreeSet<i64>,
-    header_max: i64,
+    header_revision_max: i64,
 }
 
 /// The whole truth.
 #[derive(Debug, Default)]
-struct Log {
+struct Model {
     batches: Vec<Arc<EventBatch>>,
     compacted: i64,
 }
 
-type Verdict<T = ()> = Result<T, String>;
+type CheckResult<T = ()> = Result<T, String>;
 
 macro_rules! check {
     ($holds:expr, $($text:tt)+) => {
@@ -165,9 +165,9 @@ macro_rules! check {
 
 impl Watch {
     /// Whether what was received is exactly what happened from the start on up to `up_to`, or only the beginning of it.
-    fn check(&self, log: &Log, up_to: i64, complete: bool) -> Verdict {
+    fn check(&self, model: &Model, up_to: i64, complete: bool) -> CheckResult {
         let mut received = self.received.iter();
-        let batches = log.batches.iter().filter(|batch| (self.start..=up_to).contains(&batch.revision));
+        let batches = model.batches.iter().filter(|batch| (self.start..=up_to).contains(&batch.revision));
         let filtered = |kind| self.request.filters.contains(&i32::from(kind == ChangeKind::Delete));
         for (batch, change) in batches.flat_map(|batch| batch.changes.iter().map(move |change| (batch, change))) {
             if !self.range.contains(change.record.key()) || filtered(change.kind) {
@@ -179,11 +179,11 @@ impl Watch {
             };
             let kind = if change.kind == ChangeKind::Put { EventType::Put } else { EventType::Delete };
             check!(event.r#type() == kind && event.kv.as_ref() == Some(&change.record), "not {change:?} but {event:?}");
-            let at_compacted = change.record.mod_revision() <= log.compacted && event.prev_kv.is_none();
+            let at_compacted = change.record.mod_revision() <= model.compacted && event.prev_kv.is_none();
             // What the key had before the revision, which may have written it before.
             let first = batch.changes.iter().find(|first| first.record.key() == change.record.key()).unwrap();
-            let is_told = self.request.prev_kv && change.previous.is_some();
-            let previous = first.previous.as_ref().filter(|_| is_told);
+            let expects_prev_kv = self.request.prev_kv && change.previous.is_some();
+            let previous = first.previous.as_ref().filter(|_| expects_prev_kv);
             check!(event.prev_kv.as_ref() == previous || at_compacted, "previous of {change:?} in {event:?}");
         }
         match received.next() {
@@ -192,14 +192,14 @@ impl Watch {
         }
     }
 
-    fn receive(&mut self, response: pb::WatchResponse) -> Verdict {
+    fn receive(&mut self, response: pb::WatchResponse) -> CheckResult {
         let revision = |event: &Event| event.kv.as_ref().unwrap().mod_revision();
-        let before = self.received.last().map_or(0, revision);
+        let last_revision = self.received.last().map_or(0, revision);
         let first = revision(&response.events[0]);
-        check!(first > before || (first == before && self.in_fragments), "revision {first} was split");
+        check!(first > last_revision || (first == last_revision && self.in_fragments), "revision {first} was split");
         check!(!response.fragment || self.request.fragment, "fragments not asked for");
-        let long = response.encoded_len() >= FRAGMENT_BYTES && response.events.len() > 1;
-        check!(!long || !self.request.fragment, "a fragment of {} bytes", response.encoded_len());
+        let is_oversized = response.encoded_len() >= FRAGMENT_BYTES && response.events.len() > 1;
+        check!(!is_oversized || !self.request.fragment, "a fragment of {} bytes", response.encoded_len());
         check!(
             response.events.iter().map(revision).max() <= Some(response.header.unwrap().revision),
             "header is behind"
@@ -214,39 +214,43 @@ impl Checker {
     fn new(hub: &Arc<Hub>) -> Self {
         Self {
             client: Client::new(hub),
-            asked: VecDeque::new(),
+            pending_creates: VecDeque::new(),
             watches: BTreeMap::new(),
             ended: BTreeSet::new(),
-            header_max: 0,
+            header_revision_max: 0,
         }
     }
 
-    fn receive(&mut self, response: pb::WatchResponse, log: &Log, revision: i64, fault: Fault) -> Verdict {
-        let mut at = response.header.unwrap().revision;
-        check!(at <= revision, "header {at} is ahead of the state's {revision}");
+    fn receive(&mut self, response: pb::WatchResponse, model: &Model, revision: i64, fault: Fault) -> CheckResult {
+        let mut header_revision = response.header.unwrap().revision;
+        check!(header_revision <= revision, "header {header_revision} is ahead of the state's {revision}");
         if response.compact_revision == 0 {
-            check!(at >= self.header_max, "header {at} after {}", self.header_max);
-            self.header_max = at;
+            check!(
+                header_revision >= self.header_revision_max,
+                "header {header_revision} after {}",
+                self.header_revision_max
+            );
+            self.header_revision_max = header_revision;
         }
         let id = response.watch_id;
         if response.created {
-            let request = self.asked.pop_front().ok_or("created what nobody asked for")?;
-            return self.created(request, response);
+            let request = self.pending_creates.pop_front().ok_or("created what nobody asked for")?;
+            return self.on_created(request, response);
         }
         if response.events.is_empty() && !response.canceled {
             if fault == Fault::ProgressAhead {
-                at += 1;
+                header_revision += 1;
             }
             check!(id != -1 || !self.watches.is_empty(), "progress of nothing");
             for (_, watch) in self.watches.iter().filter(|&(&watch, _)| id == -1 || id == watch) {
                 check!(!watch.in_fragments, "progress within fragments");
                 check!(
-                    at >= watch.start.min(self.header_max) && at + 1 >= watch.start,
-                    "progress {at} before its start"
+                    header_revision >= watch.start.min(self.header_revision_max) && header_revision + 1 >= watch.start,
+                    "progress {header_revision} before its start"
                 );
-                watch.check(log, at, true)?;
+                watch.check(model, header_revision, true)?;
                 let last = watch.received.last().map_or(0, |event| event.kv.as_ref().unwrap().mod_revision());
-                check!(last <= at, "progress {at} after event {last}");
+                check!(last <= header_revision, "progress {header_revision} after event {last}");
             }
             return Ok(());
         }
@@ -261,15 +265,19 @@ impl Checker {
         check!(!watch.in_fragments, "canceled within fragments");
         let watch = self.watches.remove(&id).expect("just seen");
         if response.compact_revision != 0 {
-            check!(at == 0 && response.compact_revision <= log.compacted, "compacted at {}", response.compact_revision);
+            check!(
+                header_revision == 0 && response.compact_revision <= model.compacted,
+                "compacted at {}",
+                response.compact_revision
+            );
             let last = watch.received.last().map_or(watch.start, |event| event.kv.as_ref().unwrap().mod_revision());
             self.ended.insert(id);
             check!(last < response.compact_revision, "compacted though {last} was sent");
         }
-        watch.check(log, revision, false)
+        watch.check(model, revision, false)
     }
 
-    fn created(&mut self, request: pb::WatchCreateRequest, response: pb::WatchResponse) -> Verdict {
+    fn on_created(&mut self, request: pb::WatchCreateRequest, response: pb::WatchResponse) -> CheckResult {
         let range = KeyRange::new(&request.key, &request.range_end);
         let id = request.watch_id;
         let duplicate = id != 0 && (self.watches.contains_key(&id) || self.ended.contains(&id));
@@ -289,10 +297,10 @@ impl Checker {
     }
 
     /// Reads what it has room for.
-    fn read(&mut self, responses: usize, log: &Log, revision: i64, fault: Fault) -> Verdict {
+    fn read(&mut self, responses: usize, model: &Model, revision: i64, fault: Fault) -> CheckResult {
         for _ in 0..responses {
             match self.client.poll() {
-                Poll::Ready(Some(Ok(response))) => self.receive(response, log, revision, fault)?,
+                Poll::Ready(Some(Ok(response))) => self.receive(response, model, revision, fault)?,
                 Poll::Ready(other) => return Err(format!("the stream ended: {other:?}")),
                 Poll::Pending => break,
             }
@@ -302,27 +310,27 @@ impl Checker {
 }
 
 /// So tight that groups and history give a few batches at a time.
-fn tight() -> Options {
+fn small_limits() -> Options {
     Options { fragment_bytes: FRAGMENT_BYTES, window_bytes_max: 900, slice_bytes_max: 400, ..Options::default() }
 }
 
 /// So roomy that only the order of events and reads matters.
-fn roomy() -> Options {
+fn large_limits() -> Options {
     Options { fragment_bytes: FRAGMENT_BYTES, ..Options::default() }
 }
 
 /// Runs a script; what is broken, if anything.
-fn run(actions: &[Action], options: Options, fault: Fault) -> Verdict {
+fn run(actions: &[Action], options: Options, fault: Fault) -> CheckResult {
     // Ticks are done by hand, yet the stream wants a runtime for its own.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let _guard = runtime.enter();
-    let answer_max = if options.window_bytes_max < 1000 { 3 } else { usize::MAX };
-    let (shelf, hub) = hub(options);
-    shelf.0.lock().answer_max = answer_max;
+    let batches_max = if options.window_bytes_max < 1000 { 3 } else { usize::MAX };
+    let (history, hub) = hub(options);
+    history.0.lock().batches_max = batches_max;
     if fault == Fault::LostInHistory {
-        shelf.0.lock().loses_every = 5;
+        history.0.lock().drop_every = 5;
     }
-    let mut log = Log::default();
+    let mut model = Model::default();
     let mut unpublished: Vec<Arc<EventBatch>> = Vec::new();
     let mut checkers: Vec<Checker> = (0..STREAMS).map(|_| Checker::new(&hub)).collect();
 
@@ -330,33 +338,33 @@ fn run(actions: &[Action], options: Options, fault: Fault) -> Verdict {
         match action {
             Action::Write(ops) => {
                 let ops: Vec<Op<'_>> = ops.iter().map(|&(put, key)| (KEYS[key], put.then_some("value"))).collect();
-                if let Some(batch) = shelf.apply(&ops) {
-                    log.batches.push(batch.clone());
+                if let Some(batch) = history.apply(&ops) {
+                    model.batches.push(batch.clone());
                     unpublished.push(batch);
                 }
             }
             Action::Publish => publish(&hub, &mut unpublished, fault),
-            Action::Jump { told } => {
+            Action::Jump { notified } => {
                 unpublished.clear();
-                if *told {
-                    hub.publish(&[], shelf.revision());
+                if *notified {
+                    hub.publish(&[], history.revision());
                 }
             }
-            Action::Install { told, back } => {
+            Action::Install { notified, back } => {
                 unpublished.clear();
-                compact(&shelf, &mut log, shelf.revision() - back, fault);
-                if *told {
-                    hub.publish(&[], shelf.revision());
+                compact(&history, &mut model, history.revision() - back, fault);
+                if *notified {
+                    hub.publish(&[], history.revision());
                 }
             }
-            Action::Compact { back } => compact(&shelf, &mut log, hub.published() - back, fault),
+            Action::Compact { back } => compact(&history, &mut model, hub.published() - back, fault),
             Action::Create { stream, range, start, id, flags, times } => {
                 let (key, range_end) = RANGES[*range];
                 let start_revision = match start {
                     0 => 0,
                     -3 => -1,
-                    ahead @ ..0 => shelf.revision() - ahead,
-                    back => (shelf.revision() - back + 1).max(1),
+                    ahead @ ..0 => history.revision() - ahead,
+                    back => (history.revision() - back + 1).max(1),
                 };
                 let request = pb::WatchCreateRequest {
                     key: key.into(),
@@ -369,7 +377,7 @@ fn run(actions: &[Action], options: Options, fault: Fault) -> Verdict {
                     filters: if flags & 24 == 8 { vec![i32::from(flags & 32 > 0)] } else { Vec::new() },
                 };
                 for _ in 0..*times {
-                    checkers[*stream].asked.push_back(request.clone());
+                    checkers[*stream].pending_creates.push_back(request.clone());
                     checkers[*stream].client.watch(request.clone());
                 }
             }
@@ -377,21 +385,21 @@ fn run(actions: &[Action], options: Options, fault: Fault) -> Verdict {
                 let checker = &checkers[*stream];
                 checker.client.cancel(checker.watches.keys().chain(&checker.ended).nth(*nth).copied().unwrap_or(99));
             }
-            Action::AskProgress { stream } => checkers[*stream].client.ask_progress(),
+            Action::RequestProgress { stream } => checkers[*stream].client.request_progress(),
             Action::Tick { stream } => checkers[*stream].client.stream.tick(),
             Action::Read { stream, responses } => {
-                checkers[*stream].read(*responses, &log, shelf.revision(), fault)?;
+                checkers[*stream].read(*responses, &model, history.revision(), fault)?;
             }
-            Action::Turn { catch_up } => {
-                checkers.iter_mut().for_each(|checker| checker.client.stream.set_turn(*catch_up))
+            Action::Schedule { unsynced_next } => {
+                checkers.iter_mut().for_each(|checker| checker.client.stream.set_unsynced_next(*unsynced_next))
             }
             Action::Reconnect { stream } => checkers[*stream] = Checker::new(&hub),
         }
     }
     publish(&hub, &mut unpublished, fault);
-    hub.publish(&[], shelf.revision());
+    hub.publish(&[], history.revision());
     for checker in &mut checkers {
-        settle(checker, &log, shelf.revision(), fault)?;
+        drain_and_check(checker, &model, history.revision(), fault)?;
     }
     check!(hub.watchers() == checkers.iter().map(|checker| checker.watches.len()).sum::<usize>(), "counted watchers");
     check!(hub.unsynced_watchers() == 0 && hub.pending_batches() == 0, "all was delivered");
@@ -400,29 +408,29 @@ fn run(actions: &[Action], options: Options, fault: Fault) -> Verdict {
     Ok(())
 }
 
-fn compact(shelf: &Shelf, log: &mut Log, compacted: i64, fault: Fault) {
-    if compacted > log.compacted && compacted > 1 {
-        log.compacted = compacted;
-        shelf.compact(compacted);
+fn compact(history: &FakeHistory, model: &mut Model, compacted: i64, fault: Fault) {
+    if compacted > model.compacted && compacted > 1 {
+        model.compacted = compacted;
+        history.compact(compacted);
         if fault == Fault::SilentCompaction {
-            shelf.0.lock().compacted = 0;
+            history.0.lock().compacted = 0;
         }
     }
 }
 
 /// Reads to the end: then everything was told, and asking for progress is answered.
-fn settle(checker: &mut Checker, log: &Log, revision: i64, fault: Fault) -> Verdict {
-    checker.read(usize::MAX, log, revision, fault)?;
-    check!(checker.asked.is_empty(), "unanswered {:?}", checker.asked);
+fn drain_and_check(checker: &mut Checker, model: &Model, revision: i64, fault: Fault) -> CheckResult {
+    checker.read(usize::MAX, model, revision, fault)?;
+    check!(checker.pending_creates.is_empty(), "unanswered {:?}", checker.pending_creates);
     for watch in checker.watches.values() {
-        watch.check(log, revision, true)?;
+        watch.check(model, revision, true)?;
     }
-    checker.header_max = 0;
-    checker.client.ask_progress();
-    checker.read(usize::MAX, log, revision, fault)?;
+    checker.header_revision_max = 0;
+    checker.client.request_progress();
+    checker.read(usize::MAX, model, revision, fault)?;
     let future = checker.watches.values().any(|watch| watch.request.start_revision > revision);
-    let told = checker.header_max == revision;
-    check!(told == (!future && !checker.watches.is_empty()), "progress told: {told}, {:?}", checker.watches);
+    let notified = checker.header_revision_max == revision;
+    check!(notified == (!future && !checker.watches.is_empty()), "progress told: {notified}, {:?}", checker.watches);
     Ok(())
 }
 
@@ -432,8 +440,8 @@ fn publish(hub: &Hub, unpublished: &mut Vec<Arc<EventBatch>>, fault: Fault) {
     for batch in &mut batches {
         let mut broken = EventBatch::clone(batch);
         match fault {
-            Fault::LostAtTheTip => drop(broken.changes.pop()),
-            Fault::SplitAtTheTip if broken.changes.len() > 1 => {
+            Fault::LostOnPublish => drop(broken.changes.pop()),
+            Fault::ReorderedOnPublish if broken.changes.len() > 1 => {
                 let last = broken.changes.pop();
                 broken.changes.splice(0..0, last);
             }
@@ -449,8 +457,8 @@ proptest! {
     #![proptest_config(Config { cases: 512, failure_persistence: None, ..Config::default() })]
 
     #[test]
-    fn watchers_are_told_everything_once_in_order_and_whole(actions in prop::collection::vec(action(), 1..160)) {
-        if let Err(violation) = run(&actions, tight(), Fault::Nothing) {
+    fn events_are_delivered_once_in_order_and_atomically(actions in prop::collection::vec(action(), 1..160)) {
+        if let Err(violation) = run(&actions, small_limits(), Fault::NoFault) {
             return Err(TestCaseError::fail(violation));
         }
     }
@@ -460,23 +468,23 @@ proptest! {
     #![proptest_config(Config { cases: 2048, failure_persistence: None, ..Config::default() })]
 
     #[test]
-    fn crowds_are_told_everything_while_some_catch_up(actions in crowd()) {
-        if let Err(violation) = run(&actions, roomy(), Fault::Nothing) {
+    fn mixed_synced_and_unsynced_watchers_miss_nothing(actions in watcher_bursts()) {
+        if let Err(violation) = run(&actions, large_limits(), Fault::NoFault) {
             return Err(TestCaseError::fail(violation));
         }
     }
 }
 
 #[test]
-fn the_check_notices_every_fault() {
+fn checker_detects_every_injected_fault() {
     use Fault::*;
-    for fault in [LostInHistory, LostAtTheTip, SplitAtTheTip, NoPrevious, ProgressAhead, SilentCompaction] {
+    for fault in [LostInHistory, LostOnPublish, ReorderedOnPublish, NoPrevious, ProgressAhead, SilentCompaction] {
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[7; 32]);
         let mut runner =
             TestRunner::new_with_rng(Config { cases: 200, failure_persistence: None, ..Config::default() }, rng);
-        let found = runner.run(&prop::collection::vec(action(), 100..160), |actions| {
-            run(&actions, tight(), fault).map_err(TestCaseError::fail)
+        let result = runner.run(&prop::collection::vec(action(), 100..160), |actions| {
+            run(&actions, small_limits(), fault).map_err(TestCaseError::fail)
         });
-        assert!(found.is_err(), "{fault:?} went unnoticed");
+        assert!(result.is_err(), "{fault:?} went unnoticed");
     }
 }

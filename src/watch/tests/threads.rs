@@ -20,7 +20,7 @@ impl Wake for Unpark {
 }
 
 /// What one watch was told.
-struct Told {
+struct WatchLog {
     range: KeyRange,
     start: i64,
     created: bool,
@@ -39,40 +39,40 @@ fn next(client: &mut Client) -> pb::WatchResponse {
 }
 
 /// Opens watches while the writer works, and reads until progress says that the last revision is in.
-fn read(hub: &Arc<Hub>, seed: u64) -> Vec<Told> {
+fn read(hub: &Arc<Hub>, seed: u64) -> Vec<WatchLog> {
     let mut client = Client::new(hub);
     let mut watches = Vec::new();
-    let mut pace = seed;
+    let mut rng = seed;
     let mut done = false;
     while !done {
-        pace = pace.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        if watches.len() < 12 && pace >> 60 == 0 || watches.is_empty() {
+        rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        if watches.len() < 12 && rng >> 60 == 0 || watches.is_empty() {
             // The first is told of every revision, so that the reader never sleeps for good.
-            let kind = if watches.is_empty() { 2 } else { (pace >> 33) as usize % 4 };
+            let kind = if watches.is_empty() { 2 } else { (rng >> 33) as usize % 4 };
             let (key, range_end) = [("a", ""), ("b", "c"), ("a", "\0"), ("ba", "")][kind];
-            let start = if pace & (1 << 40) > 0 { 0 } else { (hub.published() - (pace >> 50 & 127) as i64).max(1) };
-            client.watch(from(start, range(key, range_end)));
+            let start = if rng & (1 << 40) > 0 { 0 } else { (hub.published() - (rng >> 50 & 127) as i64).max(1) };
+            client.watch(starting_at(start, range(key, range_end)));
             let range = KeyRange::new(key.as_bytes(), range_end.as_bytes()).unwrap();
-            watches.push(Told { range, start, created: false, revisions: Vec::new(), progress: 0 });
+            watches.push(WatchLog { range, start, created: false, revisions: Vec::new(), progress: 0 });
         }
-        if pace >> 59 == 1 {
+        if rng >> 59 == 1 {
             thread::yield_now();
         }
-        if pace >> 58 == 2 || hub.history.revision() == REVISIONS {
-            client.ask_progress();
+        if rng >> 58 == 2 || hub.history.revision() == REVISIONS {
+            client.request_progress();
         }
         let response = next(&mut client);
-        let at = response.header.unwrap().revision;
+        let header_revision = response.header.unwrap().revision;
         if response.watch_id == -1 {
-            let created = watches.iter_mut().filter(|watch: &&mut Told| watch.created);
-            created.for_each(|watch| watch.progress = at);
-            done = at == REVISIONS && watches.len() >= 12 && watches.iter().all(|watch| watch.created);
+            let created = watches.iter_mut().filter(|watch: &&mut WatchLog| watch.created);
+            created.for_each(|watch| watch.progress = header_revision);
+            done = header_revision == REVISIONS && watches.len() >= 12 && watches.iter().all(|watch| watch.created);
             continue;
         }
         let watch = &mut watches[response.watch_id as usize];
         if response.created {
             watch.created = true;
-            watch.start = if watch.start == 0 { at + 1 } else { watch.start };
+            watch.start = if watch.start == 0 { header_revision + 1 } else { watch.start };
         }
         for event in &response.events {
             let revision = event.kv.as_ref().unwrap().mod_revision();
@@ -85,12 +85,12 @@ fn read(hub: &Arc<Hub>, seed: u64) -> Vec<Told> {
 
 #[test]
 fn readers_on_other_threads_miss_nothing() {
-    (0..ROUNDS).for_each(round);
+    (0..ROUNDS).for_each(run_round);
 }
 
-fn round(round: u64) {
+fn run_round(round: u64) {
     let options = Options { window_bytes_max: 20_000, slice_bytes_max: 2000, ..Options::default() };
-    let (shelf, hub) = hub(options);
+    let (history, hub) = hub(options);
     let readers: Vec<_> = (1..5)
         .map(|reader| {
             let hub = hub.clone();
@@ -98,19 +98,19 @@ fn round(round: u64) {
         })
         .collect();
     for revision in 2..=REVISIONS {
-        write(&shelf, &hub, &[(KEYS[revision as usize * 7 % KEYS.len()], Some("value"))]);
+        write(&history, &hub, &[(KEYS[revision as usize * 7 % KEYS.len()], Some("value"))]);
         if revision % 64 == 0 {
             thread::yield_now();
         }
     }
-    let batches = shelf.0.lock().batches.clone();
+    let batches = history.0.lock().batches.clone();
     for watch in readers.into_iter().flat_map(|reader| reader.join().unwrap()) {
-        let wanted =
+        let expected =
             batches.range(watch.start..).filter(|(_, batch)| watch.range.contains(batch.changes[0].record.key()));
-        let wanted: Vec<i64> = wanted.map(|(&revision, _)| revision).collect();
-        let wrong = wanted.iter().zip(&watch.revisions).find(|(wanted, told)| wanted != told);
-        assert_eq!(wrong, None, "wanted and told, from {} in round {round}", watch.start);
-        assert_eq!(watch.revisions.len(), wanted.len());
+        let expected: Vec<i64> = expected.map(|(&revision, _)| revision).collect();
+        let mismatch = expected.iter().zip(&watch.revisions).find(|(expected, actual)| expected != actual);
+        assert_eq!(mismatch, None, "wanted and told, from {} in round {round}", watch.start);
+        assert_eq!(watch.revisions.len(), expected.len());
     }
     assert_eq!((hub.watchers(), hub.unsynced_watchers(), hub.pending_batches()), (0, 0, 0));
 }

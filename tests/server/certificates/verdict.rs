@@ -12,7 +12,7 @@ use std::time::Duration;
 use kelson::Config;
 use kelson::config::{TlsConfig, Url};
 use kelson::internal::base::clock::Clock;
-use kelson::internal::tls::{Transports, Visitor};
+use kelson::internal::tls::{HandshakeInfo, Transports};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -118,7 +118,7 @@ pub async fn of_kelson(chains: &[Chain]) -> Vec<(String, Vec<String>)> {
         let transports = Transports::open(&config, &Clock::system()).unwrap();
         for acceptor in [transports.client.unwrap(), transports.peer.unwrap()] {
             let (near, far) = duplex(PIPE_BYTES);
-            let accepting = async { acceptor.accept(near, &mut Visitor::default()).await.map(drop) };
+            let accepting = async { acceptor.accept(near, &mut HandshakeInfo::default()).await.map(drop) };
             outcomes.push(tokio::join!(accepting, member.request(chain, far)).0);
         }
         let errors = outcomes.iter().filter_map(|outcome| Some(outcome.as_ref().err()?.to_string()));

@@ -1,6 +1,6 @@
 //! Validation of a KMS plugin's responses. The plugin listens on an abstract socket.
 
-use kelson::internal::storage::encryption::key_provider::Keepers;
+use kelson::internal::storage::encryption::key_provider::KeyProviders;
 
 use super::*;
 
@@ -40,8 +40,9 @@ async fn a_data_key_is_used_only_if_the_plugin_can_decrypt_it() {
         let name = format!("kelson-test-{:x}", getrandom::u64().unwrap());
         let listener = UnixListener::bind(format!("\0{name}")).unwrap();
         let _plugin = serve_plugin(listener, Faulty(Plugin { key_id: key_id.to_owned(), held: None }, fault));
-        let keepers = Keepers::read(&Encryption { kms: format!("unix:///@{name}"), ..Encryption::default() }).unwrap();
-        let wrapped = keepers.first().and_then(|_| keepers.wrap(1, &[9; 32]));
+        let keepers =
+            KeyProviders::load(&Encryption { kms: format!("unix:///@{name}"), ..Encryption::default() }).unwrap();
+        let wrapped = keepers.primary().and_then(|_| keepers.wrap(1, &[9; 32]));
         match expected {
             None => assert_eq!(keepers.unwrap(&wrapped.unwrap().unwrap()).unwrap(), [9; 32]),
             Some(part) => assert!(wrapped.unwrap_err().to_string().contains(part), "{part}"),

@@ -18,38 +18,38 @@ use crate::state::auth;
 /// What bcrypt looks at.
 const PASSWORD_BYTES_MAX: usize = 72;
 /// Threads that hash, and passwords that wait for them.
-const HASHERS: usize = 2;
-const WAITING_MAX: usize = 1024;
+const HASH_THREADS: usize = 2;
+const QUEUED_MAX: usize = 1024;
 /// By how much the threads give way to those that serve, which have 60 % of a core beside two of them. It is less than what helpers
 /// usually do: where other programs keep all processors busy, a login would take longer than clients wait.
-const HASHERS_NICE: i32 = 5;
+const HASH_THREAD_NICE: i32 = 5;
 /// Users whose password is remembered.
-const REMEMBERED_MAX: usize = 1 << 16;
+const CACHED_USERS_MAX: usize = 1 << 16;
 
 /// Hashes and checks passwords.
 #[derive(Clone)]
-pub struct Passwords {
+pub struct PasswordHasher {
     cost: u32,
-    hashers: Pool,
+    pool: Pool,
     /// Drawn by this process: what is remembered is worth nothing to another.
     key: [u8; 32],
     // Guards, by user, a keyed hash of the password that fitted together with the bcrypt hash that it fitted.
-    remembered: Arc<Mutex<HashMap<String, [u8; 32]>>>,
+    cache: Arc<Mutex<HashMap<String, [u8; 32]>>>,
 }
 
-impl Passwords {
+impl PasswordHasher {
     /// With `--bcrypt-cost`.
     pub fn new(cost: u32) -> Self {
         let mut key = [0; 32];
         getrandom::fill(&mut key).expect("the kernel has random numbers");
-        Self { cost, hashers: Pool::new(HASHERS, WAITING_MAX), key, remembered: Arc::default() }
+        Self { cost, pool: Pool::new(HASH_THREADS, QUEUED_MAX), key, cache: Arc::default() }
     }
 
     /// Whether a password can be hashed at all.
     ///
     /// # Errors
     /// [`Error::PasswordTooLong`].
-    pub fn look_at(password: &str) -> Result<(), Error> {
+    pub fn check_length(password: &str) -> Result<(), Error> {
         if password.len() > PASSWORD_BYTES_MAX { Err(Error::PasswordTooLong) } else { Ok(()) }
     }
 
@@ -58,10 +58,10 @@ impl Passwords {
     /// # Errors
     /// [`Error::PasswordTooLong`]; too many requests.
     pub async fn hash(&self, password: String) -> Result<String, Error> {
-        Self::look_at(&password)?;
+        Self::check_length(&password)?;
         let cost = self.cost;
         let hash = move || bcrypt::hash_with_result(password, cost).map(|parts| parts.format_for_version(VERSION));
-        let hash = self.hashers.run_apart("bcrypt", HASHERS_NICE, hash).await?;
+        let hash = self.pool.run_dedicated("bcrypt", HASH_THREAD_NICE, hash).await?;
         Ok(BASE64.encode(hash.map_err(|error| Error::Bcrypt(error.to_string()))?))
     }
 
@@ -69,39 +69,39 @@ impl Passwords {
     ///
     /// # Errors
     /// Authentication is off; he has not, or there is no such user; too many requests.
-    pub async fn check(&self, store: &Store, user: &str, password: String) -> Result<u64, Error> {
+    pub async fn verify(&self, store: &Store, user: &str, password: String) -> Result<u64, Error> {
         let (hash, revision) = {
             let auth = store.auth().load();
             if !auth.is_enabled() {
                 return Err(auth::Error::NotEnabled.into());
             }
-            let known = auth.user(user).ok_or(auth::Error::Failed)?;
-            if known.has_no_password() {
+            let record = auth.user(user).ok_or(auth::Error::Failed)?;
+            if record.has_no_password() {
                 return Err(auth::Error::NoPasswordUser.into());
             }
-            (known.password().clone(), auth.revision())
+            (record.password().clone(), auth.revision())
         };
-        let seen = self.seal(&hash, password.as_bytes());
-        if self.remembers(user, &seen) {
+        let digest = self.digest(&hash, password.as_bytes());
+        if self.is_cached(user, &digest) {
             return Ok(revision);
         }
-        let (passwords, name) = (self.clone(), user.to_owned());
-        let fits = self.hashers.run_apart("bcrypt", HASHERS_NICE, move || {
+        let (hasher, name) = (self.clone(), user.to_owned());
+        let is_match = self.pool.run_dedicated("bcrypt", HASH_THREAD_NICE, move || {
             // Whoever had the turn before may have shown the same.
-            if passwords.remembers(&name, &seen) {
+            if hasher.is_cached(&name, &digest) {
                 return true;
             }
-            let fits = std::str::from_utf8(&hash).is_ok_and(|hash| bcrypt::verify(password, hash).unwrap_or(false));
-            if fits {
-                passwords.remember(name, seen);
+            let is_match = std::str::from_utf8(&hash).is_ok_and(|hash| bcrypt::verify(password, hash).unwrap_or(false));
+            if is_match {
+                hasher.insert_cached(name, digest);
             }
-            fits
+            is_match
         });
-        if fits.await? { Ok(revision) } else { Err(auth::Error::Failed.into()) }
+        if is_match.await? { Ok(revision) } else { Err(auth::Error::Failed.into()) }
     }
 
     /// What is remembered of a password. The bcrypt hash is in it, and with it the salt: a changed password makes it worthless.
-    fn seal(&self, hash: &[u8], password: &[u8]) -> [u8; 32] {
+    fn digest(&self, hash: &[u8], password: &[u8]) -> [u8; 32] {
         let mut mac = Hmac::<Sha256>::new_from_slice(&self.key).expect("any length will do");
         mac.update(&(hash.len() as u64).to_le_bytes());
         mac.update(hash);
@@ -109,17 +109,17 @@ impl Passwords {
         mac.finalize().into_bytes().into()
     }
 
-    fn remembers(&self, user: &str, seal: &[u8; 32]) -> bool {
+    fn is_cached(&self, user: &str, digest: &[u8; 32]) -> bool {
         // A seal tells nothing about the next byte of the password, so that it may be compared as it is.
-        self.remembered.lock().get(user) == Some(seal)
+        self.cache.lock().get(user) == Some(digest)
     }
 
-    fn remember(&self, user: String, seal: [u8; 32]) {
-        let mut remembered = self.remembered.lock();
-        if remembered.len() >= REMEMBERED_MAX {
-            remembered.clear();
+    fn insert_cached(&self, user: String, digest: [u8; 32]) {
+        let mut cache = self.cache.lock();
+        if cache.len() >= CACHED_USERS_MAX {
+            cache.clear();
         }
-        remembered.insert(user, seal);
+        cache.insert(user, digest);
     }
 }
 
@@ -131,22 +131,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_remembered_password_counts_only_with_its_hash() {
-        let passwords = Passwords::new(4);
-        let seal = passwords.seal(b"$2a$1", b"secret");
-        passwords.remember("u".into(), seal);
-        assert!(passwords.remembers("u", &passwords.seal(b"$2a$1", b"secret")));
-        assert!(!passwords.remembers("u", &passwords.seal(b"$2a$1", b"other")));
-        assert!(!passwords.remembers("u", &passwords.seal(b"$2a$2", b"secret")), "the password was set anew");
-        assert!(!passwords.remembers("v", &seal));
-        assert_ne!(seal, Passwords::new(4).seal(b"$2a$1", b"secret"), "another process, another key");
+    fn cached_password_is_bound_to_hash_and_user() {
+        let hasher = PasswordHasher::new(4);
+        let digest = hasher.digest(b"$2a$1", b"secret");
+        hasher.insert_cached("u".into(), digest);
+        assert!(hasher.is_cached("u", &hasher.digest(b"$2a$1", b"secret")));
+        assert!(!hasher.is_cached("u", &hasher.digest(b"$2a$1", b"other")));
+        assert!(!hasher.is_cached("u", &hasher.digest(b"$2a$2", b"secret")), "the password was set anew");
+        assert!(!hasher.is_cached("v", &digest));
+        assert_ne!(digest, PasswordHasher::new(4).digest(b"$2a$1", b"secret"), "another process, another key");
     }
 
     #[tokio::test]
-    async fn hashes_are_those_of_go() {
-        let hash = BASE64.decode(Passwords::new(4).hash("x".repeat(72)).await.unwrap()).unwrap();
+    async fn hash_format_matches_go() {
+        let hash = BASE64.decode(PasswordHasher::new(4).hash("x".repeat(72)).await.unwrap()).unwrap();
         assert!(hash.starts_with(b"$2a$04$") && hash.len() == 60);
         assert!(bcrypt::verify("x".repeat(72), std::str::from_utf8(&hash).unwrap()).unwrap());
-        assert_eq!(Passwords::new(4).hash("x".repeat(73)).await, Err(Error::PasswordTooLong));
+        assert_eq!(PasswordHasher::new(4).hash("x".repeat(73)).await, Err(Error::PasswordTooLong));
     }
 }

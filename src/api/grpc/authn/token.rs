@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
-use super::claims::Found;
+use super::claims::UserClaims;
 use super::jwt::{self, Jwt};
 use crate::base::clock::Clock;
 use crate::config::{AuthToken, Config};
@@ -19,7 +19,7 @@ use crate::state::Store;
 use crate::state::auth::{Auth, Login};
 
 /// Letters of a simple token.
-const LETTERS: usize = 16;
+const TOKEN_LEN: usize = 16;
 const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 /// How often new logins are taken over, at the latest, and how often old ones are looked for.
 const TICK: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ const TOKENS_MAX: usize = 1 << 20;
 /// The tokens that count on this member.
 pub enum Tokens {
     /// Remembered.
-    Simple(Simple),
+    Simple(SimpleTokens),
     /// Signed.
     Jwt(Box<Jwt>),
 }
@@ -42,16 +42,18 @@ impl Tokens {
     /// When their keys cannot be used.
     pub fn open(config: &Config, clock: Clock) -> Result<Self, jwt::Error> {
         Ok(match &config.auth_token {
-            AuthToken::Simple => Self::Simple(Simple { clock, ttl: config.auth_token_ttl, known: RwLock::default() }),
+            AuthToken::Simple => {
+                Self::Simple(SimpleTokens { clock, ttl: config.auth_token_ttl, tokens: RwLock::default() })
+            }
             AuthToken::Jwt(options) => Self::Jwt(Box::new(Jwt::open(options, config, clock)?)),
         })
     }
 
     /// Whose a token is, if it counts.
-    pub fn find(&self, token: &str, auth: &Auth, store: &Store) -> Option<Found> {
+    pub fn verify(&self, token: &str, auth: &Auth, store: &Store) -> Option<UserClaims> {
         match self {
-            Self::Simple(simple) => simple.find(token, auth, store),
-            Self::Jwt(jwt) => jwt.find(token),
+            Self::Simple(simple) => simple.verify(token, auth, store),
+            Self::Jwt(jwt) => jwt.validate(token),
         }
     }
 
@@ -65,41 +67,41 @@ impl Tokens {
 }
 
 /// Tokens that are remembered.
-pub struct Simple {
+pub struct SimpleTokens {
     clock: Clock,
     ttl: Duration,
     // Guards the tokens. Whoever shows one reads; a login writes.
-    known: RwLock<HashMap<String, Known>>,
+    tokens: RwLock<HashMap<String, TokenEntry>>,
 }
 
-struct Known {
+struct TokenEntry {
     user: Arc<str>,
-    login: u64,
+    login_revision: u64,
     /// When it was last shown, by the clock, in milliseconds.
-    used_ms: AtomicU64,
+    last_used_ms: AtomicU64,
 }
 
 /// Forgets half of the tokens of whoever has most, those that were not used for longest.
-fn make_room(known: &mut HashMap<String, Known>) {
+fn evict_tokens(tokens: &mut HashMap<String, TokenEntry>) {
     let mut users: HashMap<Arc<str>, usize> = HashMap::new();
-    known.values().for_each(|token| *users.entry(token.user.clone()).or_default() += 1);
+    tokens.values().for_each(|token| *users.entry(token.user.clone()).or_default() += 1);
     let Some((user, count)) = users.into_iter().max_by_key(|(_, count)| *count) else { return };
-    let used = |token: &Known| token.used_ms.load(Ordering::Relaxed);
-    let mut times: Vec<u64> = known.values().filter(|token| token.user == user).map(used).collect();
-    let (older, &mut middle, _) = times.select_nth_unstable(count / 2);
+    let last_used = |token: &TokenEntry| token.last_used_ms.load(Ordering::Relaxed);
+    let mut times: Vec<u64> = tokens.values().filter(|token| token.user == user).map(last_used).collect();
+    let (older, &mut median, _) = times.select_nth_unstable(count / 2);
     // Many may have been used in the same millisecond as the middle one: of these go as many as the half still lacks.
-    let mut lacking = older.iter().filter(|&&time| time == middle).count();
-    known.retain(|_, token| {
-        let fills_up = lacking > 0 && token.user == user && used(token) == middle;
-        lacking -= usize::from(fills_up);
-        !(fills_up || token.user == user && used(token) < middle)
+    let mut ties_to_evict = older.iter().filter(|&&time| time == median).count();
+    tokens.retain(|_, token| {
+        let evict_tie = ties_to_evict > 0 && token.user == user && last_used(token) == median;
+        ties_to_evict -= usize::from(evict_tie);
+        !(evict_tie || token.user == user && last_used(token) < median)
     });
 }
 
-impl Simple {
+impl SimpleTokens {
     /// Draws a new token.
-    pub fn draw() -> String {
-        let mut bytes = [0; LETTERS];
+    pub fn generate() -> String {
+        let mut bytes = [0; TOKEN_LEN];
         getrandom::fill(&mut bytes).expect("the kernel has random numbers");
         // 256 is no multiple of 52, so that some letters come a little more often; 90 bits are left.
         bytes.map(|byte| char::from(ALPHABET[usize::from(byte) % ALPHABET.len()])).iter().collect()
@@ -107,30 +109,34 @@ impl Simple {
 
     /// Whose a token is, if it counts. It is written as letters, a dot, and the entry of the log behind which every member
     /// knows it.
-    fn find(&self, token: &str, auth: &Auth, store: &Store) -> Option<Found> {
+    fn verify(&self, token: &str, auth: &Auth, store: &Store) -> Option<UserClaims> {
         let (letters, index) = token.split_once('.')?;
         index.parse::<u64>().ok()?;
-        let found = self.look_up(letters).or_else(|| {
-            self.take_over(store);
-            self.look_up(letters)
+        let owner = self.lookup(letters).or_else(|| {
+            self.import_logins(store);
+            self.lookup(letters)
         });
-        let (user, login) = found?;
-        auth.holds(&user, login).then(|| Found { user, revision: auth.revision(), login: Some(login) })
+        let (user, login) = owner?;
+        auth.is_login_valid(&user, login).then(|| UserClaims {
+            user,
+            revision: auth.revision(),
+            login_revision: Some(login),
+        })
     }
 
-    fn look_up(&self, letters: &str) -> Option<(Arc<str>, u64)> {
-        let known = self.known.read();
-        let token = known.get(letters)?;
+    fn lookup(&self, letters: &str) -> Option<(Arc<str>, u64)> {
+        let tokens = self.tokens.read();
+        let token = tokens.get(letters)?;
         let now = self.now_ms();
-        if self.is_over(token, now) {
+        if self.is_expired(token, now) {
             return None;
         }
-        token.used_ms.store(now, Ordering::Relaxed);
-        Some((token.user.clone(), token.login))
+        token.last_used_ms.store(now, Ordering::Relaxed);
+        Some((token.user.clone(), token.login_revision))
     }
 
-    fn is_over(&self, token: &Known, now_ms: u64) -> bool {
-        u128::from(now_ms.saturating_sub(token.used_ms.load(Ordering::Relaxed))) > self.ttl.as_millis()
+    fn is_expired(&self, token: &TokenEntry, now_ms: u64) -> bool {
+        u128::from(now_ms.saturating_sub(token.last_used_ms.load(Ordering::Relaxed))) > self.ttl.as_millis()
     }
 
     fn now_ms(&self) -> u64 {
@@ -138,24 +144,27 @@ impl Simple {
     }
 
     /// Takes over the logins that were applied since the last time.
-    fn take_over(&self, store: &Store) {
+    fn import_logins(&self, store: &Store) {
         let logins = store.auth().take_logins();
         if logins.is_empty() {
             return;
         }
         let now = self.now_ms();
-        let mut known = self.known.write();
+        let mut tokens = self.tokens.write();
         for Login { user, token, revision } in logins {
-            if known.len() >= TOKENS_MAX {
-                make_room(&mut known);
+            if tokens.len() >= TOKENS_MAX {
+                evict_tokens(&mut tokens);
             }
-            known.insert(token, Known { user: user.into(), login: revision, used_ms: AtomicU64::new(now) });
+            tokens.insert(
+                token,
+                TokenEntry { user: user.into(), login_revision: revision, last_used_ms: AtomicU64::new(now) },
+            );
         }
     }
 
     fn sweep(&self) {
         let now = self.now_ms();
-        self.known.write().retain(|_, token| !self.is_over(token, now));
+        self.tokens.write().retain(|_, token| !self.is_expired(token, now));
     }
 
     /// Follows the logins, so that their time begins, and forgets what nobody uses; for ever.
@@ -163,7 +172,7 @@ impl Simple {
         loop {
             for _ in 0..TICKS_BETWEEN_SWEEPS {
                 tokio::time::sleep(TICK).await;
-                self.take_over(store);
+                self.import_logins(store);
             }
             self.sweep();
         }
@@ -175,18 +184,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_logs_in_without_end_forgets_his_own_logins_only() {
-        let token = |user: &str, used| Known { user: user.into(), login: 7, used_ms: AtomicU64::new(used) };
+    fn eviction_affects_only_the_user_with_the_most_tokens() {
+        let token = |user: &str, last_used| TokenEntry {
+            user: user.into(),
+            login_revision: 7,
+            last_used_ms: AtomicU64::new(last_used),
+        };
         // So many tokens were used in each millisecond.
-        for together in [100, 40, 1] {
-            let used = |number: u64| number / together;
-            let mut known: HashMap<String, Known> =
-                (0..100).map(|number| (number.to_string(), token("often", used(number)))).collect();
-            known.insert("first".to_owned(), token("once", 0));
-            make_room(&mut known);
-            assert!(known.contains_key("first") && known.len() == 51, "{}", known.len());
-            for number in (0..100).filter(|&number| used(number) != used(50)) {
-                assert_eq!(known.contains_key(&number.to_string()), number > 50, "{number} of {together} together");
+        for tokens_per_ms in [100, 40, 1] {
+            let last_used = |number: u64| number / tokens_per_ms;
+            let mut tokens: HashMap<String, TokenEntry> =
+                (0..100).map(|number| (number.to_string(), token("often", last_used(number)))).collect();
+            tokens.insert("first".to_owned(), token("once", 0));
+            evict_tokens(&mut tokens);
+            assert!(tokens.contains_key("first") && tokens.len() == 51, "{}", tokens.len());
+            for number in (0..100).filter(|&number| last_used(number) != last_used(50)) {
+                assert_eq!(
+                    tokens.contains_key(&number.to_string()),
+                    number > 50,
+                    "{number} of {tokens_per_ms} together"
+                );
             }
         }
     }

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use super::claims::Found;
+use super::claims::UserClaims;
 use crate::state::auth::Auth;
 
 /// The event that ends a verified login. Disabling authentication always does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Until {
+pub enum ValidUntil {
     /// A password change, or the deletion of the user. For acquiring a lock or creating a watch.
     PasswordChange,
     /// The deletion of the user. For streams that already deliver events.
@@ -17,25 +17,25 @@ pub enum Until {
 
 /// The owner of a token that was valid.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub struct Verified {
+pub struct VerifiedLogin {
     user: Arc<str>,
     /// The auth revision of the login.
     login: u64,
 }
 
-impl Verified {
+impl VerifiedLogin {
     /// Returns `None` without a token, and for a JWT of an old auth revision.
-    pub fn new(found: &Found, auth: &Auth) -> Option<Self> {
-        let login = found.login.filter(|_| found.revision >= auth.revision())?;
-        Some(Self { user: found.user.clone(), login })
+    pub fn new(claims: &UserClaims, auth: &Auth) -> Option<Self> {
+        let login = claims.login_revision.filter(|_| claims.revision >= auth.revision())?;
+        Some(Self { user: claims.user.clone(), login })
     }
 
     /// Returns the user at the current auth revision, unless the login has ended.
-    pub fn find(&self, auth: &Auth, until: Until) -> Option<Found> {
+    pub fn claims(&self, auth: &Auth, until: ValidUntil) -> Option<UserClaims> {
         let is_valid = match until {
-            Until::PasswordChange => auth.holds(&self.user, self.login),
-            Until::UserDeletion => auth.is_same_account(&self.user, self.login),
+            ValidUntil::PasswordChange => auth.is_login_valid(&self.user, self.login),
+            ValidUntil::UserDeletion => auth.is_same_account(&self.user, self.login),
         };
-        is_valid.then(|| Found { user: self.user.clone(), revision: auth.revision(), login: None })
+        is_valid.then(|| UserClaims { user: self.user.clone(), revision: auth.revision(), login_revision: None })
     }
 }

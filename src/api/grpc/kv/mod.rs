@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use tonic::{Request, Response, Status};
 
-use super::authn::{Access, Credentials};
+use super::authn::{Authenticator, Credentials};
 use super::limits::quota::{self, Quota};
-use super::limits::response_budget::Untaken;
+use super::limits::response_budget::ResponseBudget;
 use super::{Error, Limits, header, validate};
 use crate::base::blocking::Pool;
 use crate::base::mutants::{Mutant, planted};
 use crate::metrics::Op as Kind;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::{self, Node};
-use crate::state::{self, Applied, Budget, Command, Response as Answer, Store, View, Wanted};
+use crate::state::{self, ApplyResult, Command, ReadBudget, Response as StateResponse, Store, View, WaiterToken};
 use pb::request_op::Request as Op;
 
 mod stream;
@@ -28,12 +28,12 @@ pub use stream::RangeStream;
 /// keys. One that turns out to cost more is done again by a helper thread.
 const INLINE_STEPS: u64 = 11_000;
 /// The same while clients leave too much unread: what costs more waits.
-const SMALL_STEPS: u64 = 1_000;
+const THROTTLED_STEPS: u64 = 1_000;
 /// Helper threads that read, and reads that wait for them.
-const READERS: usize = 4;
-const READS_WAITING_MAX: usize = 4096;
+const READ_THREADS: usize = 4;
+const QUEUED_READS_MAX: usize = 4096;
 /// The same where they wait for the disk, which does several things at a time.
-const FAR_READERS: usize = 32;
+const COLD_READ_THREADS: usize = 32;
 
 /// Records that the ranges of a transaction may have together, whoever has as many keys: nobody needs each more than twice.
 const TXN_RECORDS_MIN: u64 = 1 << 20;
@@ -42,31 +42,31 @@ const TXN_RECORDS_MIN: u64 = 1 << 20;
 #[derive(Clone)]
 pub struct Kv {
     node: Arc<Node>,
-    access: Arc<Access>,
+    access: Arc<Authenticator>,
     quota: Arc<Quota>,
     limits: Limits,
     reads: Pool,
     /// Of single keys that have to come from a disk.
-    far_reads: Pool,
+    cold_reads: Pool,
     /// Of streams, which hold little and wait for nobody's answer to be read.
     stream_reads: Pool,
     /// Reads the rest of the answers to transactions that were done, none of which may be refused.
-    late_reads: Pool,
-    untaken: Untaken,
+    deferred_reads: Pool,
+    response_budget: ResponseBudget,
 }
 
 impl Kv {
     /// Serves the node's store.
-    pub fn new(access: Arc<Access>, quota: Arc<Quota>, limits: Limits, untaken: Untaken) -> Self {
+    pub fn new(access: Arc<Authenticator>, quota: Arc<Quota>, limits: Limits, response_budget: ResponseBudget) -> Self {
         let node = access.node().clone();
-        let [reads, stream_reads] = [(); 2].map(|()| Pool::new(READERS, READS_WAITING_MAX));
-        let far_reads = Pool::new(FAR_READERS, READS_WAITING_MAX);
-        let late_reads = Pool::new(READERS, u32::MAX as usize);
-        Self { node, access, quota, limits, reads, far_reads, stream_reads, late_reads, untaken }
+        let [reads, stream_reads] = [(); 2].map(|()| Pool::new(READ_THREADS, QUEUED_READS_MAX));
+        let cold_reads = Pool::new(COLD_READ_THREADS, QUEUED_READS_MAX);
+        let deferred_reads = Pool::new(READ_THREADS, u32::MAX as usize);
+        Self { node, access, quota, limits, reads, cold_reads, stream_reads, deferred_reads, response_budget }
     }
 
     /// Who is let in.
-    pub fn access(&self) -> &Arc<Access> {
+    pub fn access(&self) -> &Arc<Authenticator> {
         &self.access
     }
 
@@ -74,75 +74,87 @@ impl Kv {
     ///
     /// # Errors
     /// [`check::range`]; a compacted or future revision; no leader in time.
-    pub async fn range(&self, who: &Credentials, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+    pub async fn range(
+        &self,
+        credentials: &Credentials,
+        request: &pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, Error> {
         validate::range(request)?;
         let meter = self.node.meter();
         let started = meter.clock.now();
-        let mut looked = None;
-        let answer = self.read(who, request, &mut looked).await;
-        let (server, ended) = (&meter.metrics.server, meter.clock.now());
-        if let Some(looked) = looked {
-            server.range_duration_seconds.observe(Kind::Range, answer.is_ok(), ended.saturating_sub(looked));
+        let mut scan_started = None;
+        let result = self.read(credentials, request, &mut scan_started).await;
+        let (server, finished) = (&meter.metrics.server, meter.clock.now());
+        if let Some(scan_started) = scan_started {
+            server.range_duration_seconds.observe(Kind::Range, result.is_ok(), finished.saturating_sub(scan_started));
             meter.metrics.mvcc.range.inc();
         }
-        let took = ended.saturating_sub(started);
-        server.request_duration_seconds.observe(Kind::Range, answer.is_ok(), took);
-        meter.read(took, request, answer.as_ref().ok());
-        answer
+        let elapsed = finished.saturating_sub(started);
+        server.request_duration_seconds.observe(Kind::Range, result.is_ok(), elapsed);
+        meter.record_range(elapsed, request, result.as_ref().ok());
+        result
     }
 
     /// Sets `looked` to when it looks into the state.
     async fn read(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         request: &pb::RangeRequest,
-        looked: &mut Option<Duration>,
+        scan_started: &mut Option<Duration>,
     ) -> Result<pb::RangeResponse, Error> {
         if !request.serializable && self.node.is_learner() {
             return Err(Error::Learner);
         }
-        let is_let_in = planted(Mutant::LetInEarly) && self.lets_read(who, request);
+        let authorized_early = planted(Mutant::LetInEarly) && self.is_permitted_locally(credentials, request);
         let view = self.view(request.serializable).await?;
         // Behind the view, so that nothing is shown that was written after a permission was taken.
-        let caller = if is_let_in { None } else { self.access.reader(who, |guard| guard.range(request)).await? };
-        *looked = Some(self.node.meter().clock.now());
-        let budget = self.budget();
-        let answer = view.range_within(request, &budget);
-        let (revision, answer) = if budget.is_spent() {
-            let is_one = request.range_end.is_empty();
+        let caller = if authorized_early {
+            None
+        } else {
+            self.access.require_read(credentials, |guard| guard.check_range(request)).await?
+        };
+        *scan_started = Some(self.node.meter().clock.now());
+        let budget = self.inline_budget();
+        let result = view.range_with_budget(request, &budget);
+        let (revision, result) = if budget.is_exhausted() {
+            let is_single_key = request.range_end.is_empty();
             let (store, request) = (self.node.store().clone(), request.clone());
-            let read = move |view: &View, budget: &Budget| {
-                store.permit(caller.as_ref(), |guard| guard.range(&request))?;
-                view.range_within(&request, budget)
+            let read = move |view: &View, budget: &ReadBudget| {
+                store.authorize_with(caller.as_ref(), |guard| guard.check_range(&request))?;
+                view.range_with_budget(&request, budget)
             };
             // Boxed: it is seldom, and would make every read's future larger.
-            Box::pin(self.read_apart(view, is_one, read)).await?
+            Box::pin(self.offload_read(view, is_single_key, read)).await?
         } else {
-            (view.revision(), answer)
+            (view.revision(), result)
         };
-        let mut response = answer?;
+        let mut response = result?;
         response.header = header::at(&self.node, revision - i64::from(planted(Mutant::HeaderOffByOne)));
         Ok(response)
     }
 
     /// Whether a client may read this as far as this member knows, which may be the last to hear that he may not.
-    fn lets_read(&self, who: &Credentials, request: &pb::RangeRequest) -> bool {
-        let Ok(caller) = self.access.identify(who) else { return false };
-        self.node.store().permit(caller.as_ref(), |guard| guard.range(request)).is_ok()
+    fn is_permitted_locally(&self, credentials: &Credentials, request: &pb::RangeRequest) -> bool {
+        let Ok(caller) = self.access.identify(credentials) else { return false };
+        self.node.store().authorize_with(caller.as_ref(), |guard| guard.check_range(request)).is_ok()
     }
 
     /// Keys of a range, piece by piece; refusals come at once, not in the stream.
     ///
     /// # Errors
     /// [`check::range_stream`]; a compacted or future revision; no leader in time.
-    pub async fn range_stream(&self, who: &Credentials, request: pb::RangeRequest) -> Result<RangeStream, Error> {
+    pub async fn range_stream(
+        &self,
+        credentials: &Credentials,
+        request: pb::RangeRequest,
+    ) -> Result<RangeStream, Error> {
         validate::range_stream(&request)?;
         drop(self.view(request.serializable).await?);
-        let caller = self.access.reader(who, |guard| guard.range(&request)).await?;
+        let caller = self.access.require_read(credentials, |guard| guard.check_range(&request)).await?;
         self.node.meter().metrics.mvcc.range.inc();
         let node = self.node.clone();
         let permit = move |store: &Store, request: &pb::RangeRequest| {
-            store.permit(caller.as_ref(), |guard| guard.range(request))
+            store.authorize_with(caller.as_ref(), |guard| guard.check_range(request))
         };
         let header = move |revision| node.header(revision);
         RangeStream::start(self.node.store(), &self.stream_reads, permit, header, request).await
@@ -152,12 +164,12 @@ impl Kv {
     ///
     /// # Errors
     /// [`check::put`]; the quota; the store's refusal; the proposal's fate.
-    pub async fn put(&self, who: &Credentials, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
+    pub async fn put(&self, credentials: &Credentials, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
         self.quota.admit(quota::put_cost(&request)).await?;
         validate::put(&request)?;
         validate::size(&request, &self.limits)?;
-        let Applied { revision, response } = self.access.propose(who, Command::Put(request)).await?;
-        let Answer::Put(mut response) = response? else { unreachable!("a put is answered as a put") };
+        let ApplyResult { revision, response } = self.access.propose(credentials, Command::Put(request)).await?;
+        let StateResponse::Put(mut response) = response? else { unreachable!("a put is answered as a put") };
         response.header = header::at(&self.node, revision);
         Ok(response)
     }
@@ -168,13 +180,14 @@ impl Kv {
     /// [`check::delete_range`]; the store's refusal; the proposal's fate.
     pub async fn delete_range(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         request: pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse, Error> {
         validate::delete_range(&request)?;
         validate::size(&request, &self.limits)?;
-        let Applied { revision, response } = self.access.propose(who, Command::DeleteRange(request)).await?;
-        let Answer::DeleteRange(mut response) = response? else { unreachable!("a deletion is answered as one") };
+        let ApplyResult { revision, response } =
+            self.access.propose(credentials, Command::DeleteRange(request)).await?;
+        let StateResponse::DeleteRange(mut response) = response? else { unreachable!("a deletion is answered as one") };
         response.header = header::at(&self.node, revision);
         Ok(response)
     }
@@ -184,35 +197,37 @@ impl Kv {
     ///
     /// # Errors
     /// [`check::txn`]; the quota; the store's refusal; the proposal's fate.
-    pub async fn txn(&self, who: &Credentials, mut request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+    pub async fn txn(&self, credentials: &Credentials, mut request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         self.quota.admit(quota::txn_cost(&request)).await?;
         validate::txn(&request, &self.limits)?;
         if planted(Mutant::CompareBeforePropose) {
-            let asked = pb::TxnRequest { compare: std::mem::take(&mut request.compare), ..Default::default() };
-            if !self.view(false).await?.txn(&asked)?.succeeded {
-                request.compare = vec![never()];
+            let compare_only = pb::TxnRequest { compare: std::mem::take(&mut request.compare), ..Default::default() };
+            if !self.view(false).await?.txn(&compare_only)?.succeeded {
+                request.compare = vec![always_false()];
             }
         }
-        let (revision, mut response) = if let Some(serializable) = reads_only(&request) {
+        let (revision, mut response) = if let Some(serializable) = read_only_mode(&request) {
             let view = self.view(serializable).await?;
-            let refusal = |error| self.access.refusal(who, error);
-            let caller =
-                self.access.admit(who, |store, caller| store.check_txn(caller, &request).map_err(refusal)).await?;
-            let budget = self.budget();
-            let answer = view.txn_within(&request, &budget);
-            let (revision, answer) = if budget.is_spent() {
+            let to_rpc_error = |error| self.access.map_denial(credentials, error);
+            let caller = self
+                .access
+                .authorize(credentials, |store, caller| store.authorize_txn(caller, &request).map_err(to_rpc_error))
+                .await?;
+            let budget = self.inline_budget();
+            let result = view.txn_with_budget(&request, &budget);
+            let (revision, result) = if budget.is_exhausted() {
                 let store = self.node.store().clone();
-                let read = move |view: &View, budget: &Budget| {
-                    store.check_txn(caller.as_ref(), &request)?;
+                let read = move |view: &View, budget: &ReadBudget| {
+                    store.authorize_txn(caller.as_ref(), &request)?;
                     budget.limit_records(records_max(&store));
-                    let answer = view.txn_within(&request, budget);
-                    if budget.is_too_long() { Err(state::Error::AnswerTooLong) } else { answer }
+                    let result = view.txn_with_budget(&request, budget);
+                    if budget.exceeded_record_limit() { Err(state::Error::ResponseTooLarge) } else { result }
                 };
-                Box::pin(self.read_apart(view, false, read)).await?
+                Box::pin(self.offload_read(view, false, read)).await?
             } else {
-                (view.revision(), answer)
+                (view.revision(), result)
             };
-            let response = answer?;
+            let response = result?;
             let mvcc = &self.node.meter().metrics.mvcc;
             mvcc.range.inc_by(response.responses.len() as u64);
             mvcc.txn.inc_by(u64::from(response.responses.len() > 1));
@@ -221,19 +236,19 @@ impl Kv {
             validate::size(&request, &self.limits)?;
             // It may remove what it has read.
             let records_max = records_max(self.node.store());
-            let Applied { revision, response } = self.access.propose(who, Command::Txn(request)).await?;
+            let ApplyResult { revision, response } = self.access.propose(credentials, Command::Txn(request)).await?;
             let response = match response? {
-                Answer::Txn(response) => response,
-                Answer::LongTxn(answer) => {
-                    let wanted = Arc::new(Wanted);
-                    let budget = Budget::while_wanted(&wanted);
+                StateResponse::Txn(response) => response,
+                StateResponse::DeferredTxn(deferred) => {
+                    let cancel_guard = Arc::new(WaiterToken);
+                    let budget = ReadBudget::until_cancelled(&cancel_guard);
                     budget.limit_records(records_max);
                     let read = move || {
-                        let answer = answer.read(Some(&budget));
+                        let result = deferred.resolve(Some(&budget));
                         // It was done all the same, as where an answer is longer than gRPC can carry.
-                        if budget.is_too_long() { Err(state::Error::AnswerTooLong) } else { Ok(answer) }
+                        if budget.exceeded_record_limit() { Err(state::Error::ResponseTooLarge) } else { Ok(result) }
                     };
-                    self.late_reads.run(read).await??
+                    self.deferred_reads.run(read).await??
                 }
                 _ => unreachable!("a transaction is answered as one"),
             };
@@ -249,11 +264,11 @@ impl Kv {
     /// A compacted or future revision; the proposal's fate; with `physical`, that the member stops while it waits.
     pub async fn compact(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         request: pb::CompactionRequest,
     ) -> Result<pb::CompactionResponse, Error> {
-        self.access.root(who).await?;
-        let Applied { revision, response } = self.node.propose(Command::Compact(request)).await?;
+        self.access.require_root(credentials).await?;
+        let ApplyResult { revision, response } = self.node.propose(Command::Compact(request)).await?;
         response?;
         if request.physical {
             self.node.compaction_done(request.revision).await?;
@@ -262,35 +277,35 @@ impl Kv {
     }
 
     /// What a read may cost here and now.
-    fn budget(&self) -> Budget {
+    fn inline_budget(&self) -> ReadBudget {
         if planted(Mutant::LongReadsInPlace) {
-            return Budget::new(u64::MAX);
+            return ReadBudget::new(u64::MAX);
         }
-        Budget::new(if self.untaken.is_full() { SMALL_STEPS } else { INLINE_STEPS })
+        ReadBudget::new(if self.response_budget.is_full() { THROTTLED_STEPS } else { INLINE_STEPS })
     }
 
     /// Reads on a helper thread, from the state as it is when its turn comes: no older than `seen`, and while it waits it keeps
     /// nothing alive. What is not one key, which only has to come from a disk, waits until there is room for long answers. Also
     /// gives the revision that was read. Whoever is dropped while he waits spends the budget.
-    async fn read_apart<T: Send + 'static>(
+    async fn offload_read<T: Send + 'static>(
         &self,
-        seen: View,
-        is_one: bool,
-        read: impl FnOnce(&View, &Budget) -> T + Send + 'static,
+        stale_view: View,
+        is_single_key: bool,
+        read: impl FnOnce(&View, &ReadBudget) -> T + Send + 'static,
     ) -> Result<(i64, T), Error> {
-        drop(seen);
+        drop(stale_view);
         let store = self.node.store().clone();
-        let wanted = Arc::new(Wanted);
-        let budget = Budget::while_wanted(&wanted);
+        let cancel_guard = Arc::new(WaiterToken);
+        let budget = ReadBudget::until_cancelled(&cancel_guard);
         let read = move || {
             let view = store.view();
             (view.revision(), read(&view, &budget))
         };
-        if is_one {
-            return Ok(self.far_reads.run(read).await?);
+        if is_single_key {
+            return Ok(self.cold_reads.run(read).await?);
         }
         // Asked when its turn comes: a thousand reads that come at once would all find room.
-        Ok(self.reads.run_after(self.untaken.room(), read).await?)
+        Ok(self.reads.run_after(self.response_budget.wait_for_capacity(), read).await?)
     }
 
     async fn view(&self, serializable: bool) -> Result<View, raft::Error> {
@@ -302,7 +317,7 @@ impl Kv {
 }
 
 /// A comparison that never holds: no version is negative.
-fn never() -> pb::Compare {
+fn always_false() -> pb::Compare {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
     let (result, target) = (CompareResult::Less.into(), CompareTarget::Version.into());
     pb::Compare { result, target, target_union: Some(TargetUnion::Version(0)), ..Default::default() }
@@ -314,7 +329,7 @@ fn records_max(store: &Store) -> u64 {
 
 /// For a transaction that consists of ranges only, at the top: whether it may be answered from any state. That takes
 /// at least one range and each of them serializable; a nested transaction is replicated whatever it holds, as etcd's.
-fn reads_only(request: &pb::TxnRequest) -> Option<bool> {
+fn read_only_mode(request: &pb::TxnRequest) -> Option<bool> {
     let mut ranges = 0;
     let mut serializable = true;
     for op in request.success.iter().chain(&request.failure) {
@@ -330,39 +345,39 @@ impl pb::kv_server::Kv for Kv {
     type RangeStreamStream = RangeStream;
 
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(Self::range(self, &who, &request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(Self::range(self, &credentials, &request.into_inner()).await?))
     }
 
     async fn range_stream(&self, request: Request<pb::RangeRequest>) -> Result<Response<RangeStream>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(Self::range_stream(self, &who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(Self::range_stream(self, &credentials, request.into_inner()).await?))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(Self::put(self, &who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(Self::put(self, &credentials, request.into_inner()).await?))
     }
 
     async fn delete_range(
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(Self::delete_range(self, &who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(Self::delete_range(self, &credentials, request.into_inner()).await?))
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(Self::txn(self, &who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(Self::txn(self, &credentials, request.into_inner()).await?))
     }
 
     async fn compact(
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        let who = Credentials::from(&request);
-        Ok(Response::new(Self::compact(self, &who, request.into_inner()).await?))
+        let credentials = Credentials::from(&request);
+        Ok(Response::new(Self::compact(self, &credentials, request.into_inner()).await?))
     }
 }
 
@@ -380,13 +395,13 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_local_only_when_it_has_ranges_and_all_are_serializable() {
+    fn txn_is_serializable_only_if_it_has_ranges_and_all_are_serializable() {
         let nested = pb::RequestOp { request: Some(Op::RequestTxn(txn(vec![range(true)], vec![]))) };
         let put = pb::RequestOp { request: Some(Op::RequestPut(pb::PutRequest::default())) };
-        assert_eq!(reads_only(&txn(vec![range(true)], vec![range(true)])), Some(true));
-        assert_eq!(reads_only(&txn(vec![range(true)], vec![range(false)])), Some(false));
-        assert_eq!(reads_only(&txn(vec![], vec![])), Some(false), "only compares");
-        assert_eq!(reads_only(&txn(vec![range(true)], vec![put])), None);
-        assert_eq!(reads_only(&txn(vec![nested], vec![])), None);
+        assert_eq!(read_only_mode(&txn(vec![range(true)], vec![range(true)])), Some(true));
+        assert_eq!(read_only_mode(&txn(vec![range(true)], vec![range(false)])), Some(false));
+        assert_eq!(read_only_mode(&txn(vec![], vec![])), Some(false), "only compares");
+        assert_eq!(read_only_mode(&txn(vec![range(true)], vec![put])), None);
+        assert_eq!(read_only_mode(&txn(vec![nested], vec![])), None);
     }
 }

@@ -33,7 +33,7 @@ impl Quota {
     /// # Errors
     /// [`state::Error::NoSpace`], after the alarm was raised.
     pub async fn admit(&self, cost: u64) -> Result<(), Error> {
-        if cost > 0 && self.node.room().is_short() && !planted(Mutant::FullDiskFatal) {
+        if cost > 0 && self.node.disk_space().is_low() && !planted(Mutant::FullDiskFatal) {
             return Err(state::Error::NoSpace.into());
         }
         let Some(bytes_max) = self.bytes_max else { return Ok(()) };
@@ -51,15 +51,15 @@ impl Quota {
         if self.node.store().alarms().contains(&alarm) || self.raising.swap(true, Ordering::Relaxed) {
             return;
         }
-        let _lowered_when_done_or_dropped = Lower(&self.raising);
+        let _guard = ClearOnDrop(&self.raising);
         let used_bytes = used_bytes(self.node.store());
         tracing::warn!(member_id, used_bytes, "space quota exceeded, raising alarm NOSPACE");
-        let raise = pb::AlarmRequest {
+        let request = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Activate.into(),
             member_id,
             alarm: pb::AlarmType::Nospace.into(),
         };
-        if let Err(error) = self.node.propose(Command::Alarm(raise)).await {
+        if let Err(error) = self.node.propose(Command::Alarm(request)).await {
             // The write is refused all the same, and the next one tries again.
             tracing::warn!(member_id, %error, "alarm NOSPACE not raised");
         }
@@ -67,9 +67,9 @@ impl Quota {
 }
 
 /// Clears the flag, also when the caller that raises the alarm goes away.
-struct Lower<'a>(&'a AtomicBool);
+struct ClearOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Lower<'_> {
+impl Drop for ClearOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }

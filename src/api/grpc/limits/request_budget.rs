@@ -24,195 +24,195 @@ use parking_lot::Mutex;
 use tonic::Status;
 use tonic::codegen::StdError;
 
-use super::response_budget::Untaken;
+use super::response_budget::ResponseBudget;
 
 /// What a call takes besides its request while it waits for that, about.
-const CALL_BYTES: usize = 4 << 10;
+const CALL_OVERHEAD_BYTES: usize = 4 << 10;
 /// A request that comes at once is counted from so many bytes on.
-pub const LONG_BYTES_MIN: usize = 64 << 10;
+pub const LARGE_REQUEST_BYTES: usize = 64 << 10;
 
 /// The sum over all connections. Clones are the same.
 #[derive(Clone)]
-pub struct Intake(Arc<Sum>);
+pub struct RequestBudget(Arc<Shared>);
 
-struct Sum {
+struct Shared {
     /// For requests that are not whole, and as much for the others.
     bytes_max: usize,
-    untaken: Untaken,
+    response_budget: ResponseBudget,
     // Guards what is held. Locked for a moment, and only for requests that count.
     requests: Mutex<Requests>,
 }
 
 #[derive(Default)]
 struct Requests {
-    begun: u64,
+    last_id: u64,
     /// Those that are not whole yet, in the order in which they began, and what they hold.
-    unfinished: BTreeMap<u64, Unfinished>,
-    unfinished_bytes: usize,
+    partial: BTreeMap<u64, PartialRequest>,
+    partial_bytes: usize,
     /// What the others hold.
-    whole_bytes: usize,
+    complete_bytes: usize,
 }
 
-struct Unfinished {
+struct PartialRequest {
     bytes: usize,
-    refusal: Arc<Refusal>,
+    signal: Arc<RejectSignal>,
 }
 
 #[derive(Default)]
-struct Refusal {
-    is_spoken: AtomicBool,
+struct RejectSignal {
+    is_set: AtomicBool,
     waker: AtomicWaker,
 }
 
 /// What a request holds of the sum, until this is dropped.
-pub struct Place {
-    intake: Intake,
-    number: u64,
-    refusal: Arc<Refusal>,
+pub struct Reservation {
+    budget: RequestBudget,
+    id: u64,
+    signal: Arc<RejectSignal>,
     /// Nothing until the request is whole.
-    whole_bytes: usize,
+    complete_bytes: usize,
 }
 
-impl Intake {
+impl RequestBudget {
     /// Nothing yet, and a limit; with the sum of what answers hold.
-    pub fn new(bytes_max: usize, untaken: Untaken) -> Self {
-        Self(Arc::new(Sum { bytes_max, untaken, requests: Mutex::default() }))
+    pub fn new(bytes_max: usize, response_budget: ResponseBudget) -> Self {
+        Self(Arc::new(Shared { bytes_max, response_budget, requests: Mutex::default() }))
     }
 
     /// What answers hold.
-    pub fn untaken(&self) -> &Untaken {
-        &self.0.untaken
+    pub fn response_budget(&self) -> &ResponseBudget {
+        &self.0.response_budget
     }
 
     /// The sum.
     pub fn bytes(&self) -> usize {
         let requests = self.0.requests.lock();
-        requests.unfinished_bytes + requests.whole_bytes
+        requests.partial_bytes + requests.complete_bytes
     }
 
     /// For a request that has begun. It holds nothing until [`Place::hold`].
-    pub fn place(&self) -> Place {
-        let refusal = Arc::<Refusal>::default();
+    pub fn reserve(&self) -> Reservation {
+        let signal = Arc::<RejectSignal>::default();
         let mut requests = self.0.requests.lock();
-        requests.begun += 1;
-        let number = requests.begun;
-        requests.unfinished.insert(number, Unfinished { bytes: 0, refusal: refusal.clone() });
-        Place { intake: self.clone(), number, refusal, whole_bytes: 0 }
+        requests.last_id += 1;
+        let id = requests.last_id;
+        requests.partial.insert(id, PartialRequest { bytes: 0, signal: signal.clone() });
+        Reservation { budget: self.clone(), id, signal, complete_bytes: 0 }
     }
 
     /// The body of a client's request, which is counted if need be.
-    pub fn entering<B>(&self, body: B) -> Entering<B> {
-        Entering { body, intake: self.clone(), place: None, bytes: 0 }
+    pub fn track<B>(&self, body: B) -> BudgetedBody<B> {
+        BudgetedBody { body, budget: self.clone(), reservation: None, bytes: 0 }
     }
 }
 
 impl Requests {
     /// Whether one of the two kinds, with so many bytes, has more than is its own and what the other one leaves.
-    fn is_too_much(&self, bytes: usize, bytes_max: usize) -> bool {
-        bytes > bytes_max && self.unfinished_bytes + self.whole_bytes > bytes_max.saturating_mul(2)
+    fn is_over_limit(&self, bytes: usize, bytes_max: usize) -> bool {
+        bytes > bytes_max && self.partial_bytes + self.complete_bytes > bytes_max.saturating_mul(2)
     }
 
     /// Lets go of the oldest until the rest is not too much.
-    fn make_room(&mut self, bytes_max: usize) -> Vec<Arc<Refusal>> {
-        let mut refused = Vec::new();
-        while self.is_too_much(self.unfinished_bytes, bytes_max)
-            && let Some((_, oldest)) = self.unfinished.pop_first()
+    fn evict_oldest(&mut self, bytes_max: usize) -> Vec<Arc<RejectSignal>> {
+        let mut rejected = Vec::new();
+        while self.is_over_limit(self.partial_bytes, bytes_max)
+            && let Some((_, oldest)) = self.partial.pop_first()
         {
-            self.unfinished_bytes -= oldest.bytes;
-            refused.push(oldest.refusal);
+            self.partial_bytes -= oldest.bytes;
+            rejected.push(oldest.signal);
         }
-        refused
+        rejected
     }
 }
 
-impl Place {
+impl Reservation {
     /// Says how many bytes there are of the request by now; its call takes some more.
-    pub fn hold(&self, bytes: usize) {
-        let refused = {
-            let mut requests = self.intake.0.requests.lock();
-            let Some(own) = requests.unfinished.get_mut(&self.number) else { return };
-            let before = std::mem::replace(&mut own.bytes, CALL_BYTES + bytes);
-            requests.unfinished_bytes = requests.unfinished_bytes - before + CALL_BYTES + bytes;
-            requests.make_room(self.intake.0.bytes_max)
+    pub fn resize(&self, bytes: usize) {
+        let rejected = {
+            let mut requests = self.budget.0.requests.lock();
+            let Some(entry) = requests.partial.get_mut(&self.id) else { return };
+            let before = std::mem::replace(&mut entry.bytes, CALL_OVERHEAD_BYTES + bytes);
+            requests.partial_bytes = requests.partial_bytes - before + CALL_OVERHEAD_BYTES + bytes;
+            requests.evict_oldest(self.budget.0.bytes_max)
         };
         // Not under the lock: whoever is woken may have a place, too.
-        for refusal in refused {
-            refusal.is_spoken.store(true, Ordering::Release);
-            refusal.waker.wake();
+        for signal in rejected {
+            signal.is_set.store(true, Ordering::Release);
+            signal.waker.wake();
         }
     }
 
     /// All of the request has come. If it is not refused by now, it is not any more, and holds what it holds.
     pub fn finish(&mut self) {
-        let mut requests = self.intake.0.requests.lock();
-        let Some(own) = requests.unfinished.remove(&self.number) else { return };
-        let is_too_much = requests.is_too_much(requests.whole_bytes + own.bytes, self.intake.0.bytes_max);
-        requests.unfinished_bytes -= own.bytes;
-        if own.bytes >= LONG_BYTES_MIN && is_too_much {
-            return self.refusal.is_spoken.store(true, Ordering::Release);
+        let mut requests = self.budget.0.requests.lock();
+        let Some(entry) = requests.partial.remove(&self.id) else { return };
+        let is_over_limit = requests.is_over_limit(requests.complete_bytes + entry.bytes, self.budget.0.bytes_max);
+        requests.partial_bytes -= entry.bytes;
+        if entry.bytes >= LARGE_REQUEST_BYTES && is_over_limit {
+            return self.signal.is_set.store(true, Ordering::Release);
         }
-        requests.whole_bytes += own.bytes;
-        self.whole_bytes = own.bytes;
+        requests.complete_bytes += entry.bytes;
+        self.complete_bytes = entry.bytes;
     }
 
     /// Whether the request is refused.
-    pub fn is_refused(&self) -> bool {
-        self.refusal.is_spoken.load(Ordering::Acquire)
+    pub fn is_rejected(&self) -> bool {
+        self.signal.is_set.load(Ordering::Acquire)
     }
 
     /// Ready when the request is refused.
-    pub fn poll_refused(&self, cx: &Context<'_>) -> Poll<()> {
-        self.refusal.waker.register(cx.waker());
-        if self.is_refused() { Poll::Ready(()) } else { Poll::Pending }
+    pub fn poll_rejected(&self, cx: &Context<'_>) -> Poll<()> {
+        self.signal.waker.register(cx.waker());
+        if self.is_rejected() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Returns when the request is refused.
-    pub async fn refused(&self) {
-        poll_fn(|cx| self.poll_refused(cx)).await;
+    pub async fn rejected(&self) {
+        poll_fn(|cx| self.poll_rejected(cx)).await;
     }
 }
 
-impl Drop for Place {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut requests = self.intake.0.requests.lock();
-        let unfinished_bytes = requests.unfinished.remove(&self.number).map_or(0, |own| own.bytes);
-        requests.unfinished_bytes -= unfinished_bytes;
-        requests.whole_bytes -= self.whole_bytes;
+        let mut requests = self.budget.0.requests.lock();
+        let partial_bytes = requests.partial.remove(&self.id).map_or(0, |entry| entry.bytes);
+        requests.partial_bytes -= partial_bytes;
+        requests.complete_bytes -= self.complete_bytes;
     }
 }
 
 /// What a client hears whose request is refused.
-pub fn refusal() -> Status {
+pub fn too_many_requests() -> Status {
     Status::resource_exhausted("etcdserver: too many requests")
 }
 
 /// A request's body; what came of it counts until this is dropped.
-pub struct Entering<B> {
+pub struct BudgetedBody<B> {
     body: B,
-    intake: Intake,
+    budget: RequestBudget,
     /// There from when it counts.
-    place: Option<Place>,
+    reservation: Option<Reservation>,
     bytes: usize,
 }
 
-impl<B> Entering<B> {
+impl<B> BudgetedBody<B> {
     /// As [`Intake::untaken`].
-    pub fn untaken(&self) -> &Untaken {
-        self.intake.untaken()
+    pub fn response_budget(&self) -> &ResponseBudget {
+        self.budget.response_budget()
     }
 
     /// Counts what has come; ready when it is refused.
-    fn poll_refused(&mut self, is_whole: bool, cx: &Context<'_>) -> Poll<()> {
-        let place = self.place.get_or_insert_with(|| self.intake.place());
-        place.hold(self.bytes);
-        if is_whole {
-            place.finish();
+    fn poll_rejected(&mut self, is_complete: bool, cx: &Context<'_>) -> Poll<()> {
+        let reservation = self.reservation.get_or_insert_with(|| self.budget.reserve());
+        reservation.resize(self.bytes);
+        if is_complete {
+            reservation.finish();
         }
-        place.poll_refused(cx)
+        reservation.poll_rejected(cx)
     }
 }
 
-impl<B> http_body::Body for Entering<B>
+impl<B> http_body::Body for BudgetedBody<B>
 where
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Unpin,
 {
@@ -225,14 +225,14 @@ where
         if let Poll::Ready(Some(Ok(frame))) = &polled {
             this.bytes += frame.data_ref().map_or(0, Bytes::len);
         }
-        if polled.is_pending() || this.bytes >= LONG_BYTES_MIN || this.place.is_some() {
-            let is_whole = match &polled {
+        if polled.is_pending() || this.bytes >= LARGE_REQUEST_BYTES || this.reservation.is_some() {
+            let is_complete = match &polled {
                 Poll::Pending => false,
                 Poll::Ready(None) => true,
                 Poll::Ready(Some(_)) => this.body.is_end_stream(),
             };
-            if this.poll_refused(is_whole, cx).is_ready() {
-                return Poll::Ready(Some(Err(refusal().into())));
+            if this.poll_rejected(is_complete, cx).is_ready() {
+                return Poll::Ready(Some(Err(too_many_requests().into())));
             }
         }
         polled.map_err(Into::into)
@@ -254,17 +254,20 @@ mod tests {
 
     use super::*;
 
-    const BYTES: usize = LONG_BYTES_MIN;
+    const BYTES: usize = LARGE_REQUEST_BYTES;
 
     /// With room for five requests of that size, and not for six.
-    fn intake() -> Intake {
-        Intake::new(3 * BYTES, Untaken::new(0))
+    fn budget() -> RequestBudget {
+        RequestBudget::new(3 * BYTES, ResponseBudget::new(0))
     }
 
     /// A body of which so many bytes come, and then nothing.
-    fn half(intake: &Intake, bytes: usize) -> impl http_body::Body<Data = Bytes, Error = StdError> + Unpin + use<> {
-        let come = stream::iter([Ok::<_, StdError>(Frame::data(Bytes::from(vec![0; bytes])))]);
-        intake.entering(StreamBody::new(come.chain(stream::pending())))
+    fn stalled_body(
+        budget: &RequestBudget,
+        bytes: usize,
+    ) -> impl http_body::Body<Data = Bytes, Error = StdError> + Unpin + use<> {
+        let received = stream::iter([Ok::<_, StdError>(Frame::data(Bytes::from(vec![0; bytes])))]);
+        budget.track(StreamBody::new(received.chain(stream::pending())))
     }
 
     /// The bytes of the next frame, or the refusal; `None` while there is neither.
@@ -277,9 +280,9 @@ mod tests {
     }
 
     #[test]
-    fn half_a_request_is_refused_when_others_need_the_room() {
-        let intake = intake();
-        let [mut first, mut second, mut third] = [(); 3].map(|()| half(&intake, 2 * BYTES));
+    fn oldest_partial_request_is_rejected_over_the_limit() {
+        let budget = budget();
+        let [mut first, mut second, mut third] = [(); 3].map(|()| stalled_body(&budget, 2 * BYTES));
         for body in [&mut first, &mut second] {
             assert_eq!(next(body), Some(Ok(2 * BYTES)));
             assert_eq!(next(body), None);
@@ -288,56 +291,56 @@ mod tests {
         assert!(next(&mut first).unwrap().unwrap_err().contains("too many requests"));
         assert_eq!((next(&mut second), next(&mut third)), (None, None));
         drop((first, second, third));
-        assert_eq!(intake.bytes(), 0);
+        assert_eq!(budget.bytes(), 0);
     }
 
     #[tokio::test]
-    async fn who_waits_for_the_rest_of_a_request_is_woken_when_it_is_refused() {
-        let intake = intake();
-        let mut first = half(&intake, 1);
+    async fn rejection_wakes_the_pending_reader() {
+        let budget = budget();
+        let mut first = stalled_body(&budget, 1);
         assert_eq!(next(&mut first), Some(Ok(1)));
         let waiting = tokio::spawn(async move { first.frame().await.unwrap().is_err() });
         tokio::task::yield_now().await;
-        let later = intake.place();
-        later.hold(6 * BYTES - CALL_BYTES);
+        let later = budget.reserve();
+        later.resize(6 * BYTES - CALL_OVERHEAD_BYTES);
         assert!(waiting.await.unwrap());
     }
 
     #[test]
-    fn long_requests_are_refused_while_too_many_wait_for_their_answers_and_short_ones_are_not() {
-        let intake = intake();
-        let whole = |bytes| intake.entering(Full::new(Bytes::from(vec![0; bytes])));
-        let [mut first, mut second] = [(); 2].map(|()| whole(2 * BYTES));
+    fn only_large_complete_requests_are_rejected_over_the_limit() {
+        let budget = budget();
+        let complete = |bytes| budget.track(Full::new(Bytes::from(vec![0; bytes])));
+        let [mut first, mut second] = [(); 2].map(|()| complete(2 * BYTES));
         for body in [&mut first, &mut second] {
             assert_eq!(next(body), Some(Ok(2 * BYTES)));
         }
-        assert!(next(&mut whole(2 * BYTES)).unwrap().is_err());
-        assert_eq!(next(&mut half(&intake, 1)), Some(Ok(1)));
-        let mut short = intake.place();
-        short.hold(2);
-        short.finish();
-        assert!(!short.is_refused());
+        assert!(next(&mut complete(2 * BYTES)).unwrap().is_err());
+        assert_eq!(next(&mut stalled_body(&budget, 1)), Some(Ok(1)));
+        let mut small = budget.reserve();
+        small.resize(2);
+        small.finish();
+        assert!(!small.is_rejected());
         drop(first);
-        assert_eq!(next(&mut whole(2 * BYTES)), Some(Ok(2 * BYTES)));
+        assert_eq!(next(&mut complete(2 * BYTES)), Some(Ok(2 * BYTES)));
     }
 
     /// Of 64 clients that write 1.5 MB at a time to a member with half a gigabyte, some were refused.
     #[test]
-    fn requests_of_one_kind_have_the_room_that_the_others_leave_until_these_need_it() {
-        let intake = intake();
-        let unfinished = intake.place();
-        unfinished.hold(5 * BYTES);
-        assert!(!unfinished.is_refused());
-        let mut whole = intake.entering(Full::new(Bytes::from(vec![0; 2 * BYTES])));
-        assert_eq!(next(&mut whole), Some(Ok(2 * BYTES)));
-        assert!(unfinished.is_refused());
+    fn class_borrows_unused_capacity_until_it_is_needed() {
+        let budget = budget();
+        let partial = budget.reserve();
+        partial.resize(5 * BYTES);
+        assert!(!partial.is_rejected());
+        let mut complete = budget.track(Full::new(Bytes::from(vec![0; 2 * BYTES])));
+        assert_eq!(next(&mut complete), Some(Ok(2 * BYTES)));
+        assert!(partial.is_rejected());
     }
 
     #[test]
-    fn a_short_request_that_comes_at_once_is_not_counted() {
-        let intake = intake();
-        let mut short = intake.entering(Full::new(Bytes::from_static(b"short")));
-        assert_eq!(next(&mut short), Some(Ok(5)));
-        assert!(short.place.is_none());
+    fn small_complete_request_is_not_tracked() {
+        let budget = budget();
+        let mut small = budget.track(Full::new(Bytes::from_static(b"short")));
+        assert_eq!(next(&mut small), Some(Ok(5)));
+        assert!(small.reservation.is_none());
     }
 }

@@ -13,34 +13,34 @@ use crate::base::mutants::{Mutant, planted};
 
 /// The sum over all connections. Clones are the same.
 #[derive(Clone, Debug)]
-pub struct Untaken(Arc<Sum>);
+pub struct ResponseBudget(Arc<Shared>);
 
 #[derive(Debug)]
-struct Sum {
+struct Shared {
     bytes_max: usize,
     bytes: AtomicUsize,
     /// Told whenever the sum falls below the limit.
-    room: Notify,
+    below_limit: Notify,
 }
 
 /// A part of the sum, until it is dropped.
 #[derive(Debug)]
 pub struct Charge {
-    sum: Arc<Sum>,
+    shared: Arc<Shared>,
     bytes: usize,
 }
 
-impl Untaken {
+impl ResponseBudget {
     /// Nothing yet, and a limit.
     pub fn new(bytes_max: usize) -> Self {
-        Self(Arc::new(Sum { bytes_max, bytes: AtomicUsize::new(0), room: Notify::new() }))
+        Self(Arc::new(Shared { bytes_max, bytes: AtomicUsize::new(0), below_limit: Notify::new() }))
     }
 
     /// Adds bytes; nobody is refused here.
     pub fn charge(&self, bytes: usize) -> Charge {
         let bytes = if planted(Mutant::UnreadUncounted) { 0 } else { bytes };
         self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Charge { sum: self.0.clone(), bytes }
+        Charge { shared: self.0.clone(), bytes }
     }
 
     /// The sum.
@@ -54,24 +54,24 @@ impl Untaken {
     }
 
     /// Returns when there is room.
-    pub async fn room(&self) {
+    pub async fn wait_for_capacity(&self) {
         loop {
-            let told = self.0.room.notified();
-            tokio::pin!(told);
-            told.as_mut().enable();
+            let notified = self.0.below_limit.notified();
+            tokio::pin!(notified);
+            notified.as_mut().enable();
             if !self.is_full() {
                 return;
             }
-            told.await;
+            notified.await;
         }
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        let before = self.sum.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        if before >= self.sum.bytes_max && before - self.bytes < self.sum.bytes_max {
-            self.sum.room.notify_waiters();
+        let before = self.shared.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        if before >= self.shared.bytes_max && before - self.bytes < self.shared.bytes_max {
+            self.shared.below_limit.notify_waiters();
         }
     }
 }
@@ -87,28 +87,28 @@ mod tests {
     use crate::base::blocking::Pool;
 
     #[tokio::test]
-    async fn above_the_limit_there_is_room_when_somebody_has_taken_his_answer() {
-        let untaken = Untaken::new(100);
-        let (first, second) = (untaken.charge(90), untaken.charge(90));
-        assert!(untaken.is_full());
-        assert!(tokio::time::timeout(Duration::from_millis(1), untaken.room()).await.is_err());
+    async fn releasing_a_charge_wakes_waiters() {
+        let budget = ResponseBudget::new(100);
+        let (first, second) = (budget.charge(90), budget.charge(90));
+        assert!(budget.is_full());
+        assert!(tokio::time::timeout(Duration::from_millis(1), budget.wait_for_capacity()).await.is_err());
         let waiting = tokio::spawn({
-            let untaken = untaken.clone();
-            async move { untaken.room().await }
+            let budget = budget.clone();
+            async move { budget.wait_for_capacity().await }
         });
         tokio::task::yield_now().await;
         drop(first);
         waiting.await.unwrap();
         drop(second);
-        assert!(!untaken.is_full());
+        assert!(!budget.is_full());
     }
 
     #[tokio::test]
-    async fn reads_that_come_at_once_do_not_all_find_the_same_room() {
-        let (untaken, pool) = (Untaken::new(100), Pool::new(1, 10));
+    async fn burst_of_reads_does_not_overshoot_the_budget() {
+        let (budget, pool) = (ResponseBudget::new(100), Pool::new(1, 10));
         let read = async || {
-            pool.run_after(untaken.room(), || ()).await.unwrap();
-            untaken.charge(100)
+            pool.run_after(budget.wait_for_capacity(), || ()).await.unwrap();
+            budget.charge(100)
         };
         let mut reads: FuturesUnordered<_> = (0..3).map(|_| read()).collect();
         let first = reads.next().await;

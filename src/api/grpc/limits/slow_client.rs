@@ -13,68 +13,68 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::base::blocking;
 
 /// How long a client may take to read `TAKEN_BYTES_MIN`.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes that show that a client reads.
-const TAKEN_BYTES_MIN: u64 = 512 << 10;
+const PROGRESS_BYTES_MIN: u64 = 512 << 10;
 
 /// Who reads no faster than this keeps nothing that others wait for: half a megabyte a second.
-const TAKEN_BYTES_MIN_IN_NEED: u64 = 64 * TAKEN_BYTES_MIN;
+const CONTENDED_PROGRESS_BYTES_MIN: u64 = 64 * PROGRESS_BYTES_MIN;
 
 /// Something lent; it goes back when this is dropped, or earlier.
-pub struct Lent<T: Send + 'static> {
-    loan: Arc<Mutex<Loan<T>>>,
-    _clock: AbortOnDropHandle<()>,
+pub struct Reclaimable<T: Send + 'static> {
+    slot: Arc<Mutex<Slot<T>>>,
+    _watchdog: AbortOnDropHandle<()>,
 }
 
 // Guarded by a lock that is held while the next part of an answer is made, and by the clock for a moment.
-struct Loan<T> {
-    thing: Option<T>,
+struct Slot<T> {
+    resource: Option<T>,
     /// Since the clock last looked.
-    taken_bytes: u64,
+    progress_bytes: u64,
 }
 
-impl<T: Send + 'static> Lent<T> {
+impl<T: Send + 'static> Reclaimable<T> {
     /// Lends something to a client that may take so long. `is_needed` says whether others wait for such a thing, or would.
-    pub fn new(thing: T, patience: Duration, is_needed: impl Fn() -> bool + Send + 'static) -> Self {
-        let loan = Arc::new(Mutex::new(Loan { thing: Some(thing), taken_bytes: 0 }));
-        let clock = tokio::spawn(take_back(loan.clone(), patience, is_needed));
-        Self { loan, _clock: AbortOnDropHandle::new(clock) }
+    pub fn new(resource: T, timeout: Duration, is_contended: impl Fn() -> bool + Send + 'static) -> Self {
+        let slot = Arc::new(Mutex::new(Slot { resource: Some(resource), progress_bytes: 0 }));
+        let watchdog = tokio::spawn(reclaim_when_stalled(slot.clone(), timeout, is_contended));
+        Self { slot, _watchdog: AbortOnDropHandle::new(watchdog) }
     }
 
     /// What is lent, of which the client takes so many bytes now; `None` once it was taken back.
-    pub fn take<R>(&self, take: impl FnOnce(&mut T) -> (R, u64)) -> Option<R> {
-        let loan = &mut *self.loan.lock();
-        let (taken, bytes) = take(loan.thing.as_mut()?);
-        loan.taken_bytes += bytes;
-        Some(taken)
+    pub fn consume<R>(&self, consume: impl FnOnce(&mut T) -> (R, u64)) -> Option<R> {
+        let slot = &mut *self.slot.lock();
+        let (output, bytes) = consume(slot.resource.as_mut()?);
+        slot.progress_bytes += bytes;
+        Some(output)
     }
 }
 
-impl<T: Send + 'static> Drop for Lent<T> {
+impl<T: Send + 'static> Drop for Reclaimable<T> {
     fn drop(&mut self) {
         // The clock ends a moment later and would keep it so long.
-        let thing = self.loan.lock().thing.take();
-        drop(thing);
+        let resource = self.slot.lock().resource.take();
+        drop(resource);
     }
 }
 
-async fn take_back<T: Send + 'static>(
-    loan: Arc<Mutex<Loan<T>>>,
-    patience: Duration,
-    is_needed: impl Fn() -> bool + Send,
+async fn reclaim_when_stalled<T: Send + 'static>(
+    slot: Arc<Mutex<Slot<T>>>,
+    timeout: Duration,
+    is_contended: impl Fn() -> bool + Send,
 ) {
     loop {
-        sleep(patience).await;
-        let least = if is_needed() { TAKEN_BYTES_MIN_IN_NEED } else { TAKEN_BYTES_MIN };
-        let thing = {
-            let mut loan = loan.lock();
-            if std::mem::take(&mut loan.taken_bytes) >= least {
+        sleep(timeout).await;
+        let required_bytes = if is_contended() { CONTENDED_PROGRESS_BYTES_MIN } else { PROGRESS_BYTES_MIN };
+        let resource = {
+            let mut slot = slot.lock();
+            if std::mem::take(&mut slot.progress_bytes) >= required_bytes {
                 continue;
             }
-            loan.thing.take()
+            slot.resource.take()
         };
         tracing::debug!("a client does not read its answer, which is given up");
-        blocking::drop_later(thing);
+        blocking::drop_later(resource);
         return;
     }
 }
@@ -84,22 +84,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_takes_keeps_it_and_who_does_not_loses_it() {
-        let lent = Lent::new(7, Duration::from_millis(50), || false);
-        while lent.take(|&mut thing| (thing, 0)).is_some() {
+    async fn resource_is_reclaimed_only_from_slow_clients() {
+        let reclaimable = Reclaimable::new(7, Duration::from_millis(50), || false);
+        while reclaimable.consume(|&mut resource| (resource, 0)).is_some() {
             sleep(Duration::from_millis(5)).await;
         }
-        for is_needed in [false, true] {
-            let lent = Lent::new(7, Duration::from_millis(50), move || is_needed);
-            let taken = if is_needed { TAKEN_BYTES_MIN_IN_NEED } else { TAKEN_BYTES_MIN };
+        for is_contended in [false, true] {
+            let reclaimable = Reclaimable::new(7, Duration::from_millis(50), move || is_contended);
+            let progress = if is_contended { CONTENDED_PROGRESS_BYTES_MIN } else { PROGRESS_BYTES_MIN };
             for _ in 0..20 {
-                assert_eq!(lent.take(|&mut thing| (thing, taken)), Some(7));
+                assert_eq!(reclaimable.consume(|&mut resource| (resource, progress)), Some(7));
                 sleep(Duration::from_millis(5)).await;
             }
         }
-        let lent = Lent::new(7, Duration::from_millis(50), || true);
-        lent.take(|_| ((), TAKEN_BYTES_MIN)).unwrap();
-        while lent.take(|&mut thing| (thing, 0)).is_some() {
+        let reclaimable = Reclaimable::new(7, Duration::from_millis(50), || true);
+        reclaimable.consume(|_| ((), PROGRESS_BYTES_MIN)).unwrap();
+        while reclaimable.consume(|&mut resource| (resource, 0)).is_some() {
             sleep(Duration::from_millis(5)).await;
         }
     }

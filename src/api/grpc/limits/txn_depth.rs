@@ -10,17 +10,17 @@ use super::request_size::{GRPC_MESSAGE, GRPC_STATUS};
 /// The refusal, an invalid argument.
 pub const TOO_DEEP: &str = "etcdserver: too many operations in txn request";
 /// How prost's ends, as tonic encodes it for a header.
-const PROST_END: &str = "recursion%20limit%20reached";
+const PROST_ERROR_SUFFIX: &str = "recursion%20limit%20reached";
 /// What stands before it.
-const MESSAGE: &str = "TxnRequest.";
+const TXN_FIELD_PREFIX: &str = "TxnRequest.";
 
 /// Rewords the refusal in the head of an answer that consists of a head only. Other answers cost one look-up.
-pub fn reword_head(headers: &mut HeaderMap) {
+pub fn translate_headers(headers: &mut HeaderMap) {
     if headers.get(GRPC_STATUS).is_none_or(|code| code.as_bytes() != b"13") {
         return;
     }
     let text = headers.get(GRPC_MESSAGE).and_then(|text| text.to_str().ok()).unwrap_or_default();
-    if text.ends_with(PROST_END) && text.contains(MESSAGE) {
+    if text.ends_with(PROST_ERROR_SUFFIX) && text.contains(TXN_FIELD_PREFIX) {
         headers.insert(GRPC_STATUS, HeaderValue::from_static("3"));
         headers.insert(GRPC_MESSAGE, HeaderValue::from_static(TOO_DEEP));
     }
@@ -46,26 +46,26 @@ mod tests {
         txn.encode_to_vec()
     }
 
-    fn reworded(status: &Status) -> HeaderMap {
+    fn translated_headers(status: &Status) -> HeaderMap {
         let mut headers = status.clone().into_http::<String>().into_parts().0.headers;
-        reword_head(&mut headers);
+        translate_headers(&mut headers);
         headers
     }
 
     #[test]
-    fn a_transaction_that_is_nested_too_deeply_is_refused_in_etcds_words() {
+    fn excessive_nesting_error_matches_etcd() {
         assert!(pb::TxnRequest::decode(&*nested(129)).is_ok());
         let error = pb::TxnRequest::decode(&*nested(130)).unwrap_err();
-        let headers = reworded(&Status::internal(error.to_string()));
+        let headers = translated_headers(&Status::internal(error.to_string()));
         assert_eq!(headers[GRPC_STATUS], "3");
         assert_eq!(headers[GRPC_MESSAGE], TOO_DEEP);
     }
 
     #[test]
-    fn other_refusals_stay_as_they_are() {
+    fn other_errors_are_unchanged() {
         let error = pb::TxnRequest::decode(&[0xff][..]).unwrap_err();
         for status in [Status::internal(error.to_string()), Status::internal("recursion limit reached")] {
-            assert_eq!(reworded(&status), status.into_http::<String>().into_parts().0.headers);
+            assert_eq!(translated_headers(&status), status.into_http::<String>().into_parts().0.headers);
         }
     }
 }

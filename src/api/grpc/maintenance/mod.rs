@@ -9,7 +9,7 @@ use prometheus::Histogram;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use super::authn::{Access, Credentials};
+use super::authn::{Authenticator, Credentials};
 use super::{Error, Limits, header};
 use crate::base::blocking::Pool;
 use crate::config::go_parse::byte_size;
@@ -18,37 +18,37 @@ use crate::metrics::Mvcc;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::membership::Change;
 use crate::raft::{self, Node};
-use crate::state::{Applied, Command, HashKv, Response as Answer};
+use crate::state::{ApplyResult, Command, HashKv, Response as StateResponse};
 
 pub mod snapshot;
 
-pub use snapshot::{Blobs, Copies, Copy, SnapshotSource};
+pub use snapshot::{ChunkStream, SnapshotExport, SnapshotExporter, SnapshotSource};
 
 /// In the head of a request for a snapshot that is going to lie in clear, though nobody has asked for that. A member that encrypts its
 /// data then refuses, before it has begun one; etcd takes no notice.
 pub const UNLESS_ENCRYPTED: &str = "kelson-unless-encrypted";
 /// What it says then.
-const ENCRYPTED: &str = "its data is encrypted: give --encryption-key-file or --encryption-kms for a snapshot that is, too, or \
+const ENCRYPTED_MESSAGE: &str = "its data is encrypted: give --encryption-key-file or --encryption-kms for a snapshot that is, too, or \
                          --in-clear for one that is not";
 
 /// Hashes of everything that wait for the one being computed.
-const HASHES_WAITING_MAX: usize = 64;
+const QUEUED_HASHES_MAX: usize = 64;
 
 /// etcd's `Maintenance` service.
 #[derive(Clone)]
 pub struct Maintenance {
     node: Arc<Node>,
-    access: Arc<Access>,
+    access: Arc<Authenticator>,
     limits: Limits,
-    copies: Arc<Copies>,
-    hashes: Pool,
+    exporter: Arc<SnapshotExporter>,
+    hash_pool: Pool,
 }
 
 impl Maintenance {
     /// Serves the node, with copies from `snapshot`.
-    pub fn new(access: Arc<Access>, limits: Limits, snapshot: SnapshotSource) -> Self {
-        let copies = Arc::new(Copies::new(snapshot, snapshot::Patience::default()));
-        Self { node: access.node().clone(), access, limits, copies, hashes: Pool::new(1, HASHES_WAITING_MAX) }
+    pub fn new(access: Arc<Authenticator>, limits: Limits, snapshot: SnapshotSource) -> Self {
+        let exporter = Arc::new(SnapshotExporter::new(snapshot, snapshot::Timeouts::default()));
+        Self { node: access.node().clone(), access, limits, exporter, hash_pool: Pool::new(1, QUEUED_HASHES_MAX) }
     }
 
     /// Raises, lowers or lists alarms; listing goes through the log too, as in etcd.
@@ -56,27 +56,27 @@ impl Maintenance {
     /// # Errors
     /// [`Error::AlarmAction`]; the proposal's fate.
     pub async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
-        pb::alarm_request::AlarmAction::try_from(request.action).map_err(|_| Error::AlarmAction)?;
-        let Applied { revision, response } = self.node.propose(Command::Alarm(request)).await?;
-        let Answer::Alarm(alarms) = response? else { unreachable!("an alarm request is answered with alarms") };
+        pb::alarm_request::AlarmAction::try_from(request.action).map_err(|_| Error::UnknownAlarmAction)?;
+        let ApplyResult { revision, response } = self.node.propose(Command::Alarm(request)).await?;
+        let StateResponse::Alarm(alarms) = response? else { unreachable!("an alarm request is answered with alarms") };
         Ok(pb::AlarmResponse { header: header::at(&self.node, revision), alarms })
     }
 
     /// How this member is, without asking another.
     pub fn status(&self) -> pb::StatusResponse {
         let (raft, store) = (self.node.status(), self.node.store());
-        let db_size_in_use = bytes(self.node.db_bytes());
+        let db_size_in_use = saturating_i64(self.node.db_bytes());
         let mut errors: Vec<String> = Vec::new();
         if raft.leader.is_none() {
-            errors.push(Error::from(raft::Error::NoLeader).text().into_owned());
+            errors.push(Error::from(raft::Error::NoLeader).message().into_owned());
         }
-        errors.extend(store.alarms().iter().map(describe));
+        errors.extend(store.alarms().iter().map(format_alarm));
         errors.extend(self.node.warnings());
         pb::StatusResponse {
-            header: header::now(&self.node),
+            header: header::current(&self.node),
             version: ETCD_VERSION.into(),
             // A compaction may have come between the two.
-            db_size: bytes(self.node.db_file_bytes()).max(db_size_in_use),
+            db_size: saturating_i64(self.node.db_file_bytes()).max(db_size_in_use),
             leader: raft.leader.unwrap_or(0),
             raft_index: raft.committed_index,
             raft_term: raft.term,
@@ -86,7 +86,7 @@ impl Maintenance {
             is_learner: raft.is_learner,
             storage_version: store.cluster_version(),
             // etcd reports a quota that is off as the negative number that turned it off.
-            db_size_quota: self.limits.quota_bytes.map_or(-1, bytes),
+            db_size_quota: self.limits.quota_bytes.map_or(-1, saturating_i64),
             downgrade_info: Some(store.downgrade().map_or_else(pb::DowngradeInfo::default, |target_version| {
                 pb::DowngradeInfo { enabled: true, target_version }
             })),
@@ -103,7 +103,7 @@ impl Maintenance {
             Some(hash) => hash,
             None => self.hash_at(request.revision, |mvcc| &mvcc.hash_rev_seconds).await?,
         };
-        let header = header::now(&self.node);
+        let header = header::current(&self.node);
         Ok(pb::HashKvResponse { header, hash, compact_revision, hash_revision: revision })
     }
 
@@ -113,7 +113,7 @@ impl Maintenance {
     /// The member stops.
     pub async fn hash(&self) -> Result<pb::HashResponse, Error> {
         let hash = self.hash_at(0, |mvcc| &mvcc.hash_seconds).await?.hash;
-        Ok(pb::HashResponse { header: header::now(&self.node), hash })
+        Ok(pb::HashResponse { header: header::current(&self.node), hash })
     }
 
     /// Hands the leadership to another member and waits until it has it.
@@ -125,7 +125,7 @@ impl Maintenance {
         if status.leader != Some(status.member_id) {
             return Err(raft::Error::NotLeader.into());
         }
-        self.node.change(Change::MoveLeader(request.target_id)).await?;
+        self.node.change_membership(Change::MoveLeader(request.target_id)).await?;
         Ok(pb::MoveLeaderResponse { header: None })
     }
 
@@ -140,7 +140,7 @@ impl Maintenance {
     /// leader in time.
     pub async fn downgrade(&self, request: pb::DowngradeRequest) -> Result<pb::DowngradeResponse, Error> {
         use pb::downgrade_request::DowngradeAction;
-        let action = DowngradeAction::try_from(request.action).map_err(|_| Error::DowngradeAction)?;
+        let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownDowngradeAction)?;
         self.node.read_barrier().await?;
         let store = self.node.store();
         // Answered is what the cluster acted as before.
@@ -149,7 +149,7 @@ impl Maintenance {
             DowngradeAction::Validate => drop(self.downgrade_target(&request.version)?),
             DowngradeAction::Enable => {
                 let target_version = self.downgrade_target(&request.version).inspect_err(|error| {
-                    tracing::warn!(error = %error.text(), "reject downgrade request");
+                    tracing::warn!(error = %error.message(), "reject downgrade request");
                 })?;
                 self.set_downgrade(pb::DowngradeInfo { enabled: true, target_version }).await?;
             }
@@ -158,14 +158,14 @@ impl Maintenance {
             }
             DowngradeAction::Cancel => self.set_downgrade(pb::DowngradeInfo::default()).await?,
         }
-        Ok(pb::DowngradeResponse { header: header::now(&self.node), version: minor_of(&version).to_owned() })
+        Ok(pb::DowngradeResponse { header: header::current(&self.node), version: minor_of(&version).to_owned() })
     }
 
     /// The release that a request names, if the cluster can go back to it.
     fn downgrade_target(&self, version: &str) -> Result<String, Error> {
         let store = self.node.store();
-        let (major, minor) = minor_version(version)?;
-        if (major, minor.saturating_add(1)) != minor_version(&store.cluster_version())? {
+        let (major, minor) = parse_major_minor(version)?;
+        if (major, minor.saturating_add(1)) != parse_major_minor(&store.cluster_version())? {
             return Err(Error::DowngradeTarget);
         }
         match store.downgrade() {
@@ -175,7 +175,7 @@ impl Maintenance {
     }
 
     async fn set_downgrade(&self, info: pb::DowngradeInfo) -> Result<(), Error> {
-        let Applied { response, .. } = self.node.propose(Command::Downgrade(info)).await?;
+        let ApplyResult { response, .. } = self.node.propose(Command::Downgrade(info)).await?;
         response?;
         Ok(())
     }
@@ -192,18 +192,18 @@ impl Maintenance {
         pb::DefragmentResponse { header: None }
     }
 
-    async fn hash_at(&self, revision: i64, timed: fn(&Mvcc) -> &Histogram) -> Result<HashKv, Error> {
+    async fn hash_at(&self, revision: i64, histogram: fn(&Mvcc) -> &Histogram) -> Result<HashKv, Error> {
         let (store, meter) = (Arc::clone(self.node.store()), self.node.meter());
         let started = meter.clock.now();
-        let hash = self.hashes.run(move || store.hash_kv(revision)).await??;
-        timed(&meter.metrics.mvcc).observe(meter.since(started).as_secs_f64());
+        let hash = self.hash_pool.run(move || store.hash_kv(revision)).await??;
+        histogram(&meter.metrics.mvcc).observe(meter.since(started).as_secs_f64());
         Ok(hash)
     }
 }
 
 /// A copy being sent; its end is counted, whether all of it was taken or not, as etcd does.
-struct Timed {
-    blobs: Blobs,
+struct MeteredSnapshot {
+    chunks: ChunkStream,
     started: Duration,
     sent_bytes: u64,
     /// Which release's format it has.
@@ -211,11 +211,11 @@ struct Timed {
     node: Arc<Node>,
 }
 
-impl Stream for Timed {
+impl Stream for MeteredSnapshot {
     type Item = Result<pb::SnapshotResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let item = ready!(self.blobs.as_mut().poll_next(cx));
+        let item = ready!(self.chunks.as_mut().poll_next(cx));
         match &item {
             Some(Ok(part)) => self.sent_bytes += part.blob.len() as u64,
             Some(Err(_)) => {}
@@ -231,7 +231,7 @@ impl Stream for Timed {
     }
 }
 
-impl Drop for Timed {
+impl Drop for MeteredSnapshot {
     fn drop(&mut self) {
         let meter = self.node.meter();
         meter.metrics.disk.backend_snapshot_seconds.observe(meter.since(self.started).as_secs_f64());
@@ -239,12 +239,12 @@ impl Drop for Timed {
 }
 
 /// A size as the API has it.
-fn bytes(size: u64) -> i64 {
+fn saturating_i64(size: u64) -> i64 {
     i64::try_from(size).unwrap_or(i64::MAX)
 }
 
 /// An alarm as etcd prints it in a status.
-fn describe(alarm: &pb::AlarmMember) -> String {
+fn format_alarm(alarm: &pb::AlarmMember) -> String {
     // As Go prints a message: what is zero is not printed.
     match alarm.member_id {
         0 => format!("alarm:{}", alarm.alarm().as_str_name()),
@@ -253,7 +253,7 @@ fn describe(alarm: &pb::AlarmMember) -> String {
 }
 
 /// `major.minor` of a version, by etcd's rule: `major.minor` or `major.minor.patch`, which may have a suffix.
-fn minor_version(text: &str) -> Result<(u64, u64), Error> {
+fn parse_major_minor(text: &str) -> Result<(u64, u64), Error> {
     let number = |part: &str| part.parse::<u64>().map_err(|_| Error::DowngradeFormat);
     let mut parts = text.splitn(3, '.');
     let (Some(major), Some(minor)) = (parts.next(), parts.next()) else { return Err(Error::DowngradeFormat) };
@@ -272,20 +272,20 @@ fn minor_version(text: &str) -> Result<(u64, u64), Error> {
 
 #[tonic::async_trait]
 impl pb::maintenance_server::Maintenance for Maintenance {
-    type SnapshotStream = Blobs;
+    type SnapshotStream = ChunkStream;
 
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
-        let (who, request) = (Credentials::from(&request), request.into_inner());
+        let (credentials, request) = (Credentials::from(&request), request.into_inner());
         if request.action() == pb::alarm_request::AlarmAction::Get {
-            self.access.anybody(&who).await?;
+            self.access.require_user(&credentials).await?;
         } else {
-            self.access.root(&who).await?;
+            self.access.require_root(&credentials).await?;
         }
         Ok(Response::new(Self::alarm(self, request).await?))
     }
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
-        self.access.anybody(&Credentials::from(&request)).await?;
+        self.access.require_user(&Credentials::from(&request)).await?;
         Ok(Response::new(Self::status(self)))
     }
 
@@ -293,35 +293,35 @@ impl pb::maintenance_server::Maintenance for Maintenance {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        self.access.root(&Credentials::from(&request)).await?;
+        self.access.require_root(&Credentials::from(&request)).await?;
         Ok(Response::new(Self::defragment(self).await))
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        self.access.root(&Credentials::from(&request)).await?;
+        self.access.require_root(&Credentials::from(&request)).await?;
         Ok(Response::new(Self::hash(self).await?))
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
-        self.access.root(&Credentials::from(&request)).await?;
+        self.access.require_root(&Credentials::from(&request)).await?;
         Ok(Response::new(Self::hash_kv(self, request.into_inner()).await?))
     }
 
-    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Blobs>, Status> {
-        self.access.root(&Credentials::from(&request)).await?;
+    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<ChunkStream>, Status> {
+        self.access.require_root(&Credentials::from(&request)).await?;
         if request.metadata().contains_key(UNLESS_ENCRYPTED) && self.node.is_encrypted() {
-            return Err(Status::failed_precondition(ENCRYPTED));
+            return Err(Status::failed_precondition(ENCRYPTED_MESSAGE));
         }
         let started = self.node.meter().clock.now();
-        let (blobs, version, node) = (self.copies.send()?, self.node.store().cluster_version(), self.node.clone());
-        Ok(Response::new(Box::pin(Timed { blobs, started, sent_bytes: 0, version, node })))
+        let (chunks, version, node) = (self.exporter.send()?, self.node.store().cluster_version(), self.node.clone());
+        Ok(Response::new(Box::pin(MeteredSnapshot { chunks, started, sent_bytes: 0, version, node })))
     }
 
     async fn move_leader(
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        self.access.root(&Credentials::from(&request)).await?;
+        self.access.require_root(&Credentials::from(&request)).await?;
         Ok(Response::new(Self::move_leader(self, request.into_inner()).await?))
     }
 
@@ -329,7 +329,7 @@ impl pb::maintenance_server::Maintenance for Maintenance {
         &self,
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        self.access.root(&Credentials::from(&request)).await?;
+        self.access.require_root(&Credentials::from(&request)).await?;
         Ok(Response::new(Self::downgrade(self, request.into_inner()).await?))
     }
 }
@@ -339,18 +339,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_read_by_etcds_rule() {
+    fn version_parsing_matches_etcd() {
         for good in ["3.6", "3.6.0", "3.6.12", "3.6.0-alpha.1", "3.6.0+x-1", "03.6"] {
-            assert_eq!(minor_version(good), Ok((3, 6)), "{good}");
+            assert_eq!(parse_major_minor(good), Ok((3, 6)), "{good}");
         }
         for bad in ["", "3", "x", "3.x", "3.6.", "3.6.1.1", "3.-6", "v3.6", "3.6.0-", "3.6.0-a b", "3.6.0+a..b"] {
-            assert_eq!(minor_version(bad), Err(Error::DowngradeFormat), "{bad}");
+            assert_eq!(parse_major_minor(bad), Err(Error::DowngradeFormat), "{bad}");
         }
     }
 
     #[test]
-    fn an_alarm_is_described_as_etcd_does() {
+    fn alarm_format_matches_etcd() {
         let alarm = pb::AlarmMember { member_id: 7, alarm: pb::AlarmType::Nospace.into() };
-        assert_eq!(describe(&alarm), "memberID:7 alarm:NOSPACE");
+        assert_eq!(format_alarm(&alarm), "memberID:7 alarm:NOSPACE");
     }
 }

@@ -11,22 +11,22 @@ use tonic::Status;
 use crate::proto::peer::Envelope;
 
 /// How every message of a member begins: field 1, of so many bytes, which one byte tells.
-const ENVELOPE: u8 = 0x0a;
+const ENVELOPE_TAG: u8 = 0x0a;
 
 /// Its bytes.
 #[derive(Clone, Debug, Default)]
-pub struct Sealed(Bytes);
+pub struct LazyMessage(Bytes);
 
-impl Sealed {
+impl LazyMessage {
     /// Of a message that was read already.
-    pub fn of(message: &impl Message) -> Self {
+    pub fn from_message(message: &impl Message) -> Self {
         Self(message.encode_to_vec().into())
     }
 
     /// From whom it is, as it says.
     pub fn envelope(&self) -> Option<Envelope> {
-        let (head, rest) = self.0.split_first_chunk::<2>()?;
-        let [ENVELOPE, len] = *head else { return None };
+        let (prefix, rest) = self.0.split_first_chunk::<2>()?;
+        let [ENVELOPE_TAG, len] = *prefix else { return None };
         Envelope::decode(rest.get(..usize::from(len))?).ok()
     }
 
@@ -34,12 +34,12 @@ impl Sealed {
     ///
     /// # Errors
     /// It makes no sense.
-    pub fn open<M: Message + Default>(self) -> Result<M, Status> {
+    pub fn into_decoded<M: Message + Default>(self) -> Result<M, Status> {
         M::decode(self.0).map_err(|error| Status::internal(error.to_string()))
     }
 }
 
-impl Message for Sealed {
+impl Message for LazyMessage {
     fn decode(mut bytes: impl Buf) -> Result<Self, DecodeError> {
         Ok(Self(bytes.copy_to_bytes(bytes.remaining())))
     }
@@ -74,20 +74,21 @@ mod tests {
     use crate::proto::peer::{AppendRequest, Entry};
 
     #[test]
-    fn the_sender_is_known_before_the_rest_is_read() {
+    fn envelope_is_read_without_decoding_the_rest() {
         let envelope = Envelope { cluster_id: 1, from: u64::MAX, to: 3, group: u32::MAX, secret: u64::MAX };
         let request =
             AppendRequest { envelope: Some(envelope), entries: vec![Entry::default(); 9], ..AppendRequest::default() };
-        let sealed = Sealed::decode(&*request.encode_to_vec()).unwrap();
-        assert_eq!((sealed.envelope(), sealed.encoded_len()), (Some(envelope), request.encoded_len()));
-        assert_eq!(sealed.open::<AppendRequest>().unwrap(), request);
+        let lazy = LazyMessage::decode(&*request.encode_to_vec()).unwrap();
+        assert_eq!((lazy.envelope(), lazy.encoded_len()), (Some(envelope), request.encoded_len()));
+        assert_eq!(lazy.into_decoded::<AppendRequest>().unwrap(), request);
 
-        let said = Sealed::of(&AppendRequest { envelope: Some(envelope), ..AppendRequest::default() });
-        let sealed = Sealed([&said.0[..], &[0xff]].concat().into());
-        assert_eq!(sealed.envelope(), Some(envelope));
-        assert!(sealed.open::<AppendRequest>().is_err());
-        for nobodys in [&b""[..], &[ENVELOPE], &[ENVELOPE, 9, 9], &[0x12, 0]] {
-            assert_eq!(Sealed(nobodys.into()).envelope(), None);
+        let envelope_only =
+            LazyMessage::from_message(&AppendRequest { envelope: Some(envelope), ..AppendRequest::default() });
+        let lazy = LazyMessage([&envelope_only.0[..], &[0xff]].concat().into());
+        assert_eq!(lazy.envelope(), Some(envelope));
+        assert!(lazy.into_decoded::<AppendRequest>().is_err());
+        for malformed in [&b""[..], &[ENVELOPE_TAG], &[ENVELOPE_TAG, 9, 9], &[0x12, 0]] {
+            assert_eq!(LazyMessage(malformed.into()).envelope(), None);
         }
     }
 }

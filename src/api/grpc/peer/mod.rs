@@ -15,32 +15,32 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::limits::slow_client::Lent;
+use super::limits::slow_client::Reclaimable;
 use crate::base::blocking::Pool;
 use crate::lease::Lessor;
-use crate::metrics::peers::Peer as Series;
+use crate::metrics::peers::PeerMetrics as Series;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::peer::peer_server::{self, Peer as _};
 use crate::proto::peer::{self, Question, Reply};
 use crate::raft::peer_handler::{Rejection, RequestError};
 use crate::raft::{self, Node, resync};
-pub use lazy_decode::Sealed;
+pub use lazy_decode::LazyMessage;
 
 /// Hashes of everything that wait for the one being computed.
-const HASHES_WAITING_MAX: usize = 16;
+const QUEUED_HASHES_MAX: usize = 16;
 /// Whoever takes hardly anything of a snapshot for so long is sent no more of it. One that needs the next one asks for longer.
-const FETCH_PATIENCE: Duration = Duration::from_secs(15);
+const FETCH_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Questions of one call that are answered at the same time. For one of them this member may have to ask the other who it is, and the other
 /// may want to know the same: so none waits for those before it.
-const QUESTIONS_AT_ONCE: usize = 256;
+const CONCURRENT_REQUESTS_MAX: usize = 256;
 
 /// Whether a member has spoken on a connection to the peers' port. Clones are the same connection's.
 #[derive(Clone, Debug, Default)]
-pub struct Known(Arc<AtomicBool>);
+pub struct PeerAuthFlag(Arc<AtomicBool>);
 
-impl Known {
+impl PeerAuthFlag {
     /// Notes that one has.
-    pub fn note(&self) {
+    pub fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
@@ -52,61 +52,61 @@ impl Known {
 
 /// The `Peer` service.
 #[derive(Clone)]
-pub struct Peer {
+pub struct PeerService {
     node: Arc<Node>,
     lessor: Arc<Lessor>,
     /// Of the connection that is served, while nobody but strangers may have spoken there.
-    unknown: Option<Known>,
+    auth_flag: Option<PeerAuthFlag>,
     /// One hash at a time: it walks over everything, and whoever asks again does not wait for the first any more.
-    hashes: Pool,
+    hash_pool: Pool,
     /// One snapshot at a time is hashed before it is sent.
-    fetching: Arc<Semaphore>,
+    fetch_slot: Arc<Semaphore>,
 }
 
 /// A snapshot being sent.
-pub type Parts = Pin<Box<dyn Stream<Item = Result<peer::SnapshotRequest, Status>> + Send>>;
+pub type SnapshotStream = Pin<Box<dyn Stream<Item = Result<peer::SnapshotRequest, Status>> + Send>>;
 
 /// Log entries being answered.
-pub type Appends = Pin<Box<dyn Stream<Item = Result<peer::AppendResponse, Status>> + Send>>;
+pub type AppendResponses = Pin<Box<dyn Stream<Item = Result<peer::AppendResponse, Status>> + Send>>;
 
 /// Questions being answered.
-pub type Replies = Pin<Box<dyn Stream<Item = Result<Reply, Status>> + Send>>;
+pub type ReplyStream = Pin<Box<dyn Stream<Item = Result<Reply, Status>> + Send>>;
 
-impl Peer {
+impl PeerService {
     /// Serves the node's peers.
     pub fn new(node: Arc<Node>, lessor: Arc<Lessor>) -> Self {
-        let (hashes, fetching) = (Pool::new(1, HASHES_WAITING_MAX), Arc::new(Semaphore::new(1)));
-        Self { node, lessor, unknown: None, hashes, fetching }
+        let (hash_pool, fetch_slot) = (Pool::new(1, QUEUED_HASHES_MAX), Arc::new(Semaphore::new(1)));
+        Self { node, lessor, auth_flag: None, hash_pool, fetch_slot }
     }
 
     /// The same, for a call on a connection of which `known` is to tell when a member speaks there.
     #[must_use]
-    pub fn telling(&self, known: Known) -> Self {
-        Self { unknown: Some(known), ..self.clone() }
+    pub fn with_auth_flag(&self, auth_flag: PeerAuthFlag) -> Self {
+        Self { auth_flag: Some(auth_flag), ..self.clone() }
     }
 
     /// Looks at a message before it is acted upon, and counts it.
     async fn admit(&self, envelope: Option<&peer::Envelope>, message: &impl Message) -> Result<(), Status> {
         let admitted = self.node.admit(envelope).await;
-        if let (Some(known), Ok(())) = (&self.unknown, &admitted) {
-            known.note();
+        if let (Some(auth_flag), Ok(())) = (&self.auth_flag, &admitted) {
+            auth_flag.set();
         }
-        let from = self.series(envelope);
+        let from = self.sender_metrics(envelope);
         match (&from, &admitted) {
             (Some(from), Ok(())) => from.received_bytes.inc_by(message.encoded_len() as u64),
             (Some(from), Err(_)) => from.received_failures.inc(),
             // Strangers get no series.
             (None, _) => {}
         }
-        admitted.map_err(|refused| {
+        admitted.map_err(|rejection| {
             let from = envelope.map(|envelope| format!("{:x}", envelope.from));
-            tracing::debug!(%refused, from, "a peer's message is refused");
-            refusal(&refused)
+            tracing::debug!(%rejection, from, "a peer's message is refused");
+            rejection_status(&rejection)
         })
     }
 
     /// What is counted of the sender.
-    fn series(&self, envelope: Option<&peer::Envelope>) -> Option<Arc<Series>> {
+    fn sender_metrics(&self, envelope: Option<&peer::Envelope>) -> Option<Arc<Series>> {
         Some(self.node.peers().get(envelope?.from)?.metrics.clone())
     }
 
@@ -114,30 +114,30 @@ impl Peer {
     ///
     /// # Errors
     /// It is not listened to.
-    pub async fn follow(
+    pub async fn serve_appends(
         &self,
-        mut requests: impl Stream<Item = Result<Sealed, Status>> + Send + Unpin + 'static,
-    ) -> Result<Appends, Status> {
+        mut requests: impl Stream<Item = Result<LazyMessage, Status>> + Send + Unpin + 'static,
+    ) -> Result<AppendResponses, Status> {
         let Some(first) = requests.next().await.transpose()? else {
             return Ok(Box::pin(futures_util::stream::empty()));
         };
         let envelope = first.envelope();
         self.admit(envelope.as_ref(), &first).await?;
-        let first = first.open::<peer::AppendRequest>()?;
+        let first = first.into_decoded::<peer::AppendRequest>()?;
         let from = envelope.map_or(0, |envelope| envelope.from);
         let rest = requests.map(|request| {
             let request = request?;
-            Ok::<_, Status>((request.encoded_len(), request.open::<peer::AppendRequest>()?))
+            Ok::<_, Status>((request.encoded_len(), request.into_decoded::<peer::AppendRequest>()?))
         });
         // A member removed while its stream is open is not listened to any longer.
-        let (node, series) = (self.node.clone(), self.series(envelope.as_ref()));
+        let (node, metrics) = (self.node.clone(), self.sender_metrics(envelope.as_ref()));
         let rest = rest.take_while(move |request| {
-            match (request, &series) {
-                (Ok((bytes, _)), Some(series)) => series.received_bytes.inc_by(*bytes as u64),
+            match (request, &metrics) {
+                (Ok((bytes, _)), Some(metrics)) => metrics.received_bytes.inc_by(*bytes as u64),
                 (Ok(_), None) => {}
-                (Err(error), series) => {
-                    if let Some(series) = series {
-                        series.received_failures.inc();
+                (Err(error), metrics) => {
+                    if let Some(metrics) = metrics {
+                        metrics.received_failures.inc();
                     }
                     tracing::debug!(%error, "a peer's stream of entries broke");
                 }
@@ -146,41 +146,47 @@ impl Peer {
         });
         let rest = rest.filter_map(|request| std::future::ready(request.ok().map(|(_, request)| request)));
         let requests = futures_util::stream::once(std::future::ready(first)).chain(rest);
-        let answers = self.node.follow(requests);
-        Ok(Box::pin(answers.map(|answer| answer.map_err(|error| failure(&error)))))
+        let responses = self.node.handle_append_stream(requests);
+        Ok(Box::pin(responses.map(|response| response.map_err(|error| failure_status(&error)))))
     }
 
     /// Puts a batch of another member into the log.
     ///
     /// # Errors
     /// It is not listened to; the batch's fate is unknown.
-    pub async fn take_proposal(&self, request: Request<Sealed>) -> Result<Response<peer::ProposeResponse>, Status> {
+    pub async fn serve_proposal(
+        &self,
+        request: Request<LazyMessage>,
+    ) -> Result<Response<peer::ProposeResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.envelope().as_ref(), &request).await?;
-        let proposed = self.node.propose_for_peer(request.open()?).await;
-        proposed.map(Response::new).map_err(|error| request_error(&error))
+        let proposed = self.node.handle_propose(request.into_decoded()?).await;
+        proposed.map(Response::new).map_err(|error| request_error_status(&error))
     }
 
     /// Answers questions for as long as they come, each as soon as there is an answer.
-    pub fn reply_to_all(&self, questions: impl Stream<Item = Result<Question, Status>> + Send + 'static) -> Replies {
+    pub fn serve_multiplexed(
+        &self,
+        questions: impl Stream<Item = Result<Question, Status>> + Send + 'static,
+    ) -> ReplyStream {
         let peer = Arc::new(self.clone());
         let replies = questions.map(move |question| {
             let peer = peer.clone();
             async move { Ok::<_, Status>(peer.reply(question?).await) }
         });
-        Box::pin(replies.buffer_unordered(QUESTIONS_AT_ONCE))
+        Box::pin(replies.buffer_unordered(CONCURRENT_REQUESTS_MAX))
     }
 
     /// Answers as the method does that is named.
     async fn reply(&self, question: Question) -> Reply {
         let Question { number, method, message } = question;
-        let answer = match &*method {
-            "Confirm" => answer(message, |asked| self.confirm(asked)).await,
-            "ReadIndex" => answer(message, |asked| self.read_index(asked)).await,
-            "Renew" => answer(message, |asked| self.renew(asked)).await,
+        let result = match &*method {
+            "Confirm" => call_encoded(message, |request| self.confirm(request)).await,
+            "ReadIndex" => call_encoded(message, |request| self.read_index(request)).await,
+            "Renew" => call_encoded(message, |request| self.renew(request)).await,
             _ => Err(Status::unimplemented(method)),
         };
-        match answer {
+        match result {
             Ok(message) => Reply { number, message, ..Reply::default() },
             Err(status) => {
                 Reply { number, code: status.code().into(), reason: status.message().to_owned(), ..Reply::default() }
@@ -190,21 +196,21 @@ impl Peer {
 }
 
 /// The encoded answer to an encoded request.
-async fn answer<Q, A, R>(message: Bytes, answer: impl FnOnce(Request<Q>) -> R) -> Result<Bytes, Status>
+async fn call_encoded<Q, A, R>(message: Bytes, response: impl FnOnce(Request<Q>) -> R) -> Result<Bytes, Status>
 where
     Q: Message + Default,
     A: Message,
     R: Future<Output = Result<Response<A>, Status>>,
 {
-    let asked = Q::decode(message).map_err(|error| Status::invalid_argument(error.to_string()))?;
-    Ok(answer(Request::new(asked)).await?.into_inner().encode_to_vec().into())
+    let request = Q::decode(message).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    Ok(response(Request::new(request)).await?.into_inner().encode_to_vec().into())
 }
 
 /// The parts of a snapshot, and the only place for such, for as long as somebody takes them.
-fn lend(parts: resync::Parts, patience: Duration) -> Parts {
-    let lent = Lent::new(parts, patience, || false);
+fn with_stall_timeout(parts: resync::ChunkStream, timeout: Duration) -> SnapshotStream {
+    let reclaimable = Reclaimable::new(parts, timeout, || false);
     Box::pin(futures_util::stream::poll_fn(move |cx| {
-        let next = lent.take(|parts| {
+        let next = reclaimable.consume(|parts| {
             let next = parts.poll_next_unpin(cx);
             let bytes = if let Poll::Ready(Some(part)) = &next { part.chunk.len() as u64 } else { 0 };
             (next, bytes)
@@ -216,53 +222,56 @@ fn lend(parts: resync::Parts, patience: Duration) -> Parts {
     }))
 }
 
-fn refusal(refused: &Rejection) -> Status {
-    match refused {
-        Rejection::Removed => Status::permission_denied(refused.to_string()),
-        Rejection::Stranger(_) => Status::unauthenticated(refused.to_string()),
-        Rejection::RolledBack => Status::data_loss(refused.to_string()),
-        Rejection::Malformed(_) => Status::invalid_argument(refused.to_string()),
-        Rejection::Room { .. } => Status::resource_exhausted(refused.to_string()),
-        Rejection::Cluster
-        | Rejection::Member { .. }
-        | Rejection::Group(_)
-        | Rejection::Parted(_)
-        | Rejection::Origin => Status::failed_precondition(refused.to_string()),
+fn rejection_status(rejection: &Rejection) -> Status {
+    match rejection {
+        Rejection::Removed => Status::permission_denied(rejection.to_string()),
+        Rejection::Unauthenticated(_) => Status::unauthenticated(rejection.to_string()),
+        Rejection::RolledBack => Status::data_loss(rejection.to_string()),
+        Rejection::Malformed(_) => Status::invalid_argument(rejection.to_string()),
+        Rejection::NoSpace { .. } => Status::resource_exhausted(rejection.to_string()),
+        Rejection::ClusterMismatch
+        | Rejection::MemberMismatch { .. }
+        | Rejection::UnknownGroup(_)
+        | Rejection::Diverged(_)
+        | Rejection::OriginMismatch => Status::failed_precondition(rejection.to_string()),
     }
 }
 
-fn failure(error: &raft::Error) -> Status {
+fn failure_status(error: &raft::Error) -> Status {
     Status::unavailable(error.to_string())
 }
 
-fn request_error(error: &RequestError) -> Status {
+fn request_error_status(error: &RequestError) -> Status {
     match error {
-        RequestError::Rejected(refused) => refusal(refused),
-        RequestError::Failed(error) => failure(error),
+        RequestError::Rejected(rejection) => rejection_status(rejection),
+        RequestError::Failed(error) => failure_status(error),
     }
 }
 
 #[tonic::async_trait]
-impl peer_server::Peer for Peer {
-    type AppendStream = Appends;
-    type FetchStream = Parts;
-    type TalkStream = Replies;
+impl peer_server::Peer for PeerService {
+    type AppendStream = AppendResponses;
+    type FetchStream = SnapshotStream;
+    type TalkStream = ReplyStream;
 
-    async fn append(&self, request: Request<Streaming<peer::AppendRequest>>) -> Result<Response<Appends>, Status> {
-        let requests = request.into_inner().map(|request| request.map(|request| Sealed::of(&request)));
-        self.follow(requests).await.map(Response::new)
+    async fn append(
+        &self,
+        request: Request<Streaming<peer::AppendRequest>>,
+    ) -> Result<Response<AppendResponses>, Status> {
+        let requests = request.into_inner().map(|request| request.map(|request| LazyMessage::from_message(&request)));
+        self.serve_appends(requests).await.map(Response::new)
     }
 
     async fn heartbeat(&self, request: Request<peer::AppendRequest>) -> Result<Response<peer::AppendResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.envelope.as_ref(), &request).await?;
-        self.node.heartbeat(request).await.map(Response::new).map_err(|error| request_error(&error))
+        self.node.handle_heartbeat(request).await.map(Response::new).map_err(|error| request_error_status(&error))
     }
 
     async fn vote(&self, request: Request<peer::VoteRequest>) -> Result<Response<peer::VoteResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.envelope.as_ref(), &request).await?;
-        self.node.vote(request).await.map(Response::new).map_err(|error| request_error(&error))
+        self.node.handle_vote(request).await.map(Response::new).map_err(|error| request_error_status(&error))
     }
 
     async fn transfer_leader(
@@ -271,7 +280,7 @@ impl peer_server::Peer for Peer {
     ) -> Result<Response<peer::TransferLeaderResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.envelope.as_ref(), &request).await?;
-        self.node.hear_of_transfer(request).await.map(Response::new).map_err(|error| request_error(&error))
+        self.node.handle_transfer_leader(request).await.map(Response::new).map_err(|error| request_error_status(&error))
     }
 
     async fn snapshot(
@@ -282,30 +291,30 @@ impl peer_server::Peer for Peer {
         let first = requests.message().await?.and_then(|first| first.head);
         let head = first.ok_or_else(|| Status::invalid_argument("a snapshot without its head"))?;
         self.admit(head.envelope.as_ref(), &head).await?;
-        let series = self.series(head.envelope.as_ref());
+        let metrics = self.sender_metrics(head.envelope.as_ref());
         // A stream that breaks off is short of what its head promised, which is found out there.
         let chunks = requests.take_while(|request| std::future::ready(request.is_ok()));
         let chunks = chunks.filter_map(|request| std::future::ready(request.ok().map(|request| request.chunk)));
         let chunks = chunks.inspect(move |chunk| {
-            if let Some(series) = &series {
-                series.received_bytes.inc_by(chunk.len() as u64);
+            if let Some(metrics) = &metrics {
+                metrics.received_bytes.inc_by(chunk.len() as u64);
             }
         });
-        let installed = self.node.install(head, Box::pin(chunks)).await;
-        installed.map(Response::new).map_err(|error| request_error(&error))
+        let installed = self.node.handle_snapshot(head, Box::pin(chunks)).await;
+        installed.map(Response::new).map_err(|error| request_error_status(&error))
     }
 
-    async fn fetch(&self, request: Request<peer::FetchRequest>) -> Result<Response<Parts>, Status> {
+    async fn fetch(&self, request: Request<peer::FetchRequest>) -> Result<Response<SnapshotStream>, Status> {
         self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
         // The whole file is hashed before it is sent.
-        let _one_at_a_time = self.fetching.acquire().await.map_err(|_| Status::unavailable("no hashes any more"))?;
-        let parts = self.node.snapshot_for_peer(request.get_ref().index).await.map_err(|error| failure(&error))?;
-        Ok(Response::new(lend(parts, FETCH_PATIENCE)))
+        let _one_at_a_time = self.fetch_slot.acquire().await.map_err(|_| Status::unavailable("no hashes any more"))?;
+        let parts = self.node.handle_fetch(request.get_ref().index).await.map_err(|error| failure_status(&error))?;
+        Ok(Response::new(with_stall_timeout(parts, FETCH_STALL_TIMEOUT)))
     }
 
     async fn barrier(&self, request: Request<peer::BarrierRequest>) -> Result<Response<peer::BarrierResponse>, Status> {
         self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
-        let index = self.node.barrier_for_peer().await.map_err(|error| failure(&error))?;
+        let index = self.node.handle_barrier().await.map_err(|error| failure_status(&error))?;
         Ok(Response::new(peer::BarrierResponse { index }))
     }
 
@@ -313,12 +322,12 @@ impl peer_server::Peer for Peer {
         let request = request.get_ref();
         if request.shown.is_some() {
             // Whoever wants to know whom it hears is asked nothing in return, or both would wait for each other.
-            self.node.check_envelope(request.envelope.as_ref()).map_err(|refused| refusal(&refused))?;
+            self.node.check_envelope(request.envelope.as_ref()).map_err(|rejection| rejection_status(&rejection))?;
         } else {
             self.admit(request.envelope.as_ref(), request).await?;
-            self.node.hear_of_acks(request);
+            self.node.handle_ack_report(request);
         }
-        Ok(Response::new(self.node.confirm_for_peer(request)))
+        Ok(Response::new(self.node.handle_confirm(request)))
     }
 
     async fn read_index(
@@ -326,11 +335,15 @@ impl peer_server::Peer for Peer {
         request: Request<peer::ReadIndexRequest>,
     ) -> Result<Response<peer::ReadIndexResponse>, Status> {
         self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
-        self.node.read_index_for_peer(request.into_inner()).await.map(Response::new).map_err(|error| failure(&error))
+        self.node
+            .handle_read_index(request.into_inner())
+            .await
+            .map(Response::new)
+            .map_err(|error| failure_status(&error))
     }
 
     async fn propose(&self, request: Request<peer::ProposeRequest>) -> Result<Response<peer::ProposeResponse>, Status> {
-        self.take_proposal(request.map(|request| Sealed::of(&request))).await
+        self.serve_proposal(request.map(|request| LazyMessage::from_message(&request))).await
     }
 
     async fn renew(&self, request: Request<peer::RenewRequest>) -> Result<Response<peer::RenewResponse>, Status> {
@@ -338,17 +351,18 @@ impl peer_server::Peer for Peer {
         self.admit(request.envelope.as_ref(), &request).await?;
         let from = request.envelope.map_or(0, |envelope| envelope.from);
         // Whoever asks goes by its own clock whether the answer has come in time.
-        let leads = self.node.led_by_vote_of(from, request.vote) || self.node.prove_leadership().await.is_some();
+        let is_leader =
+            self.node.is_leadership_confirmed_by(from, request.vote) || self.node.confirm_leadership().await.is_some();
         let leases = std::iter::once(&request.lease).chain(&request.others);
         let ttls = leases.map(|lease| self.lessor.renew(*lease).map(Option::unwrap_or_default));
         Ok(Response::new(match ttls.collect::<Result<Vec<i64>, _>>() {
-            Ok(ttls) if leads => peer::RenewResponse { leading: true, ttl: ttls[0], others: ttls[1..].to_vec() },
+            Ok(ttls) if is_leader => peer::RenewResponse { leading: true, ttl: ttls[0], others: ttls[1..].to_vec() },
             Ok(_) | Err(_) => peer::RenewResponse::default(),
         }))
     }
 
-    async fn talk(&self, request: Request<Streaming<Question>>) -> Result<Response<Replies>, Status> {
-        Ok(Response::new(self.reply_to_all(request.into_inner())))
+    async fn talk(&self, request: Request<Streaming<Question>>) -> Result<Response<ReplyStream>, Status> {
+        Ok(Response::new(self.serve_multiplexed(request.into_inner())))
     }
 
     async fn remaining(
@@ -357,9 +371,9 @@ impl peer_server::Peer for Peer {
     ) -> Result<Response<peer::RemainingResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.envelope.as_ref(), &request).await?;
-        let leads = self.node.prove_leadership().await.is_some();
+        let is_leader = self.node.confirm_leadership().await.is_some();
         Ok(Response::new(match self.lessor.remaining(request.lease) {
-            Ok(remaining) if leads => peer::RemainingResponse {
+            Ok(remaining) if is_leader => peer::RemainingResponse {
                 leading: true,
                 found: remaining.is_some(),
                 remaining_ms: remaining.map_or(0, |left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
@@ -371,7 +385,7 @@ impl peer_server::Peer for Peer {
     async fn change(&self, request: Request<peer::ChangeRequest>) -> Result<Response<peer::ChangeResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.envelope.as_ref(), &request).await?;
-        self.node.change_for_peer(request).await.map(Response::new).map_err(|error| request_error(&error))
+        self.node.handle_change(request).await.map(Response::new).map_err(|error| request_error_status(&error))
     }
 
     async fn members(&self, request: Request<peer::MembersRequest>) -> Result<Response<peer::MembersResponse>, Status> {
@@ -380,17 +394,17 @@ impl peer_server::Peer for Peer {
         if envelope.is_some_and(|envelope| envelope.cluster_id != 0) {
             self.admit(envelope, request.get_ref()).await?;
         }
-        Ok(Response::new(self.node.members_for_peer(request.get_ref().linearizable).await))
+        Ok(Response::new(self.node.handle_members(request.get_ref().linearizable).await))
     }
 
     async fn hash_kv(&self, request: Request<peer::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.envelope.as_ref(), &request).await?;
         let store = Arc::clone(self.node.store());
-        let hash = self.hashes.run(move || store.hash_kv(request.revision)).await.map_err(super::Error::from)?;
+        let hash = self.hash_pool.run(move || store.hash_kv(request.revision)).await.map_err(super::Error::from)?;
         let hash = hash.map_err(super::Error::from)?;
         Ok(Response::new(pb::HashKvResponse {
-            header: super::header::now(&self.node),
+            header: super::header::current(&self.node),
             hash: hash.hash,
             compact_revision: hash.compact_revision,
             hash_revision: hash.revision,
@@ -404,13 +418,13 @@ mod tests {
 
     /// Nobody else got a snapshot then, and `--resync-from-peers` gave up.
     #[tokio::test]
-    async fn who_asks_for_a_snapshot_and_does_not_read_it_makes_room_for_others() {
-        let places = Arc::new(Semaphore::new(1));
-        let place = places.clone().try_acquire_owned().unwrap();
-        let endless = futures_util::stream::repeat((peer::SnapshotRequest::default(), Arc::new(place)));
-        let mut parts = lend(Box::pin(endless.map(|(part, _place)| part)), Duration::from_millis(1));
+    async fn stalled_snapshot_transfer_releases_its_slot() {
+        let slots = Arc::new(Semaphore::new(1));
+        let permit = slots.clone().try_acquire_owned().unwrap();
+        let endless = futures_util::stream::repeat((peer::SnapshotRequest::default(), Arc::new(permit)));
+        let mut parts = with_stall_timeout(Box::pin(endless.map(|(part, _permit)| part)), Duration::from_millis(1));
         assert!(parts.next().await.unwrap().is_ok());
-        let free = tokio::time::timeout(Duration::from_secs(60), places.acquire()).await;
+        let free = tokio::time::timeout(Duration::from_secs(60), slots.acquire()).await;
         drop(free.expect("it is taken back").unwrap());
         assert!(parts.next().await.unwrap().is_err());
     }

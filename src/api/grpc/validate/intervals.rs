@@ -15,55 +15,55 @@ use pb::request_op::Request;
 
 /// The keys that a branch puts and the ranges that it deletes.
 #[derive(Default)]
-struct Writes<'a> {
+struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
-    deletes: Deletes<'a>,
+    deletes: DeletedRanges<'a>,
 }
 
 /// Deleted ranges, joined where they overlap: start → end, start included, end not.
 #[derive(Default)]
-struct Deletes<'a>(BTreeMap<&'a [u8], End<'a>>);
+struct DeletedRanges<'a>(BTreeMap<&'a [u8], RangeEnd<'a>>);
 
 /// Where a deleted range ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End<'a> {
+enum RangeEnd<'a> {
     /// Just behind this key.
-    After(&'a [u8]),
+    Inclusive(&'a [u8]),
     /// Just before this key.
-    Before(&'a [u8]),
+    Exclusive(&'a [u8]),
 }
 
-impl<'a> End<'a> {
+impl<'a> RangeEnd<'a> {
     fn covers(self, key: &[u8]) -> bool {
         match self {
-            Self::After(last) => key <= last,
-            Self::Before(end) => key < end,
+            Self::Inclusive(last) => key <= last,
+            Self::Exclusive(end) => key < end,
         }
     }
 
     /// A key that sorts as the end does, and whether the end lies behind it.
-    fn position(self) -> (&'a [u8], bool) {
+    fn sort_key(self) -> (&'a [u8], bool) {
         match self {
-            Self::After(last) => (last, true),
-            Self::Before(end) => (end, false),
+            Self::Inclusive(last) => (last, true),
+            Self::Exclusive(end) => (end, false),
         }
     }
 }
 
-impl<'a> Deletes<'a> {
+impl<'a> DeletedRanges<'a> {
     fn covers(&self, key: &[u8]) -> bool {
         let before = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
         before.is_some_and(|(_, end)| end.covers(key))
     }
 
-    fn insert(&mut self, mut start: &'a [u8], mut end: End<'a>) {
+    fn insert(&mut self, mut start: &'a [u8], mut end: RangeEnd<'a>) {
         if !end.covers(start) {
             return;
         }
         // Everything that begins within the new range or reaches into it becomes part of it. Each range is removed
         // at most once after it was inserted, so that n insertions cost O(n log n).
         loop {
-            let (end_key, _) = end.position();
+            let (end_key, _) = end.sort_key();
             let overlapping = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(end_key))).next_back();
             let Some((&other_start, &other_end)) = overlapping else { break };
             let touches = other_end.covers(start) || other_start >= start;
@@ -72,7 +72,7 @@ impl<'a> Deletes<'a> {
             }
             self.0.remove(other_start);
             start = start.min(other_start);
-            if other_end.position() > end.position() {
+            if other_end.sort_key() > end.sort_key() {
                 end = other_end;
             }
         }
@@ -84,27 +84,30 @@ impl<'a> Deletes<'a> {
 ///
 /// # Errors
 /// [`Error::DuplicateKey`].
-pub fn branch(ops: &[pb::RequestOp]) -> Result<(), Error> {
+pub fn check_branch(ops: &[pb::RequestOp]) -> Result<(), Error> {
     // One operation that is no transaction has nothing to collide with: the usual case costs nothing.
     match ops {
         [] => Ok(()),
         [op] if !matches!(op.request, Some(Request::RequestTxn(_))) => Ok(()),
-        ops => writes(ops).map(drop),
+        ops => collect_writes(ops).map(drop),
     }
 }
 
-fn writes(ops: &[pb::RequestOp]) -> Result<Writes<'_>, Error> {
-    let mut writes = Writes::default();
+fn collect_writes(ops: &[pb::RequestOp]) -> Result<WriteSet<'_>, Error> {
+    let mut writes = WriteSet::default();
     for op in ops {
         if let Some(Request::RequestDeleteRange(delete)) = &op.request {
-            let end =
-                if delete.range_end.is_empty() { End::After(&delete.key) } else { End::Before(&delete.range_end) };
+            let end = if delete.range_end.is_empty() {
+                RangeEnd::Inclusive(&delete.key)
+            } else {
+                RangeEnd::Exclusive(&delete.range_end)
+            };
             writes.deletes.insert(&delete.key, end);
         }
     }
     for op in ops {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            writes.nest(self::writes(&nested.success)?, self::writes(&nested.failure)?)?;
+            writes.merge_nested(self::collect_writes(&nested.success)?, self::collect_writes(&nested.failure)?)?;
         }
     }
     for op in ops {
@@ -117,9 +120,9 @@ fn writes(ops: &[pb::RequestOp]) -> Result<Writes<'_>, Error> {
     Ok(writes)
 }
 
-impl<'a> Writes<'a> {
+impl<'a> WriteSet<'a> {
     /// Adds what a nested transaction may write: one branch or the other.
-    fn nest(&mut self, success: Self, failure: Self) -> Result<(), Error> {
+    fn merge_nested(&mut self, success: Self, failure: Self) -> Result<(), Error> {
         for key in success.puts.iter().chain(&failure.puts) {
             if self.puts.contains(key) || self.deletes.covers(key) {
                 return Err(Error::DuplicateKey);
@@ -161,8 +164,8 @@ mod tests {
     }
 
     #[test]
-    fn a_branch_may_write_a_key_once() {
-        let fine: [Vec<pb::RequestOp>; 10] = [
+    fn conflicting_writes_in_a_branch_are_rejected() {
+        let accepted: [Vec<pb::RequestOp>; 10] = [
             vec![put("a"), put("b")],
             vec![delete("a", "c"), delete("b", "d")],
             vec![put("a"), delete("b", "c"), put("c")],
@@ -174,10 +177,10 @@ mod tests {
             vec![nested(vec![put("a")], vec![]), nested(vec![delete("a", "")], vec![])],
             vec![delete("m", "p"), delete("a", "c"), delete("x", "z"), put("c"), put("p"), put("w"), put("z")],
         ];
-        for ops in fine {
-            assert_eq!(branch(&ops), Ok(()), "{ops:?}");
+        for ops in accepted {
+            assert_eq!(check_branch(&ops), Ok(()), "{ops:?}");
         }
-        let refused: [Vec<pb::RequestOp>; 13] = [
+        let rejected: [Vec<pb::RequestOp>; 13] = [
             vec![put("a"), put("b"), put("a")],
             vec![delete("a", ""), put("a")],
             vec![put("a"), delete("a", "")],
@@ -192,21 +195,21 @@ mod tests {
             vec![nested(vec![], vec![delete("a", "c")]), nested(vec![put("b")], vec![])],
             vec![nested(vec![nested(vec![put("a"), put("a")], vec![])], vec![])],
         ];
-        for ops in refused {
-            assert_eq!(branch(&ops), Err(Error::DuplicateKey), "{ops:?}");
+        for ops in rejected {
+            assert_eq!(check_branch(&ops), Err(Error::DuplicateKey), "{ops:?}");
         }
     }
 
     proptest::proptest! {
         /// The joined ranges against the plain list of them.
         #[test]
-        fn joined_deletions_cover_what_each_of_them_covers(
+        fn merged_ranges_cover_the_union_of_their_inputs(
             ranges in proptest::collection::vec(("[a-d]{1,3}", "[a-d]{0,3}"), 0..12),
             keys in proptest::collection::vec("[a-d]{1,4}", 1..40),
         ) {
-            let mut joined = Deletes::default();
+            let mut joined = DeletedRanges::default();
             for (start, end) in &ranges {
-                let end = if end.is_empty() { End::After(start.as_bytes()) } else { End::Before(end.as_bytes()) };
+                let end = if end.is_empty() { RangeEnd::Inclusive(start.as_bytes()) } else { RangeEnd::Exclusive(end.as_bytes()) };
                 joined.insert(start.as_bytes(), end);
             }
             for key in &keys {

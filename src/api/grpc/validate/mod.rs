@@ -143,8 +143,8 @@ pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Error> {
 /// Those of its operations, [`Error::EmptyOperation`], [`Error::TooManyOperations`], [`Error::DuplicateKey`].
 pub fn txn(request: &pb::TxnRequest, limits: &Limits) -> Result<(), Error> {
     operations(request, limits.txn_ops_max)?;
-    intervals::branch(&request.success)?;
-    intervals::branch(&request.failure)
+    intervals::check_branch(&request.success)?;
+    intervals::check_branch(&request.failure)
 }
 
 /// The number of operations and each operation. A nested transaction may have what the outer one leaves over.

@@ -17,12 +17,12 @@ fn nest(txn: pb::TxnRequest) -> pb::RequestOp {
     op(Request::RequestTxn(txn))
 }
 
-fn then(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
+fn txn_of(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
 #[test]
-fn a_range_needs_a_key_and_a_sort_option_of_the_api() {
+fn range_requires_a_key_and_valid_sort_options() {
     let range = |key: &'static str, sort_order, sort_target| {
         super::range(&pb::RangeRequest {
             key: key.into(),
@@ -42,9 +42,9 @@ fn a_range_needs_a_key_and_a_sort_option_of_the_api() {
 }
 
 #[test]
-fn a_stream_sorts_by_key_only_and_does_not_filter() {
-    let ask = pb::RangeRequest { key: "a".into(), ..Default::default() };
-    assert_eq!(range_stream(&ask), Ok(()));
+fn range_stream_rejects_custom_sorts_and_filters() {
+    let base = pb::RangeRequest { key: "a".into(), ..Default::default() };
+    assert_eq!(range_stream(&base), Ok(()));
     for (order, target, expected) in [
         (2, 0, Ok(())),
         (1, 0, Ok(())),
@@ -53,31 +53,31 @@ fn a_stream_sorts_by_key_only_and_does_not_filter() {
         (2, 4, Err(Error::StreamSort)),
         (7, 0, Err(Error::InvalidSortOption)),
     ] {
-        let ask = pb::RangeRequest { sort_order: order, sort_target: target, ..ask.clone() };
-        assert_eq!(range_stream(&ask), expected, "{order} {target}");
+        let base = pb::RangeRequest { sort_order: order, sort_target: target, ..base.clone() };
+        assert_eq!(range_stream(&base), expected, "{order} {target}");
     }
     for filtered in [
-        pb::RangeRequest { min_mod_revision: 1, ..ask.clone() },
-        pb::RangeRequest { max_mod_revision: -1, ..ask.clone() },
-        pb::RangeRequest { min_create_revision: 1, ..ask.clone() },
-        pb::RangeRequest { max_create_revision: 1, ..ask.clone() },
+        pb::RangeRequest { min_mod_revision: 1, ..base.clone() },
+        pb::RangeRequest { max_mod_revision: -1, ..base.clone() },
+        pb::RangeRequest { min_create_revision: 1, ..base.clone() },
+        pb::RangeRequest { max_create_revision: 1, ..base.clone() },
     ] {
         assert_eq!(range_stream(&filtered), Err(Error::StreamFilter), "{filtered:?}");
     }
 }
 
 #[test]
-fn a_put_has_a_key_and_not_both_a_value_and_the_wish_to_keep_the_old_one() {
-    let ask = pb::PutRequest { key: "k".into(), ..Default::default() };
+fn put_requires_a_key_and_consistent_ignore_flags() {
+    let base = pb::PutRequest { key: "k".into(), ..Default::default() };
     let table = [
         (pb::PutRequest::default(), Err(Error::EmptyKey)),
-        (pb::PutRequest { ignore_value: true, ignore_lease: true, ..ask.clone() }, Ok(())),
+        (pb::PutRequest { ignore_value: true, ignore_lease: true, ..base.clone() }, Ok(())),
         (
-            pb::PutRequest { ignore_value: true, value: "v".into(), lease: 1, ignore_lease: true, ..ask.clone() },
+            pb::PutRequest { ignore_value: true, value: "v".into(), lease: 1, ignore_lease: true, ..base.clone() },
             Err(Error::ValueProvided),
         ),
-        (pb::PutRequest { ignore_lease: true, lease: -1, ..ask.clone() }, Err(Error::LeaseProvided)),
-        (pb::PutRequest { value: "v".into(), lease: 1, ..ask }, Ok(())),
+        (pb::PutRequest { ignore_lease: true, lease: -1, ..base.clone() }, Err(Error::LeaseProvided)),
+        (pb::PutRequest { value: "v".into(), lease: 1, ..base }, Ok(())),
     ];
     for (request, expected) in table {
         assert_eq!(put(&request), expected, "{request:?}");
@@ -86,21 +86,21 @@ fn a_put_has_a_key_and_not_both_a_value_and_the_wish_to_keep_the_old_one() {
 }
 
 #[test]
-fn a_transaction_has_a_budget_that_nested_ones_share() {
+fn nested_txns_share_the_operation_limit() {
     let gets = |count: usize| vec![get("k"); count];
     let compare = pb::Compare { key: "k".into(), ..Default::default() };
     let table = [
         (pb::TxnRequest::default(), Ok(())),
-        (then(gets(4)), Ok(())),
+        (txn_of(gets(4)), Ok(())),
         (pb::TxnRequest { success: gets(4), failure: gets(4), compare: vec![compare.clone(); 4] }, Ok(())),
-        (then(gets(5)), Err(Error::TooManyOperations)),
+        (txn_of(gets(5)), Err(Error::TooManyOperations)),
         (pb::TxnRequest { failure: gets(5), ..Default::default() }, Err(Error::TooManyOperations)),
         (pb::TxnRequest { compare: vec![compare; 5], ..Default::default() }, Err(Error::TooManyOperations)),
-        (then(vec![nest(then(gets(3)))]), Ok(())),
-        (then(vec![nest(then(gets(3))), nest(then(gets(2)))]), Err(Error::TooManyOperations)),
-        (then(vec![nest(then(gets(2))), nest(then(gets(2)))]), Ok(())),
-        (then(vec![nest(then(vec![nest(then(vec![nest(then(gets(1)))]))]))]), Ok(())),
-        (then(vec![nest(then(vec![nest(then(vec![nest(then(gets(2)))]))]))]), Err(Error::TooManyOperations)),
+        (txn_of(vec![nest(txn_of(gets(3)))]), Ok(())),
+        (txn_of(vec![nest(txn_of(gets(3))), nest(txn_of(gets(2)))]), Err(Error::TooManyOperations)),
+        (txn_of(vec![nest(txn_of(gets(2))), nest(txn_of(gets(2)))]), Ok(())),
+        (txn_of(vec![nest(txn_of(vec![nest(txn_of(vec![nest(txn_of(gets(1)))]))]))]), Ok(())),
+        (txn_of(vec![nest(txn_of(vec![nest(txn_of(vec![nest(txn_of(gets(2)))]))]))]), Err(Error::TooManyOperations)),
     ];
     for (request, expected) in table {
         assert_eq!(txn(&request, &LIMITS), expected, "{request:?}");
@@ -108,19 +108,19 @@ fn a_transaction_has_a_budget_that_nested_ones_share() {
 }
 
 #[test]
-fn a_transactions_parts_are_checked_as_if_they_stood_alone() {
+fn txn_operations_are_validated_individually() {
     let put = |key: &'static str| op(Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() }));
     let bad_sort = pb::RangeRequest { key: "k".into(), sort_order: 9, ..Default::default() };
     let table = [
         (pb::TxnRequest { compare: vec![pb::Compare::default()], ..Default::default() }, Err(Error::EmptyKey)),
-        (then(vec![get("")]), Err(Error::EmptyKey)),
-        (then(vec![op(Request::RequestRange(bad_sort))]), Err(Error::InvalidSortOption)),
-        (then(vec![pb::RequestOp { request: None }]), Err(Error::EmptyOperation)),
-        (then(vec![nest(then(vec![put("")]))]), Err(Error::EmptyKey)),
+        (txn_of(vec![get("")]), Err(Error::EmptyKey)),
+        (txn_of(vec![op(Request::RequestRange(bad_sort))]), Err(Error::InvalidSortOption)),
+        (txn_of(vec![pb::RequestOp { request: None }]), Err(Error::EmptyOperation)),
+        (txn_of(vec![nest(txn_of(vec![put("")]))]), Err(Error::EmptyKey)),
         (pb::TxnRequest { failure: vec![put("a"), put("a")], ..Default::default() }, Err(Error::DuplicateKey)),
         (pb::TxnRequest { success: vec![put("a")], failure: vec![put("a")], ..Default::default() }, Ok(())),
         // Every operation is looked at before what the branches write.
-        (then(vec![put("a"), put("a"), get("")]), Err(Error::EmptyKey)),
+        (txn_of(vec![put("a"), put("a"), get("")]), Err(Error::EmptyKey)),
     ];
     for (request, expected) in table {
         assert_eq!(txn(&request, &LIMITS), expected, "{request:?}");
@@ -128,16 +128,16 @@ fn a_transactions_parts_are_checked_as_if_they_stood_alone() {
 }
 
 #[test]
-fn a_request_is_measured_in_its_envelope() {
-    let of = |len: usize| pb::PutRequest { key: "k".into(), value: vec![0; len].into(), ..Default::default() };
+fn request_size_includes_the_raft_envelope() {
+    let put_of_size = |len: usize| pb::PutRequest { key: "k".into(), value: vec![0; len].into(), ..Default::default() };
     // Key: 3 bytes; value: a tag, a length of 3 bytes; envelope: 14 bytes and a length of 3.
-    let fitting = LIMITS.request_bytes_max - 3 - 4 - 17;
-    assert_eq!(size(&of(fitting), &LIMITS), Ok(()));
-    assert_eq!(size(&of(fitting + 1), &LIMITS), Err(Error::TooLarge));
+    let largest_valid = LIMITS.request_bytes_max - 3 - 4 - 17;
+    assert_eq!(size(&put_of_size(largest_valid), &LIMITS), Ok(()));
+    assert_eq!(size(&put_of_size(largest_valid + 1), &LIMITS), Err(Error::TooLarge));
 }
 
 #[test]
-fn a_lease_may_not_outlast_the_limit() {
+fn lease_ttl_is_bounded() {
     assert_eq!(lease_ttl(-1), Ok(()));
     assert_eq!(lease_ttl(9_000_000_000), Ok(()));
     assert_eq!(lease_ttl(9_000_000_001), Err(Error::LeaseTtlTooLarge));

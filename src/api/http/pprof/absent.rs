@@ -8,6 +8,6 @@ use super::response::{self, Page, Query};
 pub const PATH: &str = "/debug/pprof";
 
 /// Says that there are none.
-pub async fn answer(_: &str, _: &Query) -> Page {
-    response::error(StatusCode::NOT_FOUND, &crate::config::left_out("profiles"))
+pub async fn handle(_: &str, _: &Query) -> Page {
+    response::error(StatusCode::NOT_FOUND, &crate::config::missing_feature("profiles"))
 }

@@ -12,7 +12,7 @@ use http::header::{CONTENT_DISPOSITION, HeaderValue};
 use pprof::{ProfilerGuard, ProfilerGuardBuilder, Report, Symbol};
 use prost::Message;
 
-use super::response::{self, Page, Query};
+use super::response::{self, HttpResponse, Query};
 use crate::base::blocking;
 use crate::config::without_passwords;
 use crate::proto::profile as pb;
@@ -22,10 +22,10 @@ pub const PATH: &str = "/debug/pprof";
 /// Samples a second of CPU, as Go takes them.
 const SAMPLES_PER_SECOND: i32 = 100;
 /// For how long the process is watched, unless it is said.
-const SECONDS: u64 = 30;
+const SECONDS_DEFAULT: u64 = 30;
 const SECONDS_MAX: u64 = 600;
 /// What is not to be interrupted for a look at its callers: the unwinder might want a lock that it holds.
-const LEFT_ALONE: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
+const UNWIND_BLOCKLIST: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
 
 const INDEX: &str = "<html><head><title>/debug/pprof/</title></head><body>
 <a href=\"profile?seconds=30\">profile</a>: where the CPU goes, for go tool pprof<br>
@@ -34,19 +34,19 @@ const INDEX: &str = "<html><head><title>/debug/pprof/</title></head><body>
 ";
 
 /// The answer to a path below [`PATH`].
-pub async fn answer(path: &str, query: &Query) -> Page {
+pub async fn handle(path: &str, query: &Query) -> HttpResponse {
     match path.strip_prefix(PATH).unwrap_or_default() {
         "" | "/" => response::typed(INDEX, "text/html; charset=utf-8"),
         "/cmdline" => response::text(without_passwords(&std::env::args_os().collect::<Vec<_>>()).join("\0")),
         "/profile" => {
-            let asked = query.values("seconds").next().and_then(|text| text.parse().ok());
-            let seconds = asked.filter(|&seconds| seconds > 0).unwrap_or(SECONDS).min(SECONDS_MAX);
-            match cpu(Duration::from_secs(seconds)).await {
+            let requested = query.values("seconds").next().and_then(|text| text.parse().ok());
+            let seconds = requested.filter(|&seconds| seconds > 0).unwrap_or(SECONDS_DEFAULT).min(SECONDS_MAX);
+            match cpu_profile(Duration::from_secs(seconds)).await {
                 Ok(profile) => {
-                    let mut page = response::typed(profile, "application/octet-stream");
+                    let mut response = response::typed(profile, "application/octet-stream");
                     let name = HeaderValue::from_static("attachment; filename=\"profile\"");
-                    page.headers_mut().insert(CONTENT_DISPOSITION, name);
-                    page
+                    response.headers_mut().insert(CONTENT_DISPOSITION, name);
+                    response
                 }
                 Err(reason) => {
                     let text = format!("Could not enable CPU profiling: {reason}");
@@ -59,44 +59,51 @@ pub async fn answer(path: &str, query: &Query) -> Page {
 }
 
 /// Watches the whole process for so long; ends early when nobody waits for it.
-async fn cpu(time: Duration) -> Result<Vec<u8>, String> {
-    let profiler = ProfilerGuardBuilder::default().frequency(SAMPLES_PER_SECOND).blocklist(&LEFT_ALONE);
+async fn cpu_profile(duration: Duration) -> Result<Vec<u8>, String> {
+    let profiler = ProfilerGuardBuilder::default().frequency(SAMPLES_PER_SECOND).blocklist(&UNWIND_BLOCKLIST);
     let profiler = profiler.build().map_err(|error| error.to_string())?;
-    tokio::time::sleep(time).await;
-    blocking::spawn(move || encode(&profiler, time)).await.map_err(|error| error.to_string())?
+    tokio::time::sleep(duration).await;
+    blocking::spawn(move || encode(&profiler, duration)).await.map_err(|error| error.to_string())?
 }
 
-fn encode(profiler: &ProfilerGuard<'_>, time: Duration) -> Result<Vec<u8>, String> {
+fn encode(profiler: &ProfilerGuard<'_>, duration: Duration) -> Result<Vec<u8>, String> {
     let report = profiler.report().build().map_err(|error| error.to_string())?;
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    encoder.write_all(&Tables::default().profile(&report, time).encode_to_vec()).map_err(|error| error.to_string())?;
+    encoder
+        .write_all(&ProfileBuilder::default().build(&report, duration).encode_to_vec())
+        .map_err(|error| error.to_string())?;
     encoder.finish().map_err(|error| error.to_string())
 }
 
 /// What samples refer to, each once.
 #[derive(Default)]
-struct Tables {
+struct ProfileBuilder {
     strings: HashMap<String, i64>,
-    texts: Vec<String>,
+    string_table: Vec<String>,
     functions: HashMap<(i64, i64), u64>,
     function_list: Vec<pb::Function>,
     locations: HashMap<(u64, i64), u64>,
     location_list: Vec<pb::Location>,
 }
 
-impl Tables {
-    fn profile(mut self, report: &Report, time: Duration) -> pb::Profile {
-        self.text("");
+impl ProfileBuilder {
+    fn build(mut self, report: &Report, duration: Duration) -> pb::Profile {
+        self.intern("");
         let period = 1_000_000_000 / i64::from(SAMPLES_PER_SECOND);
-        let (samples, count, cpu, nanoseconds, thread) =
-            (self.text("samples"), self.text("count"), self.text("cpu"), self.text("nanoseconds"), self.text("thread"));
+        let (samples, count, cpu, nanoseconds, thread) = (
+            self.intern("samples"),
+            self.intern("count"),
+            self.intern("cpu"),
+            self.intern("nanoseconds"),
+            self.intern("thread"),
+        );
         let mut sample = Vec::with_capacity(report.data.len());
-        for (frames, &times) in &report.data {
-            let times = times as i64;
+        for (frames, &hits) in &report.data {
+            let hits = hits as i64;
             sample.push(pb::Sample {
-                location_id: frames.frames.iter().flatten().map(|symbol| self.location(symbol)).collect(),
-                value: vec![times, times * period],
-                label: vec![pb::Label { key: thread, str: self.text(&frames.thread_name) }],
+                location_id: frames.frames.iter().flatten().map(|symbol| self.intern_location(symbol)).collect(),
+                value: vec![hits, hits * period],
+                label: vec![pb::Label { key: thread, str: self.intern(&frames.thread_name) }],
             });
         }
         let cpu = pb::ValueType { r#type: cpu, unit: nanoseconds };
@@ -106,27 +113,27 @@ impl Tables {
             sample,
             location: self.location_list,
             function: self.function_list,
-            string_table: self.texts,
+            string_table: self.string_table,
             time_nanos: nanos(started),
-            duration_nanos: nanos(time),
+            duration_nanos: nanos(duration),
             period_type: Some(cpu),
             period,
         }
     }
 
-    fn text(&mut self, text: &str) -> i64 {
-        if let Some(&place) = self.strings.get(text) {
-            return place;
+    fn intern(&mut self, text: &str) -> i64 {
+        if let Some(&index) = self.strings.get(text) {
+            return index;
         }
-        let place = self.texts.len() as i64;
-        self.texts.push(text.to_owned());
-        self.strings.insert(text.to_owned(), place);
-        place
+        let index = self.string_table.len() as i64;
+        self.string_table.push(text.to_owned());
+        self.strings.insert(text.to_owned(), index);
+        index
     }
 
-    fn location(&mut self, symbol: &Symbol) -> u64 {
-        let (name, system_name) = (self.text(&symbol.name()), self.text(&symbol.sys_name()));
-        let filename = self.text(&symbol.filename());
+    fn intern_location(&mut self, symbol: &Symbol) -> u64 {
+        let (name, system_name) = (self.intern(&symbol.name()), self.intern(&symbol.sys_name()));
+        let filename = self.intern(&symbol.filename());
         let next = self.function_list.len() as u64 + 1;
         let function_id = *self.functions.entry((system_name, filename)).or_insert(next);
         if function_id == next {
@@ -142,8 +149,8 @@ impl Tables {
     }
 }
 
-fn nanos(time: Duration) -> i64 {
-    i64::try_from(time.as_nanos()).unwrap_or(i64::MAX)
+fn nanos(duration: Duration) -> i64 {
+    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
@@ -159,29 +166,29 @@ mod tests {
 
     /// What a profile of it must show, however late that begins.
     #[inline(never)]
-    fn spin_for_the_profile(is_over: &AtomicBool) -> u64 {
+    fn spin_for_the_profile(stop: &AtomicBool) -> u64 {
         let mut sum = 0_u64;
-        while !is_over.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) {
             sum = (0..10_000).fold(sum, |sum, n| std::hint::black_box(sum.wrapping_mul(31) ^ n));
         }
         sum
     }
 
     #[tokio::test]
-    async fn a_profile_names_the_function_that_takes_the_cpu() {
+    async fn cpu_profile_contains_the_busy_function() {
         let (parts, ()) = http::Request::builder().uri("/debug/pprof/profile?seconds=1").body(()).unwrap().into_parts();
-        let is_over = Arc::new(AtomicBool::new(false));
-        let told = is_over.clone();
-        let busy = std::thread::spawn(move || spin_for_the_profile(&told));
-        let page = answer(parts.uri.path(), &Query::of(&parts)).await;
-        is_over.store(true, Ordering::Relaxed);
+        let stop = Arc::new(AtomicBool::new(false));
+        let stop_flag = stop.clone();
+        let busy = std::thread::spawn(move || spin_for_the_profile(&stop_flag));
+        let response = handle(parts.uri.path(), &Query::parse(&parts)).await;
+        stop.store(true, Ordering::Relaxed);
         assert_ne!(busy.join().unwrap(), 0);
-        assert_eq!(page.status(), StatusCode::OK);
-        let body = page.into_body().collect().await.unwrap().to_bytes();
+        assert_eq!(response.status(), StatusCode::OK);
+        let body = response.into_body().collect().await.unwrap().to_bytes();
         let mut bytes = Vec::new();
         GzDecoder::new(&body[..]).read_to_end(&mut bytes).unwrap();
         let profile = pb::Profile::decode(&bytes[..]).unwrap();
-        let text = |place: i64| &*profile.string_table[usize::try_from(place).unwrap()];
+        let text = |index: i64| &*profile.string_table[usize::try_from(index).unwrap()];
         assert_eq!((text(0), text(profile.sample_type[1].r#type)), ("", "cpu"));
         let function = profile.function.iter().find(|function| text(function.name).contains("spin_for_the_profile"));
         let function = function.expect("it was all that ran").id;
@@ -191,9 +198,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_only_go_has_is_refused_by_name() {
+    async fn go_runtime_profiles_are_not_found() {
         let (parts, ()) = http::Request::builder().uri("/debug/pprof/heap").body(()).unwrap().into_parts();
-        let page = answer(parts.uri.path(), &Query::of(&parts)).await;
-        assert_eq!(page.status(), StatusCode::NOT_FOUND);
+        let response = handle(parts.uri.path(), &Query::parse(&parts)).await;
+        assert_eq!(response.status(), StatusCode::NOT_FOUND);
     }
 }

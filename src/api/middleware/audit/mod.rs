@@ -32,40 +32,40 @@ use rustix::fs::OFlags;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::response_body::HEAD_BYTES;
-use crate::api::grpc::authn::{Access, Credentials};
+use super::response_body::PREFIX_BYTES;
+use crate::api::grpc::authn::{Authenticator, Credentials};
 use crate::api::grpc::limits::request_size::GRPC_STATUS;
-use crate::api::router::Answer;
-use crate::base::blocking::become_helper;
+use crate::api::router::ResponseFuture;
+use crate::base::blocking::init_blocking_thread;
 use crate::base::clock::Clock;
 use crate::config::{AuditFilter, AuditLog};
-use crate::logging::{Rotating, Rotation};
+use crate::logging::{RotatingFile, Rotation};
 use crate::metrics::code_name;
 use crate::proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
-use writer::{Heard, Line, Pressure, Writer, plain};
+use writer::{AuditEntry, Backlog, CapturedMessage, Writer, payload};
 
 /// Lines that wait to be written.
-const WAITING_MAX: usize = 8192;
+const QUEUED_ENTRIES_MAX: usize = 8192;
 /// So much of an answer is looked at: a header, or why there is no watch.
-const ANSWER_BYTES_MAX: usize = 1024;
+const RESPONSE_BYTES_MAX: usize = 1024;
 /// How long the end of the member waits for the last lines.
-const END_TIMEOUT: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// The audit log of one member.
 pub struct Audit {
-    access: Arc<Access>,
+    access: Arc<Authenticator>,
     message_bytes_max: usize,
     clock: Clock,
     filter: Arc<AuditFilter>,
-    pressure: Arc<Pressure>,
+    backlog: Arc<Backlog>,
     /// `None` once the member ends.
-    lines: Option<SyncSender<Line>>,
+    entries: Option<SyncSender<AuditEntry>>,
     // Locked once, at the end.
-    ended: Mutex<Receiver<()>>,
+    writer_done: Mutex<Receiver<()>>,
 }
 
 impl Audit {
@@ -76,116 +76,116 @@ impl Audit {
     pub fn open(
         config: &AuditLog,
         message_bytes_max: usize,
-        access: Arc<Access>,
+        access: Arc<Authenticator>,
         clock: &Clock,
     ) -> io::Result<Option<Arc<Self>>> {
         let Some(path) = &config.path else { return Ok(None) };
-        let out = output(path, config).map_err(|error| {
+        let out = open_output(path, config).map_err(|error| {
             let text = format!("--audit-log {}: {error}; name a file that this user may write, or -", path.display());
             io::Error::new(error.kind(), text)
         })?;
-        let (lines, waiting) = sync_channel(WAITING_MAX);
-        let (end, ended) = sync_channel(1);
-        let (filter, pressure) = (Arc::new(config.filter.clone()), Arc::<Pressure>::default());
+        let (entries, receiver) = sync_channel(QUEUED_ENTRIES_MAX);
+        let (done_sender, writer_done) = sync_channel(1);
+        let (filter, backlog) = (Arc::new(config.filter.clone()), Arc::<Backlog>::default());
         let mut writer = Writer {
             out,
             filter: filter.clone(),
-            pressure: pressure.clone(),
+            backlog: backlog.clone(),
             clock: clock.clone(),
-            sample: config.sample.into(),
+            sample_interval: config.sample.into(),
             successes: 0,
-            is_broken_off: false,
+            has_partial_line: false,
             message_bytes_max,
         };
         std::thread::Builder::new().name("audit".into()).spawn(move || {
-            become_helper();
-            writer.run(&waiting);
+            init_blocking_thread();
+            writer.run(&receiver);
             // Whoever waited may have lost patience.
-            let _is_awaited = end.send(()).is_ok();
+            let _is_awaited = done_sender.send(()).is_ok();
         })?;
         Ok(Some(Arc::new(Self {
             access,
             message_bytes_max,
             clock: clock.clone(),
             filter,
-            pressure,
-            lines: Some(lines),
-            ended: Mutex::new(ended),
+            backlog,
+            entries: Some(entries),
+            writer_done: Mutex::new(writer_done),
         })))
     }
 
     /// Has a call answered by `serve`, and listens to it; `streams` says whether the answer has a code at its end.
-    pub fn hear<B>(
+    pub fn observe<B>(
         self: &Arc<Self>,
         request: Request<B>,
-        from: Option<SocketAddr>,
-        streams: bool,
-        serve: impl FnOnce(Request<Body>) -> Answer,
-    ) -> Answer
+        remote_addr: Option<SocketAddr>,
+        is_streaming: bool,
+        serve: impl FnOnce(Request<Body>) -> ResponseFuture,
+    ) -> ResponseFuture
     where
         B: http_body::Body<Data = Bytes, Error: Into<tonic::codegen::StdError>> + Send + 'static,
     {
         if !self.filter.admits_method(request.uri().path()) {
             return serve(request.map(Body::new));
         }
-        let call = Arc::new(self.begin(&request, from));
-        let (listening, mut messages) =
-            (call.clone(), Messages::new(HEAD_BYTES + self.message_bytes_max, &self.pressure));
-        let answer = serve(request.map(|body| {
+        let call = Arc::new(self.begin(&request, remote_addr));
+        let (request_call, mut messages) =
+            (call.clone(), MessageAssembler::new(PREFIX_BYTES + self.message_bytes_max, &self.backlog));
+        let response = serve(request.map(|body| {
             Body::new(body.map_frame(move |frame| {
-                messages.push(&frame, |message| listening.ask(message));
+                messages.push(&frame, |message| request_call.on_request(message));
                 frame
             }))
         }));
-        let answering = Answering {
+        let tap = ResponseTap {
             call,
-            streams,
-            messages: Messages::new(ANSWER_BYTES_MAX, &self.pressure),
+            is_streaming,
+            messages: MessageAssembler::new(RESPONSE_BYTES_MAX, &self.backlog),
             revision: 0,
-            is_answered: false,
-            has_line: false,
-            is_over: false,
+            is_complete: false,
+            has_entry: false,
+            is_finished: false,
         };
-        Box::pin(async move { answering.listen(answer.await) })
+        Box::pin(async move { tap.wrap(response.await) })
     }
 
     /// Writes a line for a call that was refused before anybody served it.
-    pub fn refused(self: &Arc<Self>, call: &Request<()>, from: Option<SocketAddr>, refusal: &Status) {
+    pub fn record_rejection(self: &Arc<Self>, call: &Request<()>, remote_addr: Option<SocketAddr>, status: &Status) {
         if self.filter.admits_method(call.uri().path()) {
-            self.begin(call, from).write(None, 0, code_name(refusal.code()).into(), refusal.message().to_owned());
+            self.begin(call, remote_addr).emit(None, 0, code_name(status.code()).into(), status.message().to_owned());
         }
     }
 
-    fn begin<B>(self: &Arc<Self>, request: &Request<B>, from: Option<SocketAddr>) -> Call {
-        let who = Credentials::of(request.headers(), request.extensions());
+    fn begin<B>(self: &Arc<Self>, request: &Request<B>, remote_addr: Option<SocketAddr>) -> Call {
+        let credentials = Credentials::from_headers(request.headers(), request.extensions());
         Call {
             audit: self.clone(),
-            user: self.access.name(&who),
-            who,
-            from,
+            user: self.access.display_name(&credentials),
+            credentials,
+            remote_addr,
             method: request.uri().path().into(),
-            began: self.clock.now(),
-            asked: Mutex::default(),
+            started: self.clock.now(),
+            pending: Mutex::default(),
         }
     }
 
-    fn write(&self, line: Line) {
-        if self.lines.as_ref().is_none_or(|lines| lines.try_send(line).is_err()) {
-            self.pressure.dropped.fetch_add(1, Ordering::Relaxed);
+    fn enqueue(&self, entry: AuditEntry) {
+        if self.entries.as_ref().is_none_or(|entries| entries.try_send(entry).is_err()) {
+            self.backlog.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
 impl Drop for Audit {
     fn drop(&mut self) {
-        self.lines = None;
-        if self.ended.lock().recv_timeout(END_TIMEOUT).is_err() {
+        self.entries = None;
+        if self.writer_done.lock().recv_timeout(FLUSH_TIMEOUT).is_err() {
             tracing::warn!("the last lines of the audit log are not written: its output takes too long");
         }
     }
 }
 
-fn output(path: &Path, config: &AuditLog) -> io::Result<Box<dyn Write + Send>> {
+fn open_output(path: &Path, config: &AuditLog) -> io::Result<Box<dyn Write + Send>> {
     if path == Path::new("-") {
         return Ok(Box::new(io::stdout()));
     }
@@ -199,39 +199,46 @@ fn output(path: &Path, config: &AuditLog) -> io::Result<Box<dyn Write + Send>> {
         return Ok(Box::new(file));
     }
     let rotation = Rotation { size_megabytes: config.size_megabytes, files: config.files, ..Rotation::default() };
-    Ok(Box::new(Rotating::open(path, &rotation)?))
+    Ok(Box::new(RotatingFile::open(path, &rotation)?))
 }
 
 /// A call, while it lasts.
 struct Call {
     audit: Arc<Audit>,
-    who: Credentials,
+    credentials: Credentials,
     user: Option<Arc<str>>,
-    from: Option<SocketAddr>,
+    remote_addr: Option<SocketAddr>,
     method: Arc<str>,
-    began: Duration,
+    started: Duration,
     // Guards the requests that have no answer yet, between the body of the requests and that of the answers.
-    asked: Mutex<VecDeque<(Duration, Heard)>>,
+    pending: Mutex<VecDeque<(Duration, CapturedMessage)>>,
 }
 
 impl Call {
     /// A request has come.
-    fn ask(&self, request: Heard) {
+    fn on_request(&self, request: CapturedMessage) {
         if *self.method != *WATCH || creates_watch(request.bytes(), self.audit.message_bytes_max) {
-            self.asked.lock().push_back((self.audit.clock.now(), request));
+            self.pending.lock().push_back((self.audit.clock.now(), request));
         }
     }
 
     /// Writes a line for the oldest request without an answer, or for the call itself.
-    fn write(&self, asked: Option<(Duration, Heard)>, revision: i64, result: Cow<'static, str>, error: String) {
-        let (began, request) = asked.map_or((self.began, None), |(began, heard)| (began, Some(heard)));
-        let took = self.audit.clock.now().saturating_sub(began);
-        self.audit.write(Line {
-            started_unix_nanos: i128::from(self.audit.clock.unix_millis()) * 1_000_000 - took.as_nanos().cast_signed(),
-            took,
+    fn emit(
+        &self,
+        pending: Option<(Duration, CapturedMessage)>,
+        revision: i64,
+        result: Cow<'static, str>,
+        error: String,
+    ) {
+        let (started, request) = pending.map_or((self.started, None), |(started, captured)| (started, Some(captured)));
+        let elapsed = self.audit.clock.now().saturating_sub(started);
+        self.audit.enqueue(AuditEntry {
+            started_unix_nanos: i128::from(self.audit.clock.unix_millis()) * 1_000_000
+                - elapsed.as_nanos().cast_signed(),
+            elapsed,
             // His login may have been unknown here when the call came.
-            user: self.user.clone().or_else(|| self.audit.access.name(&self.who)),
-            from: self.from,
+            user: self.user.clone().or_else(|| self.audit.access.display_name(&self.credentials)),
+            remote_addr: self.remote_addr,
             method: self.method.clone(),
             request,
             revision,
@@ -243,97 +250,97 @@ impl Call {
 
 /// One that cannot be read, for it is long, is none that ends a watch.
 fn creates_watch(message: &[u8], bytes_max: usize) -> bool {
-    let request = pb::WatchRequest::decode(&*plain(message, bytes_max)).map(|request| request.request_union);
+    let request = pb::WatchRequest::decode(&*payload(message, bytes_max)).map(|request| request.request_union);
     matches!(request, Ok(Some(RequestUnion::CreateRequest(_))) | Err(_))
 }
 
 /// The answer to a call, until its end: as cancelled, unless it comes to another.
-struct Answering {
+struct ResponseTap {
     call: Arc<Call>,
-    streams: bool,
-    messages: Messages,
+    is_streaming: bool,
+    messages: MessageAssembler,
     revision: i64,
     /// Whether all that was asked for has gone; nobody need read on then.
-    is_answered: bool,
+    is_complete: bool,
     /// Whether any request of the call has its line.
-    has_line: bool,
-    is_over: bool,
+    has_entry: bool,
+    is_finished: bool,
 }
 
-impl Answering {
-    fn listen(mut self, response: Response<Body>) -> Response<Body> {
+impl ResponseTap {
+    fn wrap(mut self, response: Response<Body>) -> Response<Body> {
         if response.headers().contains_key(GRPC_STATUS) {
-            self.end(response.headers());
+            self.on_trailers(response.headers());
             return response;
         }
         response.map(|body| {
             Body::new(body.map_frame(move |frame| {
-                self.hear(&frame);
+                self.on_frame(&frame);
                 frame
             }))
         })
     }
 
-    fn hear(&mut self, frame: &Frame<Bytes>) {
-        let mut answers = Vec::new();
-        self.messages.push(frame, |message| answers.push(message));
-        for answer in answers {
-            self.answered(&plain(answer.bytes(), ANSWER_BYTES_MAX));
+    fn on_frame(&mut self, frame: &Frame<Bytes>) {
+        let mut responses = Vec::new();
+        self.messages.push(frame, |message| responses.push(message));
+        for response in responses {
+            self.on_message(&payload(response.bytes(), RESPONSE_BYTES_MAX));
         }
         if let Some(trailers) = frame.trailers_ref() {
-            self.end(trailers);
+            self.on_trailers(trailers);
         }
     }
 
-    fn answered(&mut self, answer: &[u8]) {
-        self.revision = revision(answer).unwrap_or(self.revision);
+    fn on_message(&mut self, response: &[u8]) {
+        self.revision = header_revision(response).unwrap_or(self.revision);
         let (result, error) = match &*self.call.method {
             KEEP_ALIVE => (code_name(Code::Ok).into(), String::new()),
             // One with events is cut, and no news.
-            WATCH => match pb::WatchResponse::decode(answer) {
-                Ok(answer) if answer.created => ending_of_watch(answer.cancel_reason),
+            WATCH => match pb::WatchResponse::decode(response) {
+                Ok(response) if response.created => watch_result(response.cancel_reason),
                 Ok(_) | Err(_) => return,
             },
             _ => {
-                self.is_answered = !self.streams;
+                self.is_complete = !self.is_streaming;
                 return;
             }
         };
-        let asked = self.call.asked.lock().pop_front();
-        if asked.is_some() {
-            self.has_line = true;
-            self.call.write(asked, self.revision, result, error);
+        let pending = self.call.pending.lock().pop_front();
+        if pending.is_some() {
+            self.has_entry = true;
+            self.call.emit(pending, self.revision, result, error);
         }
     }
 
-    fn end(&mut self, trailers: &HeaderMap) {
+    fn on_trailers(&mut self, trailers: &HeaderMap) {
         let status = Status::from_header_map(trailers).unwrap_or_else(|| Status::unknown(""));
         self.finish(status.code(), status.message());
     }
 
     /// What has no answer by now ends as the call does.
     fn finish(&mut self, code: Code, error: &str) {
-        self.is_over = true;
-        let asked = std::mem::take(&mut *self.call.asked.lock());
-        if asked.is_empty() && !self.has_line {
-            self.call.write(None, self.revision, code_name(code).into(), error.to_owned());
+        self.is_finished = true;
+        let pending = std::mem::take(&mut *self.call.pending.lock());
+        if pending.is_empty() && !self.has_entry {
+            self.call.emit(None, self.revision, code_name(code).into(), error.to_owned());
         }
-        for asked in asked {
-            self.call.write(Some(asked), self.revision, code_name(code).into(), error.to_owned());
+        for pending in pending {
+            self.call.emit(Some(pending), self.revision, code_name(code).into(), error.to_owned());
         }
     }
 }
 
-impl Drop for Answering {
+impl Drop for ResponseTap {
     fn drop(&mut self) {
-        if !self.is_over {
-            self.finish(if self.is_answered { Code::Ok } else { Code::Cancelled }, "");
+        if !self.is_finished {
+            self.finish(if self.is_complete { Code::Ok } else { Code::Cancelled }, "");
         }
     }
 }
 
 /// The code in the words by which a watch is refused; none are well.
-fn ending_of_watch(reason: String) -> (Cow<'static, str>, String) {
+fn watch_result(reason: String) -> (Cow<'static, str>, String) {
     if reason.is_empty() {
         return (code_name(Code::Ok).into(), reason);
     }
@@ -342,44 +349,44 @@ fn ending_of_watch(reason: String) -> (Cow<'static, str>, String) {
 }
 
 /// The revision in an answer's header, which is its first field.
-fn revision(mut answer: &[u8]) -> Option<i64> {
-    let (1, WireType::LengthDelimited) = decode_key(&mut answer).ok()? else { return None };
-    let len = decode_varint(&mut answer).ok()?;
-    let header = answer.get(..usize::try_from(len).ok()?)?;
+fn header_revision(mut response: &[u8]) -> Option<i64> {
+    let (1, WireType::LengthDelimited) = decode_key(&mut response).ok()? else { return None };
+    let len = decode_varint(&mut response).ok()?;
+    let header = response.get(..usize::try_from(len).ok()?)?;
     pb::ResponseHeader::decode(header).ok().map(|header| header.revision)
 }
 
 /// The messages of a body with their heads, put together from its frames.
-struct Messages {
-    begun: Heard,
+struct MessageAssembler {
+    current: CapturedMessage,
     /// Bytes that are still to come of the one that has begun.
-    left: usize,
+    remaining: usize,
     /// Of a longer one only the beginning is kept.
     bytes_max: usize,
-    pressure: Arc<Pressure>,
+    backlog: Arc<Backlog>,
 }
 
-impl Messages {
-    fn new(bytes_max: usize, pressure: &Arc<Pressure>) -> Self {
-        Self { begun: Heard::new(pressure), left: 0, bytes_max, pressure: pressure.clone() }
+impl MessageAssembler {
+    fn new(bytes_max: usize, backlog: &Arc<Backlog>) -> Self {
+        Self { current: CapturedMessage::new(backlog), remaining: 0, bytes_max, backlog: backlog.clone() }
     }
 
-    fn push(&mut self, frame: &Frame<Bytes>, mut take: impl FnMut(Heard)) {
+    fn push(&mut self, frame: &Frame<Bytes>, mut on_message: impl FnMut(CapturedMessage)) {
         let mut data = frame.data_ref().map_or(&[][..], |data| data);
         while !data.is_empty() {
-            let head_left = HEAD_BYTES.saturating_sub(self.begun.bytes().len());
-            if head_left > 0 {
-                let (head, rest) = data.split_at(data.len().min(head_left));
-                self.begun.push(head, self.bytes_max);
+            let prefix_remaining = PREFIX_BYTES.saturating_sub(self.current.bytes().len());
+            if prefix_remaining > 0 {
+                let (prefix, rest) = data.split_at(data.len().min(prefix_remaining));
+                self.current.push(prefix, self.bytes_max);
                 data = rest;
-                let Ok([_, len @ ..]) = <[u8; HEAD_BYTES]>::try_from(self.begun.bytes()) else { return };
-                self.left = u32::from_be_bytes(len) as usize;
+                let Ok([_, len @ ..]) = <[u8; PREFIX_BYTES]>::try_from(self.current.bytes()) else { return };
+                self.remaining = u32::from_be_bytes(len) as usize;
             }
-            let (part, rest) = data.split_at(data.len().min(self.left));
-            self.begun.push(part, self.bytes_max);
-            (self.left, data) = (self.left - part.len(), rest);
-            if self.left == 0 {
-                take(std::mem::replace(&mut self.begun, Heard::new(&self.pressure)));
+            let (part, rest) = data.split_at(data.len().min(self.remaining));
+            self.current.push(part, self.bytes_max);
+            (self.remaining, data) = (self.remaining - part.len(), rest);
+            if self.remaining == 0 {
+                on_message(std::mem::replace(&mut self.current, CapturedMessage::new(&self.backlog)));
             }
         }
     }

@@ -3,10 +3,10 @@
 
 use std::ffi::OsString;
 
-use super::{Command, ExitError, Given, Kind, help, print, resolve};
+use super::{Command, ExitError, Kind, Matches, help, print, resolve};
 
 /// What the scripts call, with the words up to the cursor; the last one is to be completed.
-pub const ASK: &str = "__complete";
+pub const COMPLETE_COMMAND: &str = "__complete";
 /// The shells.
 pub const SHELLS: &[&str] = &["bash", "zsh", "fish", "powershell"];
 
@@ -39,45 +39,49 @@ const POWERSHELL: &str = r#"Register-ArgumentCompleter -Native -CommandName 'TOO
 "#;
 
 /// `completion SHELL`.
-pub async fn script(given: Given) -> Result<(), ExitError> {
-    let script = match &given.args[0][..] {
+pub async fn print_script(matches: Matches) -> Result<(), ExitError> {
+    let script = match &matches.args[0][..] {
         b"bash" => BASH,
         b"zsh" => ZSH,
         b"fish" => FISH,
         _ => POWERSHELL,
     };
-    print(script.replace("TOOL", given.path[0].name))
+    print(script.replace("TOOL", matches.path[0].name))
 }
 
 /// What may stand at the cursor, one a line, with a tabulator and what it is for.
-pub fn answer(root: &'static Command, mut words: Vec<OsString>) -> String {
+pub fn completions(root: &'static Command, mut words: Vec<OsString>) -> String {
     let last = words.pop().unwrap_or_default().to_string_lossy().into_owned();
-    let before = words.last().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
+    let previous = words.last().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
     let Ok((path, _)) = resolve::find(root, words) else { return String::new() };
     let (command, flags) = (path[path.len() - 1], resolve::flags(&path));
-    let is_value = |name: &str| flags.iter().any(|flag| flag.name == name && flag.kind != Kind::Switch);
-    let mut found: Vec<(String, &str)> = match last.starts_with('-') {
-        _ if before.strip_prefix("--").is_some_and(is_value) => Vec::new(),
+    let takes_value = |name: &str| flags.iter().any(|flag| flag.name == name && flag.kind != Kind::Switch);
+    let mut candidates: Vec<(String, &str)> = match last.starts_with('-') {
+        _ if previous.strip_prefix("--").is_some_and(takes_value) => Vec::new(),
         true => flags.iter().map(|flag| (format!("--{}", flag.name), flag.help)).collect(),
         false => {
-            let below = command.commands.iter().map(|below| (below.name.to_owned(), below.short));
-            below.chain(command.choices.iter().map(|choice| (choice.to_string(), ""))).collect()
+            let child = command.commands.iter().map(|child| (child.name.to_owned(), child.short));
+            child.chain(command.choices.iter().map(|choice| (choice.to_string(), ""))).collect()
         }
     };
-    found.retain(|(name, _)| name.starts_with(&last));
-    found.sort();
-    found.iter().map(|(name, about)| format!("{name}\t{about}\n")).collect()
+    candidates.retain(|(name, _)| name.starts_with(&last));
+    candidates.sort();
+    candidates.iter().map(|(name, description)| format!("{name}\t{description}\n")).collect()
 }
 
 /// `help [command]`.
-pub async fn help_about(given: Given) -> Result<(), ExitError> {
-    let root = given.path[0];
-    let words = given.args.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect::<Vec<_>>();
+pub async fn print_help(matches: Matches) -> Result<(), ExitError> {
+    let root = matches.path[0];
+    let words = matches.args.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect::<Vec<_>>();
     match resolve::find(root, words.iter().map(OsString::from).collect()) {
-        Ok((path, _)) => print(help::help(&path)),
+        Ok((path, _)) => print(help::render(&path)),
         Err(_) => {
             let words: Vec<_> = words.iter().map(|word| format!("`{word}`")).collect();
-            super::note(&format!("Unknown help topic [{}]\n{}", words.join(" "), help::usage(&[root]).trim_end()));
+            super::print_stderr(&format!(
+                "Unknown help topic [{}]\n{}",
+                words.join(" "),
+                help::usage(&[root]).trim_end()
+            ));
             Ok(())
         }
     }

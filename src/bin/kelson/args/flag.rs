@@ -86,7 +86,7 @@ impl Flag {
     }
 
     /// A switch that is on until it is given as `=false`.
-    pub const fn on(self) -> Self {
+    pub const fn default_true(self) -> Self {
         Self { default: "true", ..self }
     }
 
@@ -101,14 +101,14 @@ impl Flag {
     }
 
     /// Whether a value is one for it; why not, in Go's words.
-    pub fn check(&self, value: &str) -> Result<(), String> {
+    pub fn validate(&self, value: &str) -> Result<(), String> {
         let checked = match self.kind {
             Kind::Text | Kind::List => Ok(()),
-            Kind::Switch => number::switch(value).map(drop),
-            Kind::Int => number::any_int(value).map(drop),
-            Kind::Uint => number::any_uint(value).map(drop),
-            Kind::Duration => number::duration(value).map(drop),
-            Kind::Interval => number::interval(value).map(drop),
+            Kind::Switch => number::parse_switch(value).map(drop),
+            Kind::Int => number::parse_int_literal(value).map(drop),
+            Kind::Uint => number::parse_uint_literal(value).map(drop),
+            Kind::Duration => number::parse_duration(value).map(drop),
+            Kind::Interval => number::parse_interval(value).map(drop),
         };
         checked.map_err(|reason| {
             let short = self.short.map(|short| format!("-{short}, ")).unwrap_or_default();

@@ -3,23 +3,23 @@
 use super::{Command, Flag, Kind, quote::quote};
 
 /// A command's name with those above it.
-pub fn name(path: &[&'static Command]) -> String {
+pub fn full_name(path: &[&'static Command]) -> String {
     path.iter().map(|command| command.name).collect::<Vec<_>>().join(" ")
 }
 
 /// What `--help` shows: what the command is for, and its usage.
-pub fn help(path: &[&'static Command]) -> String {
+pub fn render(path: &[&'static Command]) -> String {
     let (root, command) = (path[0], path[path.len() - 1]);
-    if root.closing.is_empty() {
+    if root.footer.is_empty() {
         return usage(path);
     }
-    let about = if command.long.is_empty() { command.short } else { command.long };
-    format!("{}\n\n{}{}\n", about.trim_end(), usage(path), root.closing)
+    let description = if command.long.is_empty() { command.short } else { command.long };
+    format!("{}\n\n{}{}\n", description.trim_end(), usage(path), root.footer)
 }
 
 /// How the command is used.
 pub fn usage(path: &[&'static Command]) -> String {
-    let (command, name) = (path[path.len() - 1], name(path));
+    let (command, name) = (path[path.len() - 1], full_name(path));
     let mut text = "Usage:".to_owned();
     if command.run.is_some() {
         let arguments = if command.usage.is_empty() { String::new() } else { format!(" {}", command.usage) };
@@ -32,54 +32,54 @@ pub fn usage(path: &[&'static Command]) -> String {
     if !command.example.is_empty() {
         text += &format!("\n\nExamples:\n{}", command.example);
     }
-    text += &commands(command);
-    let own: Vec<_> = command.flags.iter().chain(command.inherited).copied().collect();
+    text += &render_commands(command);
+    let local: Vec<_> = command.flags.iter().chain(command.persistent_flags).copied().collect();
     let help = format!("help for {}", command.name);
-    let has_help = own.iter().any(|flag| flag.name == "help");
-    text += &flags("\n\nFlags:\n", &own, (!has_help).then_some(&help));
-    let above: Vec<_> = path[..path.len() - 1].iter().flat_map(|command| command.inherited).copied().collect();
-    text += &flags("\n\nGlobal Flags:\n", &above, None);
+    let has_help = local.iter().any(|flag| flag.name == "help");
+    text += &render_flag_section("\n\nFlags:\n", &local, (!has_help).then_some(&help));
+    let global: Vec<_> = path[..path.len() - 1].iter().flat_map(|command| command.persistent_flags).copied().collect();
+    text += &render_flag_section("\n\nGlobal Flags:\n", &global, None);
     if !command.commands.is_empty() {
         text += &format!("\n\nUse \"{name} [command] --help\" for more information about a command.");
     }
     text + "\n"
 }
 
-fn commands(command: &Command) -> String {
-    let mut listed = command.commands.to_vec();
-    listed.sort_by_key(|below| below.name);
-    let width = listed.iter().map(|below| below.name.len()).max().unwrap_or_default().max(11);
+fn render_commands(command: &Command) -> String {
+    let mut sorted = command.commands.to_vec();
+    sorted.sort_by_key(|child| child.name);
+    let width = sorted.iter().map(|child| child.name.len()).max().unwrap_or_default().max(11);
     let mut groups: Vec<&str> = Vec::new();
-    for below in command.commands {
-        if !groups.contains(&below.group) {
-            groups.push(below.group);
+    for child in command.commands {
+        if !groups.contains(&child.group) {
+            groups.push(child.group);
         }
     }
-    let list = |group: &&str| {
+    let render_group = |group: &&str| {
         let title = if group.is_empty() { "Available Commands:" } else { group };
-        let below = listed.iter().filter(|below| below.group == *group);
-        let lines = below.map(|below| format!("\n  {:width$} {}", below.name, below.short));
+        let child = sorted.iter().filter(|child| child.group == *group);
+        let lines = child.map(|child| format!("\n  {:width$} {}", child.name, child.short));
         format!("\n\n{title}{}", lines.collect::<String>())
     };
-    groups.iter().map(list).collect()
+    groups.iter().map(render_group).collect()
 }
 
-fn flags(title: &str, flags: &[Flag], help: Option<&String>) -> String {
-    let shown: Vec<_> = flags.iter().filter(|flag| !flag.is_hidden).copied().collect();
-    let text = describe(&shown, help.map(String::as_str));
+fn render_flag_section(title: &str, flags: &[Flag], help: Option<&String>) -> String {
+    let visible: Vec<_> = flags.iter().filter(|flag| !flag.is_hidden).copied().collect();
+    let text = render_flags(&visible, help.map(String::as_str));
     if text.is_empty() { text } else { format!("{title}{}", text.trim_end()) }
 }
 
 /// The flags in order, one a line; `help` is what is said of `--help`.
-pub fn describe(flags: &[Flag], help: Option<&str>) -> String {
-    let mut lines: Vec<_> = flags.iter().map(|flag| (flag.name, left(flag), right(flag))).collect();
+pub fn render_flags(flags: &[Flag], help: Option<&str>) -> String {
+    let mut lines: Vec<_> = flags.iter().map(|flag| (flag.name, flag_synopsis(flag), flag_description(flag))).collect();
     lines.extend(help.map(|help| ("help", "  -h, --help".to_owned(), help.to_owned())));
     lines.sort_by_key(|(name, ..)| *name);
     let width = lines.iter().map(|(_, left, _)| left.len()).max().unwrap_or_default();
     lines.iter().map(|(_, left, right)| format!("{left:width$}   {right}\n")).collect()
 }
 
-fn left(flag: &Flag) -> String {
+fn flag_synopsis(flag: &Flag) -> String {
     let short = flag.short.map_or("    ".to_owned(), |short| format!("-{short}, "));
     let value = match flag.kind {
         Kind::Text => " string",
@@ -93,7 +93,7 @@ fn left(flag: &Flag) -> String {
     format!("  {short}--{}{value}", flag.name)
 }
 
-fn right(flag: &Flag) -> String {
+fn flag_description(flag: &Flag) -> String {
     match flag.kind {
         _ if flag.default.is_empty() => flag.help.to_owned(),
         Kind::Int | Kind::Uint if flag.default == "0" => flag.help.to_owned(),

@@ -15,90 +15,96 @@ use super::{Command, ExitError, Flag, Kind, number, resolve};
 
 /// The flags and arguments of one command.
 #[derive(Clone)]
-pub struct Given {
+pub struct Matches {
     /// What is no flag; any bytes.
     pub args: Vec<Bytes>,
     /// How many of them stand before the `--`, if there is one.
-    pub before_dashes: Option<usize>,
+    pub args_before_dashes: Option<usize>,
     /// The command, below the commands that it is one of.
     pub path: Vec<&'static Command>,
     values: BTreeMap<&'static str, Vec<String>>,
 }
 
 /// Arguments that are not read yet.
-type Rest = vec::IntoIter<OsString>;
+type RemainingArgs = vec::IntoIter<OsString>;
 
-impl Given {
+impl Matches {
     /// Takes the arguments of the last command of `path` apart.
-    pub fn read(path: &[&'static Command], args: Vec<OsString>) -> Result<Self, String> {
-        let mut given = Self { args: Vec::new(), before_dashes: None, path: path.to_vec(), values: BTreeMap::new() };
+    pub fn parse(path: &[&'static Command], args: Vec<OsString>) -> Result<Self, String> {
+        let mut matches =
+            Self { args: Vec::new(), args_before_dashes: None, path: path.to_vec(), values: BTreeMap::new() };
         let flags = resolve::flags(path);
         let mut rest = args.into_iter();
         while let Some(arg) = rest.next() {
             match arg.as_encoded_bytes() {
                 b"--" => {
-                    given.before_dashes = Some(given.args.len());
-                    given.args.extend(rest.by_ref().map(|arg| Bytes::from(arg.into_vec())));
+                    matches.args_before_dashes = Some(matches.args.len());
+                    matches.args.extend(rest.by_ref().map(|arg| Bytes::from(arg.into_vec())));
                 }
-                [b'-', b'-', ..] => given.take_name(&arg.to_string_lossy(), &flags, &mut rest)?,
-                [b'-', _, ..] => given.take_letters(&arg.to_string_lossy(), &flags, &mut rest)?,
-                _ => given.args.push(arg.into_vec().into()),
+                [b'-', b'-', ..] => matches.parse_long_flag(&arg.to_string_lossy(), &flags, &mut rest)?,
+                [b'-', _, ..] => matches.parse_short_flags(&arg.to_string_lossy(), &flags, &mut rest)?,
+                _ => matches.args.push(arg.into_vec().into()),
             }
         }
-        Ok(given)
+        Ok(matches)
     }
 
     /// `--name`, `--name=value` or `--name value`.
-    fn take_name(&mut self, arg: &str, flags: &[&'static Flag], rest: &mut Rest) -> Result<(), String> {
+    fn parse_long_flag(&mut self, arg: &str, flags: &[&'static Flag], rest: &mut RemainingArgs) -> Result<(), String> {
         let text = &arg[2..];
         if text.starts_with(['-', '=']) {
             return Err(format!("bad flag syntax: {arg}"));
         }
         let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value.to_owned())));
         let flag = flags.iter().find(|flag| flag.name == name).ok_or_else(|| format!("unknown flag: --{name}"))?;
-        let value = value.or_else(|| value_of(flag, rest));
+        let value = value.or_else(|| take_value(flag, rest));
         self.set(flag, value.ok_or_else(|| format!("flag needs an argument: --{name}"))?)
     }
 
     /// `-abc`, `-a=value`, `-avalue` or `-a value`.
-    fn take_letters(&mut self, arg: &str, flags: &[&'static Flag], rest: &mut Rest) -> Result<(), String> {
+    fn parse_short_flags(
+        &mut self,
+        arg: &str,
+        flags: &[&'static Flag],
+        rest: &mut RemainingArgs,
+    ) -> Result<(), String> {
         let mut letters = arg[1..].chars();
         loop {
-            let shown = letters.as_str();
+            let shorthands = letters.as_str();
             let Some(letter) = letters.next() else { return Ok(()) };
             let flag = flags.iter().find(|flag| flag.short == Some(letter));
-            let flag = flag.ok_or_else(|| format!("unknown shorthand flag: {letter:?} in -{shown}"))?;
+            let flag = flag.ok_or_else(|| format!("unknown shorthand flag: {letter:?} in -{shorthands}"))?;
             let value = match letters.as_str() {
-                behind if behind.len() > 1 && behind.starts_with('=') => behind[1..].to_owned(),
+                suffix if suffix.len() > 1 && suffix.starts_with('=') => suffix[1..].to_owned(),
                 _ if flag.kind == Kind::Switch => {
                     self.set(flag, "true".to_owned())?;
                     continue;
                 }
                 "" => {
-                    let missing = || format!("flag needs an argument: {letter:?} in -{shown}");
-                    value_of(flag, rest).ok_or_else(missing)?
+                    let missing = || format!("flag needs an argument: {letter:?} in -{shorthands}");
+                    take_value(flag, rest).ok_or_else(missing)?
                 }
-                behind => behind.to_owned(),
+                suffix => suffix.to_owned(),
             };
             return self.set(flag, value);
         }
     }
 
     fn set(&mut self, flag: &'static Flag, value: String) -> Result<(), String> {
-        flag.check(&value)?;
+        flag.validate(&value)?;
         self.values.entry(flag.name).or_default().push(value);
         Ok(())
     }
 
     /// Whether all is there that the command needs, as its table says.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         let command = self.command();
         if let Some(count) = command.args.filter(|count| *count != self.args.len()) {
             return Err(format!("accepts {count} arg(s), received {}", self.args.len()));
         }
         let is_known = |arg: &Bytes| command.choices.iter().any(|choice| choice.as_bytes() == *arg);
         if let Some(arg) = self.args.iter().find(|arg| !command.choices.is_empty() && !is_known(arg)) {
-            return Err(format!("invalid argument {} for {}", quote(arg), quote(super::help::name(&self.path))));
+            return Err(format!("invalid argument {} for {}", quote(arg), quote(super::help::full_name(&self.path))));
         }
         let missing = command.flags.iter().filter(|flag| flag.is_required && !self.is_given(flag.name));
         let missing: Vec<_> = missing.map(|flag| quote(flag.name)).collect();
@@ -106,9 +112,9 @@ impl Given {
     }
 
     /// So many names, and nothing else; otherwise the command fails with what it `needs`.
-    pub fn names<const N: usize>(&self, needs: &str) -> Result<[String; N], ExitError> {
+    pub fn exact_args<const N: usize>(&self, message: &str) -> Result<[String; N], ExitError> {
         let names: Vec<_> = self.args.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
-        names.try_into().map_err(|_| ExitError::args(needs))
+        names.try_into().map_err(|_| ExitError::args(message))
     }
 
     fn command(&self) -> &'static Command {
@@ -122,8 +128,8 @@ impl Given {
 
     /// A flag's value, or its default.
     pub fn text(&self, name: &str) -> &str {
-        let given = self.values.get(name).and_then(|values| values.last());
-        given.map_or_else(|| self.flag(name).map_or("", |flag| flag.default), String::as_str)
+        let last = self.values.get(name).and_then(|values| values.last());
+        last.map_or_else(|| self.flag(name).map_or("", |flag| flag.default), String::as_str)
     }
 
     /// All values of a list.
@@ -136,27 +142,27 @@ impl Given {
 
     /// Whether a switch is on.
     pub fn is_on(&self, name: &str) -> bool {
-        number::switch(self.text(name)).unwrap_or(false)
+        number::parse_switch(self.text(name)).unwrap_or(false)
     }
 
     /// A number.
     pub fn int(&self, name: &str) -> i64 {
-        number::any_int(self.text(name)).expect("it was read before")
+        number::parse_int_literal(self.text(name)).expect("it was read before")
     }
 
     /// A number without a sign.
     pub fn uint(&self, name: &str) -> u64 {
-        number::any_uint(self.text(name)).expect("it was read before")
+        number::parse_uint_literal(self.text(name)).expect("it was read before")
     }
 
     /// A time.
     pub fn duration(&self, name: &str) -> Duration {
-        number::duration(self.text(name)).expect("it was read before")
+        number::parse_duration(self.text(name)).expect("it was read before")
     }
 
     /// A time that may be missing behind its flag; `None` without the flag.
     pub fn interval(&self, name: &str) -> Option<Duration> {
-        self.is_given(name).then(|| number::interval(self.text(name)).expect("it was read before"))
+        self.is_given(name).then(|| number::parse_interval(self.text(name)).expect("it was read before"))
     }
 
     fn flag(&self, name: &str) -> Option<&'static Flag> {
@@ -164,9 +170,9 @@ impl Given {
     }
 
     /// The flags that the command has from those above it, by name, and what each says.
-    pub fn shared(&self) -> impl Iterator<Item = (&'static Flag, String)> {
-        let above = &self.path[..self.path.len().saturating_sub(1)];
-        let mut flags: Vec<&'static Flag> = above.iter().flat_map(|command| command.inherited).collect();
+    pub fn global_flags(&self) -> impl Iterator<Item = (&'static Flag, String)> {
+        let ancestors = &self.path[..self.path.len().saturating_sub(1)];
+        let mut flags: Vec<&'static Flag> = ancestors.iter().flat_map(|command| command.persistent_flags).collect();
         flags.sort_by_key(|flag| flag.name);
         flags.into_iter().map(|flag| match flag.kind {
             Kind::List => (flag, format!("[{}]", self.list(flag.name).join(","))),
@@ -182,16 +188,16 @@ impl Given {
         prefix: &str,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Vec<String>, String> {
-        let shared: Vec<_> = self.shared().map(|(flag, _)| flag).collect();
+        let globals: Vec<_> = self.global_flags().map(|(flag, _)| flag).collect();
         let mut unknown = Vec::new();
         for (name, value) in environment {
             let Some(name) = name.to_str().filter(|name| name.starts_with(prefix)) else { continue };
-            let is_meant = |flag: &&&Flag| name[prefix.len()..] == variable(flag.name);
+            let has_name = |flag: &&&Flag| name[prefix.len()..] == env_var_suffix(flag.name);
             let value = value.to_string_lossy().into_owned();
-            match shared.iter().find(is_meant) {
+            match globals.iter().find(has_name) {
                 None => unknown.push(name.to_owned()),
                 Some(flag) if self.is_given(flag.name) => return Err(name.to_owned()),
-                Some(flag) if !value.is_empty() && flag.check(&value).is_ok() => {
+                Some(flag) if !value.is_empty() && flag.validate(&value).is_ok() => {
                     self.values.insert(flag.name, vec![value]);
                 }
                 Some(_) => {}
@@ -202,13 +208,13 @@ impl Given {
 }
 
 /// What a flag is called in the environment, behind the tool's name.
-pub fn variable(flag: &str) -> String {
+pub fn env_var_suffix(flag: &str) -> String {
     flag.to_uppercase().replace('-', "_")
 }
 
 /// A flag's value where none is joined to it: some need none.
-fn value_of(flag: &Flag, rest: &mut Rest) -> Option<String> {
-    let is_interval = |next: &OsString| next.to_str().is_some_and(|next| number::interval(next).is_ok());
+fn take_value(flag: &Flag, rest: &mut RemainingArgs) -> Option<String> {
+    let is_interval = |next: &OsString| next.to_str().is_some_and(|next| number::parse_interval(next).is_ok());
     match flag.kind {
         Kind::Switch => Some("true".to_owned()),
         Kind::Interval if !rest.as_slice().first().is_some_and(is_interval) => Some(flag.default.to_owned()),
@@ -222,7 +228,7 @@ mod tests {
     use crate::args::{int, interval, list, text};
 
     const ROOT: Command = Command {
-        inherited: &[text("write-out", "simple", "").short('w'), list("endpoints", "a,b", "")],
+        persistent_flags: &[text("write-out", "simple", "").short('w'), list("endpoints", "a,b", "")],
         ..Command::EMPTY
     };
     const TOOL: Command = Command {
@@ -230,28 +236,28 @@ mod tests {
         ..Command::EMPTY
     };
 
-    fn read(args: &[&str]) -> Result<Given, String> {
-        Given::read(&[&ROOT, &TOOL], args.iter().map(OsString::from).collect())
+    fn parse(args: &[&str]) -> Result<Matches, String> {
+        Matches::parse(&[&ROOT, &TOOL], args.iter().map(OsString::from).collect())
     }
 
-    fn words(given: &Given) -> Vec<&[u8]> {
-        given.args.iter().map(|arg| &arg[..]).collect()
-    }
-
-    #[test]
-    fn flags_stand_anywhere_and_the_last_one_counts() {
-        let given = read(&["k", "--limit", "-1", "-w=x", "-pwjson", "", "--prefix=false", "--", "--limit"]).unwrap();
-        assert_eq!(words(&given), [&b"k"[..], b"", b"--limit"]);
-        assert_eq!(given.before_dashes, Some(2));
-        assert_eq!((given.int("limit"), given.text("write-out"), given.is_on("prefix")), (-1, "json", false));
-        assert_eq!(given.list("endpoints"), ["a", "b"]);
-        assert_eq!(read(&["--endpoints=c,d", "--endpoints", "e"]).unwrap().list("endpoints"), ["c", "d", "e"]);
-        assert_eq!(read(&["a", "--"]).unwrap().before_dashes, Some(1));
-        assert_eq!(read(&["a", "-"]).unwrap().before_dashes, None);
+    fn positional(matches: &Matches) -> Vec<&[u8]> {
+        matches.args.iter().map(|arg| &arg[..]).collect()
     }
 
     #[test]
-    fn a_time_may_follow_or_not() {
+    fn flags_are_interspersed_and_last_value_wins() {
+        let matches = parse(&["k", "--limit", "-1", "-w=x", "-pwjson", "", "--prefix=false", "--", "--limit"]).unwrap();
+        assert_eq!(positional(&matches), [&b"k"[..], b"", b"--limit"]);
+        assert_eq!(matches.args_before_dashes, Some(2));
+        assert_eq!((matches.int("limit"), matches.text("write-out"), matches.is_on("prefix")), (-1, "json", false));
+        assert_eq!(matches.list("endpoints"), ["a", "b"]);
+        assert_eq!(parse(&["--endpoints=c,d", "--endpoints", "e"]).unwrap().list("endpoints"), ["c", "d", "e"]);
+        assert_eq!(parse(&["a", "--"]).unwrap().args_before_dashes, Some(1));
+        assert_eq!(parse(&["a", "-"]).unwrap().args_before_dashes, None);
+    }
+
+    #[test]
+    fn interval_value_is_optional() {
         for (args, seconds, rest) in [
             (&["--watch"][..], Some(2.0), 0),
             (&["--watch", "0.5", "k"], Some(0.5), 1),
@@ -260,15 +266,15 @@ mod tests {
             (&["--watch=1m"], Some(60.0), 0),
             (&["5"], None, 1),
         ] {
-            let given = read(args).unwrap();
-            let told = given.interval("watch").map(|interval| interval.as_secs_f64());
-            assert_eq!((told, given.args.len()), (seconds, rest), "{args:?}");
+            let matches = parse(args).unwrap();
+            let parsed = matches.interval("watch").map(|interval| interval.as_secs_f64());
+            assert_eq!((parsed, matches.args.len()), (seconds, rest), "{args:?}");
         }
-        assert!(read(&["--watch=k"]).is_err());
+        assert!(parse(&["--watch=k"]).is_err());
     }
 
     #[test]
-    fn what_is_wrong_is_told_as_etcds_tools_tell_it() {
+    fn error_messages_match_pflag() {
         for (args, expected) in [
             (&["--foo=1"][..], "unknown flag: --foo"),
             (&["-pxy", "--foo"], "unknown shorthand flag: 'x' in -xy"),
@@ -286,17 +292,17 @@ mod tests {
                 "invalid argument \"x\" for \"-p, --prefix\" flag: strconv.ParseBool: parsing \"x\": invalid syntax",
             ),
         ] {
-            assert_eq!(read(args).err().as_deref(), Some(expected), "{args:?}");
+            assert_eq!(parse(args).err().as_deref(), Some(expected), "{args:?}");
         }
     }
 
     #[test]
-    fn the_environment_says_what_was_not_given() {
+    fn environment_sets_only_unset_global_flags() {
         let environment = || [("T_WRITE_OUT", "json"), ("T_LIMIT", "5"), ("T_ENDPOINTS", ""), ("OTHER", "1")];
         let environment = || environment().map(|(name, value)| (name.into(), value.into()));
-        let mut given = read(&[]).unwrap();
-        assert_eq!(given.read_environment("T_", environment()), Ok(vec!["T_LIMIT".to_owned()]));
-        assert_eq!((given.text("write-out"), given.int("limit"), given.list("endpoints").len()), ("json", 0, 2));
-        assert_eq!(read(&["-wx"]).unwrap().read_environment("T_", environment()), Err("T_WRITE_OUT".to_owned()));
+        let mut matches = parse(&[]).unwrap();
+        assert_eq!(matches.read_environment("T_", environment()), Ok(vec!["T_LIMIT".to_owned()]));
+        assert_eq!((matches.text("write-out"), matches.int("limit"), matches.list("endpoints").len()), ("json", 0, 2));
+        assert_eq!(parse(&["-wx"]).unwrap().read_environment("T_", environment()), Err("T_WRITE_OUT".to_owned()));
     }
 }

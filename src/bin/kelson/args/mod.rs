@@ -16,10 +16,10 @@ use std::pin::Pin;
 use std::process::ExitCode;
 
 pub use flag::{Flag, Kind, duration, int, interval, list, switch, text, uint};
-pub use matches::{Given, variable};
+pub use matches::{Matches, env_var_suffix};
 
 /// What a command does when it is found.
-pub type Run = fn(Given) -> Pin<Box<dyn Future<Output = Result<(), ExitError>>>>;
+pub type Handler = fn(Matches) -> Pin<Box<dyn Future<Output = Result<(), ExitError>>>>;
 
 /// One word of a tool, with what stands behind it.
 pub struct Command {
@@ -34,13 +34,13 @@ pub struct Command {
     /// Lines of examples.
     pub example: &'static str,
     /// Of the root: ends each help. A tool without it shows usages instead.
-    pub closing: &'static str,
+    pub footer: &'static str,
     /// The heading below which it is listed; empty where there are none.
     pub group: &'static str,
     /// Its flags.
     pub flags: &'static [Flag],
     /// Flags of it and of every command below it.
-    pub inherited: &'static [Flag],
+    pub persistent_flags: &'static [Flag],
     /// The commands below it.
     pub commands: &'static [&'static Command],
     /// The only words that it takes, one of them; none: any.
@@ -48,7 +48,7 @@ pub struct Command {
     /// So many arguments must be given, if it is not for the command itself to say so.
     pub args: Option<usize>,
     /// What it does; nothing but to show its help, if it has commands below it.
-    pub run: Option<Run>,
+    pub run: Option<Handler>,
 }
 
 impl Command {
@@ -59,10 +59,10 @@ impl Command {
         short: "",
         long: "",
         example: "",
-        closing: "",
+        footer: "",
         group: "",
         flags: &[],
-        inherited: &[],
+        persistent_flags: &[],
         commands: &[],
         choices: &[],
         args: None,
@@ -121,11 +121,13 @@ impl ExitError {
 pub fn run(root: &'static Command, args: Vec<OsString>) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return crate::complain(&format!("cannot start the runtime: {error}")),
+        Err(error) => return crate::print_error(&format!("cannot start the runtime: {error}")),
     };
     let outcome = match args.split_first() {
-        Some((first, words)) if first == complete::ASK => print(complete::answer(root, words.to_vec())),
-        _ => runtime.block_on(start(root, args)),
+        Some((first, words)) if first == complete::COMPLETE_COMMAND => {
+            print(complete::completions(root, words.to_vec()))
+        }
+        _ => runtime.block_on(dispatch(root, args)),
     };
     // A read from standard input may never end.
     runtime.shutdown_background();
@@ -133,40 +135,40 @@ pub fn run(root: &'static Command, args: Vec<OsString>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(ExitError { code, text }) => {
             if let Some(text) = text {
-                crate::complain(&format!("Error: {text}"));
+                crate::print_error(&format!("Error: {text}"));
             }
             ExitCode::from(code)
         }
     }
 }
 
-async fn start(root: &'static Command, args: Vec<OsString>) -> Result<(), ExitError> {
+async fn dispatch(root: &'static Command, args: Vec<OsString>) -> Result<(), ExitError> {
     let (path, args) = resolve::find(root, args)?;
     let command = *path.last().expect("the root is in it");
-    let wrong = |reason: String| {
-        let meant = if may_say_more() { resolve::meant_flag(&path, &reason) } else { String::new() };
+    let usage_error = |reason: String| {
+        let suggestion = if are_hints_allowed() { resolve::suggest_flag(&path, &reason) } else { String::new() };
         // etcd's tools show all of it.
         if root.name != "kelson" {
-            return ExitError::error(format!("{reason}{meant}\n{}", help::usage(&path)));
+            return ExitError::error(format!("{reason}{suggestion}\n{}", help::usage(&path)));
         }
-        ExitError::error(format!("{reason}{meant}\nsee: kelson {} --help", command.name))
+        ExitError::error(format!("{reason}{suggestion}\nsee: kelson {} --help", command.name))
     };
-    let given = Given::read(&path, args).map_err(wrong)?;
-    let Some(run) = command.run.filter(|_| !given.is_on("help")) else {
-        print(help::help(&path))?;
-        if let Some(word) = given.args.first().filter(|_| !given.is_on("help") && may_say_more()) {
-            note(&resolve::unknown_below(&path, &String::from_utf8_lossy(word)));
+    let matches = Matches::parse(&path, args).map_err(usage_error)?;
+    let Some(run) = command.run.filter(|_| !matches.is_on("help")) else {
+        print(help::render(&path))?;
+        if let Some(word) = matches.args.first().filter(|_| !matches.is_on("help") && are_hints_allowed()) {
+            print_stderr(&resolve::unknown_subcommand_message(&path, &String::from_utf8_lossy(word)));
         }
         return Ok(());
     };
-    given.check().map_err(wrong)?;
-    run(given).await
+    matches.validate().map_err(usage_error)?;
+    run(matches).await
 }
 
 /// Whether errors may say more than those of etcd's tools: under their names only to people, for scripts may expect every byte.
-fn may_say_more() -> bool {
+fn are_hints_allowed() -> bool {
     let program = std::env::args_os().next().unwrap_or_default();
-    io::stderr().is_terminal() || !["etcdctl", "etcdutl"].iter().any(|tool| crate::is_called(&program, tool))
+    io::stderr().is_terminal() || !["etcdctl", "etcdutl"].iter().any(|tool| crate::is_invoked_as(&program, tool))
 }
 
 /// As a shell calls the end by SIGPIPE, which is that of Go's programs.
@@ -183,13 +185,13 @@ pub fn print(text: impl AsRef<[u8]>) -> Result<(), ExitError> {
 }
 
 /// Writes to standard error something that the next such text is written over.
-pub fn tell(text: &str) {
+pub fn print_progress(text: &str) {
     let mut out = io::stderr().lock();
     // Nobody misses it.
     drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));
 }
 
 /// Writes a line to standard error.
-pub fn note(text: &str) {
-    crate::complain(text);
+pub fn print_stderr(text: &str) {
+    crate::print_error(text);
 }

@@ -6,7 +6,7 @@ use std::fmt::Write;
 pub fn quote(text: impl AsRef<[u8]>) -> String {
     let mut quoted = String::from("\"");
     for chunk in text.as_ref().utf8_chunks() {
-        chunk.valid().chars().for_each(|letter| push(&mut quoted, letter));
+        chunk.valid().chars().for_each(|c| push_escaped(&mut quoted, c));
         for byte in chunk.invalid() {
             write!(quoted, "\\x{byte:02x}").expect("a String takes everything");
         }
@@ -15,8 +15,8 @@ pub fn quote(text: impl AsRef<[u8]>) -> String {
     quoted
 }
 
-fn push(quoted: &mut String, letter: char) {
-    let short = match letter {
+fn push_escaped(quoted: &mut String, c: char) {
+    let escape = match c {
         '"' => "\\\"",
         '\\' => "\\\\",
         '\x07' => "\\a",
@@ -26,12 +26,12 @@ fn push(quoted: &mut String, letter: char) {
         '\r' => "\\r",
         '\t' => "\\t",
         '\x0b' => "\\v",
-        letter if is_printable(letter) => return quoted.push(letter),
+        c if is_printable(c) => return quoted.push(c),
         _ => "",
     };
-    let code = u32::from(letter);
+    let code = u32::from(c);
     let written = match code {
-        _ if !short.is_empty() => write!(quoted, "{short}"),
+        _ if !escape.is_empty() => write!(quoted, "{escape}"),
         0..0x80 => write!(quoted, "\\x{code:02x}"),
         0x80..0x10000 => write!(quoted, "\\u{code:04x}"),
         0x10000.. => write!(quoted, "\\U{code:08x}"),
@@ -40,15 +40,15 @@ fn push(quoted: &mut String, letter: char) {
 }
 
 /// Behind another letter, so that an accent alone counts as one.
-fn is_printable(letter: char) -> bool {
-    letter == '\'' || ['a', letter].iter().collect::<String>().escape_debug().count() == 2
+fn is_printable(c: char) -> bool {
+    c == '\'' || ['a', c].iter().collect::<String>().escape_debug().count() == 2
 }
 
 /// Takes a text in quotation marks from the front, as Go's `%q` reads it: what it says, and what is behind it.
 pub fn unquote(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
-    let (&mark, mut rest) = text.split_first()?;
-    let mut said = Vec::new();
-    match mark {
+    let (&delimiter, mut rest) = text.split_first()?;
+    let mut decoded = Vec::new();
+    match delimiter {
         b'`' => {
             let end = rest.iter().position(|byte| *byte == b'`')?;
             return Some((rest[..end].to_vec(), &rest[end + 1..]));
@@ -60,23 +60,23 @@ pub fn unquote(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
         let (&byte, after) = rest.split_first()?;
         rest = after;
         match byte {
-            b'"' => return Some((said, rest)),
+            b'"' => return Some((decoded, rest)),
             b'\n' => return None,
-            b'\\' => rest = unescape(rest, &mut said)?,
-            byte => said.push(byte),
+            b'\\' => rest = unescape(rest, &mut decoded)?,
+            byte => decoded.push(byte),
         }
     }
 }
 
 /// What a backslash stands before; the rest.
-fn unescape<'a>(text: &'a [u8], said: &mut Vec<u8>) -> Option<&'a [u8]> {
+fn unescape<'a>(text: &'a [u8], decoded: &mut Vec<u8>) -> Option<&'a [u8]> {
     let (&kind, rest) = text.split_first()?;
     let digits = |count: usize, radix: u32, from: &'a [u8]| {
         let (digits, rest) = from.split_at_checked(count)?;
         let digits = str::from_utf8(digits).ok().filter(|digits| digits.chars().all(|digit| digit.is_digit(radix)))?;
         Some((u32::from_str_radix(digits, radix).ok()?, rest))
     };
-    let letter = match kind {
+    let byte = match kind {
         b'a' => 7,
         b'b' => 8,
         b'f' => 12,
@@ -87,17 +87,17 @@ fn unescape<'a>(text: &'a [u8], said: &mut Vec<u8>) -> Option<&'a [u8]> {
         b'\\' | b'"' => kind,
         b'x' | b'0'..=b'7' => {
             let (code, rest) = if kind == b'x' { digits(2, 16, rest)? } else { digits(3, 8, text)? };
-            said.push(u8::try_from(code).ok()?);
+            decoded.push(u8::try_from(code).ok()?);
             return Some(rest);
         }
         b'u' | b'U' => {
             let (code, rest) = digits(if kind == b'u' { 4 } else { 8 }, 16, rest)?;
-            said.extend_from_slice(char::from_u32(code)?.encode_utf8(&mut [0; 4]).as_bytes());
+            decoded.extend_from_slice(char::from_u32(code)?.encode_utf8(&mut [0; 4]).as_bytes());
             return Some(rest);
         }
         _ => return None,
     };
-    said.push(letter);
+    decoded.push(byte);
     Some(rest)
 }
 
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_quoted_as_go_quotes_them_and_read_back() {
+    fn quoting_matches_go_and_round_trips() {
         for (text, quoted) in [
             (&b"a b'\"\\"[..], r#""a b'\"\\""#),
             (b"\x00\x07\n\x7f", r#""\x00\a\n\x7f""#),
@@ -119,11 +119,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_behind_a_quoted_text_is_left() {
+    fn unquote_returns_remaining_input() {
         assert_eq!(unquote(br#""a\101\x42") > "1""#), Some((b"aAB".to_vec(), &b") > \"1\""[..])));
         assert_eq!(unquote(br"`a\n`x"), Some((br"a\n".to_vec(), &b"x"[..])));
-        for broken in [&b"a"[..], b"\"a", br#""\q""#, br#""\x4""#, b"\"a\nb\"", b""] {
-            assert_eq!(unquote(broken), None, "{}", broken.escape_ascii());
+        for invalid in [&b"a"[..], b"\"a", br#""\q""#, br#""\x4""#, b"\"a\nb\"", b""] {
+            assert_eq!(unquote(invalid), None, "{}", invalid.escape_ascii());
         }
     }
 }

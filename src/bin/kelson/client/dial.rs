@@ -22,7 +22,7 @@ use tower::Service;
 pub const REAL_MEMBERS: &str = "kelson-real-members";
 
 /// The longest page that is taken.
-const PAGE_BYTES_MAX: usize = 64 << 20;
+const BODY_BYTES_MAX: usize = 64 << 20;
 
 /// Where a member listens for clients, and how it is spoken to there.
 #[derive(Clone)]
@@ -65,13 +65,13 @@ impl Remote {
     }
 
     /// A channel that is connected; `how` says how long that may take.
-    pub async fn connect(&self, how: &Endpoint) -> Result<Channel, Error> {
-        how.clone().origin(self.origin()).connect_with_connector(self.connector()).await
+    pub async fn connect(&self, options: &Endpoint) -> Result<Channel, Error> {
+        options.clone().origin(self.origin()).connect_with_connector(self.connector()).await
     }
 
     /// A channel that connects when it is used.
-    pub fn connect_lazily(&self, how: &Endpoint) -> Channel {
-        how.clone().origin(self.origin()).connect_with_connector_lazy(self.connector())
+    pub fn connect_lazily(&self, options: &Endpoint) -> Channel {
+        options.clone().origin(self.origin()).connect_with_connector_lazy(self.connector())
     }
 
     fn connector(
@@ -94,11 +94,11 @@ impl Remote {
     pub async fn dial(&self) -> io::Result<Box<dyn Io>> {
         let stream = transport::connect(&self.url).await?;
         let Some(dialer) = &self.dialer else { return Ok(stream) };
-        Ok(Box::new(dialer.connect(self.certified_name(), stream).await.map_err(io::Error::other)?))
+        Ok(Box::new(dialer.connect(self.server_name(), stream).await.map_err(io::Error::other)?))
     }
 
     /// Whose certificate it must show.
-    pub fn certified_name(&self) -> &str {
+    pub fn server_name(&self) -> &str {
         match self.url.port() {
             _ if !self.domain.is_empty() => &self.domain,
             Some(_) => self.url.host(),
@@ -110,20 +110,20 @@ impl Remote {
 
 /// One of the pages that a member has by HTTP, over a new connection to it; `head` is for the request's headers. With TLS members speak HTTP/2,
 /// for that is agreed upon there; in clear they speak it for gRPC only.
-pub async fn page(
+pub async fn http_get(
     stream: Box<dyn Io>,
     remote: &Remote,
     path: &str,
-    head: request::Builder,
+    builder: request::Builder,
 ) -> Result<Response<Bytes>, StdError> {
     let authority = remote.authority();
-    let head = match remote.is_tls() {
-        true => head.uri(format!("https://{authority}{path}")),
-        false => head.uri(path).header(header::HOST, authority),
+    let builder = match remote.is_tls() {
+        true => builder.uri(format!("https://{authority}{path}")),
+        false => builder.uri(path).header(header::HOST, authority),
     };
-    let request = head.body(Empty::<Bytes>::new())?;
+    let request = builder.body(Empty::<Bytes>::new())?;
     let stream = TokioIo::new(stream);
-    let answer = if remote.is_tls() {
+    let response = if remote.is_tls() {
         let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
         tokio::spawn(connection);
         sender.send_request(request).await?
@@ -132,8 +132,8 @@ pub async fn page(
         tokio::spawn(connection);
         sender.send_request(request).await?
     };
-    let (head, body) = answer.into_parts();
-    Ok(Response::from_parts(head, Limited::new(body, PAGE_BYTES_MAX).collect().await?.to_bytes()))
+    let (parts, body) = response.into_parts();
+    Ok(Response::from_parts(parts, Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes()))
 }
 
 #[cfg(test)]
@@ -152,22 +152,22 @@ mod tests {
 
     /// They all went to "member", which no proxy that serves several names knows.
     #[tokio::test]
-    async fn requests_name_the_endpoint() {
+    async fn request_authority_is_the_endpoint() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
             let service = service_fn(|request: http::Request<Incoming>| async move {
-                let named = request.uri().authority().map(ToString::to_string).unwrap_or_default();
-                Ok::<_, Infallible>(Status::not_found(named).into_http::<Body>())
+                let authority = request.uri().authority().map(ToString::to_string).unwrap_or_default();
+                Ok::<_, Infallible>(Status::not_found(authority).into_http::<Body>())
             });
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             server.serve_connection(TokioIo::new(stream), service).await
         });
         let remote = Remote::new(&Config::default(), &format!("http://{address}")).unwrap();
         let channel = remote.connect_lazily(&Endpoint::from_static("http://member"));
-        let answer = HealthClient::new(channel).check(HealthCheckRequest::default()).await;
-        assert_eq!(answer.unwrap_err().message(), address);
+        let response = HealthClient::new(channel).check(HealthCheckRequest::default()).await;
+        assert_eq!(response.unwrap_err().message(), address);
         for (endpoint, origin) in [
             ("http://[::1]:2379", "http://[::1]:2379/"),
             ("unix://localhost:20000", "http://localhost:20000/"),

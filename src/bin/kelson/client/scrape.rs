@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use kelson::internal::metrics::Spread;
+use kelson::internal::metrics::BucketCounts;
 
 /// One page.
 #[derive(Clone, Debug, Default)]
@@ -18,9 +18,9 @@ struct Series {
 
 impl Scrape {
     /// Reads a page; what is no series is passed over.
-    pub fn parse(page: &str) -> Self {
+    pub fn parse(text: &str) -> Self {
         let mut scrape = Self::default();
-        for line in page.lines().filter(|line| !line.starts_with('#')) {
+        for line in text.lines().filter(|line| !line.starts_with('#')) {
             let Some((series, value)) = line.rsplit_once(' ') else { continue };
             let Ok(value) = value.parse() else { continue };
             let (name, labels) = series.split_once('{').unwrap_or((series, ""));
@@ -46,15 +46,15 @@ impl Scrape {
     }
 
     /// A histogram, whatever its labels.
-    pub fn spread(&self, name: &str) -> Spread {
-        let mut spread = Spread::default();
+    pub fn histogram(&self, name: &str) -> BucketCounts {
+        let mut histogram = BucketCounts::default();
         for (bound, count) in self.by_label(&format!("{name}_bucket"), "le") {
             let bound = if bound == "+Inf" { Some(f64::INFINITY) } else { bound.parse().ok() };
             if let Some(bound) = bound {
-                spread.add(bound, count as u64);
+                histogram.add(bound, count as u64);
             }
         }
-        spread
+        histogram
     }
 }
 
@@ -74,19 +74,19 @@ impl Series {
     fn label(&self, name: &str) -> Option<String> {
         let mut rest = self.labels.as_str();
         loop {
-            let (known, value) = rest.split_once("=\"")?;
-            let (mut text, mut letters) = (String::new(), value.char_indices());
+            let (label_name, value) = rest.split_once("=\"")?;
+            let (mut text, mut chars) = (String::new(), value.char_indices());
             let end = loop {
-                match letters.next()? {
-                    (at, '"') => break at,
-                    (_, '\\') => match letters.next()? {
+                match chars.next()? {
+                    (index, '"') => break index,
+                    (_, '\\') => match chars.next()? {
                         (_, 'n') => text.push('\n'),
-                        (_, letter) => text.push(letter),
+                        (_, c) => text.push(c),
                     },
-                    (_, letter) => text.push(letter),
+                    (_, c) => text.push(c),
                 }
             };
-            if known == name {
+            if label_name == name {
                 return Some(text);
             }
             rest = value[end + 1..].trim_start_matches(',');
@@ -98,7 +98,7 @@ impl Series {
 mod tests {
     use super::*;
 
-    const PAGE: &str = r#"# HELP a A.
+    const METRICS: &str = r#"# HELP a A.
 a 3
 b{x="1",prefix="/a \"}\\ b"} 2
 b{x="2",prefix="/c"} 5e+00
@@ -110,12 +110,12 @@ nonsense
 "#;
 
     #[test]
-    fn a_page_is_taken_apart() {
-        let scrape = Scrape::parse(PAGE);
+    fn parses_sums_labels_and_histograms() {
+        let scrape = Scrape::parse(METRICS);
         assert_eq!([scrape.sum("a"), scrape.sum("b"), scrape.sum("c")], [Some(3.0), Some(7.0), None]);
         let prefixes: Vec<_> = scrape.by_label("b", "prefix").collect();
         assert_eq!(prefixes, [("/a \"}\\ b".to_owned(), 2.0), ("/c".to_owned(), 5.0)]);
-        let spread = scrape.spread("t");
-        assert_eq!((spread.count(), spread.quantile_since(&Spread::default(), 0.95)), (200, Some(0.001)));
+        let histogram = scrape.histogram("t");
+        assert_eq!((histogram.count(), histogram.quantile_since(&BucketCounts::default(), 0.95)), (200, Some(0.001)));
     }
 }

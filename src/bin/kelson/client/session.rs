@@ -56,7 +56,7 @@ const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// As long as etcdctl waits for one.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(6);
 /// A member without users says so to whoever names one; he needs no token then.
-const NO_USERS: &str = "authentication is not enabled";
+const AUTH_DISABLED: &str = "authentication is not enabled";
 const BAR_COLUMNS: usize = 30;
 /// Frames are read one by one, which is felt with the 16 KiB that HTTP/2 begins with.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
@@ -69,7 +69,7 @@ pub struct Source {
     /// As it was given.
     pub endpoint: String,
     remote: Remote,
-    how: Endpoint,
+    transport: Endpoint,
     identity: Identity,
     /// For all of it.
     timeout: Option<Duration>,
@@ -79,11 +79,11 @@ pub struct Source {
 
 /// How members are met: with or without TLS, for how long, and by whom.
 #[derive(Clone)]
-pub struct Access {
+pub struct ConnectOptions {
     /// Has the files for TLS.
     pub config: Config,
     /// How connections are kept.
-    pub how: Endpoint,
+    pub transport: Endpoint,
     /// How long one may take.
     pub dial_timeout: Duration,
     /// Who asks.
@@ -101,7 +101,7 @@ pub struct Session {
 
 impl Session {
     /// A request of who has logged in.
-    pub fn ask<T>(&self, message: T) -> Request<T> {
+    pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
@@ -114,7 +114,7 @@ impl Session {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
     /// Nobody in particular.
-    Nobody,
+    Anonymous,
     /// A user.
     User {
         /// Of the cluster's.
@@ -133,9 +133,9 @@ fn duration(given: &Given, name: &str) -> Result<Option<Duration>, String> {
     given.value(name).map(parse).transpose()
 }
 
-impl Access {
+impl ConnectOptions {
     /// As the flags say; `ask` is for a password that is not given.
-    pub fn new(given: &Given, ask: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
+    pub fn new(given: &Given, read_password: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
         let path = |name: &str| match given.value(name) {
             Some("") => Err(format!("empty string is passed to --{name} option")),
             path => Ok(path.map(PathBuf::from)),
@@ -151,16 +151,16 @@ impl Access {
         if discovery.cert_file.is_some() != discovery.key_file.is_some() {
             return Err("--cert and --key belong together: give both or neither".to_owned());
         }
-        let time = |name: &str| duration(given, name);
-        let how = Endpoint::from_static("http://member")
+        let duration_flag = |name: &str| duration(given, name);
+        let transport = Endpoint::from_static("http://member")
             .max_frame_size(FRAME_BYTES_MAX)
-            .http2_keep_alive_interval(keepalive_interval(time("keepalive-time")?))
-            .keep_alive_timeout(time("keepalive-timeout")?.unwrap_or(KEEPALIVE_TIMEOUT));
-        let identity = Identity::new(given, ask)?;
+            .http2_keep_alive_interval(keepalive_interval(duration_flag("keepalive-time")?))
+            .keep_alive_timeout(duration_flag("keepalive-timeout")?.unwrap_or(KEEPALIVE_TIMEOUT));
+        let identity = Identity::new(given, read_password)?;
         // 0 is no limit.
-        let dial_timeout = time("dial-timeout")?.unwrap_or(DIAL_TIMEOUT);
+        let dial_timeout = duration_flag("dial-timeout")?.unwrap_or(DIAL_TIMEOUT);
         let dial_timeout = if dial_timeout.is_zero() { Duration::MAX } else { dial_timeout };
-        Ok(Self { config: Config { discovery, ..Config::default() }, how, dial_timeout, identity })
+        Ok(Self { config: Config { discovery, ..Config::default() }, transport, dial_timeout, identity })
     }
 }
 
@@ -170,44 +170,44 @@ impl Source {
         if endpoint::split(endpoint).len() > 1 {
             return Err(format!("a snapshot is one member's: give one of the endpoints {endpoint}"));
         }
-        Ok(Self::each(given, endpoint)?.remove(0))
+        Ok(Self::for_endpoints(given, endpoint)?.remove(0))
     }
 
     /// The members at `endpoints`, which commas part; at least one.
-    pub fn each(given: &Given, endpoints: &str) -> Result<Vec<Self>, String> {
-        let (access, timeout) = Self::how(given)?;
+    pub fn for_endpoints(given: &Given, endpoints: &str) -> Result<Vec<Self>, String> {
+        let (options, timeout) = Self::read_options(given)?;
         let list = endpoint::split(endpoints);
         if list.is_empty() {
             return Err(format!("no endpoint in {endpoints:?}: expected HOST:PORT or a URL"));
         }
-        list.iter().map(|endpoint| Self::with(access.clone(), endpoint, timeout)).collect()
+        list.iter().map(|endpoint| Self::with_options(options.clone(), endpoint, timeout)).collect()
     }
 
-    fn how(given: &Given) -> Result<(Access, Option<Duration>), String> {
-        let access = Access::new(given, || ask_for_password(io::stderr(), "Password: "))?;
-        Ok((access, duration(given, "command-timeout")?))
+    fn read_options(given: &Given) -> Result<(ConnectOptions, Option<Duration>), String> {
+        let options = ConnectOptions::new(given, || prompt_for_password(io::stderr(), "Password: "))?;
+        Ok((options, duration(given, "command-timeout")?))
     }
 
     /// The member at `endpoint`, met like others before.
-    pub fn with(access: Access, endpoint: &str, timeout: Option<Duration>) -> Result<Self, String> {
-        let Access { config, how, dial_timeout, identity } = access;
-        let (remote, how) = (Remote::new(&config, endpoint)?, how.connect_timeout(dial_timeout));
-        Ok(Self { endpoint: endpoint.to_owned(), remote, how, identity, timeout, unless_encrypted: false })
+    pub fn with_options(options: ConnectOptions, endpoint: &str, timeout: Option<Duration>) -> Result<Self, String> {
+        let ConnectOptions { config, transport, dial_timeout, identity } = options;
+        let (remote, transport) = (Remote::new(&config, endpoint)?, transport.connect_timeout(dial_timeout));
+        Ok(Self { endpoint: endpoint.to_owned(), remote, transport, identity, timeout, unless_encrypted: false })
     }
 
     /// Name and password, if these were given.
     pub fn credentials(&self) -> Option<(&str, &str)> {
         match &self.identity {
             Identity::User { name, password } => Some((name, password)),
-            Identity::Nobody | Identity::Token(_) => None,
+            Identity::Anonymous | Identity::Token(_) => None,
         }
     }
 
     /// A connection, and whatever shows who asks.
     pub async fn log_in(&self) -> Result<Session, String> {
         let endpoint = &self.endpoint;
-        let channel = self.remote.connect(&self.how).await.map_err(|error| {
-            let reason = innermost(&error);
+        let channel = self.remote.connect(&self.transport).await.map_err(|error| {
+            let reason = root_cause(&error);
             match reason.ends_with("unknown authority") || reason.starts_with("no trusted CA") {
                 true => {
                     format!("{endpoint} shows a certificate of an unknown CA: give the CA it comes from with --cacert")
@@ -218,95 +218,95 @@ impl Source {
                 false => format!("cannot reach {endpoint} ({reason}): is a member running there?"),
             }
         })?;
-        let token = self.identity.token(&channel).await.map_err(|status| self.refusal(&status))?;
+        let token = self.identity.token(&channel).await.map_err(|status| self.describe_error(&status))?;
         let token = token.map(|token| token.parse().map_err(|_| "the token is no text".to_owned())).transpose()?;
         Ok(Session { channel, token })
     }
 
     /// Takes the member's snapshot into a file of `disk`, checked and durable; returns the version of the data.
     pub async fn save(&self, disk: &dyn Disk, path: &Path) -> Result<String, String> {
-        let at = |error: io::Error| format!("cannot write {}: {error}", path.display());
-        let out = disk.create_long(path).map_err(at)?;
-        let mut hashing = Hashing::new();
-        let fetched = self.fetch(&*out, path, &mut hashing);
+        let write_error = |error: io::Error| format!("cannot write {}: {error}", path.display());
+        let out = disk.create_sequential(path).map_err(write_error)?;
+        let mut verifier = TrailerVerifier::new();
+        let download = self.fetch(&*out, path, &mut verifier);
         let version = match self.timeout {
-            None => fetched.await,
-            Some(timeout) => tokio::time::timeout(timeout, fetched)
+            None => download.await,
+            Some(timeout) => tokio::time::timeout(timeout, download)
                 .await
                 .unwrap_or_else(|_| Err(format!("{} did not send all of it within {timeout:?}", self.endpoint))),
         }?;
-        out.sync_all().map_err(at)?;
-        let damaged =
+        out.sync_all().map_err(write_error)?;
+        let corrupt =
             |reason: &dyn std::fmt::Display| format!("what {} sent is damaged ({reason}): try again", self.endpoint);
-        SnapshotReader::open_on(disk, path).map_err(|error| damaged(&error))?;
-        if hashing.fits() { Ok(version) } else { Err(damaged(&"the SHA-256 does not match")) }
+        SnapshotReader::open_on(disk, path).map_err(|error| corrupt(&error))?;
+        if verifier.verify() { Ok(version) } else { Err(corrupt(&"the SHA-256 does not match")) }
     }
 
-    async fn fetch(&self, out: &dyn File, path: &Path, hashing: &mut Hashing) -> Result<String, String> {
+    async fn fetch(&self, out: &dyn File, path: &Path, verifier: &mut TrailerVerifier) -> Result<String, String> {
         let session = self.log_in().await?;
         let mut client = MaintenanceClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-        let mut request = session.ask(SnapshotRequest {});
+        let mut request = session.request(SnapshotRequest {});
         if self.unless_encrypted {
             request.metadata_mut().insert(UNLESS_ENCRYPTED, MetadataValue::from_static("true"));
         }
         let stream = client.snapshot(request).await;
-        let mut stream = stream.map_err(|status| self.refusal(&status))?.into_inner();
-        let (mut version, mut progress, mut at) = (String::new(), Progress::new(), 0_u64);
-        while let Some(piece) = stream.message().await.map_err(|status| self.refusal(&status))? {
+        let mut stream = stream.map_err(|status| self.describe_error(&status))?.into_inner();
+        let (mut version, mut progress, mut offset) = (String::new(), Progress::new(), 0_u64);
+        while let Some(chunk) = stream.message().await.map_err(|status| self.describe_error(&status))? {
             // Nothing else runs here that a write could hold up.
-            out.write_at(at, &piece.blob).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
-            at += piece.blob.len() as u64;
-            progress.note(at, at.saturating_add(piece.remaining_bytes));
-            if !piece.version.is_empty() {
-                version = piece.version;
+            out.write_at(offset, &chunk.blob).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+            offset += chunk.blob.len() as u64;
+            progress.update(offset, offset.saturating_add(chunk.remaining_bytes));
+            if !chunk.version.is_empty() {
+                version = chunk.version;
             }
-            hashing.add(&piece.blob);
+            verifier.update(&chunk.blob);
         }
         Ok(version)
     }
 
     /// Why there is no answer: what the member says, or what became of the connection.
-    pub fn refusal(&self, status: &Status) -> String {
+    pub fn describe_error(&self, status: &Status) -> String {
         let endpoint = &self.endpoint;
         let Some(cause) = status.source() else {
             return format!("{endpoint} refuses: {}", status.message());
         };
-        let way_out = match self.remote.is_tls() {
+        let advice = match self.remote.is_tls() {
             true => "a member that asks for a certificate needs --cert and --key",
             false => "if it speaks TLS, write https:// before the address, and give --cacert, --cert and --key",
         };
-        format!("{endpoint} does not answer ({}): {way_out}", innermost(cause))
+        format!("{endpoint} does not answer ({}): {advice}", root_cause(cause))
     }
 }
 
 impl Identity {
     /// By etcdctl's rules; `ask` is for a password that is not given.
-    fn new(given: &Given, ask: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
+    fn new(given: &Given, read_password: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
         let value = |name: &str| given.value(name).unwrap_or_default();
         let (user, password, token) = (value("user"), value("password"), value("auth-jwt-token"));
         if !token.is_empty() {
             return Ok(Self::Token(token.to_owned()));
         }
         let (name, password) = match user.split_once(':') {
-            _ if user.is_empty() => return Ok(Self::Nobody),
+            _ if user.is_empty() => return Ok(Self::Anonymous),
             _ if !password.is_empty() => (user, password.to_owned()),
             Some((name, password)) => (name, password.to_owned()),
-            None => (user, ask().map_err(|error| format!("no password for {user}: {error}"))?),
+            None => (user, read_password().map_err(|error| format!("no password for {user}: {error}"))?),
         };
         // As etcdctl has it, nobody logs in without a password: a certificate's name may count.
-        Ok(if password.is_empty() { Self::Nobody } else { Self::User { name: name.to_owned(), password } })
+        Ok(if password.is_empty() { Self::Anonymous } else { Self::User { name: name.to_owned(), password } })
     }
 
     /// What to show from now on; nothing where there are no users.
     pub async fn token(&self, channel: &Channel) -> Result<Option<String>, Status> {
         match self {
-            Self::Nobody => Ok(None),
+            Self::Anonymous => Ok(None),
             Self::Token(token) => Ok(Some(token.clone())),
             Self::User { name, password } => {
                 let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
                 match AuthClient::new(channel.clone()).authenticate(request).await {
-                    Ok(answer) => Ok(Some(answer.into_inner().token)),
-                    Err(status) if status.message().contains(NO_USERS) => Ok(None),
+                    Ok(response) => Ok(Some(response.into_inner().token)),
+                    Err(status) if status.message().contains(AUTH_DISABLED) => Ok(None),
                     Err(status) => Err(status),
                 }
             }
@@ -315,20 +315,20 @@ impl Identity {
 }
 
 /// Reads a line from standard input, which a terminal does not show; the question is written to `out`.
-pub fn ask_for_password(mut out: impl Write, question: &str) -> io::Result<String> {
+pub fn prompt_for_password(mut out: impl Write, prompt: &str) -> io::Result<String> {
     let input = io::stdin();
-    write!(out, "{question}")?;
+    write!(out, "{prompt}")?;
     out.flush()?;
-    let shown = if input.is_terminal() { Some(tcgetattr(&input)?) } else { None };
-    if let Some(shown) = &shown {
-        let mut hidden = shown.clone();
-        hidden.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(&input, OptionalActions::Flush, &hidden)?;
+    let original = if input.is_terminal() { Some(tcgetattr(&input)?) } else { None };
+    if let Some(original) = &original {
+        let mut no_echo = original.clone();
+        no_echo.local_modes.remove(LocalModes::ECHO);
+        tcsetattr(&input, OptionalActions::Flush, &no_echo)?;
     }
     let mut line = String::new();
     let read = input.lock().read_line(&mut line);
-    if let Some(shown) = &shown {
-        tcsetattr(&input, OptionalActions::Now, shown)?;
+    if let Some(original) = &original {
+        tcsetattr(&input, OptionalActions::Now, original)?;
     }
     writeln!(out)?;
     read?;
@@ -337,82 +337,82 @@ pub fn ask_for_password(mut out: impl Write, question: &str) -> io::Result<Strin
 
 /// Compares a snapshot with the hash at its end while it comes. On a thread of its own that would cost more, for the bytes are in this
 /// processor's cache.
-struct Hashing {
+struct TrailerVerifier {
     hash: Context,
     /// The last bytes so far, which are the hash if no more come.
-    last: Vec<u8>,
+    trailer: Vec<u8>,
 }
 
-impl Hashing {
+impl TrailerVerifier {
     fn new() -> Self {
-        Self { hash: Context::new(&SHA256), last: Vec::new() }
+        Self { hash: Context::new(&SHA256), trailer: Vec::new() }
     }
 
-    fn add(&mut self, piece: &[u8]) {
+    fn update(&mut self, chunk: &[u8]) {
         let length = SHA256.output_len();
-        let (image, end) = piece.split_at(piece.len().saturating_sub(length));
-        let passed = (self.last.len() + end.len()).saturating_sub(length);
-        self.hash.update(self.last.drain(..passed).as_slice());
+        let (image, end) = chunk.split_at(chunk.len().saturating_sub(length));
+        let displaced = (self.trailer.len() + end.len()).saturating_sub(length);
+        self.hash.update(self.trailer.drain(..displaced).as_slice());
         self.hash.update(image);
-        self.last.extend_from_slice(end);
+        self.trailer.extend_from_slice(end);
     }
 
-    fn fits(self) -> bool {
-        self.hash.finish().as_ref() == self.last
+    fn verify(self) -> bool {
+        self.hash.finish().as_ref() == self.trailer
     }
 }
 
 /// Tells a terminal how far something long has come; what is no terminal, nothing.
 pub struct Progress {
     clock: Clock,
-    is_shown: bool,
-    next: Duration,
+    is_enabled: bool,
+    next_update: Duration,
 }
 
 impl Progress {
     /// Of what begins now.
     pub fn new() -> Self {
-        Self { clock: Clock::system(), is_shown: io::stderr().is_terminal(), next: PROGRESS_INTERVAL }
+        Self { clock: Clock::system(), is_enabled: io::stderr().is_terminal(), next_update: PROGRESS_INTERVAL }
     }
 
     /// Notes how many bytes are done, and of how many. It may be called for each of a million records.
-    pub fn note(&mut self, bytes: u64, of: u64) {
-        if self.is_shown && self.clock.now() >= self.next {
-            self.next = self.clock.now() + PROGRESS_INTERVAL;
-            self.show(&bar(bytes, of));
+    pub fn update(&mut self, bytes: u64, total: u64) {
+        if self.is_enabled && self.clock.now() >= self.next_update {
+            self.next_update = self.clock.now() + PROGRESS_INTERVAL;
+            self.draw(&render_bar(bytes, total));
         }
     }
 
     /// Says at once what is being done, of which nobody knows how much it is.
-    pub fn say(&mut self, text: &str) {
-        if self.is_shown {
-            self.next += PROGRESS_INTERVAL;
-            self.show(text);
+    pub fn set_message(&mut self, text: &str) {
+        if self.is_enabled {
+            self.next_update += PROGRESS_INTERVAL;
+            self.draw(text);
         }
     }
 
     /// Writes over the line; a terminal that is gone is told no more.
-    fn show(&mut self, text: &str) {
-        self.is_shown = write!(io::stderr(), "\r{text}\x1b[K").is_ok();
+    fn draw(&mut self, text: &str) {
+        self.is_enabled = write!(io::stderr(), "\r{text}\x1b[K").is_ok();
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.is_shown && self.next > PROGRESS_INTERVAL {
-            self.show("");
+        if self.is_enabled && self.next_update > PROGRESS_INTERVAL {
+            self.draw("");
         }
     }
 }
 
 /// How much of something is done, at a glance and in numbers.
-fn bar(bytes: u64, of: u64) -> String {
-    let filled = (u128::from(bytes.min(of)) * BAR_COLUMNS as u128 / u128::from(of.max(1))) as usize;
-    format!("[{:BAR_COLUMNS$}] {} of {}", "=".repeat(filled), byte_size(bytes), byte_size(of))
+fn render_bar(bytes: u64, total: u64) -> String {
+    let filled = (u128::from(bytes.min(total)) * BAR_COLUMNS as u128 / u128::from(total.max(1))) as usize;
+    format!("[{:BAR_COLUMNS$}] {} of {}", "=".repeat(filled), byte_size(bytes), byte_size(total))
 }
 
 /// The operating system's words; what is around them says nothing.
-pub fn innermost(error: &dyn Error) -> String {
+pub fn root_cause(error: &dyn Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;
@@ -420,8 +420,8 @@ pub fn innermost(error: &dyn Error) -> String {
     error.to_string()
 }
 
-fn keepalive_interval(told: Option<Duration>) -> Duration {
-    told.unwrap_or_default().max(KEEPALIVE_INTERVAL_MIN)
+fn keepalive_interval(requested: Option<Duration>) -> Duration {
+    requested.unwrap_or_default().max(KEEPALIVE_INTERVAL_MIN)
 }
 
 #[cfg(test)]
@@ -430,42 +430,43 @@ mod tests {
 
     use super::*;
 
-    fn given(args: &[&str]) -> Given {
+    fn parse_flags(args: &[&str]) -> Given {
         Given::parse(args.iter().map(OsString::from).collect(), FLAGS).unwrap().unwrap()
     }
 
     /// A member that had nothing to send for eight seconds, as before a large snapshot, ended the connection.
     #[test]
-    fn nobody_is_asked_for_signs_of_life_more_often_than_he_bears() {
+    fn keepalive_interval_is_clamped_to_minimum() {
         let seconds = Duration::from_secs;
         let intervals = [None, Some(seconds(2)), Some(seconds(30))].map(keepalive_interval);
         assert_eq!(intervals, [seconds(10), seconds(10), seconds(30)]);
     }
 
     #[test]
-    fn a_bar_is_as_full_as_the_work_is_done() {
-        assert_eq!(bar(1000, 3000), "[==========                    ] 1.0 kB of 3.0 kB");
-        let filled = |bytes, of| bar(bytes, of).matches('=').count();
+    fn progress_bar_fills_proportionally() {
+        assert_eq!(render_bar(1000, 3000), "[==========                    ] 1.0 kB of 3.0 kB");
+        let filled = |bytes, total| render_bar(bytes, total).matches('=').count();
         assert_eq!([filled(0, 0), filled(9, 1), filled(u64::MAX, u64::MAX)], [0, BAR_COLUMNS, BAR_COLUMNS]);
     }
 
     #[test]
-    fn a_hash_is_found_at_the_end_however_the_pieces_are_cut() {
+    fn trailer_is_verified_for_any_chunk_size() {
         let image = [7; 100];
         let mut file = [&image, ring::digest::digest(&SHA256, &image).as_ref()].concat();
-        let fits = |file: &[u8], bytes| {
-            let mut hashing = Hashing::new();
-            file.chunks(bytes).for_each(|piece| hashing.add(piece));
-            hashing.fits()
+        let is_valid = |file: &[u8], bytes| {
+            let mut verifier = TrailerVerifier::new();
+            file.chunks(bytes).for_each(|chunk| verifier.update(chunk));
+            verifier.verify()
         };
-        assert!((1..140).all(|bytes| fits(&file, bytes)));
+        assert!((1..140).all(|bytes| is_valid(&file, bytes)));
         file[99] = 8;
-        assert!(!(1..140).any(|bytes| fits(&file, bytes)));
+        assert!(!(1..140).any(|bytes| is_valid(&file, bytes)));
     }
 
     #[test]
-    fn the_scheme_or_the_flags_ask_for_tls() {
-        let is_tls = |endpoint, args: &[&str]| Source::new(&given(args), endpoint).map(|source| source.remote.is_tls());
+    fn scheme_or_flags_select_tls() {
+        let is_tls =
+            |endpoint, args: &[&str]| Source::new(&parse_flags(args), endpoint).map(|source| source.remote.is_tls());
         assert_eq!(is_tls("127.0.0.1:1", &[]), Ok(false));
         assert_eq!(is_tls("127.0.0.1:1", &["--insecure-skip-tls-verify"]), Ok(true));
         assert_eq!(is_tls("http://h:1", &["--insecure-skip-tls-verify"]), Ok(false), "as etcdctl");
@@ -477,16 +478,16 @@ mod tests {
             ("https://h:1", &["--cacert=/absent"], "--cacert"),
             ("a:1", &["--dial-timeout=5"], "--dial-timeout"),
         ] {
-            let refused = is_tls(endpoint, args).unwrap_err();
-            assert!(refused.contains(reason), "{args:?}: {refused}");
+            let error = is_tls(endpoint, args).unwrap_err();
+            assert!(error.contains(reason), "{args:?}: {error}");
         }
     }
 
     #[test]
-    fn a_password_is_asked_for_only_if_it_is_not_given() {
-        let identity = |args: &[&str]| Identity::new(&given(args), || Ok("typed".to_owned())).unwrap();
+    fn prompts_only_for_missing_password() {
+        let identity = |args: &[&str]| Identity::new(&parse_flags(args), || Ok("typed".to_owned())).unwrap();
         let user = |name: &str, password: &str| Identity::User { name: name.into(), password: password.into() };
-        assert_eq!(identity(&[]), Identity::Nobody);
+        assert_eq!(identity(&[]), Identity::Anonymous);
         assert_eq!(identity(&["--user=root:a:b"]), user("root", "a:b"));
         assert_eq!(identity(&["--user=root", "--password=x"]), user("root", "x"));
         assert_eq!(identity(&["--user=root"]), user("root", "typed"));

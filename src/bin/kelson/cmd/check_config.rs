@@ -9,7 +9,7 @@ use kelson::config::{LogOutput, Parsed};
 use kelson::internal::api::grpc::authn::token::Tokens;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::storage::data_dir;
-use kelson::internal::storage::encryption::key_provider::Keepers;
+use kelson::internal::storage::encryption::key_provider::KeyProviders;
 use kelson::internal::tls::Transports;
 use rustix::fs::{Access, access};
 
@@ -28,7 +28,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         Ok(Parsed::Run { config, warnings, .. }) => (config, warnings),
         Ok(Parsed::Help) => return crate::print(HELP),
         Ok(Parsed::Print(text)) => return crate::print(&text),
-        Err(error) => return crate::end_with(&error),
+        Err(error) => return crate::report_config_error(&error),
     };
     config.resolve_initial_cluster();
     match check(&config) {
@@ -36,24 +36,24 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
             let warnings: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
             crate::print(&format!("{warnings}The configuration is valid.\n"))
         }
-        Err(error) => crate::complain(&error),
+        Err(error) => crate::print_error(&error),
     }
 }
 
 fn check(config: &Config) -> Result<(), String> {
     let has_data = config.data_dir.as_ref().is_some_and(|directory| directory.join("member").exists());
-    if let Some(refusal) = config.initial_refusal.as_ref().filter(|_| !has_data) {
-        return Err(refusal.clone());
+    if let Some(error) = config.initial_refusal.as_ref().filter(|_| !has_data) {
+        return Err(error.clone());
     }
     // Certificates that a member makes for itself are written down, which is for the member to do.
     if !config.client_tls.makes_certificate() && !config.peer_tls.makes_certificate() {
         Transports::open(config, &Clock::system()).map_err(|error| error.to_string())?;
     }
     Tokens::open(config, Clock::system()).map_err(|error| error.to_string())?;
-    Keepers::read(&config.encryption).map_err(|error| error.to_string())?;
+    KeyProviders::load(&config.encryption).map_err(|error| error.to_string())?;
     // An existing member needs to write only inside `member/`.
-    let written = config.data_dir.as_ref().map(|dir| if has_data { dir.join("member") } else { dir.clone() });
-    for (flag, path) in [("data-dir", &written), ("wal-dir", &config.wal_dir)] {
+    let writable_dir = config.data_dir.as_ref().map(|dir| if has_data { dir.join("member") } else { dir.clone() });
+    for (flag, path) in [("data-dir", &writable_dir), ("wal-dir", &config.wal_dir)] {
         path.as_deref().map_or(Ok(()), |path| check_directory(flag, path))?;
     }
     if let Some(data_dir) = &config.data_dir {
@@ -72,14 +72,14 @@ fn check(config: &Config) -> Result<(), String> {
 
 /// Whether there is a directory that this user may write, or room to make it.
 fn check_directory(flag: &str, path: &Path) -> Result<(), String> {
-    let wrong = |reason: String| format!("--{flag} {}: {reason}", path.display());
-    let whole = absolute(path).map_err(|error| wrong(error.to_string()))?;
-    let there = whole.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-    if !there.is_dir() {
-        return Err(wrong(format!("{} is not a directory", there.display())));
+    let invalid = |reason: String| format!("--{flag} {}: {reason}", path.display());
+    let absolute_path = absolute(path).map_err(|error| invalid(error.to_string()))?;
+    let existing = absolute_path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
+    if !existing.is_dir() {
+        return Err(invalid(format!("{} is not a directory", existing.display())));
     }
-    access(there, Access::WRITE_OK | Access::EXEC_OK)
-        .map_err(|error| wrong(format!("{} cannot be written: {error}", there.display())))
+    access(existing, Access::WRITE_OK | Access::EXEC_OK)
+        .map_err(|error| invalid(format!("{} cannot be written: {error}", existing.display())))
 }
 
 /// Whether a file has a directory to be made in.

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use kelson::internal::offline::salvage::{Recovered, recover};
+use kelson::internal::offline::salvage::{SalvageReport, recover};
 
 use crate::flags::{self, Flag, Given};
 
@@ -38,25 +38,25 @@ const FLAGS: &[Flag] = &[
 
 /// Runs the command.
 pub fn run(args: Vec<OsString>) -> ExitCode {
-    let recovered = Given::parse(args, FLAGS).and_then(|given| match given {
+    let result = Given::parse(args, FLAGS).and_then(|matches| match matches {
         None => Ok(format!("{HELP}\nFlags:\n{}", flags::describe(FLAGS))),
-        Some(given) => {
-            let config = crate::cmd::snapshot::config(&given)?;
-            let recovered = recover(&config, Path::new(given.file()?), given.value("from-wal-dir").map(Path::new))?;
-            Ok(describe(&recovered))
+        Some(matches) => {
+            let config = crate::cmd::snapshot::config(&matches)?;
+            let recovered = recover(&config, Path::new(matches.file()?), matches.value("from-wal-dir").map(Path::new))?;
+            Ok(format_summary(&recovered))
         }
     });
-    match recovered {
+    match result {
         Ok(text) => crate::print(&text),
-        Err(reason) => crate::complain(&format!("error: {reason}\nsee: kelson recover --help")),
+        Err(reason) => crate::print_error(&format!("error: {reason}\nsee: kelson recover --help")),
     }
 }
 
-fn describe(recovered: &Recovered) -> String {
-    let Recovered { data_dir, revision, keys, index, lost, damage } = recovered;
+fn format_summary(recovered: &SalvageReport) -> String {
+    let SalvageReport { data_dir, revision, keys, index, lost, corruptions: damage } = recovered;
     let mut out = String::new();
-    for place in damage {
-        out.push_str(&format!("damaged: {place}\n"));
+    for location in damage {
+        out.push_str(&format!("damaged: {location}\n"));
     }
     match lost {
         None if damage.is_empty() => out.push_str("Nothing is damaged, and nothing lost\n"),

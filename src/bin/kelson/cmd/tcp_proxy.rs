@@ -9,7 +9,7 @@ use kelson::config::Log;
 use kelson::config::endpoint::Target;
 use kelson::config::go_parse::parse_duration;
 use kelson::internal::base::dns::{self, Srv};
-use kelson::internal::logging::list;
+use kelson::internal::logging::field_list;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -69,42 +69,42 @@ struct Endpoints {
 
 struct State {
     next: usize,
-    is_out: Vec<bool>,
+    is_inactive: Vec<bool>,
 }
 
 impl Endpoints {
     fn new(all: Vec<Srv>) -> Self {
-        let is_out = vec![false; all.len()];
-        Self { all, state: Mutex::new(State { next: 0, is_out }) }
+        let is_inactive = vec![false; all.len()];
+        Self { all, state: Mutex::new(State { next: 0, is_inactive }) }
     }
 
     /// The next one whose turn it is, among those of the best priority that are not left out.
     fn next(&self) -> Option<usize> {
         let mut state = self.state.lock();
-        let there = (0..self.all.len()).filter(|&place| !state.is_out[place]);
-        let best = there.clone().map(|place| self.all[place].priority).min()?;
-        let fitting: Vec<_> = there.filter(|&place| self.all[place].priority == best).collect();
-        let chosen = fitting[state.next % fitting.len()];
+        let active = (0..self.all.len()).filter(|&index| !state.is_inactive[index]);
+        let best_priority = active.clone().map(|index| self.all[index].priority).min()?;
+        let candidates: Vec<_> = active.filter(|&index| self.all[index].priority == best_priority).collect();
+        let chosen = candidates[state.next % candidates.len()];
         state.next = state.next.wrapping_add(1);
         Some(chosen)
     }
 
     /// Those that are left out.
-    fn out(&self) -> Vec<usize> {
+    fn inactive(&self) -> Vec<usize> {
         let state = self.state.lock();
-        (0..self.all.len()).filter(|&place| state.is_out[place]).collect()
+        (0..self.all.len()).filter(|&index| state.is_inactive[index]).collect()
     }
 
-    fn set_out(&self, place: usize, is_out: bool) {
-        self.state.lock().is_out[place] = is_out;
+    fn set_inactive(&self, index: usize, is_inactive: bool) {
+        self.state.lock().is_inactive[index] = is_inactive;
     }
 
-    fn address(&self, place: usize) -> String {
-        address(&self.all[place])
+    fn address(&self, index: usize) -> String {
+        address(&self.all[index])
     }
 
-    async fn dial(&self, place: usize) -> io::Result<TcpStream> {
-        let Srv { target, port, .. } = &self.all[place];
+    async fn dial(&self, index: usize) -> io::Result<TcpStream> {
+        let Srv { target, port, .. } = &self.all[index];
         TcpStream::connect((target.as_str(), *port)).await
     }
 }
@@ -114,24 +114,24 @@ fn address(Srv { target, port, .. }: &Srv) -> String {
 }
 
 /// Runs until it is stopped.
-pub fn run(given: &Given) -> Result<ExitCode, String> {
-    let retry_delay = given.value("retry-delay").unwrap_or("1m0s");
+pub fn run(matches: &Given) -> Result<ExitCode, String> {
+    let retry_delay = matches.value("retry-delay").unwrap_or("1m0s");
     let retry_delay = parse_duration(retry_delay)
         .map_err(|error| format!("invalid value {retry_delay:?} for --retry-delay: {error}"))?;
-    let listen = given.value("listen-addr").unwrap_or("127.0.0.1:23790");
+    let listen = matches.value("listen-addr").unwrap_or("127.0.0.1:23790");
     // An empty host means all interfaces.
     let listen = format!("{}{listen}", if listen.starts_with(':') { "0.0.0.0" } else { "" });
     crate::init_log(&Log { ..kelson::Config::default().log }).map_err(|error| error.to_string())?;
-    let given = Given::clone(given);
+    let matches = Given::clone(matches);
     Ok(crate::block_on(async move {
-        let endpoints = Endpoints::new(endpoints(&given).await?);
+        let endpoints = Endpoints::new(resolve_endpoints(&matches).await?);
         let listener = TcpListener::bind(&listen).await.map_err(|error| format!("listen tcp {listen}: {error}"))?;
         let addresses: Vec<_> = endpoints.all.iter().map(address).collect();
-        tracing::info!(fields = list(&[("endpoints", json!(addresses))]), "ready to proxy client requests");
-        crate::tell_manager("READY=1");
+        tracing::info!(fields = field_list(&[("endpoints", json!(addresses))]), "ready to proxy client requests");
+        crate::notify_service_manager("READY=1");
         tokio::select! {
             error = serve(&listener, endpoints, retry_delay) => Err(error),
-            signal = crate::process::signals::asked() => {
+            signal = crate::process::signals::shutdown_requested() => {
                 tracing::info!(signal, "received signal; shutting down");
                 Ok(())
             }
@@ -139,17 +139,17 @@ pub fn run(given: &Given) -> Result<ExitCode, String> {
     }))
 }
 
-async fn endpoints(given: &Given) -> Result<Vec<Srv>, String> {
-    if let Some(domain) = given.value("discovery-srv").filter(|domain| !domain.is_empty()) {
-        if !given.is_on("insecure-discovery")? || given.value("trusted-ca-file").is_some() {
+async fn resolve_endpoints(matches: &Given) -> Result<Vec<Srv>, String> {
+    if let Some(domain) = matches.value("discovery-srv").filter(|domain| !domain.is_empty()) {
+        if !matches.is_on("insecure-discovery")? || matches.value("trusted-ca-file").is_some() {
             return Err(
                 "--discovery-srv needs --insecure-discovery: endpoints are not asked for certificates here".into()
             );
         }
-        return discover(domain, given.value("discovery-srv-name").unwrap_or_default()).await;
+        return discover(domain, matches.value("discovery-srv-name").unwrap_or_default()).await;
     }
-    let named = given.value("endpoints").unwrap_or("127.0.0.1:2379").split(',').map(str::trim);
-    let endpoints: Vec<_> = named.filter(|endpoint| !endpoint.is_empty()).map(parse).collect::<Result<_, _>>()?;
+    let listed = matches.value("endpoints").unwrap_or("127.0.0.1:2379").split(',').map(str::trim);
+    let endpoints: Vec<_> = listed.filter(|endpoint| !endpoint.is_empty()).map(parse).collect::<Result<_, _>>()?;
     if endpoints.is_empty() { Err("no endpoints found".into()) } else { Ok(endpoints) }
 }
 
@@ -163,29 +163,29 @@ fn parse(endpoint: &str) -> Result<Srv, String> {
 
 async fn discover(domain: &str, name: &str) -> Result<Vec<Srv>, String> {
     let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
-    let (mut found, mut errors) = (Vec::new(), Vec::new());
+    let (mut endpoints, mut errors) = (Vec::new(), Vec::new());
     for service in ["etcd-client-ssl", "etcd-client"] {
         match dns::srv(&format!("_{service}{suffix}._tcp.{domain}")).await {
-            Ok(places) => found.extend(places),
+            Ok(records) => endpoints.extend(records),
             Err(error) => errors.push(error.to_string()),
         }
     }
-    if found.is_empty() { Err(format!("dns lookup errors: {}", errors.join(" and "))) } else { Ok(found) }
+    if endpoints.is_empty() { Err(format!("dns lookup errors: {}", errors.join(" and "))) } else { Ok(endpoints) }
 }
 
 /// Accepts connections for ever; the error that ends it.
 async fn serve(listener: &TcpListener, endpoints: Endpoints, retry_delay: Duration) -> String {
     let endpoints = std::sync::Arc::new(endpoints);
-    let trying = tokio::spawn({
+    let retry_task = tokio::spawn({
         let endpoints = endpoints.clone();
         async move {
             loop {
                 tokio::time::sleep(retry_delay.max(Duration::from_millis(1))).await;
-                for place in endpoints.out() {
-                    let address = endpoints.address(place);
-                    match endpoints.dial(place).await {
+                for index in endpoints.inactive() {
+                    let address = endpoints.address(index);
+                    match endpoints.dial(index).await {
                         Ok(_) => {
-                            endpoints.set_out(place, false);
+                            endpoints.set_inactive(index, false);
                             tracing::info!(address, "activated");
                         }
                         Err(error) => tracing::warn!(
@@ -203,7 +203,7 @@ async fn serve(listener: &TcpListener, endpoints: Endpoints, retry_delay: Durati
         match listener.accept().await {
             Ok((client, _)) => drop(tokio::spawn(relay(client, endpoints.clone(), retry_delay))),
             // There may be files again in a moment.
-            Err(error) if trying.is_finished() => return error.to_string(),
+            Err(error) if retry_task.is_finished() => return error.to_string(),
             Err(error) => {
                 tracing::warn!(%error, "accept failed");
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -213,8 +213,8 @@ async fn serve(listener: &TcpListener, endpoints: Endpoints, retry_delay: Durati
 }
 
 async fn relay(mut client: TcpStream, endpoints: std::sync::Arc<Endpoints>, retry_delay: Duration) {
-    while let Some(place) = endpoints.next() {
-        match endpoints.dial(place).await {
+    while let Some(index) = endpoints.next() {
+        match endpoints.dial(index).await {
             Ok(mut member) => {
                 if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut member).await {
                     tracing::debug!(%error, "connection ended");
@@ -222,8 +222,8 @@ async fn relay(mut client: TcpStream, endpoints: std::sync::Arc<Endpoints>, retr
                 return;
             }
             Err(error) => {
-                endpoints.set_out(place, true);
-                let address = endpoints.address(place);
+                endpoints.set_inactive(index, true);
+                let address = endpoints.address(index);
                 tracing::warn!(address, interval = ?retry_delay, %error, "deactivated endpoint");
             }
         }
@@ -235,16 +235,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_take_turns_and_one_that_is_out_is_passed_over() {
+    fn round_robin_skips_inactive_endpoints() {
         let parsed = ["http://a:1", "b:2", "[::1]:3"].map(|text| parse(text).unwrap());
         assert_eq!(parsed.iter().map(address).collect::<Vec<_>>(), ["a:1", "b:2", "[::1]:3"]);
         assert!(parse("a").is_err() && parse("a:x").is_err());
         let endpoints = Endpoints::new(parsed.into());
         assert_eq!([endpoints.next(), endpoints.next(), endpoints.next(), endpoints.next()], [0, 1, 2, 0].map(Some));
-        endpoints.set_out(1, true);
-        endpoints.set_out(2, true);
-        assert_eq!((endpoints.next(), endpoints.next(), endpoints.out()), (Some(0), Some(0), vec![1, 2]));
-        endpoints.set_out(0, true);
+        endpoints.set_inactive(1, true);
+        endpoints.set_inactive(2, true);
+        assert_eq!((endpoints.next(), endpoints.next(), endpoints.inactive()), (Some(0), Some(0), vec![1, 2]));
+        endpoints.set_inactive(0, true);
         assert_eq!(endpoints.next(), None);
     }
 }

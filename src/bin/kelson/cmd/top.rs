@@ -7,8 +7,8 @@ use std::time::Duration;
 use kelson::config::go_parse::byte_size;
 use tokio::time::sleep;
 
-use crate::args::{Command, ExitError, Given, duration, print, switch};
-use crate::client::cluster_status::{Cluster, Observer, Seen, Vitals, require_status};
+use crate::args::{Command, ExitError, Matches, duration, print, switch};
+use crate::client::cluster_status::{Cluster, MemberStatus, Poller, Sample, require_status};
 use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable};
 use crate::table::table;
 use crate::terminal::{self, Screen};
@@ -31,7 +31,7 @@ pipe it is one frame.",
         duration("interval", "2s", "time between two frames, and that of which rates are"),
         switch("once", "print one frame as text"),
     ],
-    run: Some(|given| Box::pin(top(given))),
+    run: Some(|matches| Box::pin(top(matches))),
     ..Command::EMPTY
 };
 
@@ -40,9 +40,9 @@ const PREFIXES_MAX: usize = 10;
 /// Nobody can read faster.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// What does not answer is waited for no longer, lest the picture stands still.
-const PATIENCE: Duration = Duration::from_secs(2);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
-const TITLES: [&str; 12] = [
+const COLUMNS: [&str; 12] = [
     "member",
     "role",
     "version",
@@ -57,89 +57,90 @@ const TITLES: [&str; 12] = [
     "memory",
 ];
 
-async fn top(given: Given) -> Result<(), ExitError> {
-    let interval = given.duration("interval").max(INTERVAL_MIN);
-    let mut observer = Observer::new(&given, PATIENCE).await?;
-    let mut before = observer.look().await;
-    if given.is_on("once") || !io::stdout().is_terminal() {
+async fn top(matches: Matches) -> Result<(), ExitError> {
+    let interval = matches.duration("interval").max(INTERVAL_MIN);
+    let mut observer = Poller::new(&matches, MEMBER_TIMEOUT).await?;
+    let mut previous = observer.poll().await;
+    if matches.is_on("once") || !io::stdout().is_terminal() {
         sleep(interval).await;
-        let now = observer.look().await;
-        print(frame(&now, &before))?;
-        return require_status(&now);
+        let current = observer.poll().await;
+        print(render_frame(&current, &previous))?;
+        return require_status(&current);
     }
     let _screen = Screen::open()?;
-    let mut left = Box::pin(terminal::left());
-    let mut shown = frame(&before, &[]);
+    let mut quit = Box::pin(terminal::quit_requested());
+    let mut output = render_frame(&previous, &[]);
     loop {
-        print(terminal::fit(&shown, terminal::size()))?;
+        print(terminal::fit(&output, terminal::size()))?;
         tokio::select! {
             () = sleep(interval) => {}
-            () = &mut left => return Ok(()),
+            () = &mut quit => return Ok(()),
         }
-        let now = observer.look().await;
-        shown = frame(&now, &before);
-        before = now;
+        let current = observer.poll().await;
+        output = render_frame(&current, &previous);
+        previous = current;
     }
 }
 
 /// All clusters; rates are those since an earlier look.
-pub fn frame(now: &[Cluster], before: &[Cluster]) -> String {
-    let part = |cluster: &Cluster| {
-        let prefixes = prefixes(cluster, before);
+pub fn render_frame(current: &[Cluster], previous: &[Cluster]) -> String {
+    let section = |cluster: &Cluster| {
+        let prefixes = render_prefixes(cluster, previous);
         let prefixes = if prefixes.is_empty() { prefixes } else { format!("\n{prefixes}") };
-        format!("{}{prefixes}", describe(cluster, before))
+        format!("{}{prefixes}", render_cluster(cluster, previous))
     };
-    now.iter().map(part).collect::<Vec<_>>().join("\n")
+    current.iter().map(section).collect::<Vec<_>>().join("\n")
 }
 
 /// The earlier vitals of a member.
-pub fn earlier<'a>(before: &'a [Cluster], vitals: &Vitals) -> Option<&'a Vitals> {
-    let all = before.iter().flat_map(|cluster| &cluster.members).filter_map(|seen| seen.vitals.as_ref().ok());
+pub fn previous_sample<'a>(previous: &'a [Cluster], vitals: &Sample) -> Option<&'a Sample> {
+    let all = previous.iter().flat_map(|cluster| &cluster.members).filter_map(|observed| observed.sample.as_ref().ok());
     all.into_iter().find(|earlier| {
-        let id = |vitals: &Vitals| vitals.status.header.unwrap_or_default().cluster_id;
+        let id = |vitals: &Sample| vitals.status.header.unwrap_or_default().cluster_id;
         earlier.member_id() == vitals.member_id() && id(earlier) == id(vitals)
     })
 }
 
 /// A line about a cluster, and the table of its members.
-pub fn describe(cluster: &Cluster, before: &[Cluster]) -> String {
+pub fn render_cluster(cluster: &Cluster, previous: &[Cluster]) -> String {
     let name = |id: u64| {
-        let seen = cluster.members.iter().find(|seen| seen.member.id == id);
-        seen.map_or_else(|| format!("{id:x}"), Seen::name)
+        let observed = cluster.members.iter().find(|observed| observed.member.id == id);
+        observed.map_or_else(|| format!("{id:x}"), MemberStatus::name)
     };
     let leader = cluster.leader().map_or("none".to_owned(), name);
-    let revisions = cluster.vitals().map(|vitals| vitals.status.header.unwrap_or_default().revision);
+    let revisions = cluster.samples().map(|vitals| vitals.status.header.unwrap_or_default().revision);
     let revision = revisions.max().unwrap_or(0);
-    let index = cluster.index();
+    let index = cluster.max_raft_index();
     let mut rows = Vec::new();
-    let mut missing = String::new();
-    for seen in &cluster.members {
-        match &seen.vitals {
-            Ok(vitals) => rows.push([vec![seen.name()], row(vitals, earlier(before, vitals), index)].concat()),
+    let mut errors = String::new();
+    for observed in &cluster.members {
+        match &observed.sample {
+            Ok(vitals) => rows
+                .push([vec![observed.name()], member_row(vitals, previous_sample(previous, vitals), index)].concat()),
             Err(reason) => {
-                let state = if seen.authentication_advice().is_some() { "running" } else { "absent" };
-                rows.push([vec![seen.name(), state.to_owned()], vec!["-".to_owned(); TITLES.len() - 2]].concat());
-                missing += &format!("{}: {}\n", seen.name(), printable(reason, MESSAGE_CHARS_MAX));
+                let state = if observed.authentication_advice().is_some() { "running" } else { "absent" };
+                rows.push([vec![observed.name(), state.to_owned()], vec!["-".to_owned(); COLUMNS.len() - 2]].concat());
+                errors += &format!("{}: {}\n", observed.name(), printable(reason, MESSAGE_CHARS_MAX));
             }
         }
     }
     let alarms = cluster.alarms();
     let alarms = if alarms.is_empty() { "none".to_owned() } else { printable(&alarms.join(", "), MESSAGE_CHARS_MAX) };
     let title = match cluster.id {
-        0 if cluster.vitals().next().is_some() => "who else is in the cluster is not known here".to_owned(),
-        0 => match cluster.members.iter().find_map(Seen::authentication_advice) {
+        0 if cluster.samples().next().is_some() => "who else is in the cluster is not known here".to_owned(),
+        0 => match cluster.members.iter().find_map(MemberStatus::authentication_advice) {
             Some(advice) => format!("authentication required. {advice}"),
             None => "nobody answers".to_owned(),
         },
         id => format!("cluster {id:x}: leader {leader}, revision {revision}, alarms {alarms}"),
     };
-    format!("{title}\n{}{missing}", table(&TITLES, &rows))
+    format!("{title}\n{}{errors}", table(&COLUMNS, &rows))
 }
 
-fn row(vitals: &Vitals, before: Option<&Vitals>, index: u64) -> Vec<String> {
-    let rate = |name: &str| before.and_then(|before| vitals.rate_since(before, name));
+fn member_row(vitals: &Sample, previous: Option<&Sample>, index: u64) -> Vec<String> {
+    let rate = |name: &str| previous.and_then(|previous| vitals.rate_since(previous, name));
     let count = |rate: Option<f64>| rate.map_or("-".to_owned(), |rate| format!("{rate:.0}"));
-    let p99 = |name: &str| vitals.p99_since(before, name).map_or("-".to_owned(), milliseconds);
+    let p99 = |name: &str| vitals.p99_since(previous, name).map_or("-".to_owned(), format_millis);
     let role = match vitals {
         _ if vitals.is_leader() => "leader",
         _ if vitals.status.is_learner => "learner",
@@ -152,50 +153,51 @@ fn row(vitals: &Vitals, before: Option<&Vitals>, index: u64) -> Vec<String> {
         index.saturating_sub(vitals.status.raft_applied_index).to_string(),
         count(rate("etcd_mvcc_put_total")),
         count(rate("etcd_mvcc_range_total")),
-        count(vitals.known_metric("etcd_debugging_mvcc_watcher_total")),
+        count(vitals.try_metric("etcd_debugging_mvcc_watcher_total")),
         p99("etcd_disk_wal_fsync_duration_seconds"),
         p99("etcd_server_apply_duration_seconds"),
         rate("process_cpu_seconds_total").map_or("-".to_owned(), |cores| format!("{:.0}%", cores * 100.0)),
-        vitals.known_metric("process_resident_memory_bytes").map_or("-".to_owned(), |bytes| byte_size(bytes as u64)),
+        vitals.try_metric("process_resident_memory_bytes").map_or("-".to_owned(), |bytes| byte_size(bytes as u64)),
     ]
 }
 
 /// `0.0123` as `12.3 ms`.
-pub fn milliseconds(seconds: f64) -> String {
+pub fn format_millis(seconds: f64) -> String {
     format!("{:.1} ms", seconds * 1000.0)
 }
 
 /// The prefixes of keys that are written most, or else hold most; empty where no member tells.
-fn prefixes(cluster: &Cluster, before: &[Cluster]) -> String {
-    let tells = |vitals: &&Vitals| vitals.metric("kelson_prefix_keys") > 0.0;
-    let Some(vitals) = cluster.vitals().find(tells) else { return String::new() };
-    let figures = |vitals: &Vitals, name: &str| -> BTreeMap<String, f64> {
+fn render_prefixes(cluster: &Cluster, previous: &[Cluster]) -> String {
+    let has_prefix_metrics = |vitals: &&Sample| vitals.metric("kelson_prefix_keys") > 0.0;
+    let Some(vitals) = cluster.samples().find(has_prefix_metrics) else { return String::new() };
+    let by_prefix = |vitals: &Sample, name: &str| -> BTreeMap<String, f64> {
         vitals.metrics.iter().flat_map(|metrics| metrics.by_label(name, "prefix").collect::<Vec<_>>()).collect()
     };
     let [keys, bytes, writes] =
-        ["keys", "bytes", "writes_total"].map(|name| figures(vitals, &format!("kelson_prefix_{name}")));
-    let earlier = earlier(before, vitals);
-    let seconds = earlier.map_or(f64::INFINITY, |earlier| (vitals.at - earlier.at).as_secs_f64().max(0.001));
-    let writes_before = earlier.map(|earlier| figures(earlier, "kelson_prefix_writes_total")).unwrap_or_default();
+        ["keys", "bytes", "writes_total"].map(|name| by_prefix(vitals, &format!("kelson_prefix_{name}")));
+    let earlier = previous_sample(previous, vitals);
+    let seconds =
+        earlier.map_or(f64::INFINITY, |earlier| (vitals.taken_at - earlier.taken_at).as_secs_f64().max(0.001));
+    let writes_before = earlier.map(|earlier| by_prefix(earlier, "kelson_prefix_writes_total")).unwrap_or_default();
     let mut watchers = BTreeMap::new();
-    for (prefix, count) in cluster.vitals().flat_map(|vitals| figures(vitals, "kelson_prefix_watchers")) {
+    for (prefix, count) in cluster.samples().flat_map(|vitals| by_prefix(vitals, "kelson_prefix_watchers")) {
         *watchers.entry(prefix).or_insert(0.0) += count;
     }
-    let at = |figures: &BTreeMap<String, f64>, prefix: &String| figures.get(prefix).copied().unwrap_or(0.0);
+    let value_of = |by_prefix: &BTreeMap<String, f64>, prefix: &String| by_prefix.get(prefix).copied().unwrap_or(0.0);
     // Members tell only of some prefixes. Nobody knows when one was written that was not among them before.
     let rate = |prefix: &String| {
-        writes_before.get(prefix).map_or(0.0, |before| (at(&writes, prefix) - before).max(0.0) / seconds)
+        writes_before.get(prefix).map_or(0.0, |previous| (value_of(&writes, prefix) - previous).max(0.0) / seconds)
     };
-    let mut busiest: Vec<_> = keys.keys().map(|prefix| (rate(prefix), at(&bytes, prefix), prefix)).collect();
-    busiest.sort_by(|one, other| other.0.total_cmp(&one.0).then(other.1.total_cmp(&one.1)));
+    let mut busiest: Vec<_> = keys.keys().map(|prefix| (rate(prefix), value_of(&bytes, prefix), prefix)).collect();
+    busiest.sort_by(|a, b| b.0.total_cmp(&a.0).then(b.1.total_cmp(&a.1)));
     let row = |(rate, bytes, prefix): &(f64, f64, &String)| {
         let number = |value: f64| format!("{value:.0}");
         vec![
             if prefix.is_empty() { "(others)".to_owned() } else { printable(prefix, NAME_CHARS_MAX) },
-            number(at(&keys, prefix)),
+            number(value_of(&keys, prefix)),
             byte_size(*bytes as u64),
             number(*rate),
-            number(at(&watchers, prefix)),
+            number(value_of(&watchers, prefix)),
         ]
     };
     let rows: Vec<_> = busiest.iter().take(PREFIXES_MAX).map(row).collect();
@@ -212,38 +214,39 @@ mod tests {
     /// A cluster of one member with this page of metrics.
     fn cluster(at: Duration, metrics: Result<&str, &str>) -> [Cluster; 1] {
         let metrics = metrics.map(Scrape::parse).map_err(str::to_owned);
-        let vitals = Ok(Vitals { status: StatusResponse::default(), at, metrics, ahead_seconds: None });
-        let seen = Seen { member: Member::default(), endpoint: "here".to_owned(), vitals };
-        [Cluster { id: 9, members: vec![seen] }]
+        let vitals =
+            Ok(Sample { status: StatusResponse::default(), taken_at: at, metrics, clock_offset_seconds: None });
+        let observed = MemberStatus { member: Member::default(), endpoint: "here".to_owned(), sample: vitals };
+        [Cluster { id: 9, members: vec![observed] }]
     }
 
     #[test]
     fn text_from_clients_and_servers_is_escaped_and_capped() {
         let text = format!("\x1b[2J\u{9b}\u{202e}{}", "x".repeat(5000));
         let mut clusters = cluster(Duration::ZERO, Ok(&format!("kelson_prefix_keys{{prefix=\"{text}\"}} 1\n")));
-        let status = &mut clusters[0].members[0].vitals.as_mut().unwrap().status;
+        let status = &mut clusters[0].members[0].sample.as_mut().unwrap().status;
         (status.version, status.errors) = (text.clone(), vec![format!("memberID:1 alarm:{text}")]);
         let member = Member { id: 7, name: text.clone(), ..Default::default() };
-        clusters[0].members.push(Seen { member, endpoint: String::new(), vitals: Err(text) });
-        let shown = frame(&clusters, &[]);
-        assert_eq!(shown.matches(r"\x1b[2J\u{9b}\u{202e}x").count(), 6, "{shown}");
-        assert!(!shown.contains('\x1b') && shown.lines().all(|line| line.chars().count() < 700), "{shown}");
+        clusters[0].members.push(MemberStatus { member, endpoint: String::new(), sample: Err(text) });
+        let output = render_frame(&clusters, &[]);
+        assert_eq!(output.matches(r"\x1b[2J\u{9b}\u{202e}x").count(), 6, "{output}");
+        assert!(!output.contains('\x1b') && output.lines().all(|line| line.chars().count() < 700), "{output}");
     }
 
     #[test]
-    fn a_figure_that_is_no_number_ends_nothing() {
-        let page = "kelson_prefix_keys{prefix=\"a\"} 1\nkelson_prefix_keys{prefix=\"b\"} 1\nkelson_prefix_bytes{prefix=\"a\"} NaN\n";
-        let text = frame(&cluster(Duration::ZERO, Ok(page)), &[]);
+    fn nan_metric_does_not_panic() {
+        let metrics_text = "kelson_prefix_keys{prefix=\"a\"} 1\nkelson_prefix_keys{prefix=\"b\"} 1\nkelson_prefix_bytes{prefix=\"a\"} NaN\n";
+        let text = render_frame(&cluster(Duration::ZERO, Ok(metrics_text)), &[]);
         assert!(text.contains(" a │") && text.contains(" b │"), "{text}");
     }
 
     #[test]
-    fn a_leader_that_is_not_reached_is_named_by_the_others() {
+    fn unreachable_leader_is_named_from_follower_status() {
         let mut clusters = cluster(Duration::ZERO, Ok(""));
-        clusters[0].members[0].vitals.as_mut().unwrap().status.leader = 7;
+        clusters[0].members[0].sample.as_mut().unwrap().status.leader = 7;
         let member = Member { id: 7, name: "a".to_owned(), ..Default::default() };
-        clusters[0].members.push(Seen { member, endpoint: String::new(), vitals: Err("no".to_owned()) });
-        let title = |clusters: &[Cluster]| frame(clusters, &[]).lines().next().unwrap().to_owned();
+        clusters[0].members.push(MemberStatus { member, endpoint: String::new(), sample: Err("no".to_owned()) });
+        let title = |clusters: &[Cluster]| render_frame(clusters, &[]).lines().next().unwrap().to_owned();
         assert_eq!(title(&clusters), "cluster 9: leader a, revision 0, alarms none");
         clusters[0].id = 0;
         assert!(!title(&clusters).contains("nobody answers"), "one does, and it does not know the others");
@@ -251,22 +254,25 @@ mod tests {
 
     /// A page that did not come in time made millions of puts a second of all since the start.
     #[test]
-    fn rates_are_of_what_both_looks_have_seen() {
-        let page = "etcd_mvcc_put_total 7000000\nkelson_prefix_keys{prefix=\"a\"} 1\nkelson_prefix_writes_total{prefix=\"a\"} 7000000\n";
+    fn rates_require_metric_in_both_polls() {
+        let metrics_text = "etcd_mvcc_put_total 7000000\nkelson_prefix_keys{prefix=\"a\"} 1\nkelson_prefix_writes_total{prefix=\"a\"} 7000000\n";
         let other = "etcd_mvcc_put_total 6999000\nkelson_prefix_keys{prefix=\"b\"} 1\n";
-        let now = || cluster(Duration::from_secs(2), Ok(page));
-        let rows = |now: &[Cluster], before| {
-            let text = frame(now, &cluster(Duration::ZERO, before));
+        let current = || cluster(Duration::from_secs(2), Ok(metrics_text));
+        let rows = |current: &[Cluster], previous| {
+            let text = render_frame(current, &cluster(Duration::ZERO, previous));
             let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
             text.lines().filter(|line| line.starts_with("│ ")).map(words).collect::<Vec<_>>()
         };
-        let late = rows(&now(), Err("it took too long"));
-        assert!(late[1].contains("│ 0 B │ 0 │ - │ - │"), "{late:?}");
-        assert_eq!(late[3], "│ a │ 1 │ 0 B │ 0 │ 0 │");
-        let both = rows(&now(), Ok(other));
+        let after_timeout = rows(&current(), Err("it took too long"));
+        assert!(after_timeout[1].contains("│ 0 B │ 0 │ - │ - │"), "{after_timeout:?}");
+        assert_eq!(after_timeout[3], "│ a │ 1 │ 0 B │ 0 │ 0 │");
+        let both = rows(&current(), Ok(other));
         assert!(both[1].contains("│ 0 B │ 0 │ 500 │ - │"), "{both:?}");
         assert_eq!(both[3], "│ a │ 1 │ 0 B │ 0 │ 0 │", "it was not told of before");
-        let unseen = rows(&cluster(Duration::from_secs(2), Err("404")), Ok(page));
-        assert!(unseen[1].ends_with("│ 0 B │ 0 │ - │ - │ - │ - │ - │ - │ - │"), "no load is not known: {unseen:?}");
+        let unavailable = rows(&cluster(Duration::from_secs(2), Err("404")), Ok(metrics_text));
+        assert!(
+            unavailable[1].ends_with("│ 0 B │ 0 │ - │ - │ - │ - │ - │ - │ - │"),
+            "no load is not known: {unavailable:?}"
+        );
     }
 }

@@ -37,62 +37,62 @@ const WAL_DIR: Flag = Flag {
 };
 
 /// Members that are written to are seldom equally far; so often they are asked again, and after this pause.
-const ATTEMPTS: u32 = 20;
-const PAUSE: Duration = Duration::from_millis(500);
+const ATTEMPTS_MAX: u32 = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs the command.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     let flags = [&[ENDPOINTS, WAL_DIR, flags::KEY_FILE, flags::KMS], &session::FLAGS[1..]].concat();
-    let verified = Given::parse(args, &flags).and_then(|given| match given {
+    let result = Given::parse(args, &flags).and_then(|matches| match matches {
         None => Ok((format!("{HELP}\nFlags:\n{}", flags::describe(&flags)), true)),
-        Some(given) => match given.value("endpoints") {
-            None => directory(&given),
-            Some(_) if !given.positional.is_empty() => Err("a directory or --endpoints, not both".to_owned()),
-            Some(endpoints) => members(&given, endpoints),
+        Some(matches) => match matches.value("endpoints") {
+            None => verify_dir(&matches),
+            Some(_) if !matches.positional.is_empty() => Err("a directory or --endpoints, not both".to_owned()),
+            Some(endpoints) => verify_members(&matches, endpoints),
         },
     });
-    match verified {
-        Ok((text, is_well)) => match crate::print(&text) {
-            ExitCode::SUCCESS if is_well => ExitCode::SUCCESS,
+    match result {
+        Ok((text, passed)) => match crate::print(&text) {
+            ExitCode::SUCCESS if passed => ExitCode::SUCCESS,
             _ => ExitCode::FAILURE,
         },
-        Err(reason) => crate::complain(&format!("error: {reason}\nsee: kelson verify --help")),
+        Err(reason) => crate::print_error(&format!("error: {reason}\nsee: kelson verify --help")),
     }
 }
 
 /// What to print, and whether all is well.
-fn directory(given: &Given) -> Result<(String, bool), String> {
-    let findings = verify(Path::new(given.file()?), given.value("wal-dir").map(Path::new), &given.encryption())?;
-    let lines = findings.iter().map(|Finding { what, found }| match found {
-        Ok(holds) => format!("whole    {what}: {holds}\n"),
+fn verify_dir(matches: &Given) -> Result<(String, bool), String> {
+    let findings = verify(Path::new(matches.file()?), matches.value("wal-dir").map(Path::new), &matches.encryption())?;
+    let lines = findings.iter().map(|Finding { component: what, result: found }| match found {
+        Ok(summary) => format!("whole    {what}: {summary}\n"),
         Err(reason) => format!("DAMAGED  {what}: {reason}\n"),
     });
-    Ok((lines.collect(), findings.iter().all(|finding| finding.found.is_ok())))
+    Ok((lines.collect(), findings.iter().all(|finding| finding.result.is_ok())))
 }
 
-fn members(given: &Given, endpoints: &str) -> Result<(String, bool), String> {
-    let sources = Source::each(given, endpoints)?;
+fn verify_members(matches: &Given, endpoints: &str) -> Result<(String, bool), String> {
+    let sources = Source::for_endpoints(matches, endpoints)?;
     if sources.len() < 2 {
         return Err("one member cannot be compared: give the --endpoints of all".to_owned());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| format!("cannot start the runtime: {error}"))?.block_on(compare(&sources))
+    runtime.map_err(|error| format!("cannot start the runtime: {error}"))?.block_on(compare_hashes(&sources))
 }
 
-async fn compare(sources: &[Source]) -> Result<(String, bool), String> {
+async fn compare_hashes(sources: &[Source]) -> Result<(String, bool), String> {
     let mut sessions = Vec::new();
     for source in sources {
         sessions.push((source, source.log_in().await?));
     }
-    for _ in 0..ATTEMPTS {
+    for _ in 0..ATTEMPTS_MAX {
         let mut revision = i64::MAX;
         for (source, session) in &sessions {
-            revision = revision.min(newest(source, session).await?);
+            revision = revision.min(fetch_revision(source, session).await?);
         }
         let mut hashes = Vec::new();
         for (source, session) in &sessions {
-            let ask = session.ask(pb::HashKvRequest { revision });
-            let hash = MaintenanceClient::new(session.channel.clone()).hash_kv(ask).await;
+            let request = session.request(pb::HashKvRequest { revision });
+            let hash = MaintenanceClient::new(session.channel.clone()).hash_kv(request).await;
             hashes.push((source, hash.map(tonic::Response::into_inner)));
         }
         // Compacted or applied meanwhile, on some of them; whoever refuses for another reason refuses again.
@@ -101,7 +101,7 @@ async fn compare(sources: &[Source]) -> Result<(String, bool), String> {
         let is_comparable =
             compactions.is_some_and(|compactions| compactions.iter().all(|compaction| *compaction == compactions[0]));
         if !is_comparable {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
         let hashes: Vec<_> = hashes.iter().filter_map(|(source, hash)| Some((source, hash.as_ref().ok()?))).collect();
@@ -119,8 +119,8 @@ async fn compare(sources: &[Source]) -> Result<(String, bool), String> {
 }
 
 /// How far a member is.
-async fn newest(source: &Source, session: &Session) -> Result<i64, String> {
-    let status = MaintenanceClient::new(session.channel.clone()).status(session.ask(pb::StatusRequest {})).await;
-    let status = status.map_err(|status| source.refusal(&status))?.into_inner();
+async fn fetch_revision(source: &Source, session: &Session) -> Result<i64, String> {
+    let status = MaintenanceClient::new(session.channel.clone()).status(session.request(pb::StatusRequest {})).await;
+    let status = status.map_err(|status| source.describe_error(&status))?.into_inner();
     Ok(status.header.map_or(0, |header| header.revision))
 }

@@ -5,8 +5,8 @@ use kelson::proto::etcdserverpb::{
 };
 
 use super::client;
-use super::print::Text;
-use crate::args::{Command, ExitError, Given, print};
+use super::print::Output;
+use crate::args::{Command, ExitError, Matches, print};
 
 /// `auth`.
 pub const AUTH: Command = Command {
@@ -14,24 +14,24 @@ pub const AUTH: Command = Command {
     usage: "<enable or disable>",
     short: "Enable or disable authentication. Use `etcdctl auth --help` to see subcommands",
     long: "Enable or disable authentication",
-    group: super::USERS,
+    group: super::GROUP_AUTH,
     commands: &[
         &Command {
             name: "enable",
             short: "Enables authentication",
-            run: Some(|given| Box::pin(enable(given))),
+            run: Some(|matches| Box::pin(enable(matches))),
             ..Command::EMPTY
         },
         &Command {
             name: "disable",
             short: "Disables authentication",
-            run: Some(|given| Box::pin(disable(given))),
+            run: Some(|matches| Box::pin(disable(matches))),
             ..Command::EMPTY
         },
         &Command {
             name: "status",
             short: "Returns authentication status",
-            run: Some(|given| Box::pin(status(given))),
+            run: Some(|matches| Box::pin(status(matches))),
             ..Command::EMPTY
         },
     ],
@@ -41,46 +41,50 @@ pub const AUTH: Command = Command {
 const ROOT: &str = "root";
 const ROOT_WITHOUT_ROLE: &str = "etcdserver: root user does not have root role";
 
-fn no_arguments(given: &Given, name: &str) -> Result<(), ExitError> {
-    match given.args.is_empty() {
+fn require_no_args(matches: &Matches, name: &str) -> Result<(), ExitError> {
+    match matches.args.is_empty() {
         true => Ok(()),
         false => Err(ExitError::args(format!("auth {name} command does not accept any arguments"))),
     }
 }
 
-async fn enable(given: Given) -> Result<(), ExitError> {
-    no_arguments(&given, "enable")?;
-    let (client, _) = client::open(&given).await?;
-    let enable =
-        async || client.once(async |session| session.auth().auth_enable(session.ask(AuthEnableRequest {})).await).await;
+async fn enable(matches: Matches) -> Result<(), ExitError> {
+    require_no_args(&matches, "enable")?;
+    let (client, _) = client::open(&matches).await?;
+    let enable = async || {
+        client.call_once(async |session| session.auth().auth_enable(session.request(AuthEnableRequest {})).await).await
+    };
     match enable().await {
-        Err(error) if error.says(ROOT_WITHOUT_ROLE) => {
+        Err(error) if error.has_message(ROOT_WITHOUT_ROLE) => {
             let role = AuthRoleAddRequest { name: ROOT.into() };
-            client.once(async |session| session.auth().role_add(session.ask(role.clone())).await).await?;
+            client.call_once(async |session| session.auth().role_add(session.request(role.clone())).await).await?;
             let grant = AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
-            client.once(async |session| session.auth().user_grant_role(session.ask(grant.clone())).await).await?;
+            client
+                .call_once(async |session| session.auth().user_grant_role(session.request(grant.clone())).await)
+                .await?;
             enable().await?;
         }
-        enabled => drop(enabled?),
+        result => drop(result?),
     }
     print("Authentication Enabled\n")
 }
 
-async fn disable(given: Given) -> Result<(), ExitError> {
-    no_arguments(&given, "disable")?;
-    let (client, _) = client::open(&given).await?;
-    client.once(async |session| session.auth().auth_disable(session.ask(AuthDisableRequest {})).await).await?;
+async fn disable(matches: Matches) -> Result<(), ExitError> {
+    require_no_args(&matches, "disable")?;
+    let (client, _) = client::open(&matches).await?;
+    client.call_once(async |session| session.auth().auth_disable(session.request(AuthDisableRequest {})).await).await?;
     print("Authentication Disabled\n")
 }
 
-async fn status(given: Given) -> Result<(), ExitError> {
-    no_arguments(&given, "status")?;
-    let (client, printer) = client::open(&given).await?;
-    let answer =
-        client.once(async |session| session.auth().auth_status(session.ask(AuthStatusRequest {})).await).await?;
-    let simple = |text: &mut Text| {
-        text.line(format!("Authentication Status: {}", answer.enabled));
-        text.line(format!("AuthRevision: {}", answer.auth_revision));
+async fn status(matches: Matches) -> Result<(), ExitError> {
+    require_no_args(&matches, "status")?;
+    let (client, printer) = client::open(&matches).await?;
+    let response = client
+        .call_once(async |session| session.auth().auth_status(session.request(AuthStatusRequest {})).await)
+        .await?;
+    let simple = |text: &mut Output| {
+        text.line(format!("Authentication Status: {}", response.enabled));
+        text.line(format!("AuthRevision: {}", response.auth_revision));
     };
-    printer.show("AuthStatusResponse", &answer, simple, None)
+    printer.print("AuthStatusResponse", &response, simple, None)
 }

@@ -12,7 +12,7 @@ use kelson::proto::v3lockpb::lock_client::LockClient;
 
 use super::client::{self, Client};
 use super::{exec, get, lease};
-use crate::args::{Command, ExitError, Given, int, switch};
+use crate::args::{Command, ExitError, Matches, int, switch};
 use crate::process::signals;
 
 /// `lock`.
@@ -20,9 +20,9 @@ pub const LOCK: Command = Command {
     name: "lock",
     usage: "<lockname> [exec-command arg1 arg2 ...]",
     short: "Acquires a named lock",
-    group: super::CONCURRENCY,
+    group: super::GROUP_CONCURRENCY,
     flags: &[int("ttl", "10", "timeout for session")],
-    run: Some(|given| Box::pin(lock(given))),
+    run: Some(|matches| Box::pin(lock(matches))),
     ..Command::EMPTY
 };
 
@@ -31,31 +31,32 @@ pub const ELECT: Command = Command {
     name: "elect",
     usage: "<election-name> [proposal]",
     short: "Observes and participates in leader election",
-    group: super::CONCURRENCY,
+    group: super::GROUP_CONCURRENCY,
     flags: &[switch("listen", "observation mode").short('l')],
-    run: Some(|given| Box::pin(elect(given))),
+    run: Some(|matches| Box::pin(elect(matches))),
     ..Command::EMPTY
 };
 
 /// Seconds after which somebody else may have his turn when a holder is gone, unless he says otherwise.
-const SESSION_TTL: i64 = 60;
+const SESSION_TTL_SECONDS: i64 = 60;
 /// What Go says of a wait that a signal ended.
 const CANCELED: &str = "context canceled";
 
-async fn lock(given: Given) -> Result<(), ExitError> {
-    let Some((name, program)) = given.args.split_first() else {
+async fn lock(matches: Matches) -> Result<(), ExitError> {
+    let Some((name, program)) = matches.args.split_first() else {
         return Err(ExitError::args("lock takes a lock name argument and an optional command to execute"));
     };
-    let (client, printer) = client::open(&given).await?;
-    let held = async |lease| {
+    let (client, printer) = client::open(&matches).await?;
+    let hold_lock = async |lease| {
         // Before there is a lease, a signal simply ends the program.
-        let mut asked = Box::pin(signals::asked());
+        let mut shutdown = Box::pin(signals::shutdown_requested());
         let request = LockRequest { name: name.clone(), lease };
-        let lock = client
-            .persist(async |session| LockClient::new(session.channel.clone()).lock(session.ask(request.clone())).await);
+        let lock = client.call_unbounded(async |session| {
+            LockClient::new(session.channel.clone()).lock(session.request(request.clone())).await
+        });
         let locked = tokio::select! {
             locked = lock => locked?,
-            _ = &mut asked => return Err(ExitError::error(CANCELED)),
+            _ = &mut shutdown => return Err(ExitError::error(CANCELED)),
         };
         if !program.is_empty() {
             let revision = locked.header.unwrap_or_default().revision;
@@ -64,23 +65,23 @@ async fn lock(given: Given) -> Result<(), ExitError> {
             // Whoever ends this process ends that one as well; until it has, nobody else may have the lock.
             return exec::run(program, environment).await;
         }
-        let shown = read(&client, locked.key).await?;
-        if shown.kvs.is_empty() {
+        let lock_key = read_key(&client, locked.key).await?;
+        if lock_key.kvs.is_empty() {
             return Err(ExitError::error("lock lost on init"));
         }
-        get::show(&printer, &shown)?;
-        asked.await;
+        get::print_range(&printer, &lock_key)?;
+        shutdown.await;
         Ok(())
     };
     // A program that runs is waited for in any case.
-    let expired = program.is_empty().then_some("session expired");
-    let ttl = Some(given.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(SESSION_TTL);
-    with_lease(&client, ttl, expired, held).await
+    let expiry_error = program.is_empty().then_some("session expired");
+    let ttl = Some(matches.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(SESSION_TTL_SECONDS);
+    with_lease(&client, ttl, expiry_error, hold_lock).await
 }
 
-async fn elect(given: Given) -> Result<(), ExitError> {
-    let listens = given.is_on("listen");
-    let (name, proposal) = match &given.args[..] {
+async fn elect(matches: Matches) -> Result<(), ExitError> {
+    let listens = matches.is_on("listen");
+    let (name, proposal) = match &matches.args[..] {
         [name] if listens => (name.clone(), None),
         [_] => return Err(ExitError::args("no proposal argument but -l not set")),
         [_, _] if listens => return Err(ExitError::args("proposal given but -l is set")),
@@ -90,40 +91,40 @@ async fn elect(given: Given) -> Result<(), ExitError> {
             return Err(ExitError::args(reason));
         }
     };
-    let (client, printer) = client::open(&given).await?;
+    let (client, printer) = client::open(&matches).await?;
     let Some(value) = proposal else {
         return tokio::select! {
-            lost = observe(&client, &name, |leader| get::show(&printer, &leader)) => lost,
-            _ = signals::asked() => Ok(()),
+            result = observe(&client, &name, |leader| get::print_range(&printer, &leader)) => result,
+            _ = signals::shutdown_requested() => Ok(()),
         };
     };
-    let leads = async |lease| {
-        let mut asked = Box::pin(signals::asked());
+    let lead = async |lease| {
+        let mut shutdown = Box::pin(signals::shutdown_requested());
         let request = CampaignRequest { name, lease, value };
-        let campaign = client.persist(async |session| {
-            ElectionClient::new(session.channel.clone()).campaign(session.ask(request.clone())).await
+        let campaign = client.call_unbounded(async |session| {
+            ElectionClient::new(session.channel.clone()).campaign(session.request(request.clone())).await
         });
         let elected = tokio::select! {
             elected = campaign => elected?,
-            _ = &mut asked => return Err(ExitError::error(CANCELED)),
+            _ = &mut shutdown => return Err(ExitError::error(CANCELED)),
         };
-        get::show(&printer, &read(&client, elected.leader.unwrap_or_default().key).await?)?;
-        asked.await;
+        get::print_range(&printer, &read_key(&client, elected.leader.unwrap_or_default().key).await?)?;
+        shutdown.await;
         Ok(())
     };
-    with_lease(&client, SESSION_TTL, Some("elect: session expired"), leads).await
+    with_lease(&client, SESSION_TTL_SECONDS, Some("elect: session expired"), lead).await
 }
 
 /// Tells of every leader, until there is nobody to ask.
 async fn observe(
     client: &Client,
     name: &Bytes,
-    mut tell: impl FnMut(RangeResponse) -> Result<(), ExitError>,
+    mut on_leader: impl FnMut(RangeResponse) -> Result<(), ExitError>,
 ) -> Result<(), ExitError> {
     loop {
         let mut leaders = client
-            .persist(async |session| {
-                let request = session.ask(LeaderRequest { name: name.clone() });
+            .call_unbounded(async |session| {
+                let request = session.request(LeaderRequest { name: name.clone() });
                 ElectionClient::new(session.channel.clone()).observe(request).await
             })
             .await?;
@@ -131,12 +132,12 @@ async fn observe(
             match leaders.message().await.map_err(client::Error::Refused) {
                 Ok(Some(leader)) => {
                     let kvs = leader.kv.into_iter().collect();
-                    tell(RangeResponse { header: leader.header, kvs, ..Default::default() })?;
+                    on_leader(RangeResponse { header: leader.header, kvs, ..Default::default() })?;
                 }
                 Ok(None) => return Err(ExitError::error("elect: observer lost")),
                 // Others know as well.
-                Err(error) if error.is_passing() => {
-                    drop(client.renew().await);
+                Err(error) if error.is_transient() => {
+                    drop(client.reconnect().await);
                     break;
                 }
                 Err(error) => return Err(error.into()),
@@ -145,9 +146,9 @@ async fn observe(
     }
 }
 
-async fn read(client: &Client, key: Bytes) -> Result<RangeResponse, client::Error> {
+async fn read_key(client: &Client, key: Bytes) -> Result<RangeResponse, client::Error> {
     let request = RangeRequest { key, ..RangeRequest::default() };
-    client.persist(async |session| session.kv().range(session.ask(request.clone())).await).await
+    client.call_unbounded(async |session| session.kv().range(session.request(request.clone())).await).await
 }
 
 /// Does something while a lease is kept alive, for which it waits as long as it takes; whatever hangs on it is gone afterwards.
@@ -155,28 +156,29 @@ async fn read(client: &Client, key: Bytes) -> Result<RangeResponse, client::Erro
 async fn with_lease(
     client: &Client,
     ttl: i64,
-    expired: Option<&str>,
-    held: impl AsyncFnOnce(i64) -> Result<(), ExitError>,
+    expiry_error: Option<&str>,
+    body: impl AsyncFnOnce(i64) -> Result<(), ExitError>,
 ) -> Result<(), ExitError> {
     let request = LeaseGrantRequest { ttl, id: 0 };
-    let granted = client.persist(async |session| session.lease().lease_grant(session.ask(request)).await).await?;
-    let (id, lasts) = (granted.id, Duration::from_secs(granted.ttl.unsigned_abs()));
-    let ended = async {
-        let kept = lease::keep(client, id, lasts, |_| Ok(())).await;
-        match expired {
-            Some(expired) => kept.err().unwrap_or_else(|| ExitError::error(expired)),
+    let granted =
+        client.call_unbounded(async |session| session.lease().lease_grant(session.request(request)).await).await?;
+    let (id, lifetime) = (granted.id, Duration::from_secs(granted.ttl.unsigned_abs()));
+    let keepalive = async {
+        let result = lease::keep_alive_loop(client, id, lifetime, |_| Ok(())).await;
+        match expiry_error {
+            Some(expiry_error) => result.err().unwrap_or_else(|| ExitError::error(expiry_error)),
             None => std::future::pending().await,
         }
     };
     let outcome = tokio::select! {
-        outcome = held(id) => outcome,
-        failure = ended => return Err(failure),
+        outcome = body(id) => outcome,
+        failure = keepalive => return Err(failure),
     };
     let request = LeaseRevokeRequest { id };
-    let revoked = client.persist(async |session| session.lease().lease_revoke(session.ask(request)).await);
-    match tokio::time::timeout(lasts, revoked).await {
+    let revoked = client.call_unbounded(async |session| session.lease().lease_revoke(session.request(request)).await);
+    match tokio::time::timeout(lifetime, revoked).await {
         // It may have ended by itself.
-        Ok(Err(error)) if !error.says(lease::NOT_FOUND) => outcome.and(Err(error.into())),
+        Ok(Err(error)) if !error.has_message(lease::NOT_FOUND) => outcome.and(Err(error.into())),
         Ok(_) | Err(_) => outcome,
     }
 }

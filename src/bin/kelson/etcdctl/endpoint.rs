@@ -10,10 +10,10 @@ use kelson::proto::etcdserverpb::{
 
 use super::client::{Client, Error, Settings};
 use super::json;
-use super::print::{Format, Text};
-use super::refresh::{self, Sheet, WATCH};
+use super::print::{Format, Output};
+use super::refresh::{self, Report, WATCH};
 use crate::args::quote::quote;
-use crate::args::{Command, ExitError, Given, int, note, print, switch};
+use crate::args::{Command, ExitError, Matches, int, print, print_stderr, switch};
 use crate::table::table;
 
 /// `endpoint`.
@@ -21,14 +21,14 @@ pub const ENDPOINT: Command = Command {
     name: "endpoint",
     short: "Endpoint related commands. Use `etcdctl endpoint --help` to see subcommands",
     long: "Endpoint related commands",
-    group: super::MAINTENANCE,
-    inherited: &[CLUSTER],
+    group: super::GROUP_MAINTENANCE,
+    persistent_flags: &[CLUSTER],
     commands: &[
         &Command {
             name: "health",
             short: "Checks the healthiness of endpoints specified in `--endpoints` flag",
             flags: &[WATCH],
-            run: Some(|given| Box::pin(refresh::run(given, health, look_at_health))),
+            run: Some(|matches| Box::pin(refresh::run(matches, health, poll_health))),
             ..Command::EMPTY
         },
         &Command {
@@ -38,14 +38,14 @@ pub const ENDPOINT: Command = Command {
                    endpoint.\nThe items in the lists are endpoint, ID, version, db size, is leader, is learner, raft \
                    term, raft index, raft applied index, errors.\n",
             flags: &[WATCH],
-            run: Some(|given| Box::pin(refresh::run(given, status, look_at_status))),
+            run: Some(|matches| Box::pin(refresh::run(matches, status, poll_status))),
             ..Command::EMPTY
         },
         &Command {
             name: "hashkv",
             short: "Prints the KV history hash for each endpoint in --endpoints",
             flags: &[int("rev", "0", "maximum revision to hash (default: latest revision)"), WATCH],
-            run: Some(|given| Box::pin(refresh::run(given, hash_kv, look_at_hashes))),
+            run: Some(|matches| Box::pin(refresh::run(matches, hash_kv, poll_hashes))),
             ..Command::EMPTY
         },
     ],
@@ -55,7 +55,7 @@ pub const ENDPOINT: Command = Command {
 /// Asks for all members instead of those that are named.
 pub const CLUSTER: crate::args::Flag = switch("cluster", "use all endpoints from the cluster member list");
 
-const DENIED: &str = "etcdserver: permission denied";
+const PERMISSION_DENIED: &str = "etcdserver: permission denied";
 
 struct Health {
     endpoint: String,
@@ -64,21 +64,21 @@ struct Health {
     error: String,
 }
 
-async fn health(given: Given) -> Result<(), ExitError> {
-    let settings = Settings::new(&given).await?;
-    let checked = check_all(&settings).await?;
-    let mut text = Text::default();
+async fn health(matches: Matches) -> Result<(), ExitError> {
+    let settings = Settings::new(&matches).await?;
+    let results = check_all(&settings).await?;
+    let mut text = Output::default();
     match settings.printer.format {
         Format::Simple => {
-            for Health { endpoint, took, error } in &checked {
+            for Health { endpoint, took, error } in &results {
                 match error.as_str() {
                     "" => text.line(format!("{endpoint} is healthy: successfully committed proposal: took = {took}")),
-                    error => note(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}")),
+                    error => print_stderr(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}")),
                 }
             }
         }
         Format::Fields => {
-            for Health { endpoint, took, error } in &checked {
+            for Health { endpoint, took, error } in &results {
                 text.field("Endpoint", quote(endpoint));
                 text.field("Health", error.is_empty());
                 text.field("Took", took);
@@ -86,27 +86,27 @@ async fn health(given: Given) -> Result<(), ExitError> {
                 text.line("");
             }
         }
-        Format::Json => text.line(json::list(checked.iter().map(Health::in_json))),
-        Format::Table => text.add(table(&HEALTH_TITLES, &checked.iter().map(Health::row).collect::<Vec<_>>())),
+        Format::Json => text.line(json::list(results.iter().map(Health::to_json))),
+        Format::Table => text.push(table(&HEALTH_COLUMNS, &results.iter().map(Health::row).collect::<Vec<_>>())),
         Format::Protobuf => return Err(settings.printer.unsupported()),
     }
     print(text.0)?;
-    let is_healthy = checked.iter().all(|one| one.error.is_empty());
+    let is_healthy = results.iter().all(|entry| entry.error.is_empty());
     if is_healthy { Ok(()) } else { Err(ExitError::error("unhealthy cluster")) }
 }
 
-async fn look_at_health(settings: &Settings) -> Result<Sheet, ExitError> {
-    Ok(Sheet::new(&HEALTH_TITLES, check_all(settings).await?.iter().map(Health::row)))
+async fn poll_health(settings: &Settings) -> Result<Report, ExitError> {
+    Ok(Report::new(&HEALTH_COLUMNS, check_all(settings).await?.iter().map(Health::row)))
 }
 
-const HEALTH_TITLES: [&str; 4] = ["endpoint", "health", "took", "error"];
+const HEALTH_COLUMNS: [&str; 4] = ["endpoint", "health", "took", "error"];
 
 impl Health {
     fn row(&self) -> Vec<String> {
         vec![self.endpoint.clone(), self.error.is_empty().to_string(), self.took.clone(), self.error.clone()]
     }
 
-    fn in_json(&self) -> String {
+    fn to_json(&self) -> String {
         let mut fields = vec![
             ("endpoint", json::string(&self.endpoint)),
             ("health", self.error.is_empty().to_string()),
@@ -120,7 +120,7 @@ impl Health {
 }
 
 async fn check_all(settings: &Settings) -> Result<Vec<Health>, ExitError> {
-    let endpoints = settings.each().await?;
+    let endpoints = settings.target_endpoints().await?;
     Ok(join_all(endpoints.into_iter().map(|endpoint| check(settings, endpoint))).await)
 }
 
@@ -135,62 +135,63 @@ async fn check(settings: &Settings, endpoint: String) -> Health {
     let took = go_duration(clock.now());
     let error = match read {
         // Whoever may not read the key was told so by a member that works.
-        Err(error) if !error.says(DENIED) => error.to_string(),
-        Ok(_) | Err(_) => alarms(&client).await,
+        Err(error) if !error.has_message(PERMISSION_DENIED) => error.to_string(),
+        Ok(_) | Err(_) => describe_alarms(&client).await,
     };
     Health { endpoint, took, error }
 }
 
-async fn alarms(client: &Client) -> String {
+async fn describe_alarms(client: &Client) -> String {
     let request = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
-    let answer = client.repeat(async |session| session.maintenance().alarm(session.ask(request)).await).await;
-    match answer {
+    let response =
+        client.call_idempotent(async |session| session.maintenance().alarm(session.request(request)).await).await;
+    match response {
         Err(_) => "Unable to fetch the alarm list".to_owned(),
-        Ok(answer) if answer.alarms.is_empty() => String::new(),
-        Ok(answer) => {
+        Ok(response) if response.alarms.is_empty() => String::new(),
+        Ok(response) => {
             let name = |alarm: AlarmType| match alarm {
                 AlarmType::Nospace => "NOSPACE ",
                 AlarmType::Corrupt => "CORRUPT ",
                 AlarmType::None => "UNKNOWN ",
             };
-            format!("Active Alarm(s): {}", answer.alarms.iter().map(|one| name(one.alarm())).collect::<String>())
+            format!("Active Alarm(s): {}", response.alarms.iter().map(|entry| name(entry.alarm())).collect::<String>())
         }
     }
 }
 
 /// Asks one endpoint after the other; who does not answer is named, and makes the end a bad one.
-async fn ask_each<T>(
+async fn query_each<T>(
     settings: &Settings,
-    what: &str,
-    ask: impl AsyncFn(&Client) -> Result<T, Error>,
+    subject: &str,
+    query: impl AsyncFn(&Client) -> Result<T, Error>,
 ) -> Result<(Vec<(String, T)>, Option<ExitError>), ExitError> {
-    let (mut answers, mut failure) = (Vec::new(), None);
-    for endpoint in settings.each().await? {
+    let (mut responses, mut failure) = (Vec::new(), None);
+    for endpoint in settings.target_endpoints().await? {
         let client = settings.client(std::slice::from_ref(&endpoint)).await?;
-        match ask(&client).await {
-            Ok(answer) => answers.push((endpoint, answer)),
+        match query(&client).await {
+            Ok(response) => responses.push((endpoint, response)),
             Err(error) => {
-                note(&format!("Failed to get the {what} of endpoint {endpoint} ({error})"));
+                print_stderr(&format!("Failed to get the {subject} of endpoint {endpoint} ({error})"));
                 failure = Some(ExitError::from(error));
             }
         }
     }
-    Ok((answers, failure))
+    Ok((responses, failure))
 }
 
-async fn status(given: Given) -> Result<(), ExitError> {
-    let settings = Settings::new(&given).await?;
-    let (answers, failure) = ask_each(&settings, "status", async |client| client.status().await).await?;
+async fn status(matches: Matches) -> Result<(), ExitError> {
+    let settings = Settings::new(&matches).await?;
+    let (responses, failure) = query_each(&settings, "status", async |client| client.status().await).await?;
     let printer = &settings.printer;
-    let mut text = Text::default();
-    let rows: Vec<_> = answers.iter().map(|(endpoint, status)| status_row(endpoint, status)).collect();
+    let mut text = Output::default();
+    let rows: Vec<_> = responses.iter().map(|(endpoint, status)| status_row(endpoint, status)).collect();
     match printer.format {
         Format::Simple => rows.iter().for_each(|row| text.line(row.join(", "))),
-        Format::Table => text.add(table(&TITLES, &rows)),
-        Format::Json => text.line(in_json(&answers, "Status", "etcdserverpb.StatusResponse")),
+        Format::Table => text.push(table(&STATUS_COLUMNS, &rows)),
+        Format::Json => text.line(responses_to_json(&responses, "Status", "etcdserverpb.StatusResponse")),
         Format::Fields => {
-            for (endpoint, status) in &answers {
-                printer.header(&mut text, status.header.as_ref());
+            for (endpoint, status) in &responses {
+                printer.write_header(&mut text, status.header.as_ref());
                 status_fields(&mut text, endpoint, status);
             }
         }
@@ -201,11 +202,11 @@ async fn status(given: Given) -> Result<(), ExitError> {
     failure.map_or(Ok(()), |failure| Err(ExitError::silent(failure.code)))
 }
 
-async fn look_at_status(settings: &Settings) -> Result<Sheet, ExitError> {
-    refresh::ask_each(settings, &TITLES, async |client| client.status().await, status_row).await
+async fn poll_status(settings: &Settings) -> Result<Report, ExitError> {
+    refresh::query_each(settings, &STATUS_COLUMNS, async |client| client.status().await, status_row).await
 }
 
-const TITLES: [&str; 16] = [
+const STATUS_COLUMNS: [&str; 16] = [
     "endpoint",
     "ID",
     "version",
@@ -249,7 +250,7 @@ fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {
     ]
 }
 
-fn status_fields(text: &mut Text, endpoint: &str, status: &StatusResponse) {
+fn status_fields(text: &mut Output, endpoint: &str, status: &StatusResponse) {
     let downgrade = status.downgrade_info.clone().unwrap_or_default();
     text.field("Version", quote(&status.version));
     text.field("StorageVersion", quote(&status.storage_version));
@@ -267,19 +268,19 @@ fn status_fields(text: &mut Text, endpoint: &str, status: &StatusResponse) {
     text.line("");
 }
 
-async fn hash_kv(given: Given) -> Result<(), ExitError> {
-    let settings = Settings::new(&given).await?;
-    let revision = given.int("rev");
-    let (answers, failure) = ask_each(&settings, "hash", async |client| hash(client, revision).await).await?;
-    let rows: Vec<_> = answers.iter().map(|(endpoint, hash)| hash_row(endpoint, hash)).collect();
-    let mut text = Text::default();
+async fn hash_kv(matches: Matches) -> Result<(), ExitError> {
+    let settings = Settings::new(&matches).await?;
+    let revision = matches.int("rev");
+    let (responses, failure) = query_each(&settings, "hash", async |client| fetch_hash(client, revision).await).await?;
+    let rows: Vec<_> = responses.iter().map(|(endpoint, hash)| hash_row(endpoint, hash)).collect();
+    let mut text = Output::default();
     match settings.printer.format {
         Format::Simple => rows.iter().for_each(|row| text.line(row.join(", "))),
-        Format::Table => text.add(table(&HASH_TITLES, &rows)),
-        Format::Json => text.line(in_json(&answers, "HashKV", "etcdserverpb.HashKVResponse")),
+        Format::Table => text.push(table(&HASH_COLUMNS, &rows)),
+        Format::Json => text.line(responses_to_json(&responses, "HashKV", "etcdserverpb.HashKVResponse")),
         Format::Fields => {
-            for (endpoint, hash) in &answers {
-                settings.printer.header(&mut text, hash.header.as_ref());
+            for (endpoint, hash) in &responses {
+                settings.printer.write_header(&mut text, hash.header.as_ref());
                 text.field("Endpoint", quote(endpoint));
                 text.field("Hash", hash.hash);
                 text.field("HashRevision", hash.hash_revision);
@@ -292,29 +293,29 @@ async fn hash_kv(given: Given) -> Result<(), ExitError> {
     failure.map_or(Ok(()), Err)
 }
 
-async fn look_at_hashes(settings: &Settings) -> Result<Sheet, ExitError> {
-    let revision = settings.given.int("rev");
-    refresh::ask_each(settings, &HASH_TITLES, async |client| hash(client, revision).await, hash_row).await
+async fn poll_hashes(settings: &Settings) -> Result<Report, ExitError> {
+    let revision = settings.matches.int("rev");
+    refresh::query_each(settings, &HASH_COLUMNS, async |client| fetch_hash(client, revision).await, hash_row).await
 }
 
-const HASH_TITLES: [&str; 3] = ["endpoint", "hash", "hash_revision"];
+const HASH_COLUMNS: [&str; 3] = ["endpoint", "hash", "hash_revision"];
 
 fn hash_row(endpoint: &str, hash: &HashKvResponse) -> Vec<String> {
     vec![endpoint.to_owned(), hash.hash.to_string(), hash.hash_revision.to_string()]
 }
 
-async fn hash(client: &Client, revision: i64) -> Result<HashKvResponse, Error> {
+async fn fetch_hash(client: &Client, revision: i64) -> Result<HashKvResponse, Error> {
     let request = HashKvRequest { revision };
-    client.repeat(async |session| session.maintenance().hash_kv(session.ask(request)).await).await
+    client.call_idempotent(async |session| session.maintenance().hash_kv(session.request(request)).await).await
 }
 
 /// A list of endpoints and their answers; nothing at all if nobody answered.
-fn in_json<M: prost::Message>(answers: &[(String, M)], title: &str, name: &str) -> String {
-    if answers.is_empty() {
+fn responses_to_json<M: prost::Message>(responses: &[(String, M)], field: &str, name: &str) -> String {
+    if responses.is_empty() {
         return "null".to_owned();
     }
-    let answer = |(endpoint, answer): &(String, M)| {
-        json::object(&[("Endpoint", json::string(endpoint)), (title, json::message(name, answer))])
+    let response = |(endpoint, response): &(String, M)| {
+        json::object(&[("Endpoint", json::string(endpoint)), (field, json::message(name, response))])
     };
-    json::list(answers.iter().map(answer))
+    json::list(responses.iter().map(response))
 }

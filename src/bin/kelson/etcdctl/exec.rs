@@ -10,13 +10,13 @@ use bytes::Bytes;
 
 use crate::args::quote::quote;
 use crate::args::{ExitError, exit};
-use crate::etcdutl::gos_words;
+use crate::etcdutl::go_error_text;
 
 /// Go's exit code for a program that a signal ended.
-const ENDED_BY_SIGNAL: u8 = 255;
+const EXIT_SIGNALED: u8 = 255;
 
 /// As Go calls them.
-const SIGNALS: [(i32, &str); 11] = [
+const SIGNAL_NAMES: [(i32, &str); 11] = [
     (1, "hangup"),
     (2, "interrupt"),
     (3, "quit"),
@@ -32,30 +32,30 @@ const SIGNALS: [(i32, &str); 11] = [
 
 /// Runs a program to its end; why that was a bad one is told in Go's words, with its exit code.
 pub async fn run(
-    words: &[Bytes],
+    argv: &[Bytes],
     environment: impl IntoIterator<Item = (&'static str, String)>,
 ) -> Result<(), ExitError> {
-    let text = |word: &Bytes| OsStr::from_bytes(word).to_owned();
-    let (name, arguments) = words.split_first().expect("whoever runs a program names it");
-    let mut program = Command::new(text(name));
-    program.args(arguments.iter().map(text)).envs(environment).stdin(Stdio::null());
+    let to_os_string = |arg: &Bytes| OsStr::from_bytes(arg).to_owned();
+    let (name, arguments) = argv.split_first().expect("whoever runs a program names it");
+    let mut program = Command::new(to_os_string(name));
+    program.args(arguments.iter().map(to_os_string)).envs(environment).stdin(Stdio::null());
     match tokio::task::spawn_blocking(move || program.status()).await.map_err(ExitError::error)? {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(ended(status)),
+        Ok(status) => Err(exit_error(status)),
         Err(error) if error.kind() == io::ErrorKind::NotFound && !name.contains(&b'/') => {
             Err(ExitError::error(format!("exec: {}: executable file not found in $PATH", quote(name))))
         }
-        Err(error) => Err(ExitError::error(format!("fork/exec {}: {}", name.escape_ascii(), gos_words(&error)))),
+        Err(error) => Err(ExitError::error(format!("fork/exec {}: {}", name.escape_ascii(), go_error_text(&error)))),
     }
 }
 
-fn ended(status: ExitStatus) -> ExitError {
+fn exit_error(status: ExitStatus) -> ExitError {
     match (status.code(), status.signal()) {
         (Some(code), _) => ExitError::new(u8::try_from(code).unwrap_or(exit::ERROR), format!("exit status {code}")),
         (None, signal) => {
             let signal = signal.unwrap_or_default();
-            let name = SIGNALS.iter().find(|(number, _)| *number == signal).map(|(_, name)| (*name).to_owned());
-            ExitError::new(ENDED_BY_SIGNAL, format!("signal: {}", name.unwrap_or_else(|| format!("signal {signal}"))))
+            let name = SIGNAL_NAMES.iter().find(|(number, _)| *number == signal).map(|(_, name)| (*name).to_owned());
+            ExitError::new(EXIT_SIGNALED, format!("signal: {}", name.unwrap_or_else(|| format!("signal {signal}"))))
         }
     }
 }

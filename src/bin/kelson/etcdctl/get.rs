@@ -6,19 +6,19 @@ use kelson::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kelson::proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::client::{self, Client, Error};
-use super::print::{Format, Printer, Text};
+use super::print::{Format, Output, Printer};
 use crate::args::quote::quote;
-use crate::args::{Command, ExitError, Given, exit, int, switch, text};
+use crate::args::{Command, ExitError, Matches, exit, int, switch, text};
 
 /// As the first key: the first of all. As the end of a range: none.
-pub const ANYTHING: Bytes = Bytes::from_static(b"\0");
+pub const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
 
 /// `get`.
 pub const GET: Command = Command {
     name: "get",
     usage: "[options] <key> [range_end]",
     short: "Gets the key or a range of keys",
-    group: super::KEYS,
+    group: super::GROUP_KV,
     flags: &[
         text("consistency", "l", "Linearizable(l) or Serializable(s)"),
         text("order", "", "Order of results; ASCEND or DESCEND (ASCEND by default)"),
@@ -36,83 +36,83 @@ pub const GET: Command = Command {
         int("max-mod-rev", "0", "Maximum modification revision"),
         switch("stream", "Use the RangeStream RPC"),
     ],
-    run: Some(|given| Box::pin(get(given))),
+    run: Some(|matches| Box::pin(get(matches))),
     ..Command::EMPTY
 };
 
-async fn get(given: Given) -> Result<(), ExitError> {
-    let request = range_request(&given)?;
-    let (client, mut printer) = client::open(&given).await?;
-    let answer = match given.is_on("stream") {
+async fn get(matches: Matches) -> Result<(), ExitError> {
+    let request = range_request(&matches)?;
+    let (client, mut printer) = client::open(&matches).await?;
+    let response = match matches.is_on("stream") {
         true => range_stream(&client, request).await?,
         false => client.range(request).await?,
     };
-    if given.is_on("count-only") && printer.format != Format::Fields {
+    if matches.is_on("count-only") && printer.format != Format::Fields {
         return Err(ExitError::args("--count-only is only for `--write-out=fields`"));
     }
-    if given.is_on("print-value-only") {
+    if matches.is_on("print-value-only") {
         if printer.format != Format::Simple {
             return Err(ExitError::args("print-value-only is only for `--write-out=simple`"));
         }
         printer.value_only = true;
     }
-    show(&printer, &answer)
+    print_range(&printer, &response)
 }
 
 /// Prints keys.
-pub fn show(printer: &Printer, answer: &RangeResponse) -> Result<(), ExitError> {
-    let fields = |text: &mut Text| range_fields(printer, text, answer);
-    printer.show("RangeResponse", answer, |text| range_simple(printer, text, answer), Some(&fields))
+pub fn print_range(printer: &Printer, response: &RangeResponse) -> Result<(), ExitError> {
+    let fields = |text: &mut Output| range_fields(printer, text, response);
+    printer.print("RangeResponse", response, |text| range_simple(printer, text, response), Some(&fields))
 }
 
 /// For people.
-pub fn range_simple(printer: &Printer, text: &mut Text, answer: &RangeResponse) {
-    answer.kvs.iter().for_each(|key| printer.key(text, key));
+pub fn range_simple(printer: &Printer, text: &mut Output, response: &RangeResponse) {
+    response.kvs.iter().for_each(|key| printer.write_kv(text, key));
 }
 
 /// For programs.
-pub fn range_fields(printer: &Printer, text: &mut Text, answer: &RangeResponse) {
-    printer.header(text, answer.header.as_ref());
-    answer.kvs.iter().for_each(|key| printer.key_fields(text, "", key));
-    text.field("More", answer.more);
-    text.field("Count", answer.count);
+pub fn range_fields(printer: &Printer, text: &mut Output, response: &RangeResponse) {
+    printer.write_header(text, response.header.as_ref());
+    response.kvs.iter().for_each(|key| printer.write_kv_fields(text, "", key));
+    text.field("More", response.more);
+    text.field("Count", response.count);
 }
 
 /// The pieces that come, put together.
 async fn range_stream(client: &Client, request: RangeRequest) -> Result<RangeResponse, Error> {
     client
-        .once(async |session| {
-            let mut pieces = session.kv().range_stream(session.ask(request.clone())).await?.into_inner();
-            let mut whole = RangeResponse::default();
-            while let Some(piece) = pieces.message().await? {
-                let Some(piece) = piece.range_response else { continue };
-                whole.kvs.extend(piece.kvs);
+        .call_once(async |session| {
+            let mut chunks = session.kv().range_stream(session.request(request.clone())).await?.into_inner();
+            let mut merged = RangeResponse::default();
+            while let Some(chunk) = chunks.message().await? {
+                let Some(chunk) = chunk.range_response else { continue };
+                merged.kvs.extend(chunk.kvs);
                 // Only the last one says how many there are.
-                (whole.header, whole.more, whole.count) = (piece.header, piece.more, piece.count);
+                (merged.header, merged.more, merged.count) = (chunk.header, chunk.more, chunk.count);
             }
-            Ok(tonic::Response::new(whole))
+            Ok(tonic::Response::new(merged))
         })
         .await
 }
 
 /// What the arguments ask for; also a line of a transaction.
-pub fn range_request(given: &Given) -> Result<RangeRequest, ExitError> {
-    if given.args.is_empty() {
-        let needs = "get command needs one argument as key and an optional argument as range_end";
-        return Err(ExitError::args(needs));
+pub fn range_request(matches: &Matches) -> Result<RangeRequest, ExitError> {
+    if matches.args.is_empty() {
+        let message = "get command needs one argument as key and an optional argument as range_end";
+        return Err(ExitError::args(message));
     }
-    choose_one(given, ["prefix", "from-key"])?;
-    choose_one(given, ["keys-only", "count-only"])?;
-    let serializable = is_serializable(given)?;
-    let (key, range_end) = both_ends(given)?;
-    let bad = |what: &str, name: &str| ExitError::new(exit::FEATURE, format!("bad sort {what} {}", given.text(name)));
-    let order = match given.text("order").to_uppercase().as_str() {
+    check_exclusive(matches, ["prefix", "from-key"])?;
+    check_exclusive(matches, ["keys-only", "count-only"])?;
+    let serializable = is_serializable(matches)?;
+    let (key, range_end) = key_range(matches)?;
+    let bad = |kind: &str, name: &str| ExitError::new(exit::FEATURE, format!("bad sort {kind} {}", matches.text(name)));
+    let order = match matches.text("order").to_uppercase().as_str() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
         _ => return Err(bad("order", "order")),
     };
-    let target = match given.text("sort-by").to_uppercase().as_str() {
+    let target = match matches.text("sort-by").to_uppercase().as_str() {
         "" | "KEY" => SortTarget::Key,
         "CREATE" => SortTarget::Create,
         "MODIFY" => SortTarget::Mod,
@@ -122,18 +122,18 @@ pub fn range_request(given: &Given) -> Result<RangeRequest, ExitError> {
     };
     // Keys come in order anyway, and then their number can be limited before they are sorted.
     let order = if (target, order) == (SortTarget::Key, SortOrder::Ascend) { SortOrder::None } else { order };
-    let [min_create_revision, max_create_revision] = bounds(given, "create", "Create")?;
-    let [min_mod_revision, max_mod_revision] = bounds(given, "mod", "Mod")?;
+    let [min_create_revision, max_create_revision] = revision_bounds(matches, "create", "Create")?;
+    let [min_mod_revision, max_mod_revision] = revision_bounds(matches, "mod", "Mod")?;
     Ok(RangeRequest {
         key,
         range_end,
-        limit: given.int("limit"),
-        revision: given.int("rev").max(0),
+        limit: matches.int("limit"),
+        revision: matches.int("rev").max(0),
         sort_order: order.into(),
         sort_target: target.into(),
         serializable,
-        keys_only: given.is_on("keys-only"),
-        count_only: given.is_on("count-only"),
+        keys_only: matches.is_on("keys-only"),
+        count_only: matches.is_on("count-only"),
         min_mod_revision,
         max_mod_revision,
         min_create_revision,
@@ -142,47 +142,50 @@ pub fn range_request(given: &Given) -> Result<RangeRequest, ExitError> {
 }
 
 /// The revisions between which keys are wanted; 0 for any.
-fn bounds(given: &Given, name: &str, shown: &str) -> Result<[i64; 2], ExitError> {
-    let [min, max] = ["min", "max"].map(|end| given.int(&format!("{end}-{name}-rev")));
+fn revision_bounds(matches: &Matches, name: &str, label: &str) -> Result<[i64; 2], ExitError> {
+    let [min, max] = ["min", "max"].map(|end| matches.int(&format!("{end}-{name}-rev")));
     if max > 0 && min > max {
-        let reason = format!("getMin{shown}Rev(={min}) > getMax{shown}Rev(={max})");
+        let reason = format!("getMin{label}Rev(={min}) > getMax{label}Rev(={max})");
         return Err(ExitError::new(exit::FEATURE, reason));
     }
     Ok([min.max(0), max.max(0)])
 }
 
 /// Whether one member may answer alone.
-pub fn is_serializable(given: &Given) -> Result<bool, ExitError> {
-    match given.text("consistency") {
+pub fn is_serializable(matches: &Matches) -> Result<bool, ExitError> {
+    match matches.text("consistency") {
         "s" => Ok(true),
         "l" => Ok(false),
-        _ => {
-            Err(ExitError::new(exit::FEATURE, format!("unknown consistency flag {}", quote(given.text("consistency")))))
-        }
+        _ => Err(ExitError::new(
+            exit::FEATURE,
+            format!("unknown consistency flag {}", quote(matches.text("consistency"))),
+        )),
     }
 }
 
 /// Refuses two switches at once.
-pub fn choose_one(given: &Given, [one, other]: [&str; 2]) -> Result<(), ExitError> {
-    match given.is_on(one) && given.is_on(other) {
-        true => Err(ExitError::args(format!("`--{one}` and `--{other}` cannot be set at the same time, choose one"))),
+pub fn check_exclusive(matches: &Matches, [first, second]: [&str; 2]) -> Result<(), ExitError> {
+    match matches.is_on(first) && matches.is_on(second) {
+        true => {
+            Err(ExitError::args(format!("`--{first}` and `--{second}` cannot be set at the same time, choose one")))
+        }
         false => Ok(()),
     }
 }
 
 /// First key and end of the range that arguments and flags mean; an empty end for one key.
-pub fn both_ends(given: &Given) -> Result<(Bytes, Bytes), ExitError> {
-    let (prefix, from_key) = (given.is_on("prefix"), given.is_on("from-key"));
-    let key = given.args[0].clone();
-    match given.args.get(1) {
+pub fn key_range(matches: &Matches) -> Result<(Bytes, Bytes), ExitError> {
+    let (prefix, from_key) = (matches.is_on("prefix"), matches.is_on("from-key"));
+    let key = matches.args[0].clone();
+    match matches.args.get(1) {
         Some(_) if prefix || from_key => {
             let reason = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
             Err(ExitError::args(reason))
         }
         Some(end) => Ok((key, end.clone())),
-        None if key.is_empty() && (prefix || from_key) => Ok((ANYTHING, ANYTHING)),
+        None if key.is_empty() && (prefix || from_key) => Ok((UNBOUNDED, UNBOUNDED)),
         None if prefix => Ok((key.clone(), prefix_end(&key))),
-        None if from_key => Ok((key, ANYTHING)),
+        None if from_key => Ok((key, UNBOUNDED)),
         None => Ok((key, Bytes::new())),
     }
 }

@@ -48,8 +48,8 @@ fn write_value(text: &mut String, value: &Value) {
         Value::Message(value) => return write_message(text, value),
         Value::List(values) => {
             text.push('[');
-            for (at, value) in values.iter().enumerate() {
-                if at > 0 {
+            for (index, value) in values.iter().enumerate() {
+                if index > 0 {
                     text.push(',');
                 }
                 write_value(text, value);
@@ -87,7 +87,7 @@ mod tests {
     use kelson::proto::etcdserverpb::{DowngradeInfo, ResponseHeader, StatusResponse};
 
     #[test]
-    fn messages_look_as_gos() {
+    fn encoding_matches_go() {
         let status = StatusResponse {
             header: Some(ResponseHeader { cluster_id: u64::MAX, ..ResponseHeader::default() }),
             version: "<&>\u{2028}é\n".into(),

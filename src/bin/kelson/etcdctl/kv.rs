@@ -9,13 +9,13 @@ use kelson::proto::etcdserverpb::{
 };
 
 use super::client;
-use super::get::{both_ends, choose_one};
-use super::print::{Printer, Text};
+use super::get::{check_exclusive, key_range};
+use super::print::{Output, Printer};
 use crate::args::quote::quote;
-use crate::args::{Command, ExitError, Given, number, print, switch, text};
+use crate::args::{Command, ExitError, Matches, number, print, switch, text};
 
 /// How long whoever deletes a range can think better of it.
-const REGRET: Duration = Duration::from_secs(2);
+const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 
 /// `put`.
 pub const PUT: Command = Command {
@@ -41,14 +41,14 @@ For example,
 $ cat file | put <key>
 will store the content of the file to <key>.
 ",
-    group: super::KEYS,
+    group: super::GROUP_KV,
     flags: &[
         text("lease", "0", "lease ID (in hexadecimal) to attach to the key"),
         switch("prev-kv", "return the previous key-value pair before modification"),
         switch("ignore-value", "updates the key using its current value"),
         switch("ignore-lease", "updates the key using its current lease"),
     ],
-    run: Some(|given| Box::pin(put(given))),
+    run: Some(|matches| Box::pin(put(matches))),
     ..Command::EMPTY
 };
 
@@ -57,14 +57,14 @@ pub const DEL: Command = Command {
     name: "del",
     usage: "[options] <key> [range_end]",
     short: "Removes the specified key or range of keys [key, range_end)",
-    group: super::KEYS,
+    group: super::GROUP_KV,
     flags: &[
         switch("prefix", "delete keys with matching prefix"),
         switch("prev-kv", "return deleted key-value pairs"),
         switch("from-key", "delete keys that are greater than or equal to the given key using byte compare"),
         switch("range", "delete range of keys"),
     ],
-    run: Some(|given| Box::pin(del(given))),
+    run: Some(|matches| Box::pin(del(matches))),
     ..Command::EMPTY
 };
 
@@ -73,103 +73,103 @@ pub const COMPACTION: Command = Command {
     name: "compaction",
     usage: "[options] <revision>",
     short: "Compacts the event history in etcd",
-    group: super::KEYS,
+    group: super::GROUP_KV,
     flags: &[switch("physical", "'true' to wait for compaction to physically remove all old revisions")],
-    run: Some(|given| Box::pin(compaction(given))),
+    run: Some(|matches| Box::pin(compaction(matches))),
     ..Command::EMPTY
 };
 
-async fn put(given: Given) -> Result<(), ExitError> {
-    let request = put_request(&given, stdin())?;
-    let (client, printer) = client::open(&given).await?;
-    let answer = client.put(request).await?;
-    let fields = |text: &mut Text| put_fields(&printer, text, &answer);
-    printer.show("PutResponse", &answer, |text| put_simple(&printer, text, &answer), Some(&fields))
+async fn put(matches: Matches) -> Result<(), ExitError> {
+    let request = put_request(&matches, stdin())?;
+    let (client, printer) = client::open(&matches).await?;
+    let response = client.put(request).await?;
+    let fields = |text: &mut Output| put_fields(&printer, text, &response);
+    printer.print("PutResponse", &response, |text| put_simple(&printer, text, &response), Some(&fields))
 }
 
 /// For people.
-pub fn put_simple(printer: &Printer, text: &mut Text, answer: &PutResponse) {
+pub fn put_simple(printer: &Printer, text: &mut Output, response: &PutResponse) {
     text.line("OK");
-    answer.prev_kv.iter().for_each(|before| printer.key(text, before));
+    response.prev_kv.iter().for_each(|prev| printer.write_kv(text, prev));
 }
 
 /// For programs.
-pub fn put_fields(printer: &Printer, text: &mut Text, answer: &PutResponse) {
-    printer.header(text, answer.header.as_ref());
-    answer.prev_kv.iter().for_each(|before| printer.key_fields(text, "Prev", before));
+pub fn put_fields(printer: &Printer, text: &mut Output, response: &PutResponse) {
+    printer.write_header(text, response.header.as_ref());
+    response.prev_kv.iter().for_each(|prev| printer.write_kv_fields(text, "Prev", prev));
 }
 
 /// What the arguments ask for, with the value from `input` if they have none; also a line of a transaction.
-pub fn put_request(given: &Given, mut input: impl Read) -> Result<PutRequest, ExitError> {
-    let needs = || ExitError::args("put command needs 1 argument and input from stdin or 2 arguments");
-    let key = given.args.first().ok_or_else(needs)?.clone();
-    let ignore_value = given.is_on("ignore-value");
-    if ignore_value && given.args.len() > 1 {
+pub fn put_request(matches: &Matches, mut input: impl Read) -> Result<PutRequest, ExitError> {
+    let usage_error = || ExitError::args("put command needs 1 argument and input from stdin or 2 arguments");
+    let key = matches.args.first().ok_or_else(usage_error)?.clone();
+    let ignore_value = matches.is_on("ignore-value");
+    if ignore_value && matches.args.len() > 1 {
         return Err(ExitError::args("put command needs only 1 argument when 'ignore-value' is set"));
     }
-    let value = match given.args.get(1) {
+    let value = match matches.args.get(1) {
         _ if ignore_value => Bytes::new(),
         Some(value) => value.clone(),
         None => {
             let mut value = Vec::new();
-            input.read_to_end(&mut value).map_err(|_| needs())?;
+            input.read_to_end(&mut value).map_err(|_| usage_error())?;
             if value.is_empty() {
-                return Err(needs());
+                return Err(usage_error());
             }
             value.into()
         }
     };
-    let lease = number::int(given.text("lease"), 16);
+    let lease = number::parse_int_radix(matches.text("lease"), 16);
     let lease = lease.map_err(|error| ExitError::args(format!("bad lease ID ({error}), expecting ID in Hex")))?;
-    let (prev_kv, ignore_lease) = (given.is_on("prev-kv"), given.is_on("ignore-lease"));
+    let (prev_kv, ignore_lease) = (matches.is_on("prev-kv"), matches.is_on("ignore-lease"));
     Ok(PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease })
 }
 
-async fn del(given: Given) -> Result<(), ExitError> {
-    let request = delete_request(&given).await?;
-    let (client, printer) = client::open(&given).await?;
-    let answer = client.delete(request).await?;
-    let fields = |text: &mut Text| delete_fields(&printer, text, &answer);
-    printer.show("DeleteRangeResponse", &answer, |text| delete_simple(&printer, text, &answer), Some(&fields))
+async fn del(matches: Matches) -> Result<(), ExitError> {
+    let request = delete_request(&matches).await?;
+    let (client, printer) = client::open(&matches).await?;
+    let response = client.delete(request).await?;
+    let fields = |text: &mut Output| delete_fields(&printer, text, &response);
+    printer.print("DeleteRangeResponse", &response, |text| delete_simple(&printer, text, &response), Some(&fields))
 }
 
 /// For people.
-pub fn delete_simple(printer: &Printer, text: &mut Text, answer: &DeleteRangeResponse) {
-    text.line(answer.deleted.to_string());
-    answer.prev_kvs.iter().for_each(|before| printer.key(text, before));
+pub fn delete_simple(printer: &Printer, text: &mut Output, response: &DeleteRangeResponse) {
+    text.line(response.deleted.to_string());
+    response.prev_kvs.iter().for_each(|prev| printer.write_kv(text, prev));
 }
 
 /// For programs.
-pub fn delete_fields(printer: &Printer, text: &mut Text, answer: &DeleteRangeResponse) {
-    printer.header(text, answer.header.as_ref());
-    text.field("Deleted", answer.deleted);
-    answer.prev_kvs.iter().for_each(|before| printer.key_fields(text, "Prev", before));
+pub fn delete_fields(printer: &Printer, text: &mut Output, response: &DeleteRangeResponse) {
+    printer.write_header(text, response.header.as_ref());
+    text.field("Deleted", response.deleted);
+    response.prev_kvs.iter().for_each(|prev| printer.write_kv_fields(text, "Prev", prev));
 }
 
 /// What the arguments ask for; also a line of a transaction.
-pub async fn delete_request(given: &Given) -> Result<DeleteRangeRequest, ExitError> {
-    if !(1..=2).contains(&given.args.len()) {
+pub async fn delete_request(matches: &Matches) -> Result<DeleteRangeRequest, ExitError> {
+    if !(1..=2).contains(&matches.args.len()) {
         return Err(ExitError::args("del command needs one argument as key and an optional argument as range_end"));
     }
-    choose_one(given, ["prefix", "from-key"])?;
-    let (key, range_end) = both_ends(given)?;
-    if let Some(end) = given.args.get(1).filter(|_| !given.is_on("range")) {
-        crate::args::note(&format!(
+    check_exclusive(matches, ["prefix", "from-key"])?;
+    let (key, range_end) = key_range(matches)?;
+    if let Some(end) = matches.args.get(1).filter(|_| !matches.is_on("range")) {
+        crate::args::print_stderr(&format!(
             "Warning: Keys between {} and {} will be deleted. Please interrupt the command within next 2 seconds to \
              cancel. You can provide `--range` flag to avoid the delay.",
             quote(&key),
             quote(end)
         ));
-        tokio::time::sleep(REGRET).await;
+        tokio::time::sleep(RANGE_DELETE_DELAY).await;
     }
-    Ok(DeleteRangeRequest { key, range_end, prev_kv: given.is_on("prev-kv") })
+    Ok(DeleteRangeRequest { key, range_end, prev_kv: matches.is_on("prev-kv") })
 }
 
-async fn compaction(given: Given) -> Result<(), ExitError> {
-    let [revision] = &given.args[..] else { return Err(ExitError::args("compaction command needs 1 argument")) };
-    let revision = number::int(&String::from_utf8_lossy(revision), 10).map_err(ExitError::error)?;
-    let request = CompactionRequest { revision, physical: given.is_on("physical") };
-    let (client, _) = client::open(&given).await?;
-    client.once(async |session| session.kv().compact(session.ask(request)).await).await?;
+async fn compaction(matches: Matches) -> Result<(), ExitError> {
+    let [revision] = &matches.args[..] else { return Err(ExitError::args("compaction command needs 1 argument")) };
+    let revision = number::parse_int_radix(&String::from_utf8_lossy(revision), 10).map_err(ExitError::error)?;
+    let request = CompactionRequest { revision, physical: matches.is_on("physical") };
+    let (client, _) = client::open(&matches).await?;
+    client.call_once(async |session| session.kv().compact(session.request(request)).await).await?;
     print(format!("compacted revision {revision}\n"))
 }

@@ -13,10 +13,10 @@ use tonic::Status;
 
 use super::client::{self, Client, Error, Settings};
 use super::json;
-use super::print::{Format, Printer, Text};
-use super::refresh::{self, Sheet, WATCH};
+use super::print::{Format, Output, Printer};
+use super::refresh::{self, Report, WATCH};
 use crate::args::quote::quote;
-use crate::args::{Command, ExitError, Given, exit, note, number, print, switch};
+use crate::args::{Command, ExitError, Matches, exit, number, print, print_stderr, switch};
 use crate::client::session::Session;
 
 /// `lease`.
@@ -24,20 +24,20 @@ pub const LEASE: Command = Command {
     name: "lease",
     short: "Lease related commands. Use `etcdctl lease --help` to see subcommands",
     long: "Lease related commands",
-    group: super::KEYS,
+    group: super::GROUP_KV,
     commands: &[
         &Command {
             name: "grant",
             usage: "<ttl>",
             short: "Creates leases",
-            run: Some(|given| Box::pin(grant(given))),
+            run: Some(|matches| Box::pin(grant(matches))),
             ..Command::EMPTY
         },
         &Command {
             name: "revoke",
             usage: "<leaseID>",
             short: "Revokes leases",
-            run: Some(|given| Box::pin(revoke(given))),
+            run: Some(|matches| Box::pin(revoke(matches))),
             ..Command::EMPTY
         },
         &Command {
@@ -45,14 +45,14 @@ pub const LEASE: Command = Command {
             usage: "<leaseID> [options]",
             short: "Get lease information",
             flags: &[switch("keys", "Get keys attached to this lease")],
-            run: Some(|given| Box::pin(time_to_live(given))),
+            run: Some(|matches| Box::pin(time_to_live(matches))),
             ..Command::EMPTY
         },
         &Command {
             name: "list",
             short: "List all active leases",
             flags: &[WATCH],
-            run: Some(|given| Box::pin(refresh::run(given, list, look))),
+            run: Some(|matches| Box::pin(refresh::run(matches, list, poll_leases))),
             ..Command::EMPTY
         },
         &Command {
@@ -60,7 +60,7 @@ pub const LEASE: Command = Command {
             usage: "[options] <leaseID>",
             short: "Keeps leases alive (renew)",
             flags: &[switch("once", "Resets the keep-alive time to its original value and cobrautl.Exits immediately")],
-            run: Some(|given| Box::pin(keep_alive(given))),
+            run: Some(|matches| Box::pin(keep_alive(matches))),
             ..Command::EMPTY
         },
     ],
@@ -71,142 +71,147 @@ pub const LEASE: Command = Command {
 const RENEWALS_PER_TTL: u32 = 3;
 const RENEWAL_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-async fn grant(given: Given) -> Result<(), ExitError> {
-    let [ttl] = &given.args[..] else { return Err(ExitError::args("lease grant command needs TTL argument")) };
-    let ttl = number::int(&String::from_utf8_lossy(ttl), 10);
+async fn grant(matches: Matches) -> Result<(), ExitError> {
+    let [ttl] = &matches.args[..] else { return Err(ExitError::args("lease grant command needs TTL argument")) };
+    let ttl = number::parse_int_radix(&String::from_utf8_lossy(ttl), 10);
     let ttl = ttl.map_err(|error| ExitError::args(format!("bad TTL ({error})")))?;
-    let (client, printer) = client::open(&given).await?;
+    let (client, printer) = client::open(&matches).await?;
     let request = LeaseGrantRequest { ttl, id: 0 };
-    let answer = client.repeat(async |session| session.lease().lease_grant(session.ask(request)).await).await;
-    let answer = answer.map_err(|error| ExitError::error(format!("failed to grant lease ({error})")))?;
-    let (id, ttl) = (answer.id, answer.ttl);
-    let in_json = || vec![("ID", id.to_string()), ("TTL", ttl.to_string()), ("Error", json::string(&answer.error))];
-    show(&printer, answer.header, in_json, |text| match printer.format {
+    let response =
+        client.call_idempotent(async |session| session.lease().lease_grant(session.request(request)).await).await;
+    let response = response.map_err(|error| ExitError::error(format!("failed to grant lease ({error})")))?;
+    let (id, ttl) = (response.id, response.ttl);
+    let json_fields =
+        || vec![("ID", id.to_string()), ("TTL", ttl.to_string()), ("Error", json::string(&response.error))];
+    print_response(&printer, response.header, json_fields, |text| match printer.format {
         Format::Simple => text.line(format!("lease {id:016x} granted with TTL({ttl}s)")),
         _ => {
-            text.field("ID", printer.lease(id));
+            text.field("ID", printer.format_lease_id(id));
             text.field("TTL", ttl);
         }
     })
 }
 
-async fn revoke(given: Given) -> Result<(), ExitError> {
-    let [id] = &given.args[..] else { return Err(ExitError::args("lease revoke command needs 1 argument")) };
-    let id = lease_id(id)?;
-    let (client, printer) = client::open(&given).await?;
+async fn revoke(matches: Matches) -> Result<(), ExitError> {
+    let [id] = &matches.args[..] else { return Err(ExitError::args("lease revoke command needs 1 argument")) };
+    let id = parse_lease_id(id)?;
+    let (client, printer) = client::open(&matches).await?;
     let request = LeaseRevokeRequest { id };
-    let answer = client.repeat(async |session| session.lease().lease_revoke(session.ask(request)).await).await;
-    let answer = answer.map_err(|error| ExitError::error(format!("failed to revoke lease ({error})")))?;
-    let fields = |text: &mut Text| printer.header(text, answer.header.as_ref());
-    let simple = |text: &mut Text| text.line(format!("lease {id:016x} revoked"));
-    printer.show("LeaseRevokeResponse", &answer, simple, Some(&fields))
+    let response =
+        client.call_idempotent(async |session| session.lease().lease_revoke(session.request(request)).await).await;
+    let response = response.map_err(|error| ExitError::error(format!("failed to revoke lease ({error})")))?;
+    let fields = |text: &mut Output| printer.write_header(text, response.header.as_ref());
+    let simple = |text: &mut Output| text.line(format!("lease {id:016x} revoked"));
+    printer.print("LeaseRevokeResponse", &response, simple, Some(&fields))
 }
 
-async fn time_to_live(given: Given) -> Result<(), ExitError> {
-    let [id] = &given.args[..] else {
+async fn time_to_live(matches: Matches) -> Result<(), ExitError> {
+    let [id] = &matches.args[..] else {
         return Err(ExitError::args("lease timetolive command needs lease ID as argument"));
     };
-    let keys = given.is_on("keys");
-    let request = LeaseTimeToLiveRequest { id: lease_id(id)?, keys };
-    let (client, printer) = client::open_patiently(&given).await?;
-    let answer = client.repeat(async |session| session.lease().lease_time_to_live(session.ask(request)).await).await;
-    let answer = answer.map_err(unreachable)?;
-    let (id, ttl, granted) = (answer.id, answer.ttl, answer.granted_ttl);
-    let in_json = || {
-        let keys = answer.keys.iter().map(|key| format!("\"{}\"", STANDARD.encode(key)));
-        let keys = if answer.keys.is_empty() { "null".to_owned() } else { json::list(keys) };
+    let keys = matches.is_on("keys");
+    let request = LeaseTimeToLiveRequest { id: parse_lease_id(id)?, keys };
+    let (client, printer) = client::open_without_deadline(&matches).await?;
+    let response = client
+        .call_idempotent(async |session| session.lease().lease_time_to_live(session.request(request)).await)
+        .await;
+    let response = response.map_err(connection_error)?;
+    let (id, ttl, granted) = (response.id, response.ttl, response.granted_ttl);
+    let json_fields = || {
+        let keys = response.keys.iter().map(|key| format!("\"{}\"", STANDARD.encode(key)));
+        let keys = if response.keys.is_empty() { "null".to_owned() } else { json::list(keys) };
         vec![("id", id.to_string()), ("ttl", ttl.to_string()), ("granted-ttl", granted.to_string()), ("keys", keys)]
     };
-    show(&printer, answer.header, in_json, |text| match printer.format {
+    print_response(&printer, response.header, json_fields, |text| match printer.format {
         Format::Simple if granted == 0 && ttl == -1 => text.line(format!("lease {id:016x} already expired")),
         Format::Simple => {
-            text.add(format!("lease {id:016x} granted with TTL({granted}s), remaining({ttl}s)"));
+            text.push(format!("lease {id:016x} granted with TTL({granted}s), remaining({ttl}s)"));
             if keys {
-                text.add(", attached keys([");
-                text.add(answer.keys.join(&b' '));
-                text.add("])");
+                text.push(", attached keys([");
+                text.push(response.keys.join(&b' '));
+                text.push("])");
             }
             text.line("");
         }
         _ => {
-            text.field("ID", printer.lease(id));
+            text.field("ID", printer.format_lease_id(id));
             text.field("TTL", ttl);
             text.field("GrantedTTL", granted);
-            answer.keys.iter().for_each(|key| text.field("Key", quote(key)));
+            response.keys.iter().for_each(|key| text.field("Key", quote(key)));
         }
     })
 }
 
-async fn list(given: Given) -> Result<(), ExitError> {
-    let (client, printer) = client::open_patiently(&given).await?;
-    let answer = leases(&client).await.map_err(unreachable)?;
-    let in_json = || {
-        let leases = answer.leases.iter().map(|lease| json::object(&[("id", lease.id.to_string())]));
+async fn list(matches: Matches) -> Result<(), ExitError> {
+    let (client, printer) = client::open_without_deadline(&matches).await?;
+    let response = fetch_leases(&client).await.map_err(connection_error)?;
+    let json_fields = || {
+        let leases = response.leases.iter().map(|lease| json::object(&[("id", lease.id.to_string())]));
         vec![("leases", json::list(leases))]
     };
-    show(&printer, answer.header, in_json, |text| match printer.format {
+    print_response(&printer, response.header, json_fields, |text| match printer.format {
         Format::Simple => {
-            text.line(format!("found {} leases", answer.leases.len()));
-            answer.leases.iter().for_each(|lease| text.line(format!("{:016x}", lease.id)));
+            text.line(format!("found {} leases", response.leases.len()));
+            response.leases.iter().for_each(|lease| text.line(format!("{:016x}", lease.id)));
         }
-        _ => answer.leases.iter().for_each(|lease| text.field("ID", printer.lease(lease.id))),
+        _ => response.leases.iter().for_each(|lease| text.field("ID", printer.format_lease_id(lease.id))),
     })
 }
 
-async fn leases(client: &Client) -> Result<LeaseLeasesResponse, Error> {
+async fn fetch_leases(client: &Client) -> Result<LeaseLeasesResponse, Error> {
     let request = LeaseLeasesRequest {};
-    client.repeat(async |session| session.lease().lease_leases(session.ask(request)).await).await
+    client.call_idempotent(async |session| session.lease().lease_leases(session.request(request)).await).await
 }
 
-async fn look(settings: &Settings) -> Result<Sheet, ExitError> {
-    let answer = refresh::ask(settings, &settings.endpoints, leases).await?;
-    Ok(Sheet::new(&["lease"], answer.leases.iter().map(|lease| vec![format!("{:016x}", lease.id)])))
+async fn poll_leases(settings: &Settings) -> Result<Report, ExitError> {
+    let response = refresh::query(settings, &settings.endpoints, fetch_leases).await?;
+    Ok(Report::new(&["lease"], response.leases.iter().map(|lease| vec![format!("{:016x}", lease.id)])))
 }
 
-async fn keep_alive(given: Given) -> Result<(), ExitError> {
-    let [id] = &given.args[..] else {
+async fn keep_alive(matches: Matches) -> Result<(), ExitError> {
+    let [id] = &matches.args[..] else {
         return Err(ExitError::args("lease keep-alive command needs lease ID as argument"));
     };
-    let id = lease_id(id)?;
-    let (client, printer) = client::open(&given).await?;
-    if given.is_on("once") {
-        let renewed = client.persist(async |session| renew(session, id).await).await;
-        return show_renewal(&printer, &renewed.map_err(unreachable)?);
+    let id = parse_lease_id(id)?;
+    let (client, printer) = client::open(&matches).await?;
+    if matches.is_on("once") {
+        let renewed = client.call_unbounded(async |session| renew(session, id).await).await;
+        return print_renewal(&printer, &renewed.map_err(connection_error)?);
     }
-    keep(&client, id, client.first_renewal_timeout(), |answer| show_renewal(&printer, answer)).await?;
+    keep_alive_loop(&client, id, client.first_renewal_timeout(), |response| print_renewal(&printer, response)).await?;
     if printer.format == Format::Simple { print(format!("lease {id:016x} expired or revoked.\n")) } else { Ok(()) }
 }
 
 /// Renews a lease until there is none any more, and tells of each time. It `lasts` for so long before it is first renewed.
-pub async fn keep(
+pub async fn keep_alive_loop(
     client: &Client,
     id: i64,
-    lasts: Duration,
-    mut tell: impl FnMut(&LeaseKeepAliveResponse) -> Result<(), ExitError>,
+    initial_ttl: Duration,
+    mut on_renewal: impl FnMut(&LeaseKeepAliveResponse) -> Result<(), ExitError>,
 ) -> Result<(), ExitError> {
     let clock = Clock::system();
-    let mut ends = clock.now() + lasts;
+    let mut deadline = clock.now() + initial_ttl;
     loop {
         // Several may be asked, one after the other, and its time begins anew when one of them is.
-        let renewed = client.persist(async |session| {
-            let asked = clock.now();
-            renew(session, id).await.map(|answer| answer.map(|answer| (asked, answer)))
+        let renewed = client.call_unbounded(async |session| {
+            let sent_at = clock.now();
+            renew(session, id).await.map(|response| response.map(|response| (sent_at, response)))
         });
-        match tokio::time::timeout(ends.saturating_sub(clock.now()), renewed).await {
+        match tokio::time::timeout(deadline.saturating_sub(clock.now()), renewed).await {
             // Nobody has renewed it for its whole time: what hung on it may be somebody else's.
             Err(_) => {
-                if let Some(trouble) = client.trouble() {
-                    note(&format!("Warning: {trouble}"));
+                if let Some(reason) = client.last_error() {
+                    print_stderr(&format!("Warning: {reason}"));
                 }
                 return Ok(());
             }
-            Ok(Ok((asked, answer))) => {
-                ends = asked + Duration::from_secs(answer.ttl.unsigned_abs());
-                tell(&answer)?;
-                tokio::time::sleep(renewal_interval(answer.ttl)).await;
+            Ok(Ok((sent_at, response))) => {
+                deadline = sent_at + Duration::from_secs(response.ttl.unsigned_abs());
+                on_renewal(&response)?;
+                tokio::time::sleep(renewal_interval(response.ttl)).await;
             }
-            Ok(Err(error)) if error.says(NOT_FOUND) => return Ok(()),
-            Ok(Err(error)) => return Err(unreachable(error)),
+            Ok(Err(error)) if error.has_message(NOT_FOUND) => return Ok(()),
+            Ok(Err(error)) => return Err(connection_error(error)),
         }
     }
 }
@@ -223,21 +228,21 @@ fn renewal_interval(ttl: i64) -> Duration {
 /// Gives a lease its whole time again.
 async fn renew(session: Session, id: i64) -> Result<tonic::Response<LeaseKeepAliveResponse>, Status> {
     let requests = tokio_stream::once(LeaseKeepAliveRequest { id });
-    let mut answers = session.lease().lease_keep_alive(session.ask(requests)).await?.into_inner();
-    match answers.message().await? {
-        Some(answer) if answer.ttl <= 0 => Err(Status::not_found(NOT_FOUND)),
-        Some(answer) => Ok(tonic::Response::new(answer)),
+    let mut responses = session.lease().lease_keep_alive(session.request(requests)).await?.into_inner();
+    match responses.message().await? {
+        Some(response) if response.ttl <= 0 => Err(Status::not_found(NOT_FOUND)),
+        Some(response) => Ok(tonic::Response::new(response)),
         None => Err(Status::unavailable("the stream ended")),
     }
 }
 
-fn show_renewal(printer: &Printer, answer: &LeaseKeepAliveResponse) -> Result<(), ExitError> {
-    let (id, ttl) = (answer.id, answer.ttl);
-    let in_json = || vec![("ID", id.to_string()), ("TTL", ttl.to_string())];
-    show(printer, answer.header, in_json, |text| match printer.format {
+fn print_renewal(printer: &Printer, response: &LeaseKeepAliveResponse) -> Result<(), ExitError> {
+    let (id, ttl) = (response.id, response.ttl);
+    let json_fields = || vec![("ID", id.to_string()), ("TTL", ttl.to_string())];
+    print_response(printer, response.header, json_fields, |text| match printer.format {
         Format::Simple => text.line(format!("lease {id:016x} keepalived with TTL({ttl})")),
         _ => {
-            text.field("ID", printer.lease(id));
+            text.field("ID", printer.format_lease_id(id));
             text.field("TTL", ttl);
         }
     })
@@ -245,35 +250,35 @@ fn show_renewal(printer: &Printer, answer: &LeaseKeepAliveResponse) -> Result<()
 
 /// Go's client has types of its own for leases: in JSON what is in the header stands beside what they have, and as
 /// protobuf there is nothing but the header.
-fn show(
+fn print_response(
     printer: &Printer,
     header: Option<ResponseHeader>,
-    in_json: impl FnOnce() -> Vec<(&'static str, String)>,
-    in_text: impl FnOnce(&mut Text),
+    json_fields: impl FnOnce() -> Vec<(&'static str, String)>,
+    write_text: impl FnOnce(&mut Output),
 ) -> Result<(), ExitError> {
     let header = header.unwrap_or_default();
     match printer.format {
         Format::Json => {
-            let (header, rest) = (json::message("etcdserverpb.ResponseHeader", &header), json::object(&in_json()));
+            let (header, rest) = (json::message("etcdserverpb.ResponseHeader", &header), json::object(&json_fields()));
             print(format!("{},{}\n", header.trim_end_matches('}'), &rest[1..]))
         }
         Format::Simple | Format::Fields => {
-            let mut text = Text::default();
+            let mut text = Output::default();
             if printer.format == Format::Fields {
-                printer.header(&mut text, Some(&header));
+                printer.write_header(&mut text, Some(&header));
             }
-            in_text(&mut text);
+            write_text(&mut text);
             print(text.0)
         }
-        Format::Protobuf | Format::Table => printer.show("ResponseHeader", &header, |_| {}, None),
+        Format::Protobuf | Format::Table => printer.print("ResponseHeader", &header, |_| {}, None),
     }
 }
 
-fn unreachable(error: Error) -> ExitError {
+fn connection_error(error: Error) -> ExitError {
     ExitError::new(exit::CONNECTION, error)
 }
 
-fn lease_id(arg: &[u8]) -> Result<i64, ExitError> {
-    let id = number::int(&String::from_utf8_lossy(arg), 16);
+fn parse_lease_id(arg: &[u8]) -> Result<i64, ExitError> {
+    let id = number::parse_int_radix(&String::from_utf8_lossy(arg), 16);
     id.map_err(|error| ExitError::args(format!("bad lease ID arg ({error}), expecting ID in Hex")))
 }

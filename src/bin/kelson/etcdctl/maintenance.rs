@@ -9,10 +9,10 @@ use kelson::proto::etcdserverpb::{AlarmMember, AlarmRequest, DefragmentRequest, 
 
 use super::client::{self, Client, Settings};
 use super::endpoint::CLUSTER;
-use super::print::Text;
-use super::refresh::{self, Sheet, WATCH};
-use crate::args::{Command, ExitError, Given, exit, note, number, print};
-use crate::client::session::{Access, Session, Source};
+use super::print::Output;
+use super::refresh::{self, Report, WATCH};
+use crate::args::{Command, ExitError, Matches, exit, number, print, print_stderr};
+use crate::client::session::{ConnectOptions, Session, Source};
 use crate::cmd::snapshot;
 
 /// `alarm`.
@@ -20,19 +20,21 @@ pub const ALARM: Command = Command {
     name: "alarm",
     short: "Alarm related commands. Use `etcdctl alarm --help` to see subcommands",
     long: "Alarm related commands",
-    group: super::MAINTENANCE,
+    group: super::GROUP_MAINTENANCE,
     commands: &[
         &Command {
             name: "disarm",
             short: "Disarms all alarms",
-            run: Some(|given| Box::pin(alarms(given, "disarm", true))),
+            run: Some(|matches| Box::pin(alarms(matches, "disarm", true))),
             ..Command::EMPTY
         },
         &Command {
             name: "list",
             short: "Lists all alarms",
             flags: &[WATCH],
-            run: Some(|given| Box::pin(refresh::run(given, async |given| alarms(given, "list", false).await, look))),
+            run: Some(|matches| {
+                Box::pin(refresh::run(matches, async |matches| alarms(matches, "list", false).await, poll_alarms))
+            }),
             ..Command::EMPTY
         },
     ],
@@ -43,9 +45,9 @@ pub const ALARM: Command = Command {
 pub const DEFRAG: Command = Command {
     name: "defrag",
     short: "Defragments the storage of the etcd members with given endpoints",
-    group: super::MAINTENANCE,
-    inherited: &[CLUSTER],
-    run: Some(|given| Box::pin(defrag(given))),
+    group: super::GROUP_MAINTENANCE,
+    persistent_flags: &[CLUSTER],
+    run: Some(|matches| Box::pin(defrag(matches))),
     ..Command::EMPTY
 };
 
@@ -54,8 +56,8 @@ pub const MOVE_LEADER: Command = Command {
     name: "move-leader",
     usage: "<transferee-member-id>",
     short: "Transfers leadership to another etcd cluster member.",
-    group: super::MAINTENANCE,
-    run: Some(|given| Box::pin(move_leader(given))),
+    group: super::GROUP_MAINTENANCE,
+    run: Some(|matches| Box::pin(move_leader(matches))),
     ..Command::EMPTY
 };
 
@@ -65,26 +67,26 @@ pub const DOWNGRADE: Command = Command {
     usage: "<TARGET_VERSION>",
     short: "Downgrade related commands. Use `etcdctl downgrade --help` to see subcommands",
     long: "Downgrade related commands",
-    group: super::MAINTENANCE,
+    group: super::GROUP_MAINTENANCE,
     commands: &[
         &Command {
             name: "validate",
             usage: "<TARGET_VERSION>",
             short: "Validate downgrade capability before starting downgrade",
-            run: Some(|given| Box::pin(downgrade(given, DowngradeAction::Validate))),
+            run: Some(|matches| Box::pin(downgrade(matches, DowngradeAction::Validate))),
             ..Command::EMPTY
         },
         &Command {
             name: "enable",
             usage: "<TARGET_VERSION>",
             short: "Start a downgrade action to cluster",
-            run: Some(|given| Box::pin(downgrade(given, DowngradeAction::Enable))),
+            run: Some(|matches| Box::pin(downgrade(matches, DowngradeAction::Enable))),
             ..Command::EMPTY
         },
         &Command {
             name: "cancel",
             short: "Cancel the ongoing downgrade action to cluster",
-            run: Some(|given| Box::pin(downgrade(given, DowngradeAction::Cancel))),
+            run: Some(|matches| Box::pin(downgrade(matches, DowngradeAction::Cancel))),
             ..Command::EMPTY
         },
     ],
@@ -114,102 +116,104 @@ pub const SNAPSHOT: Command = Command {
     name: "snapshot",
     short: "Manages etcd node snapshots",
     example: SNAPSHOT_EXAMPLES,
-    group: super::MAINTENANCE,
+    group: super::GROUP_MAINTENANCE,
     commands: &[&Command {
         name: "save",
         usage: "<filename>",
         short: "Stores an etcd node backend snapshot to a given file",
         example: SNAPSHOT_EXAMPLES,
-        run: Some(|given| Box::pin(save(given))),
+        run: Some(|matches| Box::pin(save(matches))),
         ..Command::EMPTY
     }],
     ..Command::EMPTY
 };
 
-async fn alarms(given: Given, name: &str, is_disarmed: bool) -> Result<(), ExitError> {
-    if !given.args.is_empty() {
+async fn alarms(matches: Matches, name: &str, disarm: bool) -> Result<(), ExitError> {
+    if !matches.args.is_empty() {
         return Err(ExitError::args(format!("alarm {name} command accepts no arguments")));
     }
-    let (client, printer) = client::open(&given).await?;
-    let ask = async |action: AlarmAction, AlarmMember { member_id, alarm }| {
+    let (client, printer) = client::open(&matches).await?;
+    let rpc = async |action: AlarmAction, AlarmMember { member_id, alarm }| {
         let request = AlarmRequest { action: action.into(), member_id, alarm };
-        client.repeat(async |session| session.maintenance().alarm(session.ask(request)).await).await
+        client.call_idempotent(async |session| session.maintenance().alarm(session.request(request)).await).await
     };
-    let mut answer = ask(AlarmAction::Get, AlarmMember::default()).await?;
-    if is_disarmed {
+    let mut response = rpc(AlarmAction::Get, AlarmMember::default()).await?;
+    if disarm {
         // Of several answers none has the header.
-        for alarm in std::mem::take(&mut answer).alarms {
-            answer.alarms.extend(ask(AlarmAction::Deactivate, alarm).await?.alarms);
+        for alarm in std::mem::take(&mut response).alarms {
+            response.alarms.extend(rpc(AlarmAction::Deactivate, alarm).await?.alarms);
         }
     }
-    let simple = |text: &mut Text| {
-        for alarm in &answer.alarms {
+    let simple = |text: &mut Output| {
+        for alarm in &response.alarms {
             text.line(format!("memberID:{} alarm:{}", alarm.member_id, alarm.alarm().as_str_name()));
         }
     };
-    let fields = |text: &mut Text| {
-        printer.header(text, answer.header.as_ref());
-        for alarm in &answer.alarms {
-            text.field("MemberID", printer.id(alarm.member_id));
+    let fields = |text: &mut Output| {
+        printer.write_header(text, response.header.as_ref());
+        for alarm in &response.alarms {
+            text.field("MemberID", printer.format_id(alarm.member_id));
             text.field("AlarmType", alarm.alarm().as_str_name());
             text.line("");
         }
     };
-    printer.show("AlarmResponse", &answer, simple, Some(&fields))
+    printer.print("AlarmResponse", &response, simple, Some(&fields))
 }
 
-async fn look(settings: &Settings) -> Result<Sheet, ExitError> {
+async fn poll_alarms(settings: &Settings) -> Result<Report, ExitError> {
     let request = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
-    let ask = async |client: &Client| {
-        client.repeat(async |session| session.maintenance().alarm(session.ask(request)).await).await
+    let rpc = async |client: &Client| {
+        client.call_idempotent(async |session| session.maintenance().alarm(session.request(request)).await).await
     };
-    let answer = refresh::ask(settings, &settings.endpoints, ask).await?;
-    let row = |one: &AlarmMember| vec![format!("{:x}", one.member_id), one.alarm().as_str_name().to_owned()];
-    Ok(Sheet::new(&["member", "alarm"], answer.alarms.iter().map(row)))
+    let response = refresh::query(settings, &settings.endpoints, rpc).await?;
+    let row = |entry: &AlarmMember| vec![format!("{:x}", entry.member_id), entry.alarm().as_str_name().to_owned()];
+    Ok(Report::new(&["member", "alarm"], response.alarms.iter().map(row)))
 }
 
-async fn save(given: Given) -> Result<(), ExitError> {
-    let [file] = &given.args[..] else {
+async fn save(matches: Matches) -> Result<(), ExitError> {
+    let [file] = &matches.args[..] else {
         return Err(ExitError::args("snapshot save expects one argument <filename>"));
     };
     let file = String::from_utf8_lossy(file);
-    let settings = Settings::new(&given).await?;
+    let settings = Settings::new(&matches).await?;
     let interrupted = |reason: String| ExitError::new(exit::INTERRUPTED, reason);
     let [endpoint] = &settings.endpoints[..] else {
         let endpoints = settings.endpoints.join(" ");
         let reason = format!("snapshot must be requested to one selected node, not multiple [{endpoints}]");
         return Err(interrupted(reason));
     };
-    let given = &settings.given;
-    let timeout = given.is_given("command-timeout").then(|| given.duration("command-timeout"));
-    let source = Source::with(Access::clone(&settings.access), endpoint, timeout).map_err(interrupted)?;
+    let matches = &settings.matches;
+    let timeout = matches.is_given("command-timeout").then(|| matches.duration("command-timeout"));
+    let source =
+        Source::with_options(ConnectOptions::clone(&settings.access), endpoint, timeout).map_err(interrupted)?;
     print(snapshot::save::save(&source, &RealDisk, &file).await.map_err(interrupted)?)
 }
 
-async fn defrag(given: Given) -> Result<(), ExitError> {
-    let settings = Settings::new(&given).await?;
+async fn defrag(matches: Matches) -> Result<(), ExitError> {
+    let settings = Settings::new(&matches).await?;
     let mut has_failed = false;
-    for endpoint in settings.each().await? {
+    for endpoint in settings.target_endpoints().await? {
         let client = settings.client(std::slice::from_ref(&endpoint)).await?;
         let clock = Clock::system();
-        let ask = async |session: Session| session.maintenance().defragment(session.ask(DefragmentRequest {})).await;
-        let answer = client.once(ask).await;
+        let rpc =
+            async |session: Session| session.maintenance().defragment(session.request(DefragmentRequest {})).await;
+        let response = client.call_once(rpc).await;
         let took = go_duration(clock.now());
-        match answer {
+        match response {
             Ok(_) => print(format!("Finished defragmenting etcd member[{endpoint}]. took {took}\n"))?,
             Err(error) => {
                 has_failed = true;
-                note(&format!("Failed to defragment etcd member[{endpoint}]. took {took}. ({error})"));
+                print_stderr(&format!("Failed to defragment etcd member[{endpoint}]. took {took}. ({error})"));
             }
         }
     }
     if has_failed { Err(ExitError::silent(exit::ERROR)) } else { Ok(()) }
 }
 
-async fn move_leader(given: Given) -> Result<(), ExitError> {
-    let [target] = &given.args[..] else { return Err(ExitError::args("move-leader command needs 1 argument")) };
-    let target = number::uint(&String::from_utf8_lossy(target), 16).map_err(ExitError::args)?;
-    let settings = Settings::new(&given).await?;
+async fn move_leader(matches: Matches) -> Result<(), ExitError> {
+    let [target] = &matches.args[..] else { return Err(ExitError::args("move-leader command needs 1 argument")) };
+    let target = number::parse_uint_radix(&String::from_utf8_lossy(target), 16).map_err(ExitError::args)?;
+    let settings = Settings::new(&matches).await?;
     for endpoint in &settings.endpoints {
         let client = settings.client(std::slice::from_ref(endpoint)).await?;
         let status = client.status().await?;
@@ -218,31 +222,33 @@ async fn move_leader(given: Given) -> Result<(), ExitError> {
             continue;
         }
         let request = MoveLeaderRequest { target_id: target };
-        let answer =
-            client.repeat(async |session| session.maintenance().move_leader(session.ask(request)).await).await?;
-        let simple = |text: &mut Text| {
+        let response = client
+            .call_idempotent(async |session| session.maintenance().move_leader(session.request(request)).await)
+            .await?;
+        let simple = |text: &mut Output| {
             text.line(format!("Leadership transferred from {leader:x} to {target:x}"));
         };
-        return settings.printer.show("MoveLeaderResponse", &answer, simple, None);
+        return settings.printer.print("MoveLeaderResponse", &response, simple, None);
     }
     Err(ExitError::args(format!("no leader endpoint given at [{}]", settings.endpoints.join(" "))))
 }
 
-async fn downgrade(given: Given, action: DowngradeAction) -> Result<(), ExitError> {
-    let version = match &given.args[..] {
+async fn downgrade(matches: Matches, action: DowngradeAction) -> Result<(), ExitError> {
+    let version = match &matches.args[..] {
         _ if action == DowngradeAction::Cancel => String::new(),
         [] => return Err(ExitError::args("TARGET_VERSION not provided")),
         [version] if version.is_empty() => return Err(ExitError::args("target version not provided")),
         [version] => String::from_utf8_lossy(version).into_owned(),
         _ => return Err(ExitError::args("too many arguments")),
     };
-    let (client, printer) = client::open(&given).await?;
+    let (client, printer) = client::open(&matches).await?;
     let request = DowngradeRequest { action: action.into(), version };
-    let answer =
-        client.once(async |session| session.maintenance().downgrade(session.ask(request.clone())).await).await?;
+    let response = client
+        .call_once(async |session| session.maintenance().downgrade(session.request(request.clone())).await)
+        .await?;
     let name = action.as_str_name().to_lowercase();
-    let simple = |text: &mut Text| {
-        text.line(format!("Downgrade {name} success, cluster version {}", answer.version));
+    let simple = |text: &mut Output| {
+        text.line(format!("Downgrade {name} success, cluster version {}", response.version));
     };
-    printer.show("DowngradeResponse", &answer, simple, None)
+    printer.print("DowngradeResponse", &response, simple, None)
 }

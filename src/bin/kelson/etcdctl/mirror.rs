@@ -16,17 +16,17 @@ use kelson::proto::mvccpb::Event;
 use kelson::proto::mvccpb::event::EventType;
 
 use super::client::{self, Client, Settings};
-use super::get::ANYTHING;
-use super::resumable_watch::Changes;
-use super::watch::why_canceled;
-use crate::args::{Command, ExitError, Given, int, print, switch, text, uint};
+use super::get::UNBOUNDED;
+use super::resumable_watch::ResumableWatch;
+use super::watch::cancel_message;
+use crate::args::{Command, ExitError, Matches, int, print, switch, text, uint};
 
 /// `make-mirror`.
 pub const MAKE_MIRROR: Command = Command {
     name: "make-mirror",
     usage: "[options] <destination>",
     short: "Makes a mirror at the destination etcd cluster",
-    group: super::UTILITY,
+    group: super::GROUP_UTILITY,
     flags: &[
         text("prefix", "", "Key-value prefix to mirror"),
         int("rev", "0", "Specify the kv revision to start to mirror"),
@@ -40,7 +40,7 @@ pub const MAKE_MIRROR: Command = Command {
         text("dest-cert", "", "Identify secure client using this TLS certificate file for the destination cluster"),
         text("dest-key", "", "Identify secure client using this TLS key file"),
         text("dest-cacert", "", "Verify certificates of TLS enabled secure servers using this CA bundle"),
-        switch("dest-insecure-transport", "Disable transport security for client connections").on(),
+        switch("dest-insecure-transport", "Disable transport security for client connections").default_true(),
         text(
             "dest-user",
             "",
@@ -52,12 +52,12 @@ pub const MAKE_MIRROR: Command = Command {
             "Destination password for authentication (if this option is used, --user option shouldn't include password)",
         ),
     ],
-    run: Some(|given| Box::pin(make_mirror(given))),
+    run: Some(|matches| Box::pin(make_mirror(matches))),
     ..Command::EMPTY
 };
 
 /// What the destination is met with, by the names that the source has for it.
-const ACCESS: [(&str, &str); 6] = [
+const DESTINATION_FLAGS: [(&str, &str); 6] = [
     ("cert", "dest-cert"),
     ("key", "dest-key"),
     ("cacert", "dest-cacert"),
@@ -65,7 +65,7 @@ const ACCESS: [(&str, &str); 6] = [
     ("user", "dest-user"),
     ("password", "dest-password"),
 ];
-const TIMES: [&str; 3] = ["dial-timeout", "keepalive-time", "keepalive-timeout"];
+const TIMEOUT_FLAGS: [&str; 3] = ["dial-timeout", "keepalive-time", "keepalive-timeout"];
 /// How often it is told how many keys were written.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Keys that are read at once.
@@ -85,30 +85,34 @@ struct Mirror {
     written: Cell<u64>,
 }
 
-async fn make_mirror(given: Given) -> Result<(), ExitError> {
-    let [destination] = &given.args[..] else {
+async fn make_mirror(matches: Matches) -> Result<(), ExitError> {
+    let [destination] = &matches.args[..] else {
         return Err(ExitError::args("make-mirror takes one destination argument"));
     };
-    let (prefix, other, is_bare) = (given.text("prefix"), given.text("dest-prefix"), given.is_on("no-dest-prefix"));
-    if is_bare && !other.is_empty() {
+    let (prefix, dest_prefix, strips_prefix) =
+        (matches.text("prefix"), matches.text("dest-prefix"), matches.is_on("no-dest-prefix"));
+    if strips_prefix && !dest_prefix.is_empty() {
         let reason = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
         return Err(ExitError::args(reason));
     }
-    let said = ACCESS.into_iter().filter(|(_, flag)| !given.text(flag).is_empty());
-    let said = said.chain(TIMES.map(|name| (name, name))).map(|(name, flag)| (name, given.text(flag).to_owned()));
-    let access = client::access(said, "Destination Password: ")?;
+    let values = DESTINATION_FLAGS.into_iter().filter(|(_, flag)| !matches.text(flag).is_empty());
+    let values =
+        values.chain(TIMEOUT_FLAGS.map(|name| (name, name))).map(|(name, flag)| (name, matches.text(flag).to_owned()));
+    let access = client::connect_options(values, "Destination Password: ")?;
     let destination = [String::from_utf8_lossy(destination).into_owned()];
-    let settings = Settings::new(&given).await?;
-    let mut to = Client::new(&destination, Arc::new(access), &settings.given).await?;
+    let settings = Settings::new(&matches).await?;
+    let mut to = Client::new(&destination, Arc::new(access), &settings.matches).await?;
     let mut from = settings.client(&settings.endpoints).await?;
     // It runs for ever, and so waits for either cluster for as long as that takes.
-    (to.is_patient, from.is_patient) = (true, true);
+    (to.ignores_timeout, from.ignores_timeout) = (true, true);
     let mirror = Mirror {
         to,
         from,
         prefix: prefix.to_owned().into(),
-        destination_prefix: if is_bare || !other.is_empty() { other } else { prefix }.to_owned().into(),
-        operations_max: usize::try_from(given.uint("max-txn-ops")).unwrap_or(usize::MAX).max(1),
+        destination_prefix: if strips_prefix || !dest_prefix.is_empty() { dest_prefix } else { prefix }
+            .to_owned()
+            .into(),
+        operations_max: usize::try_from(matches.uint("max-txn-ops")).unwrap_or(usize::MAX).max(1),
         written: Cell::new(0),
     };
     let report = async {
@@ -118,38 +122,38 @@ async fn make_mirror(given: Given) -> Result<(), ExitError> {
         }
     };
     tokio::select! {
-        ended = mirror.run(given.int("rev")) => ended,
-        ended = report => ended,
+        result = mirror.run(matches.int("rev")) => result,
+        result = report => result,
     }
 }
 
 impl Mirror {
     /// Copies what is there, if no revision is given, and then follows until something fails.
     async fn run(&self, revision: i64) -> Result<(), ExitError> {
-        let start_revision = if revision > 1 { revision } else { self.copy().await? + 1 };
+        let start_revision = if revision > 1 { revision } else { self.copy_existing().await? + 1 };
         let (key, range_end) = self.range();
         let request = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
-        let mut changes = Changes::new(request);
+        let mut watch = ResumableWatch::new(request);
         loop {
-            let answer = changes.next(&self.from).await?;
-            if answer.canceled {
-                return Err(ExitError::error(why_canceled(&answer)));
+            let response = watch.next(&self.from).await?;
+            if response.canceled {
+                return Err(ExitError::error(cancel_message(&response)));
             }
             let revision = |event: &Event| event.kv.as_ref().map(Record::mod_revision);
-            for together in answer.events.chunk_by(|one, other| revision(one) == revision(other)) {
-                for events in together.chunks(self.operations_max) {
-                    self.write(events.iter().filter_map(|event| self.repeated(event)).collect()).await?;
+            for revision_events in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
+                for events in revision_events.chunks(self.operations_max) {
+                    self.write(events.iter().filter_map(|event| self.event_to_request(event)).collect()).await?;
                 }
             }
         }
     }
 
     fn range(&self) -> (Bytes, Bytes) {
-        if self.prefix.is_empty() { (ANYTHING, ANYTHING) } else { (self.prefix.clone(), prefix_end(&self.prefix)) }
+        if self.prefix.is_empty() { (UNBOUNDED, UNBOUNDED) } else { (self.prefix.clone(), prefix_end(&self.prefix)) }
     }
 
     /// Returns the revision of which everything is there.
-    async fn copy(&self) -> Result<i64, ExitError> {
+    async fn copy_existing(&self) -> Result<i64, ExitError> {
         let (mut key, range_end) = self.range();
         let mut revision = 0;
         loop {
@@ -171,7 +175,7 @@ impl Mirror {
                     self.write(std::mem::take(&mut puts)).await?;
                     bytes = 0;
                 }
-                puts.push(self.put(record));
+                puts.push(self.put_request(record));
                 bytes += length;
             }
             self.write(puts).await?;
@@ -193,23 +197,23 @@ impl Mirror {
         Ok(())
     }
 
-    fn repeated(&self, event: &Event) -> Option<Request> {
+    fn event_to_request(&self, event: &Event) -> Option<Request> {
         let record = event.kv.as_ref()?;
         Some(match event.r#type() {
-            EventType::Put => self.put(record),
+            EventType::Put => self.put_request(record),
             EventType::Delete => {
-                let key = self.renamed(record.key());
+                let key = self.destination_key(record.key());
                 Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
             }
         })
     }
 
-    fn put(&self, record: &Record) -> Request {
+    fn put_request(&self, record: &Record) -> Request {
         let value = Bytes::copy_from_slice(record.value());
-        Request::RequestPut(PutRequest { key: self.renamed(record.key()), value, ..PutRequest::default() })
+        Request::RequestPut(PutRequest { key: self.destination_key(record.key()), value, ..PutRequest::default() })
     }
 
-    fn renamed(&self, key: &[u8]) -> Bytes {
+    fn destination_key(&self, key: &[u8]) -> Bytes {
         [&self.destination_prefix[..], key.strip_prefix(&self.prefix[..]).unwrap_or(key)].concat().into()
     }
 }

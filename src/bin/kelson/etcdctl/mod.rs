@@ -30,14 +30,14 @@ mod watch;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use crate::args::{self, Command, ExitError, Flag, Given, complete, duration, help, int, list, switch, text};
+use crate::args::{self, Command, ExitError, Flag, Matches, complete, duration, help, int, list, switch, text};
 
 /// The headings of the list of commands.
-const KEYS: &str = "Key-value commands";
-const MAINTENANCE: &str = "Cluster maintenance commands";
-const CONCURRENCY: &str = "Concurrency commands";
-const USERS: &str = "Authentication commands";
-const UTILITY: &str = "Utility commands";
+const GROUP_KV: &str = "Key-value commands";
+const GROUP_MAINTENANCE: &str = "Cluster maintenance commands";
+const GROUP_CONCURRENCY: &str = "Concurrency commands";
+const GROUP_AUTH: &str = "Authentication commands";
+const GROUP_UTILITY: &str = "Utility commands";
 
 /// The version of etcd whose program this one stands for.
 const VERSION: &str = "3.7.3";
@@ -45,9 +45,9 @@ const VERSION: &str = "3.7.3";
 const ROOT: Command = Command {
     name: "etcdctl",
     short: "A simple command line client for etcd3.",
-    closing: "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).",
+    footer: "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).",
     flags: &[switch("help", "help for etcdctl").short('h').hidden()],
-    inherited: FLAGS,
+    persistent_flags: FLAGS,
     commands: &[
         &get::GET,
         &kv::PUT,
@@ -73,26 +73,26 @@ const ROOT: Command = Command {
         &Command {
             name: "version",
             short: "Prints the version of etcdctl",
-            group: UTILITY,
+            group: GROUP_UTILITY,
             run: Some(|_| Box::pin(async { print_version("etcdctl") })),
             ..Command::EMPTY
         },
         &Command {
             name: "options",
             short: "Show the global command-line flags",
-            group: UTILITY,
-            run: Some(|given| Box::pin(options(given))),
+            group: GROUP_UTILITY,
+            run: Some(|matches| Box::pin(options(matches))),
             ..Command::EMPTY
         },
         &Command {
             name: "completion",
             usage: "[bash|zsh|fish|powershell]",
             short: "Generate completion script",
-            long: COMPLETION,
-            group: UTILITY,
+            long: COMPLETION_HELP,
+            group: GROUP_UTILITY,
             choices: complete::SHELLS,
             args: Some(1),
-            run: Some(|given| Box::pin(complete::script(given))),
+            run: Some(|matches| Box::pin(complete::print_script(matches))),
             ..Command::EMPTY
         },
         &Command {
@@ -101,15 +101,15 @@ const ROOT: Command = Command {
             short: "Help about any command",
             long: "Help provides help for any command in the application.\n\
                    Simply type etcdctl help [path to command] for full details.",
-            group: UTILITY,
-            run: Some(|given| Box::pin(complete::help_about(given))),
+            group: GROUP_UTILITY,
+            run: Some(|matches| Box::pin(complete::print_help(matches))),
             ..Command::EMPTY
         },
     ],
     ..Command::EMPTY
 };
 
-const COMPLETION: &str = r#"To load completions:
+const COMPLETION_HELP: &str = r#"To load completions:
 
 Bash:
 
@@ -167,8 +167,8 @@ pub const FLAGS: &[Flag] = &[
     .hidden(),
     int("max-recv-bytes", "0", "client-side response receive limit in bytes (if 0, it defaults to \"math.MaxInt32\")")
         .hidden(),
-    switch("insecure-transport", "disable transport security for client connections").on().hidden(),
-    switch("insecure-discovery", "accept insecure SRV records describing cluster endpoints").on().hidden(),
+    switch("insecure-transport", "disable transport security for client connections").default_true().hidden(),
+    switch("insecure-discovery", "accept insecure SRV records describing cluster endpoints").default_true().hidden(),
     switch(
         "insecure-skip-tls-verify",
         "skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)",
@@ -195,8 +195,8 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// Whether the tool has this command.
-pub fn has(word: &str) -> bool {
-    ROOT.commands.iter().any(|command| command.name == word)
+pub fn has_command(name: &str) -> bool {
+    ROOT.commands.iter().any(|command| command.name == name)
 }
 
 /// Runs the command that the arguments name.
@@ -210,6 +210,6 @@ pub fn print_version(tool: &str) -> Result<(), ExitError> {
     args::print(format!("{tool} version: {VERSION}\nAPI version: {api}\n"))
 }
 
-async fn options(_: Given) -> Result<(), ExitError> {
-    args::print(format!("The following options can be passed to any command:\n\n{}", help::describe(FLAGS, None)))
+async fn options(_: Matches) -> Result<(), ExitError> {
+    args::print(format!("The following options can be passed to any command:\n\n{}", help::render_flags(FLAGS, None)))
 }

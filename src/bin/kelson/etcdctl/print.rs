@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::json;
 use crate::args::quote::quote;
-use crate::args::{ExitError, Given, exit, print};
+use crate::args::{ExitError, Matches, exit, print};
 
 /// The formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,17 +38,17 @@ pub struct Printer {
 
 /// What is shown; keys and values may be any bytes.
 #[derive(Default)]
-pub struct Text(pub Vec<u8>);
+pub struct Output(pub Vec<u8>);
 
-impl Text {
+impl Output {
     /// Adds some.
-    pub fn add(&mut self, text: impl AsRef<[u8]>) {
+    pub fn push(&mut self, text: impl AsRef<[u8]>) {
         self.0.extend_from_slice(text.as_ref());
     }
 
     /// Adds a line.
     pub fn line(&mut self, text: impl AsRef<[u8]>) {
-        self.add(text);
+        self.push(text);
         self.0.push(b'\n');
     }
 
@@ -60,8 +60,8 @@ impl Text {
 
 impl Printer {
     /// As the flags ask.
-    pub fn new(given: &Given) -> Result<Self, ExitError> {
-        let format = match given.text("write-out") {
+    pub fn new(matches: &Matches) -> Result<Self, ExitError> {
+        let format = match matches.text("write-out") {
             "simple" => Format::Simple,
             "fields" => Format::Fields,
             "json" => Format::Json,
@@ -69,7 +69,7 @@ impl Printer {
             "table" => Format::Table,
             _ => return Err(ExitError::new(exit::FEATURE, "unsupported output format")),
         };
-        Ok(Self { format, hex: given.is_on("hex"), value_only: false })
+        Ok(Self { format, hex: matches.is_on("hex"), value_only: false })
     }
 
     /// When there is no such form of an answer.
@@ -86,50 +86,50 @@ impl Printer {
 
     /// Prints an answer of the type `name`, of the package `etcdserverpb`. `simple` and `fields` are its forms that
     /// only it has.
-    pub fn show<M: Message>(
+    pub fn print<M: Message>(
         &self,
         name: &str,
-        answer: &M,
-        simple: impl FnOnce(&mut Text),
-        fields: Option<&dyn Fn(&mut Text)>,
+        response: &M,
+        simple: impl FnOnce(&mut Output),
+        fields: Option<&dyn Fn(&mut Output)>,
     ) -> Result<(), ExitError> {
-        let mut text = Text::default();
+        let mut text = Output::default();
         match (self.format, fields) {
             (Format::Simple, _) => simple(&mut text),
             (Format::Fields, Some(fields)) => fields(&mut text),
-            (Format::Json, _) => text.line(json::message(&format!("etcdserverpb.{name}"), answer)),
-            (Format::Protobuf, _) => text.add(answer.encode_to_vec()),
+            (Format::Json, _) => text.line(json::message(&format!("etcdserverpb.{name}"), response)),
+            (Format::Protobuf, _) => text.push(response.encode_to_vec()),
             (Format::Fields | Format::Table, _) => return Err(self.unsupported()),
         }
         print(text.0)
     }
 
     /// Prints an answer that says nothing but that something was done.
-    pub fn confirm<M: Message>(
+    pub fn print_ack<M: Message>(
         &self,
         name: &str,
-        answer: &M,
+        response: &M,
         header: Option<ResponseHeader>,
-        told: String,
+        message: String,
     ) -> Result<(), ExitError> {
-        self.show(name, answer, |text| text.line(told), Some(&|text| self.header(text, header.as_ref())))
+        self.print(name, response, |text| text.line(message), Some(&|text| self.write_header(text, header.as_ref())))
     }
 
     /// An id of a member or a cluster.
-    pub fn id(&self, id: u64) -> String {
+    pub fn format_id(&self, id: u64) -> String {
         if self.hex { format!("{id:x}") } else { id.to_string() }
     }
 
     /// An id of a lease.
-    pub fn lease(&self, id: i64) -> String {
+    pub fn format_lease_id(&self, id: i64) -> String {
         if self.hex { format!("{id:016x}") } else { id.to_string() }
     }
 
     /// The header among the fields.
-    pub fn header(&self, text: &mut Text, header: Option<&ResponseHeader>) {
+    pub fn write_header(&self, text: &mut Output, header: Option<&ResponseHeader>) {
         let ResponseHeader { cluster_id, member_id, revision, raft_term } = header.copied().unwrap_or_default();
-        text.field("ClusterID", self.id(cluster_id));
-        text.field("MemberID", self.id(member_id));
+        text.field("ClusterID", self.format_id(cluster_id));
+        text.field("MemberID", self.format_id(member_id));
         if revision > 0 {
             text.field("Revision", revision);
         }
@@ -137,25 +137,25 @@ impl Printer {
     }
 
     /// A key among the fields; `before` stands before each name.
-    pub fn key_fields(&self, text: &mut Text, before: &str, key: &Record) {
-        let mut field = |name: &str, value: String| text.field(&format!("{before}{name}"), value);
+    pub fn write_kv_fields(&self, text: &mut Output, prefix: &str, key: &Record) {
+        let mut field = |name: &str, value: String| text.field(&format!("{prefix}{name}"), value);
         field("Key", quote(key.key()));
         field("CreateRevision", key.create_revision().to_string());
         field("ModRevision", key.mod_revision().to_string());
         field("Version", key.version().to_string());
         field("Value", quote(key.value()));
-        field("Lease", self.lease(key.lease()));
+        field("Lease", self.format_lease_id(key.lease()));
     }
 
     /// A key and what it holds, a line each.
-    pub fn key(&self, text: &mut Text, key: &Record) {
-        let shown = |bytes: &[u8]| match self.hex {
+    pub fn write_kv(&self, text: &mut Output, key: &Record) {
+        let encode = |bytes: &[u8]| match self.hex {
             true => bytes.iter().flat_map(|byte| format!("\\x{byte:02x}").into_bytes()).collect(),
             false => bytes.to_vec(),
         };
         if !self.value_only {
-            text.line(shown(key.key()));
+            text.line(encode(key.key()));
         }
-        text.line(shown(key.value()));
+        text.line(encode(key.value()));
     }
 }

@@ -13,8 +13,8 @@ use tokio::time::sleep;
 
 use super::client::{Client, Error, Settings};
 use super::print::Format;
-use crate::args::{ExitError, Flag, Given, exit, interval, print};
-use crate::table::{heading, marked, table};
+use crate::args::{ExitError, Flag, Matches, exit, interval, print};
+use crate::table::{heading, highlighted_table, table};
 use crate::terminal::{self, Screen};
 
 /// The flag. Help has what etcdctl's has.
@@ -27,52 +27,53 @@ const INTERVAL_MIN: Duration = Duration::from_millis(100);
 const CELL_BYTES_MAX: usize = 512;
 
 /// What there is to see at one time.
-pub struct Sheet {
+pub struct Report {
     titles: &'static [&'static str],
     /// Each is known by its first value.
     rows: Vec<Vec<String>>,
     /// Who has none, and why, a line each.
-    missing: Vec<String>,
+    errors: Vec<String>,
 }
 
-impl Sheet {
+impl Report {
     /// A table.
     pub fn new(titles: &'static [&'static str], rows: impl IntoIterator<Item = Vec<String>>) -> Self {
         let rows = rows.into_iter().map(|row| row.iter().map(|value| printable(value)).collect()).collect();
-        Self { titles, rows, missing: Vec::new() }
+        Self { titles, rows, errors: Vec::new() }
     }
 
     /// Its text for a terminal, where it lies on its side if it is too wide; `before` is what was there to see last.
-    fn on_terminal(&self, before: Option<&Self>, columns: usize) -> String {
-        let changes = before.map(|before| changes(&self.rows, &before.rows));
-        let is_marked = |row: usize, column: usize| changes.as_ref().is_some_and(|changes| changes[row][column]);
+    fn render(&self, previous: Option<&Self>, columns: usize) -> String {
+        let changes = previous.map(|previous| changed_cells(&self.rows, &previous.rows));
+        let is_highlighted = |row: usize, column: usize| changes.as_ref().is_some_and(|changes| changes[row][column]);
         let width = |table: &str| table.lines().next().map_or(0, |line| line.chars().count());
         let titles: Vec<_> = self.titles.iter().map(|title| heading(title)).collect();
-        let upright = marked(&titles, &self.rows, is_marked);
+        let upright = highlighted_table(&titles, &self.rows, is_highlighted);
         if width(&upright) <= columns {
             return upright;
         }
-        let line = |at: usize| -> Vec<String> {
-            let values = self.rows.iter().map(|row| row[at].clone());
-            [titles[at].clone()].into_iter().chain(values).collect()
+        let line = |column: usize| -> Vec<String> {
+            let values = self.rows.iter().map(|row| row[column].clone());
+            [titles[column].clone()].into_iter().chain(values).collect()
         };
         let lines: Vec<_> = (1..titles.len()).map(line).collect();
-        let aside = marked(&line(0), &lines, |row, column| column > 0 && is_marked(column - 1, row + 1));
-        if width(&aside) < width(&upright) { aside } else { upright }
+        let transposed =
+            highlighted_table(&line(0), &lines, |row, column| column > 0 && is_highlighted(column - 1, row + 1));
+        if width(&transposed) < width(&upright) { transposed } else { upright }
     }
 }
 
 /// What is otherwise than it was, by row and column.
-fn changes(now: &[Vec<String>], before: &[Vec<String>]) -> Vec<Vec<bool>> {
-    let known: BTreeSet<_> = before.iter().collect();
-    let named: BTreeMap<_, _> = before.iter().map(|row| (&row[0], row)).collect();
-    let changed = |row: &Vec<String>| match named.get(&row[0]) {
+fn changed_cells(current: &[Vec<String>], previous: &[Vec<String>]) -> Vec<Vec<bool>> {
+    let known: BTreeSet<_> = previous.iter().collect();
+    let by_name: BTreeMap<_, _> = previous.iter().map(|row| (&row[0], row)).collect();
+    let changed = |row: &Vec<String>| match by_name.get(&row[0]) {
         // Several may have the same name.
         _ if known.contains(row) => vec![false; row.len()],
-        Some(earlier) => row.iter().zip(*earlier).map(|(now, before)| now != before).collect(),
+        Some(earlier) => row.iter().zip(*earlier).map(|(current, previous)| current != previous).collect(),
         None => vec![true; row.len()],
     };
-    now.iter().map(changed).collect()
+    current.iter().map(changed).collect()
 }
 
 /// Escapes and truncates a table cell or an error.
@@ -85,89 +86,87 @@ fn printable(text: &str) -> String {
 /// Runs `once`; or with the flag shows what `look` finds, again and again: on a terminal in one place until somebody types `q` or Control-C,
 /// elsewhere one below the other. A cluster that does not answer is asked again.
 pub async fn run(
-    given: Given,
-    once: impl AsyncFnOnce(Given) -> Result<(), ExitError>,
-    look: impl AsyncFn(&Settings) -> Result<Sheet, ExitError>,
+    matches: Matches,
+    run_once: impl AsyncFnOnce(Matches) -> Result<(), ExitError>,
+    poll: impl AsyncFn(&Settings) -> Result<Report, ExitError>,
 ) -> Result<(), ExitError> {
-    let Some(pause) = given.interval(WATCH.name) else { return once(given).await };
-    let settings = Settings { is_quiet: true, ..Settings::new(&given).await? };
+    let Some(period) = matches.interval(WATCH.name) else { return run_once(matches).await };
+    let settings = Settings { is_quiet: true, ..Settings::new(&matches).await? };
     if !matches!(settings.printer.format, Format::Simple | Format::Table) {
         let reason = "--watch shows tables: leave out --write-out, or make it table";
         return Err(ExitError::new(exit::FEATURE, reason));
     }
-    let pause = pause.max(INTERVAL_MIN);
+    let period = period.max(INTERVAL_MIN);
     if !io::stdout().is_terminal() {
-        return follow(&settings, pause, look, false).await;
+        return refresh_loop(&settings, period, poll, false).await;
     }
     let _screen = Screen::open()?;
     tokio::select! {
-        ended = follow(&settings, pause, look, true) => ended,
-        () = terminal::left() => Ok(()),
+        result = refresh_loop(&settings, period, poll, true) => result,
+        () = terminal::quit_requested() => Ok(()),
     }
 }
 
 /// Ends only when nobody takes what is shown.
-async fn follow(
+async fn refresh_loop(
     settings: &Settings,
-    pause: Duration,
-    look: impl AsyncFn(&Settings) -> Result<Sheet, ExitError>,
+    period: Duration,
+    poll: impl AsyncFn(&Settings) -> Result<Report, ExitError>,
     is_terminal: bool,
 ) -> Result<(), ExitError> {
     let clock = Clock::system();
-    let mut before: Option<Sheet> = None;
+    let mut previous: Option<Report> = None;
     loop {
-        let found = look(settings).await;
+        let result = poll(settings).await;
         let time = timestamp::format(clock.unix_millis());
-        let (text, missing) = match &found {
-            Ok(sheet) if is_terminal => {
-                (sheet.on_terminal(before.as_ref(), terminal::size()[0]), sheet.missing.clone())
-            }
-            Ok(sheet) => (table(sheet.titles, &sheet.rows), sheet.missing.clone()),
+        let (text, errors) = match &result {
+            Ok(report) if is_terminal => (report.render(previous.as_ref(), terminal::size()[0]), report.errors.clone()),
+            Ok(report) => (table(report.titles, &report.rows), report.errors.clone()),
             Err(failure) => (String::new(), failure.text.iter().cloned().collect()),
         };
-        let missing: String = missing.iter().map(|line| printable(line) + "\n").collect();
-        let frame = format!("{time}\n{text}{missing}");
+        let errors: String = errors.iter().map(|line| printable(line) + "\n").collect();
+        let frame = format!("{time}\n{text}{errors}");
         print(if is_terminal { terminal::fit(&frame, terminal::size()) } else { frame + "\n" })?;
-        before = found.ok().or(before);
-        sleep(pause).await;
+        previous = result.ok().or(previous);
+        sleep(period).await;
     }
 }
 
 /// Asks all endpoints at the same time; each that answers has a row.
-pub async fn ask_each<T>(
+pub async fn query_each<T>(
     settings: &Settings,
     titles: &'static [&'static str],
-    ask: impl AsyncFn(&Client) -> Result<T, Error>,
+    rpc: impl AsyncFn(&Client) -> Result<T, Error>,
     row: impl Fn(&str, &T) -> Vec<String>,
-) -> Result<Sheet, ExitError> {
-    let ask_one = &ask;
-    let asked = settings.each().await?.into_iter().map(|endpoint| async move {
-        let answer = self::ask(settings, std::slice::from_ref(&endpoint), ask_one).await;
-        (endpoint, answer)
+) -> Result<Report, ExitError> {
+    let rpc_ref = &rpc;
+    let queries = settings.target_endpoints().await?.into_iter().map(|endpoint| async move {
+        let response = self::query(settings, std::slice::from_ref(&endpoint), rpc_ref).await;
+        (endpoint, response)
     });
-    let (mut rows, mut missing) = (Vec::new(), Vec::new());
-    for (endpoint, answer) in join_all(asked).await {
-        match answer {
-            Ok(answer) => rows.push(row(&endpoint, &answer)),
-            Err(failure) => missing.push(format!("{endpoint}: {}", failure.text.unwrap_or_default())),
+    let (mut rows, mut errors) = (Vec::new(), Vec::new());
+    for (endpoint, response) in join_all(queries).await {
+        match response {
+            Ok(response) => rows.push(row(&endpoint, &response)),
+            Err(failure) => errors.push(format!("{endpoint}: {}", failure.text.unwrap_or_default())),
         }
     }
-    Ok(Sheet { missing, ..Sheet::new(titles, rows) })
+    Ok(Report { errors, ..Report::new(titles, rows) })
 }
 
 /// Asks one of the endpoints. What became of the connections is told with the error, for the client itself is quiet.
-pub async fn ask<T>(
+pub async fn query<T>(
     settings: &Settings,
     endpoints: &[String],
-    ask: impl AsyncFn(&Client) -> Result<T, Error>,
+    rpc: impl AsyncFn(&Client) -> Result<T, Error>,
 ) -> Result<T, ExitError> {
     let client = settings.client(endpoints).await?;
-    ask(&client).await.map_err(|error| {
-        let trouble = match error {
-            Error::Deadline => client.trouble(),
+    rpc(&client).await.map_err(|error| {
+        let cause = match error {
+            Error::Deadline => client.last_error(),
             Error::Refused(_) => None,
         };
-        ExitError::error(trouble.unwrap_or_else(|| error.to_string()))
+        ExitError::error(cause.unwrap_or_else(|| error.to_string()))
     })
 }
 
@@ -175,37 +174,37 @@ pub async fn ask<T>(
 mod tests {
     use super::*;
 
-    fn sheet(rows: &[[&str; 3]]) -> Sheet {
-        Sheet::new(&["endpoint", "raft_term", "errors"], rows.iter().map(|row| row.map(str::to_owned).to_vec()))
+    fn report(rows: &[[&str; 3]]) -> Report {
+        Report::new(&["endpoint", "raft_term", "errors"], rows.iter().map(|row| row.map(str::to_owned).to_vec()))
     }
 
     /// What stands out on a terminal.
-    fn marked_values(text: &str) -> Vec<&str> {
+    fn highlighted_values(text: &str) -> Vec<&str> {
         let marks = text.split("\x1b[7m").skip(1);
         marks.map(|mark| mark.split("\x1b[0m").next().unwrap().trim()).collect()
     }
 
     #[test]
-    fn what_has_changed_stands_out() {
-        let before = sheet(&[["a", "1", ""], ["b", "1", ""], ["b", "2", ""]]);
-        assert_eq!(marked_values(&before.on_terminal(None, 80)), [""; 0], "nobody knows what was before");
-        let now = sheet(&[["b", "2", ""], ["a", "3", ""], ["c", "1", "x"], ["b", "1", ""]]);
-        assert_eq!(marked_values(&now.on_terminal(Some(&before), 80)), ["3", "c", "1", "x"]);
-        assert_eq!(marked_values(&before.on_terminal(Some(&before), 80)), [""; 0]);
+    fn changed_cells_are_highlighted() {
+        let previous = report(&[["a", "1", ""], ["b", "1", ""], ["b", "2", ""]]);
+        assert_eq!(highlighted_values(&previous.render(None, 80)), [""; 0], "nobody knows what was before");
+        let current = report(&[["b", "2", ""], ["a", "3", ""], ["c", "1", "x"], ["b", "1", ""]]);
+        assert_eq!(highlighted_values(&current.render(Some(&previous), 80)), ["3", "c", "1", "x"]);
+        assert_eq!(highlighted_values(&previous.render(Some(&previous), 80)), [""; 0]);
     }
 
     #[test]
-    fn a_table_that_is_too_wide_lies_on_its_side() {
-        let before = sheet(&[["a:1", "1", "none of \x1b"]]);
-        let now = sheet(&[["a:1", "2", "none of \x1b"]]);
+    fn wide_table_is_transposed() {
+        let previous = report(&[["a:1", "1", "none of \x1b"]]);
+        let current = report(&[["a:1", "2", "none of \x1b"]]);
         let lines = |columns| {
-            let text = now.on_terminal(Some(&before), columns);
+            let text = current.render(Some(&previous), columns);
             text.lines().map(str::to_owned).collect::<Vec<_>>()
         };
         assert_eq!(lines(80)[1], "│ ENDPOINT │ RAFT TERM │    ERRORS    │");
-        let aside = lines(30);
-        assert_eq!(aside[1], "│ ENDPOINT  │     a:1      │");
-        assert_eq!(aside[3], "│ RAFT TERM │\x1b[7m            2 \x1b[0m│");
-        assert_eq!(aside[4], r"│    ERRORS │ none of \x1b │");
+        let transposed = lines(30);
+        assert_eq!(transposed[1], "│ ENDPOINT  │     a:1      │");
+        assert_eq!(transposed[3], "│ RAFT TERM │\x1b[7m            2 \x1b[0m│");
+        assert_eq!(transposed[4], r"│    ERRORS │ none of \x1b │");
     }
 }

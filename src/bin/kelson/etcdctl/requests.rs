@@ -68,36 +68,36 @@ impl Client {
 
     /// Reads keys.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
-        self.repeat(async |session| self.kv(&session).range(session.ask(request.clone())).await).await
+        self.call_idempotent(async |session| self.kv(&session).range(session.request(request.clone())).await).await
     }
 
     /// Writes a key.
     pub async fn put(&self, request: PutRequest) -> Result<PutResponse, Error> {
         self.check_size(&request)?;
-        self.once(async |session| self.kv(&session).put(session.ask(request.clone())).await).await
+        self.call_once(async |session| self.kv(&session).put(session.request(request.clone())).await).await
     }
 
     /// Deletes keys.
     pub async fn delete(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
-        self.once(async |session| self.kv(&session).delete_range(session.ask(request.clone())).await).await
+        self.call_once(async |session| self.kv(&session).delete_range(session.request(request.clone())).await).await
     }
 
     /// Does several things at once.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
         self.check_size(&request)?;
-        self.once(async |session| self.kv(&session).txn(session.ask(request.clone())).await).await
+        self.call_once(async |session| self.kv(&session).txn(session.request(request.clone())).await).await
     }
 
     /// Lists the members.
     pub async fn members(&self, linearizable: bool) -> Result<MemberListResponse, Error> {
         let request = MemberListRequest { linearizable };
-        self.repeat(async |session| session.cluster().member_list(session.ask(request)).await).await
+        self.call_idempotent(async |session| session.cluster().member_list(session.request(request)).await).await
     }
 
     /// Lists the members without a quorum, even through a `grpc-proxy`, which would list itself.
     pub async fn real_members(&self) -> Result<MemberListResponse, Error> {
-        self.repeat(async |session| {
-            let mut request = session.ask(MemberListRequest { linearizable: false });
+        self.call_idempotent(async |session| {
+            let mut request = session.request(MemberListRequest { linearizable: false });
             request.metadata_mut().insert(crate::client::dial::REAL_MEMBERS, MetadataValue::from_static("true"));
             session.cluster().member_list(request).await
         })
@@ -106,6 +106,7 @@ impl Client {
 
     /// What a member says of itself.
     pub async fn status(&self) -> Result<StatusResponse, Error> {
-        self.repeat(async |session| session.maintenance().status(session.ask(StatusRequest {})).await).await
+        self.call_idempotent(async |session| session.maintenance().status(session.request(StatusRequest {})).await)
+            .await
     }
 }

@@ -16,7 +16,7 @@ use super::client::{Client, Error};
 const REQUESTS_MAX: usize = 8;
 
 /// Of one range.
-pub struct Changes {
+pub struct ResumableWatch {
     /// What is asked for when a stream begins; the revision moves on with what has come.
     create: WatchCreateRequest,
     stream: Option<Stream>,
@@ -24,10 +24,10 @@ pub struct Changes {
 
 struct Stream {
     requests: mpsc::Sender<WatchRequest>,
-    answers: Streaming<WatchResponse>,
+    responses: Streaming<WatchResponse>,
 }
 
-impl Changes {
+impl ResumableWatch {
     /// As the request says.
     pub fn new(create: WatchCreateRequest) -> Self {
         Self { create, stream: None }
@@ -40,41 +40,41 @@ impl Changes {
             let Some(stream) = &mut self.stream else {
                 match Stream::open(client, self.create.clone()).await {
                     Ok(stream) => self.stream = Some(stream),
-                    Err(status) => turn(client, status).await?,
+                    Err(status) => fail_over(client, status).await?,
                 }
                 continue;
             };
-            match stream.answers.message().await {
-                Ok(Some(answer)) => {
-                    self.note(&answer);
-                    if answer.canceled || !answer.created {
-                        return Ok(answer);
+            match stream.responses.message().await {
+                Ok(Some(response)) => {
+                    self.advance(&response);
+                    if response.canceled || !response.created {
+                        return Ok(response);
                     }
                 }
                 Ok(None) => self.stream = None,
                 Err(status) => {
                     self.stream = None;
-                    turn(client, status).await?;
+                    fail_over(client, status).await?;
                 }
             }
         }
     }
 
     /// Where to go on after this answer.
-    fn note(&mut self, answer: &WatchResponse) {
-        let seen = match answer.events.last().and_then(|event| event.kv.as_ref()) {
+    fn advance(&mut self, response: &WatchResponse) {
+        let last_revision = match response.events.last().and_then(|event| event.kv.as_ref()) {
             Some(last) => last.mod_revision(),
             // From now on was asked for, or the member says how far it has looked.
-            None if self.create.start_revision == 0 || !answer.created => {
-                answer.header.map_or(0, |header| header.revision)
+            None if self.create.start_revision == 0 || !response.created => {
+                response.header.map_or(0, |header| header.revision)
             }
             None => return,
         };
-        self.create.start_revision = self.create.start_revision.max(seen + 1);
+        self.create.start_revision = self.create.start_revision.max(last_revision + 1);
     }
 
     /// Has the member say how far it is. Whoever was asked so often that he cannot take more will say it anyway.
-    pub fn ask_for_progress(&self) {
+    pub fn request_progress(&self) {
         if let Some(Stream { requests, .. }) = &self.stream {
             drop(requests.try_send(request(RequestUnion::ProgressRequest(WatchProgressRequest {}))));
         }
@@ -84,13 +84,13 @@ impl Changes {
 impl Stream {
     async fn open(client: &Client, create: WatchCreateRequest) -> Result<Self, Status> {
         let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
-        let begin = requests.try_send(request(RequestUnion::CreateRequest(create)));
-        begin.expect("nothing waits in a new channel");
+        let sent = requests.try_send(request(RequestUnion::CreateRequest(create)));
+        sent.expect("nothing waits in a new channel");
         let session = client.session();
-        let mut request = session.ask(ReceiverStream::new(receiver));
+        let mut request = session.request(ReceiverStream::new(receiver));
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let answers = session.watch().watch(request).await?.into_inner();
-        Ok(Self { requests, answers })
+        let responses = session.watch().watch(request).await?.into_inner();
+        Ok(Self { requests, responses })
     }
 }
 
@@ -99,18 +99,18 @@ fn request(union: RequestUnion) -> WatchRequest {
 }
 
 /// Before another member is asked.
-const TURN_PAUSE: Duration = Duration::from_millis(100);
+const FAILOVER_DELAY: Duration = Duration::from_millis(100);
 
 /// Turns to the next member, if another one may do what this one does not. Somebody will answer one day.
-async fn turn(client: &Client, status: Status) -> Result<(), Error> {
+async fn fail_over(client: &Client, status: Status) -> Result<(), Error> {
     let error = Error::Refused(status);
-    if !error.is_passing() {
+    if !error.is_transient() {
         return Err(error);
     }
     loop {
         // Who knows no leader says so at once.
-        tokio::time::sleep(TURN_PAUSE).await;
-        if client.renew().await.is_ok() {
+        tokio::time::sleep(FAILOVER_DELAY).await;
+        if client.reconnect().await.is_ok() {
             return Ok(());
         }
     }

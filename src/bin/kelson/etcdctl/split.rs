@@ -4,12 +4,12 @@ use crate::args::quote::unquote;
 use crate::args::{ExitError, exit};
 
 /// Takes a line apart. A quotation mark within a word is a letter.
-pub fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, ExitError> {
+pub fn split_words(line: &[u8]) -> Result<Vec<Vec<u8>>, ExitError> {
     let mut words = Vec::new();
     let mut rest = line;
     while let Some(&first) = rest.first() {
         let length = match first {
-            b'"' => double_quoted(rest),
+            b'"' => double_quoted_len(rest),
             b'\'' => rest[1..].iter().position(|byte| *byte == b'\'').map(|end| end + 2),
             first if first.is_ascii_whitespace() => None,
             _ => Some(rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len())),
@@ -34,13 +34,13 @@ pub fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, ExitError> {
 }
 
 /// How long the text is with both its marks.
-fn double_quoted(text: &[u8]) -> Option<usize> {
-    let mut at = 1;
+fn double_quoted_len(text: &[u8]) -> Option<usize> {
+    let mut offset = 1;
     loop {
-        match text.get(at)? {
-            b'"' => return Some(at + 1),
-            b'\\' => at += 2,
-            _ => at += 1,
+        match text.get(offset)? {
+            b'"' => return Some(offset + 1),
+            b'\\' => offset += 2,
+            _ => offset += 1,
         }
     }
 }
@@ -50,13 +50,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotation_marks_keep_words_together() {
-        let read = |line: &str| words(line.as_bytes()).unwrap();
+    fn quotes_preserve_whitespace() {
+        let read = |line: &str| split_words(line.as_bytes()).unwrap();
         assert_eq!(
             read(r#"put 'a b' "c \x41\"" it's "" -- x"y"#),
             [&b"put"[..], b"a b", b"c A\"", b"it's", b"", b"--", b"x\"y"]
         );
         assert_eq!(read(r#" "open "#), [b"open"]);
-        assert!(words(br#""\q""#).is_err());
+        assert!(split_words(br#""\q""#).is_err());
     }
 }

@@ -9,11 +9,11 @@ use kelson::proto::etcdserverpb::request_op::Request;
 use kelson::proto::etcdserverpb::response_op::Response;
 use kelson::proto::etcdserverpb::{Compare, RequestOp, TxnRequest, TxnResponse};
 
-use super::print::{Format, Printer, Text};
-use super::split::words;
+use super::print::{Format, Output, Printer};
+use super::split::split_words;
 use super::{client, get, json, kv};
 use crate::args::quote::{quote, unquote};
-use crate::args::{Command, ExitError, Given, exit, help, note, number, print, resolve, switch};
+use crate::args::{Command, ExitError, Matches, exit, help, number, print, print_stderr, resolve, switch};
 
 /// `txn`.
 pub const TXN: Command = Command {
@@ -43,36 +43,36 @@ put key2 \"some extra key\"
 ---
 
 Refer to https://github.com/etcd-io/etcd/blob/main/etcdctl/README.md#txn-options.",
-    group: super::KEYS,
+    group: super::GROUP_KV,
     flags: &[switch("interactive", "Input transaction in interactive mode").short('i')],
-    run: Some(|given| Box::pin(txn(given))),
+    run: Some(|matches| Box::pin(txn(matches))),
     ..Command::EMPTY
 };
 
 /// What a line may ask for.
 const REQUESTS: Command = Command { commands: &[&kv::PUT, &get::GET, &kv::DEL], ..Command::EMPTY };
 
-async fn txn(given: Given) -> Result<(), ExitError> {
-    if !given.args.is_empty() {
+async fn txn(matches: Matches) -> Result<(), ExitError> {
+    if !matches.args.is_empty() {
         return Err(ExitError::args("txn command does not accept argument"));
     }
-    let (client, printer) = client::open_patiently(&given).await?;
-    let ask = |what: &str| if given.is_on("interactive") { print(format!("{what}:\n")) } else { Ok(()) };
-    ask("compares")?;
+    let (client, printer) = client::open_without_deadline(&matches).await?;
+    let prompt = |label: &str| if matches.is_on("interactive") { print(format!("{label}:\n")) } else { Ok(()) };
+    prompt("compares")?;
     let mut compare = Vec::new();
     while let Some(line) = next_line()? {
-        compare.push(comparison(&line)?);
+        compare.push(parse_comparison(&line)?);
     }
-    ask("success requests (get, put, del)")?;
-    let success = requests().await?;
-    ask("failure requests (get, put, del)")?;
-    let failure = requests().await?;
-    let answer = client.txn(TxnRequest { compare, success, failure }).await?;
+    prompt("success requests (get, put, del)")?;
+    let success = read_requests().await?;
+    prompt("failure requests (get, put, del)")?;
+    let failure = read_requests().await?;
+    let response = client.txn(TxnRequest { compare, success, failure }).await?;
     if printer.format == Format::Json {
-        return print(in_json(&answer) + "\n");
+        return print(to_json(&response) + "\n");
     }
-    let fields = |text: &mut Text| in_fields(&printer, text, &answer);
-    printer.show("TxnResponse", &answer, |text| in_words(&printer, text, &answer), Some(&fields))
+    let fields = |text: &mut Output| txn_fields(&printer, text, &response);
+    printer.print("TxnResponse", &response, |text| txn_simple(&printer, text, &response), Some(&fields))
 }
 
 /// The next line; nothing if it is empty, which ends a list.
@@ -85,43 +85,43 @@ fn next_line() -> Result<Option<Vec<u8>>, ExitError> {
     }
 }
 
-async fn requests() -> Result<Vec<RequestOp>, ExitError> {
+async fn read_requests() -> Result<Vec<RequestOp>, ExitError> {
     let mut requests = Vec::new();
     while let Some(line) = next_line()? {
-        requests.push(RequestOp { request: Some(request(&line).await?) });
+        requests.push(RequestOp { request: Some(parse_request(&line).await?) });
     }
     Ok(requests)
 }
 
-async fn request(line: &[u8]) -> Result<Request, ExitError> {
-    let shown = String::from_utf8_lossy(line);
-    let refused = |what: &str| ExitError::new(exit::INPUT, format!("invalid txn {what}: {shown}"));
-    let words = words(line)?;
+async fn parse_request(line: &[u8]) -> Result<Request, ExitError> {
+    let line_text = String::from_utf8_lossy(line);
+    let invalid = |label: &str| ExitError::new(exit::INPUT, format!("invalid txn {label}: {line_text}"));
+    let words = split_words(line)?;
     if words.len() < 2 {
-        return Err(refused("compare request"));
+        return Err(invalid("compare request"));
     }
     let words = words.into_iter().map(OsString::from_vec).collect();
-    let (path, args) = resolve::find(&REQUESTS, words).map_err(|_| refused("request"))?;
-    let given = Given::read(&path, args).map_err(|_| {
-        note(&help::usage(&path));
-        refused("request")
+    let (path, args) = resolve::find(&REQUESTS, words).map_err(|_| invalid("request"))?;
+    let matches = Matches::parse(&path, args).map_err(|_| {
+        print_stderr(&help::usage(&path));
+        invalid("request")
     })?;
     match path.last().map(|command| command.name) {
-        _ if given.is_on("help") => Err(refused("request")),
-        Some("put") => Ok(Request::RequestPut(kv::put_request(&given, empty())?)),
-        Some("get") => Ok(Request::RequestRange(get::range_request(&given)?)),
-        Some("del") => Ok(Request::RequestDeleteRange(kv::delete_request(&given).await?)),
-        _ => Err(refused("request")),
+        _ if matches.is_on("help") => Err(invalid("request")),
+        Some("put") => Ok(Request::RequestPut(kv::put_request(&matches, empty())?)),
+        Some("get") => Ok(Request::RequestRange(get::range_request(&matches)?)),
+        Some("del") => Ok(Request::RequestDeleteRange(kv::delete_request(&matches).await?)),
+        _ => Err(invalid("request")),
     }
 }
 
 /// One such as `mod("key") > "0"`.
-fn comparison(line: &[u8]) -> Result<Compare, ExitError> {
-    let shown = String::from_utf8_lossy(line);
-    let malformed = |why: String| ExitError::new(exit::INPUT, format!("malformed comparison: {shown}{why}"));
+fn parse_comparison(line: &[u8]) -> Result<Compare, ExitError> {
+    let line_text = String::from_utf8_lossy(line);
+    let malformed = |detail: String| ExitError::new(exit::INPUT, format!("malformed comparison: {line_text}{detail}"));
     let open = line.iter().position(|byte| *byte == b'(').ok_or_else(|| malformed(String::new()))?;
     let target = String::from_utf8_lossy(&line[..open]);
-    let (key, operator, value) = parts(&line[open + 1..]);
+    let (key, operator, value) = split_comparison(&line[open + 1..]);
     let Some(value) = value else {
         return Err(malformed(format!("; got {target}({}) {operator} \"\"", quote(key))));
     };
@@ -133,8 +133,8 @@ fn comparison(line: &[u8]) -> Result<Compare, ExitError> {
         _ => return Err(malformed(format!(" (unknown operator {operator}: one of = != > <)"))),
     };
     let number = |radix| {
-        let refused = |_| ExitError::new(exit::INPUT, format!("invalid txn compare request: {shown}"));
-        number::int(&String::from_utf8_lossy(&value), radix).map_err(refused)
+        let invalid = |_| ExitError::new(exit::INPUT, format!("invalid txn compare request: {line_text}"));
+        number::parse_int_radix(&String::from_utf8_lossy(&value), radix).map_err(invalid)
     };
     let (target, union) = match &*target {
         "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
@@ -155,7 +155,7 @@ fn comparison(line: &[u8]) -> Result<Compare, ExitError> {
 }
 
 /// `"key") = "value"` as far as it can be read; without a value it is nothing.
-fn parts(text: &[u8]) -> (Vec<u8>, String, Option<Vec<u8>>) {
+fn split_comparison(text: &[u8]) -> (Vec<u8>, String, Option<Vec<u8>>) {
     let Some((key, rest)) = unquote(text.trim_ascii_start()) else { return Default::default() };
     let Some(rest) = rest.strip_prefix(b") ") else { return (key, String::new(), None) };
     let rest = rest.trim_ascii_start();
@@ -164,49 +164,51 @@ fn parts(text: &[u8]) -> (Vec<u8>, String, Option<Vec<u8>>) {
     (key, String::from_utf8_lossy(operator).into_owned(), value)
 }
 
-fn in_words(printer: &Printer, text: &mut Text, answer: &TxnResponse) {
-    text.line(if answer.succeeded { "SUCCESS" } else { "FAILURE" });
-    for response in answer.responses.iter().filter_map(|one| one.response.as_ref()) {
+fn txn_simple(printer: &Printer, text: &mut Output, txn_response: &TxnResponse) {
+    text.line(if txn_response.succeeded { "SUCCESS" } else { "FAILURE" });
+    for response in txn_response.responses.iter().filter_map(|op| op.response.as_ref()) {
         text.line("");
         match response {
-            Response::ResponseRange(answer) => get::range_simple(printer, text, answer),
-            Response::ResponsePut(answer) => kv::put_simple(printer, text, answer),
-            Response::ResponseDeleteRange(answer) => kv::delete_simple(printer, text, answer),
-            Response::ResponseTxn(answer) => in_words(printer, text, answer),
+            Response::ResponseRange(response) => get::range_simple(printer, text, response),
+            Response::ResponsePut(response) => kv::put_simple(printer, text, response),
+            Response::ResponseDeleteRange(response) => kv::delete_simple(printer, text, response),
+            Response::ResponseTxn(response) => txn_simple(printer, text, response),
         }
     }
 }
 
-fn in_fields(printer: &Printer, text: &mut Text, answer: &TxnResponse) {
-    printer.header(text, answer.header.as_ref());
-    text.field("Succeeded", answer.succeeded);
-    for response in answer.responses.iter().filter_map(|one| one.response.as_ref()) {
+fn txn_fields(printer: &Printer, text: &mut Output, txn_response: &TxnResponse) {
+    printer.write_header(text, txn_response.header.as_ref());
+    text.field("Succeeded", txn_response.succeeded);
+    for response in txn_response.responses.iter().filter_map(|op| op.response.as_ref()) {
         match response {
-            Response::ResponseRange(answer) => get::range_fields(printer, text, answer),
-            Response::ResponsePut(answer) => kv::put_fields(printer, text, answer),
-            Response::ResponseDeleteRange(answer) => kv::delete_fields(printer, text, answer),
-            Response::ResponseTxn(answer) => in_fields(printer, text, answer),
+            Response::ResponseRange(response) => get::range_fields(printer, text, response),
+            Response::ResponsePut(response) => kv::put_fields(printer, text, response),
+            Response::ResponseDeleteRange(response) => kv::delete_fields(printer, text, response),
+            Response::ResponseTxn(response) => txn_fields(printer, text, response),
         }
     }
 }
 
 /// Each answer stands in an object of its own, as Go's types for `oneof` have it.
-fn in_json(answer: &TxnResponse) -> String {
+fn to_json(txn_response: &TxnResponse) -> String {
     let response = |response: &Response| {
         let (name, value) = match response {
-            Response::ResponseRange(answer) => ("response_range", json::message("etcdserverpb.RangeResponse", answer)),
-            Response::ResponsePut(answer) => ("response_put", json::message("etcdserverpb.PutResponse", answer)),
-            Response::ResponseDeleteRange(answer) => {
-                ("response_delete_range", json::message("etcdserverpb.DeleteRangeResponse", answer))
+            Response::ResponseRange(response) => {
+                ("response_range", json::message("etcdserverpb.RangeResponse", response))
             }
-            Response::ResponseTxn(answer) => ("response_txn", in_json(answer)),
+            Response::ResponsePut(response) => ("response_put", json::message("etcdserverpb.PutResponse", response)),
+            Response::ResponseDeleteRange(response) => {
+                ("response_delete_range", json::message("etcdserverpb.DeleteRangeResponse", response))
+            }
+            Response::ResponseTxn(response) => ("response_txn", to_json(response)),
         };
         json::object(&[("Response", json::object(&[(name, value)]))])
     };
     let mut fields = Vec::new();
-    fields.extend(answer.header.map(|header| ("header", json::message("etcdserverpb.ResponseHeader", &header))));
-    fields.extend(answer.succeeded.then(|| ("succeeded", "true".to_owned())));
-    let responses: Vec<_> = answer.responses.iter().filter_map(|one| one.response.as_ref()).map(response).collect();
+    fields.extend(txn_response.header.map(|header| ("header", json::message("etcdserverpb.ResponseHeader", &header))));
+    fields.extend(txn_response.succeeded.then(|| ("succeeded", "true".to_owned())));
+    let responses: Vec<_> = txn_response.responses.iter().filter_map(|op| op.response.as_ref()).map(response).collect();
     if !responses.is_empty() {
         fields.push(("responses", json::list(responses)));
     }
@@ -218,8 +220,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comparisons_are_read() {
-        let read = |line: &str| comparison(line.as_bytes()).map_err(|failure| failure.text.unwrap());
+    fn comparisons_are_parsed_or_rejected() {
+        let read = |line: &str| parse_comparison(line.as_bytes()).map_err(|failure| failure.text.unwrap());
         let lease = read(r#"lease("a\x00") != "7f""#).unwrap();
         assert_eq!(lease.target_union, Some(TargetUnion::Lease(0x7f)));
         assert_eq!((lease.result(), &lease.key[..]), (CompareResult::NotEqual, &b"a\0"[..]));

@@ -13,16 +13,16 @@ use prost::Message;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::{find, gos_words};
+use super::{go_error_text, require_exists};
 use crate::args::quote::quote;
-use crate::args::{Command, ExitError, Given, note, switch, text};
+use crate::args::{Command, ExitError, Matches, print_stderr, switch, text};
 
 /// `defrag`.
 pub const DEFRAG: Command = Command {
     name: "defrag",
     short: "Defragments the storage of the etcd",
     flags: &[text("data-dir", "", "Required. Defragments a data directory not in use by etcd.").required()],
-    run: Some(|given| Box::pin(defrag(given))),
+    run: Some(|matches| Box::pin(defrag(matches))),
     ..Command::EMPTY
 };
 
@@ -40,91 +40,99 @@ pub const MIGRATE: Command = Command {
         .required(),
         switch("force", "Ignore migration failure and forcefully override storage version. Not recommended."),
     ],
-    run: Some(|given| Box::pin(migrate(given))),
+    run: Some(|matches| Box::pin(migrate(matches))),
     ..Command::EMPTY
 };
 
 /// The first version whose databases say of which version they are.
-const FIRST_SAID: (u32, u32) = (3, 6);
+const FIRST_VERSIONED: (u32, u32) = (3, 6);
 /// The newest that is known here.
-const NEWEST: (u32, u32) = (3, 7);
+const LATEST_SUPPORTED: (u32, u32) = (3, 7);
 /// What scripts wait for in etcd's log.
-const FINISHED: &str = "finished defragmenting directory";
+const DEFRAG_FINISHED: &str = "finished defragmenting directory";
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-async fn defrag(given: Given) -> Result<(), ExitError> {
-    let directory = given.text("data-dir");
+async fn defrag(matches: Matches) -> Result<(), ExitError> {
+    let directory = matches.text("data-dir");
     let failed = |reason: String| ExitError::error(format!("Failed to defragment etcd data[{directory}] ({reason})"));
-    if is_kelsons(directory)? {
-        note(&format!("{FINISHED} {directory}: there was nothing to do, for kelson gives space back while it runs"));
+    if is_kelson_dir(directory)? {
+        print_stderr(&format!(
+            "{DEFRAG_FINISHED} {directory}: there was nothing to do, for kelson gives space back while it runs"
+        ));
         return Ok(());
     }
-    let database = open(directory, &given).await.map_err(|failure| failed(failure.text.unwrap_or_default()))?;
+    let database =
+        lock_database(directory, &matches).await.map_err(|failure| failed(failure.text.unwrap_or_default()))?;
     etcd_snapshot::rewrite(&database.path, None).map_err(|error| failed(error.to_string()))?;
-    note(&format!("{FINISHED} {directory}"));
+    print_stderr(&format!("{DEFRAG_FINISHED} {directory}"));
     Ok(())
 }
 
-fn is_kelsons(directory: &str) -> Result<bool, ExitError> {
-    DataDir::is_made(&RealDisk, Path::new(directory)).map_err(ExitError::error)
+fn is_kelson_dir(directory: &str) -> Result<bool, ExitError> {
+    DataDir::has_member(&RealDisk, Path::new(directory)).map_err(ExitError::error)
 }
 
 /// A database, which no etcd opens meanwhile.
-struct Database {
+struct LockedDatabase {
     path: PathBuf,
     _lock: File,
 }
 
-async fn open(directory: &str, given: &Given) -> Result<Database, ExitError> {
+async fn lock_database(directory: &str, matches: &Matches) -> Result<LockedDatabase, ExitError> {
     let path = Path::new(directory).join(ETCD_DB);
-    let shown = path.to_string_lossy();
-    find(&shown)?;
-    let file = File::open(&path).map_err(|error| ExitError::error(format!("open {shown}: {}", gos_words(&error))))?;
-    let (clock, patience) = (Clock::system(), given.duration("timeout"));
-    let begin = clock.now();
+    let path_text = path.to_string_lossy();
+    require_exists(&path_text)?;
+    let file =
+        File::open(&path).map_err(|error| ExitError::error(format!("open {path_text}: {}", go_error_text(&error))))?;
+    let (clock, timeout) = (Clock::system(), matches.duration("timeout"));
+    let start = clock.now();
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => return Ok(Database { path, _lock: file }),
-            Err(Errno::WOULDBLOCK) if patience.is_zero() || clock.now() - begin < patience => {
+            Ok(()) => return Ok(LockedDatabase { path, _lock: file }),
+            Err(Errno::WOULDBLOCK) if timeout.is_zero() || clock.now() - start < timeout => {
                 tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
             }
-            Err(Errno::WOULDBLOCK) => return Err(ExitError::error(format!("{shown} is in use: stop its etcd first"))),
-            Err(error) => return Err(ExitError::error(format!("cannot lock {shown}: {error}"))),
+            Err(Errno::WOULDBLOCK) => {
+                return Err(ExitError::error(format!("{path_text} is in use: stop its etcd first")));
+            }
+            Err(error) => return Err(ExitError::error(format!("cannot lock {path_text}: {error}"))),
         }
     }
 }
 
-async fn migrate(given: Given) -> Result<(), ExitError> {
-    let (directory, target) = (given.text("data-dir"), given.text("target-version"));
+async fn migrate(matches: Matches) -> Result<(), ExitError> {
+    let (directory, target) = (matches.text("data-dir"), matches.text("target-version"));
     if target.matches('.').count() != 1 {
         let reason = format!("wrong target version format, expected \"X.Y\", got {}", quote(target));
         return Err(ExitError::args(reason));
     }
-    let wanted = version(target).ok_or_else(|| ExitError::args(format!("failed to parse target version: {target}")))?;
-    if wanted < (3, 5) {
+    let target_version =
+        parse_version(target).ok_or_else(|| ExitError::args(format!("failed to parse target version: {target}")))?;
+    if target_version < (3, 5) {
         return Err(ExitError::args(format!("target version {} not supported. Minimal \"3.5\"", quote(target))));
     }
-    if is_kelsons(directory)? {
+    if is_kelson_dir(directory)? {
         return Err(ExitError::error(format!(
             "{directory} is kelson's, which has no version of etcd: `kelson export etcd-data-dir` makes an etcd member's of it"
         )));
     }
-    let database = open(directory, &given).await?;
+    let database = lock_database(directory, &matches).await?;
     let meta = SnapshotReader::open(&database.path).and_then(|file| file.meta()).map_err(ExitError::error)?;
     let current = match meta.storage_version.as_str() {
         "" if meta.term == 0 => return Err(ExitError::error("missing term information")),
         "" => (3, 5),
-        said => version(said).ok_or_else(|| ExitError::error(format!("unknown storage version {}", quote(said))))?,
+        storage_version => parse_version(storage_version)
+            .ok_or_else(|| ExitError::error(format!("unknown storage version {}", quote(storage_version))))?,
     };
-    if current == wanted {
-        note(&format!("storage version up-to-date: {target}"));
+    if current == target_version {
+        print_stderr(&format!("storage version up-to-date: {target}"));
         return Ok(());
     }
-    let refused = if wanted > NEWEST {
+    let rejection = if target_version > LATEST_SUPPORTED {
         Some(format!("cannot create migration plan: version \"{target}.0\" is not supported"))
-    } else if wanted < current {
-        let needed = needed_by_log(Path::new(directory), meta.consistent_index)?;
-        needed.filter(|needed| wanted < *needed).map(|(major, minor)| {
+    } else if target_version < current {
+        let required = min_version_for_wal(Path::new(directory), meta.consistent_index)?;
+        required.filter(|required| target_version < *required).map(|(major, minor)| {
             format!(
                 "cannot downgrade storage, WAL contains newer entries, as the target version ({target}.0) is lower than the \
                  version ({major}.{minor}.0) detected from WAL logs"
@@ -133,38 +141,38 @@ async fn migrate(given: Given) -> Result<(), ExitError> {
     } else {
         None
     };
-    match refused {
-        Some(reason) if !given.is_on("force") => return Err(ExitError::error(reason)),
-        Some(reason) => note(&format!("normal migrate failed, trying with force: {reason}")),
+    match rejection {
+        Some(reason) if !matches.is_on("force") => return Err(ExitError::error(reason)),
+        Some(reason) => print_stderr(&format!("normal migrate failed, trying with force: {reason}")),
         None => {}
     }
-    let said = if wanted < FIRST_SAID { String::new() } else { format!("{target}.0") };
-    etcd_snapshot::rewrite(&database.path, Some(&said)).map_err(ExitError::error)
+    let storage_version = if target_version < FIRST_VERSIONED { String::new() } else { format!("{target}.0") };
+    etcd_snapshot::rewrite(&database.path, Some(&storage_version)).map_err(ExitError::error)
 }
 
 /// The first two numbers of a version.
-fn version(text: &str) -> Option<(u32, u32)> {
+fn parse_version(text: &str) -> Option<(u32, u32)> {
     let mut numbers = text.split('.').map(|number| number.parse().ok());
     Some((numbers.next()??, numbers.next()??))
 }
 
 /// The oldest etcd that can read what the log holds behind the database; any, if nothing there is new.
-fn needed_by_log(directory: &Path, after: u64) -> Result<Option<(u32, u32)>, ExitError> {
+fn min_version_for_wal(directory: &Path, after: u64) -> Result<Option<(u32, u32)>, ExitError> {
     /// Of etcd's `InternalRaftRequest` all that is newer than 3.5: a request that only tests downgrades.
     #[derive(Clone, PartialEq, Message)]
     struct Request {
         #[prost(message, optional, tag = "9900")]
-        downgrade_version_test: Option<Test>,
+        downgrade_version_test: Option<DowngradeVersionTest>,
     }
     #[derive(Clone, PartialEq, Message)]
-    struct Test {
+    struct DowngradeVersionTest {
         #[prost(string, tag = "1")]
         version: String,
     }
-    let log = etcd_wal::read(&RealDisk, &directory.join(ETCD_WAL), after).map_err(ExitError::error)?;
-    let tests = log.entries.into_iter().filter(|entry| entry.kind.unwrap_or_default() == 0).filter_map(|entry| {
+    let wal = etcd_wal::read(&RealDisk, &directory.join(ETCD_WAL), after).map_err(ExitError::error)?;
+    let tests = wal.entries.into_iter().filter(|entry| entry.kind.unwrap_or_default() == 0).filter_map(|entry| {
         let test = Request::decode(entry.data.unwrap_or_default()).ok()?.downgrade_version_test?;
-        Some(version(&test.version).unwrap_or_default().max(FIRST_SAID))
+        Some(parse_version(&test.version).unwrap_or_default().max(FIRST_VERSIONED))
     });
     Ok(tests.max())
 }

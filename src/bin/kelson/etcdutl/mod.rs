@@ -15,7 +15,7 @@ use kelson::internal::storage::etcd_snapshot::SnapshotReader;
 use kelson::internal::storage::fs::RealDisk;
 
 use crate::args::{
-    self, Command, ExitError, Flag, Given, complete, duration, exit, int, note, print, switch, text, uint,
+    self, Command, ExitError, Flag, Matches, complete, duration, exit, int, print, print_stderr, switch, text, uint,
 };
 use crate::cmd::snapshot::output::{self, Item};
 use crate::cmd::snapshot::{self, hashkv, restore, status};
@@ -24,7 +24,7 @@ use crate::{etcdctl, flags};
 const ROOT: Command = Command {
     name: "etcdutl",
     short: "An administrative command line tool for etcd3.",
-    inherited: FLAGS,
+    persistent_flags: FLAGS,
     commands: &[
         &database::DEFRAG,
         &database::MIGRATE,
@@ -35,7 +35,7 @@ const ROOT: Command = Command {
             short: "Prints the KV history hash of a given file",
             args: Some(1),
             flags: &[int("rev", "0", "maximum revision to hash (default: latest revision)")],
-            run: Some(|given| Box::pin(hash_kv(given))),
+            run: Some(|matches| Box::pin(hash_kv(matches))),
             ..Command::EMPTY
         },
         &Command {
@@ -50,14 +50,14 @@ const ROOT: Command = Command {
             short: "Generate completion script",
             choices: complete::SHELLS,
             args: Some(1),
-            run: Some(|given| Box::pin(complete::script(given))),
+            run: Some(|matches| Box::pin(complete::print_script(matches))),
             ..Command::EMPTY
         },
         &Command {
             name: "help",
             usage: "[command]",
             short: "Help about any command",
-            run: Some(|given| Box::pin(complete::help_about(given))),
+            run: Some(|matches| Box::pin(complete::print_help(matches))),
             ..Command::EMPTY
         },
     ],
@@ -115,14 +115,14 @@ const SNAPSHOT: Command = Command {
                      --bump-revision > 0, disallowed otherwise)",
                 ),
             ],
-            run: Some(|given| Box::pin(restore_snapshot(given))),
+            run: Some(|matches| Box::pin(restore_snapshot(matches))),
             ..Command::EMPTY
         },
         &Command {
             name: "status",
             usage: "<filename>",
             short: "Gets backend snapshot status of a given file",
-            run: Some(|given| Box::pin(show_status(given))),
+            run: Some(|matches| Box::pin(snapshot_status(matches))),
             ..Command::EMPTY
         },
     ],
@@ -134,87 +134,90 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     args::run(&ROOT, args)
 }
 
-async fn show_status(given: Given) -> Result<(), ExitError> {
-    let [file] = &given.args[..] else {
+async fn snapshot_status(matches: Matches) -> Result<(), ExitError> {
+    let [file] = &matches.args[..] else {
         return Err(ExitError::args("snapshot status requires exactly one argument"));
     };
     let file = String::from_utf8_lossy(file);
-    status::refuse_frozen(&file).map_err(ExitError::error)?;
-    find(&file)?;
-    check_format(&given)?;
-    show(&given, &status::items(&RealDisk, Path::new(&*file)).map_err(ExitError::error)?)
+    status::reject_stale_db(&file).map_err(ExitError::error)?;
+    require_exists(&file)?;
+    check_format(&matches)?;
+    print_items(&matches, &status::items(&RealDisk, Path::new(&*file)).map_err(ExitError::error)?)
 }
 
-async fn hash_kv(given: Given) -> Result<(), ExitError> {
-    check_format(&given)?;
-    let file = String::from_utf8_lossy(&given.args[0]);
-    status::refuse_frozen(&file).map_err(ExitError::error)?;
-    find(&file)?;
-    show(&given, &hashkv::items(Arc::new(RealDisk), Path::new(&*file), given.int("rev")).map_err(ExitError::error)?)
+async fn hash_kv(matches: Matches) -> Result<(), ExitError> {
+    check_format(&matches)?;
+    let file = String::from_utf8_lossy(&matches.args[0]);
+    status::reject_stale_db(&file).map_err(ExitError::error)?;
+    require_exists(&file)?;
+    print_items(
+        &matches,
+        &hashkv::items(Arc::new(RealDisk), Path::new(&*file), matches.int("rev")).map_err(ExitError::error)?,
+    )
 }
 
-fn find(file: &str) -> Result<(), ExitError> {
+fn require_exists(file: &str) -> Result<(), ExitError> {
     match fs::metadata(file) {
         Ok(_) => Ok(()),
-        Err(error) => Err(ExitError::error(format!("stat {file}: {}", gos_words(&error)))),
+        Err(error) => Err(ExitError::error(format!("stat {file}: {}", go_error_text(&error)))),
     }
 }
 
 /// What the system says, as Go writes it.
-pub fn gos_words(error: &std::io::Error) -> String {
+pub fn go_error_text(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     text[..1].to_lowercase() + &text[1..]
 }
 
-fn check_format(given: &Given) -> Result<(), ExitError> {
-    match given.text("write-out") {
+fn check_format(matches: &Matches) -> Result<(), ExitError> {
+    match matches.text("write-out") {
         "simple" | "table" | "json" | "fields" | "protobuf" => Ok(()),
         _ => Err(ExitError::new(exit::FEATURE, "unsupported output format")),
     }
 }
 
-fn show(given: &Given, items: &[Item]) -> Result<(), ExitError> {
-    match given.text("write-out") {
+fn print_items(matches: &Matches, items: &[Item]) -> Result<(), ExitError> {
+    match matches.text("write-out") {
         "protobuf" => Err(ExitError::new(exit::FEATURE, "protobuf not supported as output format")),
-        format => print(output::write(format, items).map_err(ExitError::error)?),
+        format => print(output::render(format, items).map_err(ExitError::error)?),
     }
 }
 
-async fn restore_snapshot(given: Given) -> Result<(), ExitError> {
-    let [file] = &given.args[..] else {
+async fn restore_snapshot(matches: Matches) -> Result<(), ExitError> {
+    let [file] = &matches.args[..] else {
         return Err(ExitError::args("snapshot restore requires exactly one argument"));
     };
-    if (given.uint("bump-revision") > 0) != given.is_on("mark-compacted") {
+    if (matches.uint("bump-revision") > 0) != matches.is_on("mark-compacted") {
         return Err(ExitError::args("--mark-compacted required if --revision-bump > 0"));
     }
-    let directory = match given.text("data-dir") {
-        "" => format!("{}.etcd", given.text("name")),
+    let directory = match matches.text("data-dir") {
+        "" => format!("{}.etcd", matches.text("name")),
         directory => directory.to_owned(),
     };
     if Path::new(&directory).is_dir() && !is_vacant(&RealDisk, Path::new(&directory)).unwrap_or(false) {
         return Err(ExitError::error(format!("data-dir \"{directory}\" not empty or could not be read")));
     }
     let file = String::from_utf8_lossy(file).into_owned();
-    status::refuse_frozen(&file).map_err(ExitError::error)?;
-    fs::metadata(&file).map_err(|error| ExitError::error(format!("open {file}: {}", gos_words(&error))))?;
-    let said = restore::FLAGS.iter().map(|flag| flag.name).filter(|name| {
+    status::reject_stale_db(&file).map_err(ExitError::error)?;
+    fs::metadata(&file).map_err(|error| ExitError::error(format!("open {file}: {}", go_error_text(&error))))?;
+    let names = restore::FLAGS.iter().map(|flag| flag.name).filter(|name| {
         // Without a cluster etcd's is that of a member `default`, so that any other name is refused.
-        (given.is_given(name) || *name == "initial-cluster") && *name != "write-out"
+        (matches.is_given(name) || *name == "initial-cluster") && *name != "write-out"
     });
-    let mut said = flags::Given::of(said.map(|name| (name, given.text(name).to_owned())));
-    said.positional.push(file);
-    match restore::run(&said) {
+    let mut restore_args = flags::Given::of(names.map(|name| (name, matches.text(name).to_owned())));
+    restore_args.positional.push(file);
+    match restore::run(&restore_args) {
         // On standard output etcd says nothing.
         Ok(restored) => {
-            for (name, urls) in restore::config(&said).map_err(ExitError::error)?.initial_cluster {
+            for (name, urls) in restore::config(&restore_args).map_err(ExitError::error)?.initial_cluster {
                 let urls: Vec<_> = urls.iter().map(ToString::to_string).collect();
-                note(&format!("added member {name} ({})", urls.join(",")));
+                print_stderr(&format!("added member {name} ({})", urls.join(",")));
             }
-            note(restored.trim_end());
+            print_stderr(restored.trim_end());
         }
         Err(snapshot::CommandError::Usage(reason) | snapshot::CommandError::Failed(reason)) => {
-            let mismatch = said.positional.first().filter(|_| !given.is_on("skip-hash-check"));
+            let mismatch = restore_args.positional.first().filter(|_| !matches.is_on("skip-hash-check"));
             return Err(ExitError::error(mismatch.and_then(|file| hash_mismatch(file)).unwrap_or(reason)));
         }
     }
@@ -224,7 +227,7 @@ async fn restore_snapshot(given: Given) -> Result<(), ExitError> {
 /// What etcd says of a snapshot that is not as its hash has it; `None` of any other. Only a restore that has failed reads it once
 /// more for that.
 fn hash_mismatch(file: &str) -> Option<String> {
-    let [promised, found] = SnapshotReader::open(Path::new(file)).and_then(|file| file.hashes()).ok()?;
-    let as_in_go = |hash: [u8; 32]| format!("{hash:?}").replace(',', "");
-    (promised != found).then(|| format!("expected sha256 {}, got {}", as_in_go(promised), as_in_go(found)))
+    let [expected, actual] = SnapshotReader::open(Path::new(file)).and_then(|file| file.hashes()).ok()?;
+    let go_format = |hash: [u8; 32]| format!("{hash:?}").replace(',', "");
+    (expected != actual).then(|| format!("expected sha256 {}, got {}", go_format(expected), go_format(actual)))
 }

@@ -14,12 +14,12 @@ use std::time::Duration;
 use kelson::internal::maintenance::space_alarm::memory;
 
 /// Below this their gain is too small to see; files that the process reads do not count.
-const SMALL_BYTES: u64 = 512 << 20;
+const HUGE_PAGES_BYTES_MIN: u64 = 512 << 20;
 /// They are off again when the process uses this part of what it may have.
-const USED_ONE_IN: u64 = 4;
+const LIMIT_DIVISOR: u64 = 4;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// By then a member has started and opened its checkpoint's engine for the first time, or it waits for others.
-const START: Duration = Duration::from_secs(10);
+const STARTUP_DELAY: Duration = Duration::from_secs(10);
 /// A process is quiet that takes less of the processor than this in an [`INTERVAL`].
 const QUIET_TIME_MAX: Duration = Duration::from_millis(50);
 /// After so many such in a row it lets go of the program's pages, and again whenever they have become [`QUIET_TIMES`] as many.
@@ -27,10 +27,10 @@ const QUIET_INTERVALS: u64 = 8;
 const QUIET_TIMES: u64 = 4;
 /// The allocator's option for the milliseconds after which it gives back what is free, and their number. Its own default, a
 /// second, is rarely reached before the next call comes, and after a burst there may be none: it would keep fifty megabytes.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
+const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
 const PURGE_DELAY_MS: std::ffi::c_long = 10;
 /// While much is written that is done here, after so many intervals: the allocator would leave it to whoever frees next, who may run Raft.
-const BUSY_TIDY_INTERVALS: u32 = 10;
+const BUSY_PURGE_INTERVALS: u32 = 10;
 const BUSY_PURGE_DELAY_MS: std::ffi::c_long = 60_000;
 /// Much is so many bytes of records in an [`INTERVAL`], …
 const BUSY_BYTES_MIN: u64 = 1 << 20;
@@ -41,16 +41,16 @@ const BUSY_INTERVALS: u32 = 3;
 #[used]
 #[expect(unsafe_code, reason = "nothing else runs before the first allocation")]
 #[unsafe(link_section = ".init_array.00099")]
-static BEFORE_ALL: extern "C" fn() = {
+static EARLY_INIT: extern "C" fn() = {
     extern "C" fn start() {
-        allow(false);
+        set_huge_pages(false);
     }
     start
 };
 
 /// To be called before anything large is allocated.
 #[cfg_attr(target_env = "gnu", expect(unsafe_code, reason = "the allocator is written in C"))]
-pub fn start_small() {
+pub fn tune_for_footprint() {
     set_purge_delay(PURGE_DELAY_MS);
     // zstd allocates with the C library, which gives back the end of no heap but its first.
     #[cfg(target_env = "gnu")]
@@ -58,12 +58,12 @@ pub fn start_small() {
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 1);
     }
-    kelson::internal::base::blocking::set_tidy(tidy);
+    kelson::internal::base::blocking::set_trim_hook(purge);
 }
 
 /// Gives back what this thread has freed, and what is left of zstd's contexts: megabytes after a round of the checkpoint.
 #[expect(unsafe_code, reason = "the allocators are written in C")]
-fn tidy() {
+fn purge() {
     // SAFETY: any thread may call them at any time, and they touch only what is free.
     unsafe {
         libmimalloc_sys::mi_collect(true);
@@ -74,80 +74,80 @@ fn tidy() {
 
 /// For a command that holds a whole store and soon ends: its memory comes in huge pages, and nothing is given back. To be called
 /// before it begins.
-pub fn start_large() {
-    allow(true);
+pub fn tune_for_throughput() {
+    set_huge_pages(true);
     set_purge_delay(-1);
 }
 
 #[expect(unsafe_code, reason = "the allocator is written in C")]
 fn set_purge_delay(milliseconds: std::ffi::c_long) {
     // SAFETY: one thread sets it. It is an aligned word, which others read anew whenever they free, and either value is right for them.
-    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, milliseconds) }
+    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY_OPTION, milliseconds) }
 }
 
 /// Has the allocator keep what is free while much is written, and the process is far from its limit. `written` gives the bytes of all puts.
-pub async fn follow_writes(written: impl Fn() -> u64) -> Infallible {
-    let mut writes = Writes { bytes: written(), intervals_left: 0 };
-    let mut kept_intervals = 0;
+pub async fn tune_purge_delay(written_bytes: impl Fn() -> u64) -> Infallible {
+    let mut activity = WriteActivity { bytes: written_bytes(), intervals_left: 0 };
+    let mut intervals_since_purge = 0;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        match writes.turns_busy(written(), || used_if_little().is_some()) {
+        match activity.update(written_bytes(), || used_bytes_if_low().is_some()) {
             Some(true) => set_purge_delay(BUSY_PURGE_DELAY_MS),
             Some(false) => {
                 set_purge_delay(PURGE_DELAY_MS);
-                tidy();
+                purge();
             }
             None => {}
         }
-        kept_intervals = if writes.intervals_left > 0 { kept_intervals + 1 } else { 0 };
-        if kept_intervals > BUSY_TIDY_INTERVALS {
-            kept_intervals = 1;
-            tidy();
+        intervals_since_purge = if activity.intervals_left > 0 { intervals_since_purge + 1 } else { 0 };
+        if intervals_since_purge > BUSY_PURGE_INTERVALS {
+            intervals_since_purge = 1;
+            purge();
         }
     }
 }
 
 /// Whether much was written of late.
-struct Writes {
+struct WriteActivity {
     /// In all, at the last look.
     bytes: u64,
     /// For so many more looks it counts as busy.
     intervals_left: u32,
 }
 
-impl Writes {
+impl WriteActivity {
     /// To be told after each [`INTERVAL`] what was written in all; whether it is busy now, if that is news.
-    fn turns_busy(&mut self, bytes: u64, has_room: impl FnOnce() -> bool) -> Option<bool> {
+    fn update(&mut self, bytes: u64, has_headroom: impl FnOnce() -> bool) -> Option<bool> {
         let was_busy = self.intervals_left > 0;
-        let is_much = bytes.saturating_sub(std::mem::replace(&mut self.bytes, bytes)) >= BUSY_BYTES_MIN;
-        let left = if is_much { BUSY_INTERVALS } else { self.intervals_left.saturating_sub(1) };
-        let is_busy = left > 0 && has_room();
+        let is_heavy = bytes.saturating_sub(std::mem::replace(&mut self.bytes, bytes)) >= BUSY_BYTES_MIN;
+        let left = if is_heavy { BUSY_INTERVALS } else { self.intervals_left.saturating_sub(1) };
+        let is_busy = left > 0 && has_headroom();
         self.intervals_left = if is_busy { left } else { 0 };
         (is_busy != was_busy).then_some(is_busy)
     }
 }
 
 /// What the process uses, if that is far from its limit.
-fn used_if_little() -> Option<u64> {
-    memory::used_bytes().filter(|bytes| *bytes < memory::allowed_bytes() / USED_ONE_IN)
+fn used_bytes_if_low() -> Option<u64> {
+    memory::used_bytes().filter(|bytes| *bytes < memory::allowed_bytes() / LIMIT_DIVISOR)
 }
 
 /// While the process is far from its limit: allows huge pages once it is large, and lets go of the program's when it has come to rest.
-pub async fn grow() {
-    tokio::time::sleep(START).await;
+pub async fn tune_huge_pages() {
+    tokio::time::sleep(STARTUP_DELAY).await;
     forget_program();
-    let (mut is_allowed, mut rest) = (false, Rest::default());
+    let (mut is_enabled, mut rest) = (false, Rest::default());
     // A member that takes over etcd's data, or looks for others, knows its limit only afterwards.
-    while let Some(bytes) = used_if_little() {
-        if bytes >= SMALL_BYTES && !std::mem::replace(&mut is_allowed, true) {
-            allow(true);
+    while let Some(bytes) = used_bytes_if_low() {
+        if bytes >= HUGE_PAGES_BYTES_MIN && !std::mem::replace(&mut is_enabled, true) {
+            set_huge_pages(true);
         }
         if rest.is_due(processor_time()) {
             forget_program();
         }
         tokio::time::sleep(INTERVAL).await;
     }
-    allow(false);
+    set_huge_pages(false);
 }
 
 /// For how long the process has been quiet. A busy one keeps its pages, and one that stays quiet fetches those it needs ever more seldom.
@@ -208,8 +208,8 @@ fn unchanged_part(line: &str, program: &std::path::Path) -> Option<(usize, usize
     (is_constant && std::path::Path::new(path) == program).then_some((address(start)?, address(end)?))
 }
 
-fn allow(is_allowed: bool) {
-    if let Err(error) = rustix::thread::disable_transparent_huge_pages(!is_allowed) {
+fn set_huge_pages(is_enabled: bool) {
+    if let Err(error) = rustix::thread::disable_transparent_huge_pages(!is_enabled) {
         tracing::debug!(%error, "huge pages stay as they are");
     }
 }
@@ -236,19 +236,19 @@ mod tests {
     }
 
     /// A letter for each look: `w` much was written, `!` the same near the limit, `.` little. `+` is where it turns busy, `-` where that ends.
-    fn turns(looks: &str) -> String {
-        let (mut writes, mut bytes) = (Writes { bytes: 0, intervals_left: 0 }, 0);
-        let turn = |look| {
-            bytes += if look == '.' { BUSY_BYTES_MIN - 1 } else { BUSY_BYTES_MIN };
-            writes.turns_busy(bytes, || look != '!').map_or(' ', |is_busy| if is_busy { '+' } else { '-' })
+    fn transitions(samples: &str) -> String {
+        let (mut activity, mut bytes) = (WriteActivity { bytes: 0, intervals_left: 0 }, 0);
+        let transition = |sample| {
+            bytes += if sample == '.' { BUSY_BYTES_MIN - 1 } else { BUSY_BYTES_MIN };
+            activity.update(bytes, || sample != '!').map_or(' ', |is_busy| if is_busy { '+' } else { '-' })
         };
-        looks.chars().map(turn).collect()
+        samples.chars().map(transition).collect()
     }
 
     #[test]
-    fn what_is_free_is_kept_while_much_is_written_and_there_is_room() {
-        assert_eq!(turns("..ww..w....."), "  +      -  ");
-        assert_eq!(turns("!!w!!.w"), "  +-  +");
+    fn busy_state_requires_heavy_writes_and_headroom() {
+        assert_eq!(transitions("..ww..w....."), "  +      -  ");
+        assert_eq!(transitions("!!w!!.w"), "  +-  +");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use rustix::process::getppid;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Resolves soon after the parent that is there at the call has ended; never if there is none.
-pub fn ended() -> impl Future<Output = ()> {
+pub fn exited() -> impl Future<Output = ()> {
     let parent = getppid();
     async move {
         while parent.is_none() || getppid() == parent {

@@ -11,65 +11,67 @@ use std::time::Duration;
 use kelson::internal::base::mutants::{Mutant, planted};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::tell_manager;
+use crate::notify_service_manager;
 
 /// Exit code of a process that was told twice.
-const TOLD_TWICE: i32 = 1;
+const EXIT_SECOND_SIGNAL: i32 = 1;
 /// How long the leadership may take to be handed over, calls to finish and the checkpoint to be brought up to date, in all.
-const ORDERLY_STOP_MAX: Duration = Duration::from_millis(1800);
+const GRACEFUL_TIMEOUT: Duration = Duration::from_millis(1800);
 /// When the process ends whatever it does, from the first signal on, and from the second.
-const STOP_MAX: Duration = Duration::from_millis(1950);
-const SECOND_STOP_MAX: Duration = Duration::from_millis(100);
+const FORCED_EXIT_TIMEOUT: Duration = Duration::from_millis(1950);
+const SECOND_SIGNAL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// What is added to the limits after the first signal.
-static MORE_TIME: OnceLock<Duration> = OnceLock::new();
+static EXTENSION: OnceLock<Duration> = OnceLock::new();
 
 /// Gives the stop that has just begun more time.
-pub fn allow(more: Duration) {
-    MORE_TIME.get_or_init(|| more);
+pub fn extend_deadline(extra: Duration) {
+    EXTENSION.get_or_init(|| extra);
 }
 
-fn more_time() -> Duration {
-    MORE_TIME.get().copied().unwrap_or_default()
+fn extension() -> Duration {
+    EXTENSION.get().copied().unwrap_or_default()
 }
 
 /// Ends the process in time also where nothing else runs any more: whoever writes a line of the log waits for as long as nobody reads it.
 /// That takes a thread which writes none. To be called behind [`asked`], or a signal between the two is heard here alone.
-pub fn at_the_latest() {
+pub fn spawn_watchdog() {
     if planted(Mutant::DeafUntilReady) {
         return;
     }
     let warn = |error: io::Error| tracing::warn!(%error, "a stop may take longer than two seconds");
-    let watch = move || {
+    let watchdog = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.and_then(|runtime| runtime.block_on(last_moment())).map_or_else(warn, |code| std::process::exit(code));
+        runtime
+            .and_then(|runtime| runtime.block_on(wait_for_forced_exit()))
+            .map_or_else(warn, |code| std::process::exit(code));
     };
-    if let Err(error) = std::thread::Builder::new().name("signals".to_owned()).spawn(watch) {
+    if let Err(error) = std::thread::Builder::new().name("signals".to_owned()).spawn(watchdog) {
         warn(error);
     }
 }
 
 /// Returns when the process should have ended, and with which exit code.
-async fn last_moment() -> io::Result<i32> {
-    let (mut terminate, mut interrupt) = signals()?;
-    next(&mut terminate, &mut interrupt).await;
+async fn wait_for_forced_exit() -> io::Result<i32> {
+    let (mut terminate, mut interrupt) = register_signals()?;
+    next_signal(&mut terminate, &mut interrupt).await;
     tokio::select! {
-        () = time_is_up(STOP_MAX, std::future::pending()) => return Ok(0),
-        _ = next(&mut terminate, &mut interrupt) => {}
+        () = sleep_until_deadline(FORCED_EXIT_TIMEOUT, std::future::pending()) => return Ok(0),
+        _ = next_signal(&mut terminate, &mut interrupt) => {}
     }
-    tokio::time::sleep(SECOND_STOP_MAX).await;
-    Ok(TOLD_TWICE)
+    tokio::time::sleep(SECOND_SIGNAL_TIMEOUT).await;
+    Ok(EXIT_SECOND_SIGNAL)
 }
 
-fn signals() -> io::Result<(Signal, Signal)> {
+fn register_signals() -> io::Result<(Signal, Signal)> {
     Ok((signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?))
 }
 
 /// Resolves to the name, as Go has it, of the first SIGTERM or SIGINT after the call, even if nobody waits yet. From then on a second
 /// one ends the process at once: whoever sends it does not want to wait. To be called within a runtime.
-pub fn asked() -> impl Future<Output = &'static str> {
+pub fn shutdown_requested() -> impl Future<Output = &'static str> {
     // Here and not at the first poll: a signal that comes while the member starts must not be lost.
-    let signals = signals();
+    let signals = register_signals();
     async {
         let (mut terminate, mut interrupt) = match signals {
             Ok(signals) => signals,
@@ -78,11 +80,11 @@ pub fn asked() -> impl Future<Output = &'static str> {
                 return std::future::pending().await;
             }
         };
-        let name = next(&mut terminate, &mut interrupt).await;
+        let name = next_signal(&mut terminate, &mut interrupt).await;
         tokio::spawn(async move {
-            let name = next(&mut terminate, &mut interrupt).await;
+            let name = next_signal(&mut terminate, &mut interrupt).await;
             tracing::warn!(signal = name, "asked a second time; stopping at once");
-            std::process::exit(TOLD_TWICE);
+            std::process::exit(EXIT_SECOND_SIGNAL);
         });
         name
     }
@@ -90,12 +92,12 @@ pub fn asked() -> impl Future<Output = &'static str> {
 
 /// The outcome of `start`, unless this process is asked to stop before: then it ends at once. A member that starts may wait
 /// for others for ever, or read its data for long, which nothing but the process's end interrupts.
-pub async fn unless<T>(asked: impl Future<Output = &'static str>, start: impl Future<Output = T>) -> T {
+pub async fn start_or_exit<T>(shutdown: impl Future<Output = &'static str>, start: impl Future<Output = T>) -> T {
     tokio::select! {
         outcome = start => outcome,
-        reason = asked, if !planted(Mutant::DeafUntilReady) => {
+        reason = shutdown, if !planted(Mutant::DeafUntilReady) => {
             tracing::info!(reason, "stopping before the member was ready");
-            tell_manager("STOPPING=1");
+            notify_service_manager("STOPPING=1");
             std::process::exit(0);
         }
     }
@@ -103,11 +105,11 @@ pub async fn unless<T>(asked: impl Future<Output = &'static str>, start: impl Fu
 
 /// Waits for an orderly end, and ends the process without it when it takes too long: nobody who could take the leadership,
 /// or calls that wait for a quorum. What was [allowed](allow) beyond the usual is of no use once the state is `left`.
-pub async fn in_time(end: impl Future<Output = ()>, left: impl Future<Output = ()>) {
+pub async fn finish_or_exit(shutdown: impl Future<Output = ()>, image_saved: impl Future<Output = ()>) {
     tokio::select! {
-        () = end => {}
-        () = time_is_up(ORDERLY_STOP_MAX, left) => {
-            let limit = ORDERLY_STOP_MAX + more_time();
+        () = shutdown => {}
+        () = sleep_until_deadline(GRACEFUL_TIMEOUT, image_saved) => {
+            let limit = GRACEFUL_TIMEOUT + extension();
             tracing::warn!(?limit, "not everything was in order by the time limit; stopping at once");
             std::process::exit(0);
         }
@@ -115,12 +117,12 @@ pub async fn in_time(end: impl Future<Output = ()>, left: impl Future<Output = (
 }
 
 /// Returns after the `usual` time and what was [allowed](allow) beyond it, or without that once the state is `left`.
-async fn time_is_up(usual: Duration, left: impl Future<Output = ()>) {
-    tokio::time::sleep(usual).await;
-    tokio::time::timeout(more_time(), left).await.ok();
+async fn sleep_until_deadline(base: Duration, image_saved: impl Future<Output = ()>) {
+    tokio::time::sleep(base).await;
+    tokio::time::timeout(extension(), image_saved).await.ok();
 }
 
-async fn next(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
+async fn next_signal(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
     tokio::select! {
         _ = terminate.recv() => "terminated",
         _ = interrupt.recv() => "interrupt",
@@ -136,12 +138,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_stop_that_was_allowed_more_time_has_it_until_the_state_is_left() {
-        let (moment, long) = (Duration::from_millis(50), Duration::from_secs(600));
-        assert!(timeout(long, time_is_up(Duration::ZERO, pending())).await.is_ok());
-        allow(100 * long);
-        assert!(timeout(moment, time_is_up(Duration::ZERO, pending())).await.is_err());
-        assert!(timeout(long, time_is_up(Duration::ZERO, ready(()))).await.is_ok());
-        assert!(timeout(moment, time_is_up(100 * long, ready(()))).await.is_err(), "the usual time is anybody's");
+    async fn deadline_extension_lasts_until_image_is_saved() {
+        let (short, long) = (Duration::from_millis(50), Duration::from_secs(600));
+        assert!(timeout(long, sleep_until_deadline(Duration::ZERO, pending())).await.is_ok());
+        extend_deadline(100 * long);
+        assert!(timeout(short, sleep_until_deadline(Duration::ZERO, pending())).await.is_err());
+        assert!(timeout(long, sleep_until_deadline(Duration::ZERO, ready(()))).await.is_ok());
+        assert!(
+            timeout(short, sleep_until_deadline(100 * long, ready(()))).await.is_err(),
+            "the usual time is anybody's"
+        );
     }
 }

@@ -8,7 +8,7 @@
     unsafe_code,
     reason = "sled has no option for it, and to change the environment is unsafe beside other threads"
 )]
-pub fn hide() {
+pub fn disable_path_lookup() {
     // Without the variable the C library would look where programs usually are.
     // SAFETY: no other thread runs yet.
     unsafe { std::env::set_var("PATH", "/dev/null") }

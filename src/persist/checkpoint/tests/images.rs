@@ -6,64 +6,67 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::*;
-use crate::persist::index_image::{self, Image, Verify};
+use crate::persist::index_image::{self, IndexImage, VerifyMode};
 use crate::storage::fs::{Disk, Faults};
-use crate::storage::wal::{LogEntry, LogOptions};
+use crate::storage::wal::{LogEntry, WalOptions};
 
 /// The entry at which the image is written, and the last one.
-const TAKEN: u64 = 40;
+const IMAGE_INDEX: u64 = 40;
 const LAST: u64 = 121;
 
 /// A member whose blob store and engine outlive its process.
 struct Member {
     inner: Arc<Inner>,
     writer: Writer,
-    log: Arc<Log>,
+    wal: Arc<Wal>,
     files: SimDisk,
-    engine: Arc<Mutex<MemoryEngine>>,
+    backend: Arc<Mutex<MemoryBackend>>,
 }
 
-fn log(last: u64, term: u64) -> Arc<Log> {
+fn wal(last: u64, term: u64) -> Arc<Wal> {
     let (disk, dir) = (SimDisk::new(), Path::new("/log"));
     disk.create_dir_all(dir).unwrap();
-    let log = Log::open(Arc::new(disk), dir, LogOptions::in_memory(Clock::system())).unwrap().0;
+    let wal = Wal::open(Arc::new(disk), dir, WalOptions::in_memory(Clock::system())).unwrap().0;
     let entry = |index| LogEntry { index, term, kind: 0, payload: Bytes::new() };
-    log.append((0..=last).map(entry).collect(), Box::new(drop));
-    Arc::new(log)
+    wal.append((0..=last).map(entry).collect(), Box::new(drop));
+    Arc::new(wal)
 }
 
-fn shelf(files: &SimDisk) -> Shelf {
-    Shelf::open(Arc::new(files.clone()), "/records".into()).unwrap()
+fn blob_store(files: &SimDisk) -> BlobStore {
+    BlobStore::open(Arc::new(files.clone()), "/records".into()).unwrap()
 }
 
 impl Member {
     fn new() -> Self {
-        Self::start(SimDisk::new(), Arc::default(), log(LAST, 1))
+        Self::start(SimDisk::new(), Arc::default(), wal(LAST, 1))
     }
 
     /// Starts from the image, if there is one.
-    fn start(files: SimDisk, engine: Arc<Mutex<MemoryEngine>>, log: Arc<Log>) -> Self {
-        let shelf = Arc::new(shelf(&files));
-        let image = index_image::read(&shelf, Verify::All).unwrap().inspect(|image| image.adopt(&shelf).unwrap());
-        shelf.sweep().unwrap();
-        let (loaded, origin) = image.map(|Image { loaded, origin, .. }| (loaded, origin)).unzip();
+    fn start(files: SimDisk, backend: Arc<Mutex<MemoryBackend>>, wal: Arc<Wal>) -> Self {
+        let blob_store = Arc::new(blob_store(&files));
+        let image =
+            index_image::read(&blob_store, VerifyMode::All).unwrap().inspect(|image| image.adopt(&blob_store).unwrap());
+        blob_store.sweep().unwrap();
+        let (loaded, origin) = image.map(|IndexImage { loaded, origin, .. }| (loaded, origin)).unzip();
         let (store, applied) = loaded.map(|loaded| (loaded.store, loaded.applied_state)).unzip();
-        let disk = engine.clone();
-        let reopen: Reopen =
-            Box::new(move |_| Ok(Box::new(Opened { disk: disk.clone(), calls_left: usize::MAX, is_full: false })));
-        let durable = origin.as_ref().map(|origin| origin.backend.durable).unwrap_or_default();
-        let Checkpoint(inner) = Checkpoint::new(None, reopen, Some(shelf), durable, Clock::system(), Box::new(|_| ()))
-            .with_images(&log, origin);
-        let writer = inner.writer(replica(store.unwrap_or_else(Store::new), applied.unwrap_or_default())).unwrap();
-        Self { inner, writer, log, files, engine }
+        let disk = backend.clone();
+        let reopen: BackendOpener = Box::new(move |_| {
+            Ok(Box::new(FaultyBackend { disk: disk.clone(), calls_left: usize::MAX, is_full: false }))
+        });
+        let durable = origin.as_ref().map(|origin| origin.backend_state.durable).unwrap_or_default();
+        let Checkpoint(inner) =
+            Checkpoint::new(None, reopen, Some(blob_store), durable, Clock::system(), Box::new(|_| ()))
+                .with_images(&wal, origin);
+        let writer = inner.take_writer(applier(store.unwrap_or_else(Store::new), applied.unwrap_or_default())).unwrap();
+        Self { inner, writer, wal, files, backend }
     }
 
     /// A member that is large enough for periodic images, and has one of entry 10.
     fn large() -> Self {
         let mut member = Self::new();
-        (0..24).for_each(|number| put(member.store(), &format!("long-{number}"), LONG));
+        (0..24).for_each(|number| put(member.store(), &format!("long-{number}"), LARGE_VALUE_BYTES));
         member.set_applied(10);
-        member.round();
+        member.commit();
         member.writer.poll_image(&member.inner);
         member.writer.poll_image(&member.inner);
         assert_eq!(member.image_index(), Some(10), "an idle member writes one");
@@ -71,17 +74,17 @@ impl Member {
     }
 
     /// The next process after a kill, with this WAL.
-    fn restart(self, log: Arc<Log>) -> Self {
+    fn restart(self, wal: Arc<Wal>) -> Self {
         drop(self.writer);
-        Self::start(self.files, self.engine, log)
+        Self::start(self.files, self.backend, wal)
     }
 
     fn store(&self) -> &Store {
-        &self.writer.replica.store
+        &self.writer.applier.store
     }
 
     fn set_applied(&self, index: u64) {
-        *self.writer.replica.applied_state.lock() = applied_state(index);
+        *self.writer.applier.applied_state.lock() = applied_state(index);
     }
 
     /// Applies entries: 40 keys are put, put again and mostly deleted, and the last entry compacts.
@@ -98,21 +101,21 @@ impl Member {
         }
     }
 
-    fn round(&mut self) {
-        self.writer.round(&self.inner).unwrap();
+    fn commit(&mut self) {
+        self.writer.commit(&self.inner).unwrap();
     }
 
     fn write_image(&mut self) {
-        assert!(self.writer.write_last_image(&self.inner));
+        assert!(self.writer.write_shutdown_image(&self.inner));
     }
 
     /// The position of the image on disk, which must be complete.
     fn image_index(&self) -> Option<u64> {
-        index_image::read(&shelf(&self.files), Verify::All).unwrap().map(|image| image.origin.position.index)
+        index_image::read(&blob_store(&self.files), VerifyMode::All).unwrap().map(|image| image.origin.position.index)
     }
 
-    fn is_followed(&self, index: u64) -> bool {
-        holds(&self.engine, &copy(self.store()), index)
+    fn is_checkpointed(&self, index: u64) -> bool {
+        backend_matches(&self.backend, &copy(self.store()), index)
     }
 
     /// Deletes the first `keys` long values and compacts them away.
@@ -121,40 +124,40 @@ impl Member {
         put(self.store(), "short", 1);
         compact(self.store(), self.store().revision());
         self.set_applied(20);
-        self.round();
+        self.commit();
     }
 
     fn retained_bytes(&self) -> u64 {
-        self.writer.shelf.as_ref().unwrap().retained_bytes()
+        self.writer.blob_store.as_ref().unwrap().retained_bytes()
     }
 }
 
 /// A member that was killed at the last entry, with an image from before the compaction.
-fn killed(log: Arc<Log>) -> Member {
+fn restarted_member(wal: Arc<Wal>) -> Member {
     let mut first = Member::new();
-    first.apply(1..=TAKEN, 200);
-    first.round();
+    first.apply(1..=IMAGE_INDEX, 200);
+    first.commit();
     first.write_image();
-    first.apply(TAKEN + 1..=LAST, 200);
-    first.round();
-    assert!(first.is_followed(LAST));
-    let next = first.restart(log);
-    assert_eq!(next.writer.replica.applied_index(), TAKEN, "the image has outlived the compaction");
+    first.apply(IMAGE_INDEX + 1..=LAST, 200);
+    first.commit();
+    assert!(first.is_checkpointed(LAST));
+    let next = first.restart(wal);
+    assert_eq!(next.writer.applier.applied_index(), IMAGE_INDEX, "the image has outlived the compaction");
     next
 }
 
 /// If it were written again, a put would be there without its deletion.
 #[test]
-fn an_engine_that_is_ahead_of_the_image_is_continued_and_survives_any_crash() {
+fn backend_ahead_of_the_image_is_resumed_and_survives_any_crash() {
     for calls in 0.. {
-        let mut member = killed(log(LAST, 1));
-        member.apply(TAKEN + 1..=LAST, 200);
+        let mut member = restarted_member(wal(LAST, 1));
+        member.apply(IMAGE_INDEX + 1..=LAST, 200);
         member.writer.open(&member.inner).unwrap();
-        assert!(!member.writer.rebuild);
-        member.writer.engine =
-            Some(Box::new(Opened { disk: member.engine.clone(), calls_left: calls, is_full: false }));
-        let is_done = member.writer.round(&member.inner).is_ok();
-        assert!(member.is_followed(LAST), "after {calls} calls");
+        assert!(!member.writer.needs_rebuild);
+        member.writer.backend =
+            Some(Box::new(FaultyBackend { disk: member.backend.clone(), calls_left: calls, is_full: false }));
+        let is_done = member.writer.commit(&member.inner).is_ok();
+        assert!(member.is_checkpointed(LAST), "after {calls} calls");
         if is_done {
             assert_eq!(member.writer.ahead_max, None);
             break;
@@ -163,46 +166,46 @@ fn an_engine_that_is_ahead_of_the_image_is_continued_and_survives_any_crash() {
 }
 
 #[test]
-fn an_engine_that_is_ahead_of_the_state_is_rebuilt() {
-    let mut member = killed(log(LAST, 1));
-    member.apply(TAKEN + 1..=60, 200);
-    member.round();
-    assert!(member.is_followed(60));
+fn backend_ahead_of_the_state_is_rebuilt() {
+    let mut member = restarted_member(wal(LAST, 1));
+    member.apply(IMAGE_INDEX + 1..=60, 200);
+    member.commit();
+    assert!(member.is_checkpointed(60));
 }
 
 #[test]
-fn an_engine_with_entries_from_another_wal_is_rebuilt() {
+fn backend_with_entries_from_another_wal_is_rebuilt() {
     for (last, term) in [(60, 1), (LAST, 2)] {
-        let mut member = killed(log(last, term));
-        member.apply(TAKEN + 1..=60, 200);
+        let mut member = restarted_member(wal(last, term));
+        member.apply(IMAGE_INDEX + 1..=60, 200);
         member.apply(61..=LAST, 7);
-        assert_eq!(member.writer.backend(&member.inner, true).ahead_max, Some(last));
-        member.round();
-        assert!(member.is_followed(LAST), "the WAL ends at {last}, in term {term}");
+        assert_eq!(member.writer.backend_state(&member.inner, true).ahead_max, Some(last));
+        member.commit();
+        assert!(member.is_checkpointed(LAST), "the WAL ends at {last}, in term {term}");
     }
 }
 
 /// The copy has the image's applied index, and versions that nothing would ever remove.
 #[test]
-fn an_older_copy_of_the_engine_does_not_keep_compacted_versions() {
+fn an_older_copy_of_the_backend_does_not_keep_compacted_versions() {
     for is_swapped in [false, true] {
         let mut member = Member::new();
         member.apply(1..=LAST - 1, 200);
-        member.round();
+        member.commit();
         member.apply(LAST..=LAST, 200);
-        let goal = member.writer.goal();
-        member.writer.write(&member.inner, &goal).unwrap();
-        let older = member.engine.lock().clone();
-        member.round();
+        let target = member.writer.capture_target();
+        member.writer.write(&member.inner, &target).unwrap();
+        let older = member.backend.lock().clone();
+        member.commit();
         member.write_image();
         if is_swapped {
-            *member.engine.lock() = older;
+            *member.backend.lock() = older;
         }
-        let mut member = member.restart(log(LAST, 1));
+        let mut member = member.restart(wal(LAST, 1));
         member.writer.open(&member.inner).unwrap();
-        assert_eq!(member.writer.rebuild, is_swapped);
-        member.round();
-        assert!(member.is_followed(LAST), "swapped: {is_swapped}");
+        assert_eq!(member.writer.needs_rebuild, is_swapped);
+        member.commit();
+        assert!(member.is_checkpointed(LAST), "swapped: {is_swapped}");
     }
 }
 
@@ -214,59 +217,61 @@ fn the_next_process_finishes_the_removals_that_an_image_lists() {
     let all = pb::DeleteRangeRequest { key: "key-3".into(), range_end: "key-8".into(), ..Default::default() };
     member.store().apply(&Command::DeleteRange(all));
     member.apply(LAST - 1..=LAST - 1, 5000);
-    member.round();
+    member.commit();
     member.apply(LAST..=LAST, 200);
     member.inner.requests.lock().close = true;
-    member.round();
-    assert!(!member.is_followed(LAST), "the engine has more");
+    member.commit();
+    assert!(!member.is_checkpointed(LAST), "the engine has more");
     member.write_image();
     let dropped = member.writer.dropped.clone();
-    let mut member = member.restart(log(LAST, 1));
+    let mut member = member.restart(wal(LAST, 1));
     assert_eq!(member.writer.dropped, dropped);
     assert!(member.inner.is_due(&member.writer, 0));
     member.writer.open(&member.inner).unwrap();
-    assert!(!member.writer.rebuild);
-    member.round();
-    assert!(member.is_followed(LAST));
+    assert!(!member.writer.needs_rebuild);
+    member.commit();
+    assert!(member.is_checkpointed(LAST));
 }
 
 #[test]
-fn an_image_is_of_one_instant_and_has_every_record_on_the_heap() {
+fn image_is_consistent_and_includes_unflushed_records() {
     let mut member = Member::new();
-    let (replica, shelf) = (member.writer.replica.clone(), member.writer.shelf.clone().unwrap());
-    let store = &replica.store;
+    let (applier, blob_store) = (member.writer.applier.clone(), member.writer.blob_store.clone().unwrap());
+    let store = &applier.store;
     (0..2).for_each(|_| put(store, "its history is compacted", 1));
     put(store, "after", 1);
     compact(store, store.revision());
-    member.round();
+    member.commit();
     put(store, "waits", 3000);
-    member.writer.waiting.push_back(flush_policy::put(&shelf, store.pack_after(0, i64::MAX, 1 << 20)).unwrap());
+    member.writer.staged_files.push_back(
+        flush_policy::write_blob_file(&blob_store, store.prepare_flush_after(0, i64::MAX, 1 << 20)).unwrap(),
+    );
     put(store, "newest", 1);
     let expected = (store.view().records(), history(store));
-    let write_meanwhile = || {
+    let write_concurrently = || {
         put(store, "late", 1);
         true
     };
-    let bytes = member.writer.write_image(&member.inner, &shelf, &write_meanwhile).unwrap();
+    let bytes = member.writer.write_image(&member.inner, &blob_store, &write_concurrently).unwrap();
     assert!(bytes < 3000, "a waiting blob file is not copied: {bytes} bytes");
-    let member = member.restart(log(LAST, 1));
+    let member = member.restart(wal(LAST, 1));
     assert_eq!((member.store().view().records(), history(member.store())), expected);
 }
 
 #[test]
-fn a_failure_or_power_cut_at_any_point_of_a_write_leaves_the_old_image_or_the_new_one() {
+fn image_replacement_is_atomic() {
     for writes in 0.. {
         let mut member = Member::new();
-        member.apply(1..=TAKEN, 200);
-        member.round();
+        member.apply(1..=IMAGE_INDEX, 200);
+        member.commit();
         member.write_image();
-        member.apply(TAKEN + 1..=LAST, 200);
-        member.round();
+        member.apply(IMAGE_INDEX + 1..=LAST, 200);
+        member.commit();
         member.files.set_faults(Faults { fail_sync_after: Some(writes), ..Faults::default() });
-        let is_written = member.writer.write_last_image(&member.inner);
+        let is_written = member.writer.write_shutdown_image(&member.inner);
         member.files.set_faults(Faults::default());
         member.files.crash(0.0, 1);
-        assert_eq!(member.image_index(), Some(if is_written { LAST } else { TAKEN }), "after {writes} syncs");
+        assert_eq!(member.image_index(), Some(if is_written { LAST } else { IMAGE_INDEX }), "after {writes} syncs");
         if is_written {
             assert!(writes > 1);
             break;
@@ -297,8 +302,8 @@ fn the_writer_replaces_an_image_that_a_start_would_reject() {
     for is_purged in [false, true] {
         let mut member = Member::large();
         match is_purged {
-            true => member.log.purge(11, Bytes::new(), Box::new(drop)),
-            false => install(&member.writer.replica, member.store()),
+            true => member.wal.purge(11, Bytes::new(), Box::new(drop)),
+            false => install(&member.writer.applier, member.store()),
         }
         member.set_applied(20);
         member.writer.poll_image(&member.inner);
@@ -312,23 +317,23 @@ fn the_garbage_that_an_image_retains_is_bounded() {
     for (keys, is_full) in [(12, false), (2, true)] {
         let mut member = Member::large();
         let busy = LogEntry { index: LAST + 1, term: 1, kind: 0, payload: vec![0; 1 << 20].into() };
-        member.log.append(vec![busy], Box::new(drop));
+        member.wal.append(vec![busy], Box::new(drop));
         let capacity_bytes = is_full.then(|| member.files.used_bytes());
         member.files.set_faults(Faults { capacity_bytes, ..Faults::default() });
         member.make_garbage(keys);
         member.writer.poll_image(&member.inner);
-        assert!(member.retained_bytes() < LONG as u64, "{} bytes", member.retained_bytes());
+        assert!(member.retained_bytes() < LARGE_VALUE_BYTES as u64, "{} bytes", member.retained_bytes());
         assert!(member.image_index() == Some(20) || is_full && member.image_index().is_none());
     }
 }
 
 #[test]
-fn an_image_is_written_while_the_engine_opens_with_a_compaction_pending() {
-    let mut member = Member::large().restart(log(LAST, 1));
-    let (release, held) = sync_channel::<()>(0);
+fn an_image_is_written_while_the_backend_opens_with_a_compaction_pending() {
+    let mut member = Member::large().restart(wal(LAST, 1));
+    let (release, released) = sync_channel::<()>(0);
     member.writer.reopen = Some(Box::new(move |_| {
-        held.recv().unwrap_or(());
-        Ok(Box::new(MemoryEngine::default()))
+        released.recv().unwrap_or(());
+        Ok(Box::new(MemoryBackend::default()))
     }));
     compact(member.store(), 3);
     member.set_applied(20);
@@ -354,7 +359,7 @@ fn many_keys_on_leases_do_not_prevent_an_image() {
         let put = pb::PutRequest { key: format!("{number}").into(), lease: 7, ..Default::default() };
         assert!(member.store().apply(&Command::Put(put)).0.response.is_ok());
     }
-    (0..12).for_each(|number| put(member.store(), &format!("long-{number}"), LONG));
+    (0..12).for_each(|number| put(member.store(), &format!("long-{number}"), LARGE_VALUE_BYTES));
     (0..2).for_each(|_| member.writer.poll_image(&member.inner));
-    assert_eq!(member.restart(log(LAST, 1)).store().attached_keys(), 300);
+    assert_eq!(member.restart(wal(LAST, 1)).store().attached_key_count(), 300);
 }

@@ -23,9 +23,9 @@ use prost::Message;
 use tokio::runtime::Handle;
 use tonic::{Code, Status};
 
-use super::conn_stats::Wire;
+use super::conn_stats::MeteredStream;
 use crate::proto::peer;
-use mux::Talk;
+use mux::Mux;
 
 /// Silence after which a connection is tried for life, and how long the other end may take to answer.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,9 +35,9 @@ const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// What a connection may bring in its life of answers to calls that were given up, each counted as 256 bytes. Reads give up the slower of
 /// two members; the library's own limit, half of the window, ended connections between members that are far apart after some minutes.
-const LATE_BYTES_MAX: usize = usize::MAX;
+const LATE_FRAME_BYTES_MAX: usize = usize::MAX;
 /// Before each message: whether it is compressed, and its length.
-const HEAD_BYTES: usize = 5;
+const PREFIX_BYTES: usize = 5;
 /// A buffer for answers up to this size is kept.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 
@@ -56,8 +56,8 @@ pub enum CallError {
 
 impl CallError {
     /// Whether the message got lost, or its answer; otherwise it was understood and refused.
-    pub(super) fn is_the_ways(&self) -> bool {
-        const REFUSALS: [Code; 5] = [
+    pub(super) fn is_transport_error(&self) -> bool {
+        const REJECTIONS: [Code; 5] = [
             Code::OutOfRange,
             Code::FailedPrecondition,
             Code::PermissionDenied,
@@ -66,7 +66,7 @@ impl CallError {
         ];
         match self {
             Self::NotSent(_) => true,
-            Self::Unknown(status) => !REFUSALS.contains(&status.code()),
+            Self::Unknown(status) => !REJECTIONS.contains(&status.code()),
         }
     }
 }
@@ -81,23 +81,23 @@ impl std::fmt::Display for CallError {
 }
 
 /// A request to a member that has one answer.
-pub trait Ask: Message {
+pub trait UnaryRequest: Message {
     /// The method of `kelson_peer.Peer`.
     const METHOD: &str;
     /// What it answers.
-    type Answer: Message + Default;
+    type Response: Message + Default;
 }
 
-macro_rules! asks {
-    ($($request:ident $method:literal $answer:ty;)*) => {
-        $(impl Ask for peer::$request {
+macro_rules! unary_requests {
+    ($($request:ident $method:literal $response:ty;)*) => {
+        $(impl UnaryRequest for peer::$request {
             const METHOD: &str = $method;
-            type Answer = $answer;
+            type Response = $response;
         })*
     };
 }
 
-asks! {
+unary_requests! {
     AppendRequest "Heartbeat" peer::AppendResponse;
     VoteRequest "Vote" peer::VoteResponse;
     TransferLeaderRequest "TransferLeader" peer::TransferLeaderResponse;
@@ -113,151 +113,156 @@ asks! {
 }
 
 /// Opens the byte stream of a connection.
-pub type Open = Box<dyn Fn() -> BoxFuture<'static, Result<Wire, String>> + Send + Sync>;
+pub type Connector = Box<dyn Fn() -> BoxFuture<'static, Result<MeteredStream, String>> + Send + Sync>;
 
 /// A connection that is there or being made, or why there is none.
-type Connection = Shared<BoxFuture<'static, Result<Link, String>>>;
+type SessionFuture = Shared<BoxFuture<'static, Result<Session, String>>>;
 
 /// A connection that is there.
 #[derive(Clone)]
-struct Link {
+struct Session {
     sender: SendRequest<Bytes>,
-    talk: Arc<Talk>,
+    mux: Arc<Mux>,
 }
 
 /// One connection, made when it is first needed, and anew when it has broken.
-pub struct Line {
-    open: Open,
+pub struct Connection {
+    open: Connector,
     /// What drives the connection, whoever asks.
     runtime: Handle,
     /// Guards the newest connection; locked to copy or change the way to it.
-    newest: Mutex<Option<Connection>>,
+    current: Mutex<Option<SessionFuture>>,
 }
 
-impl Line {
+impl Connection {
     /// None yet. Must be called on the runtime that is to drive it.
-    pub fn new(open: Open) -> Self {
-        Self { open, runtime: Handle::current(), newest: Mutex::new(None) }
+    pub fn new(open: Connector) -> Self {
+        Self { open, runtime: Handle::current(), current: Mutex::new(None) }
     }
 
     /// Asks for one answer.
     ///
     /// # Errors
     /// No connection; the other end refuses, or goes away before it has answered.
-    pub async fn ask<Q: Ask>(&self, request: &Q) -> Result<Q::Answer, CallError> {
-        let (mut requests, answers) = self.call(Q::METHOD).await?;
-        requests.0.send_data(framed(request), true).map_err(|error| CallError::Unknown(broken(&error)))?;
-        answers.only().await.map_err(CallError::Unknown)
+    pub async fn unary<Q: UnaryRequest>(&self, request: &Q) -> Result<Q::Response, CallError> {
+        let (mut requests, responses) = self.call(Q::METHOD).await?;
+        requests.0.send_data(encode_frame(request), true).map_err(|error| CallError::Unknown(unavailable(&error)))?;
+        responses.single().await.map_err(CallError::Unknown)
     }
 
     /// The same; small questions share a call, where the other end knows that (`talk`).
     ///
     /// # Errors
     /// As [`Line::ask`].
-    pub async fn talk<Q: Ask>(&self, request: &Q) -> Result<Q::Answer, CallError> {
-        if mux::METHODS.contains(&Q::METHOD) {
-            let Link { mut sender, talk } = self.link().await.map_err(CallError::NotSent)?;
-            let replied = talk.put(request, &self.runtime, || begin(&mut sender, mux::METHOD))?;
-            if let Some(replied) = replied
-                && let Ok(reply) = replied.await
+    pub async fn unary_multiplexed<Q: UnaryRequest>(&self, request: &Q) -> Result<Q::Response, CallError> {
+        if mux::MULTIPLEXED_METHODS.contains(&Q::METHOD) {
+            let Session { mut sender, mux } = self.ready_session().await.map_err(CallError::NotSent)?;
+            let receiver = mux.send(request, &self.runtime, || start_call(&mut sender, mux::STREAM_METHOD))?;
+            if let Some(receiver) = receiver
+                && let Ok(reply) = receiver.await
             {
-                return reply.and_then(mux::answer).map_err(CallError::Unknown);
+                return reply.and_then(mux::decode_reply).map_err(CallError::Unknown);
             }
         }
-        self.ask(request).await
+        self.unary(request).await
     }
 
     /// Sends many requests, and gives what comes back.
     ///
     /// # Errors
     /// No connection.
-    pub async fn exchange<Q, A>(
+    pub async fn streaming<Q, A>(
         &self,
         method: &str,
         requests: impl Stream<Item = Q> + Send + 'static,
-    ) -> Result<Answers<A>, CallError>
+    ) -> Result<ResponseStream<A>, CallError>
     where
         Q: Message + 'static,
         A: Message + Default,
     {
-        let (outgoing, answers) = self.call(method).await?;
-        Ok(Answers { sending: Some(send_all(outgoing, requests).boxed()), ..answers })
+        let (outgoing, responses) = self.call(method).await?;
+        Ok(ResponseStream { sending: Some(send_all(outgoing, requests).boxed()), ..responses })
     }
 
-    async fn call<A>(&self, method: &str) -> Result<(Requests, Answers<A>), CallError> {
-        begin(&mut self.link().await.map_err(CallError::NotSent)?.sender, method)
+    async fn call<A>(&self, method: &str) -> Result<(RequestSink, ResponseStream<A>), CallError> {
+        start_call(&mut self.ready_session().await.map_err(CallError::NotSent)?.sender, method)
     }
 
     /// A connection that has room for a request.
-    async fn link(&self) -> Result<Link, String> {
+    async fn ready_session(&self) -> Result<Session, String> {
         loop {
-            let connection = self.newest.lock().get_or_insert_with(|| self.connect()).clone();
-            let was_there = connection.peek().is_some();
+            let connection = self.current.lock().get_or_insert_with(|| self.connect()).clone();
+            let was_established = connection.peek().is_some();
             let ready = match connection.clone().await {
-                Ok(Link { sender, talk }) => {
-                    sender.ready().await.map(|sender| Link { sender, talk }).map_err(|error| error.to_string())
+                Ok(Session { sender, mux }) => {
+                    sender.ready().await.map(|sender| Session { sender, mux }).map_err(|error| error.to_string())
                 }
                 Err(error) => Err(error),
             };
             if ready.is_err() {
-                self.newest.lock().take_if(|newest| newest.ptr_eq(&connection));
+                self.current.lock().take_if(|current| current.ptr_eq(&connection));
             }
             // What was there may have broken long ago.
-            if ready.is_ok() || !was_there {
+            if ready.is_ok() || !was_established {
                 return ready;
             }
         }
     }
 
     /// What is asked from now on goes over a new connection; what is under way goes on.
-    pub fn hang_up(&self) {
-        drop(self.newest.lock().take());
+    pub fn reset(&self) {
+        drop(self.current.lock().take());
     }
 
     /// Makes a connection, also when nobody waits for it any more.
-    fn connect(&self) -> Connection {
-        let opening = (self.open)();
+    fn connect(&self) -> SessionFuture {
+        let dialing = (self.open)();
         let connecting = self.runtime.spawn(async move {
-            let wire = opening.await?;
+            let stream = dialing.await?;
             let mut builder = h2::client::Builder::new();
             builder
                 .enable_push(false)
                 .initial_window_size(STREAM_WINDOW_BYTES)
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 .max_local_error_reset_streams(None)
-                .data_frame_budget(LATE_BYTES_MAX);
-            let (sender, mut connection) = builder.handshake(wire).await.map_err(|error| error.to_string())?;
-            let silence = connection.ping_pong().map(silence);
+                .data_frame_budget(LATE_FRAME_BYTES_MAX);
+            let (sender, mut connection) = builder.handshake(stream).await.map_err(|error| error.to_string())?;
+            let keepalive = connection.ping_pong().map(run_keepalive);
             tokio::spawn(async move {
-                let ended = tokio::select! {
-                    ended = connection => ended.map_err(|error| error.to_string()),
-                    () = async { if let Some(silence) = silence { silence.await } } => Err("it has fallen silent".to_owned()),
+                let result = tokio::select! {
+                    result = connection => result.map_err(|error| error.to_string()),
+                    () = async { if let Some(keepalive) = keepalive { keepalive.await } } => Err("it has fallen silent".to_owned()),
                 };
-                if let Err(error) = ended {
+                if let Err(error) = result {
                     tracing::debug!(error, "the connection to a member broke");
                 }
             });
-            Ok(Link { sender, talk: Arc::default() })
+            Ok(Session { sender, mux: Arc::default() })
         });
-        connecting.map(|made| made.unwrap_or_else(|_| Err("this member stops".to_owned()))).boxed().shared()
+        connecting.map(|joined| joined.unwrap_or_else(|_| Err("this member stops".to_owned()))).boxed().shared()
     }
 }
 
 /// Begins a call.
-fn begin<A>(sender: &mut SendRequest<Bytes>, method: &str) -> Result<(Requests, Answers<A>), CallError> {
+fn start_call<A>(sender: &mut SendRequest<Bytes>, method: &str) -> Result<(RequestSink, ResponseStream<A>), CallError> {
     let request = Request::post(format!("http://peer/kelson_peer.Peer/{method}"))
         .header(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
         .header(header::TE, HeaderValue::from_static("trailers"))
         .body(())
         .expect("a method's name is part of a URL");
-    let (answer, requests) =
+    let (response, requests) =
         sender.send_request(request, false).map_err(|error| CallError::NotSent(error.to_string()))?;
-    let answers = Answers { sending: None, at: At::Head(answer), read: BytesMut::new(), answer: PhantomData };
-    Ok((Requests(requests), answers))
+    let responses = ResponseStream {
+        sending: None,
+        state: ResponseState::Headers(response),
+        buffer: BytesMut::new(),
+        response: PhantomData,
+    };
+    Ok((RequestSink(requests), responses))
 }
 
 /// Returns when the other end does not answer any more.
-async fn silence(mut pings: PingPong) {
+async fn run_keepalive(mut pings: PingPong) {
     loop {
         tokio::time::sleep(KEEPALIVE_INTERVAL).await;
         if !matches!(tokio::time::timeout(KEEPALIVE_TIMEOUT, pings.ping(h2::Ping::opaque())).await, Ok(Ok(_))) {
@@ -267,9 +272,9 @@ async fn silence(mut pings: PingPong) {
 }
 
 /// A message as gRPC sends it.
-pub fn framed(message: &impl Message) -> Bytes {
+pub fn encode_frame(message: &impl Message) -> Bytes {
     let len = message.encoded_len();
-    let mut frame = BytesMut::with_capacity(HEAD_BYTES + len);
+    let mut frame = BytesMut::with_capacity(PREFIX_BYTES + len);
     frame.put_u8(0);
     frame.put_u32(len as u32);
     message.encode_raw(&mut frame);
@@ -277,10 +282,10 @@ pub fn framed(message: &impl Message) -> Bytes {
 }
 
 /// Where a call's requests go.
-struct Requests(SendStream<Bytes>);
+struct RequestSink(SendStream<Bytes>);
 
 /// Sends as much as the other end takes. It says itself why it takes no more.
-async fn send_all<Q: Message>(mut outgoing: Requests, requests: impl Stream<Item = Q>) {
+async fn send_all<Q: Message>(mut outgoing: RequestSink, requests: impl Stream<Item = Q>) {
     let mut requests = std::pin::pin!(requests);
     let stream = &mut outgoing.0;
     while let Some(request) = requests.next().await {
@@ -291,7 +296,7 @@ async fn send_all<Q: Message>(mut outgoing: Requests, requests: impl Stream<Item
                 return;
             }
         }
-        if stream.send_data(framed(&request), false).is_err() {
+        if stream.send_data(encode_frame(&request), false).is_err() {
             return;
         }
     }
@@ -301,120 +306,122 @@ async fn send_all<Q: Message>(mut outgoing: Requests, requests: impl Stream<Item
 }
 
 /// What comes back from a call. Whoever waits for it moves the requests on, too.
-pub struct Answers<A> {
+pub struct ResponseStream<A> {
     sending: Option<BoxFuture<'static, ()>>,
-    at: At,
+    state: ResponseState,
     /// Of the next message.
-    read: BytesMut,
-    answer: PhantomData<fn() -> A>,
+    buffer: BytesMut,
+    response: PhantomData<fn() -> A>,
 }
 
 /// How far the answer to a call has come.
-enum At {
-    Head(ResponseFuture),
+enum ResponseState {
+    Headers(ResponseFuture),
     Body(RecvStream),
     Trailers(RecvStream),
     End,
 }
 
-impl<A: Message + Default> Answers<A> {
+impl<A: Message + Default> ResponseStream<A> {
     /// The answer of a call that has one.
     ///
     /// # Errors
     /// There is none, or more.
-    pub async fn only(mut self) -> Result<A, Status> {
-        let answer = self.next().await.unwrap_or_else(|| Err(Status::internal("no answer")))?;
+    pub async fn single(mut self) -> Result<A, Status> {
+        let response = self.next().await.unwrap_or_else(|| Err(Status::internal("no answer")))?;
         match self.next().await {
-            None => Ok(answer),
+            None => Ok(response),
             Some(another) => another.and_then(|_| Err(Status::internal("more than one answer"))),
         }
     }
 
     /// The next message, if all of it was read.
     fn take_message(&mut self) -> Option<Result<A, Status>> {
-        let head = self.read.first_chunk::<HEAD_BYTES>()?;
-        let [compressed, len @ ..] = *head;
+        let prefix = self.buffer.first_chunk::<PREFIX_BYTES>()?;
+        let [compressed, len @ ..] = *prefix;
         let len = u32::from_be_bytes(len) as usize;
         if compressed != 0 || len > MESSAGE_BYTES_MAX {
             return Some(Err(Status::internal(format!("an answer of {len} bytes, compression {compressed}"))));
         }
-        if self.read.len() < HEAD_BYTES + len {
+        if self.buffer.len() < PREFIX_BYTES + len {
             return None;
         }
-        self.read.advance(HEAD_BYTES);
-        let answer = A::decode(&self.read[..len]).map_err(|error| Status::internal(error.to_string()));
-        self.read.advance(len);
-        if self.read.is_empty() && self.read.capacity() > BUFFER_BYTES_MAX {
-            self.read = BytesMut::new();
+        self.buffer.advance(PREFIX_BYTES);
+        let response = A::decode(&self.buffer[..len]).map_err(|error| Status::internal(error.to_string()));
+        self.buffer.advance(len);
+        if self.buffer.is_empty() && self.buffer.capacity() > BUFFER_BYTES_MAX {
+            self.buffer = BytesMut::new();
         }
-        Some(answer)
+        Some(response)
     }
 
-    fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<A, Status>>> {
+    fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<A, Status>>> {
         loop {
-            match &mut self.at {
-                At::Head(answer) => {
-                    let (head, body) = ready!(answer.poll_unpin(cx)).map_err(|error| broken(&error))?.into_parts();
-                    if let Some(status) = Status::from_header_map(&head.headers) {
-                        return self.end(status);
+            match &mut self.state {
+                ResponseState::Headers(response) => {
+                    let (parts, body) =
+                        ready!(response.poll_unpin(cx)).map_err(|error| unavailable(&error))?.into_parts();
+                    if let Some(status) = Status::from_header_map(&parts.headers) {
+                        return self.finish(status);
                     }
-                    if head.status != StatusCode::OK {
-                        return self.end(Status::new(code(head.status), format!("HTTP status {}", head.status)));
+                    if parts.status != StatusCode::OK {
+                        return self
+                            .finish(Status::new(grpc_code(parts.status), format!("HTTP status {}", parts.status)));
                     }
-                    self.at = At::Body(body);
+                    self.state = ResponseState::Body(body);
                 }
-                At::Body(body) => {
-                    let read = ready!(body.poll_data(cx)).transpose().map_err(|error| broken(&error))?;
-                    if let Some(read) = read {
-                        body.flow_control().release_capacity(read.len()).map_err(|error| broken(&error))?;
-                        self.read.extend_from_slice(&read);
-                        if let Some(answer) = self.take_message() {
-                            return Poll::Ready(Some(answer));
+                ResponseState::Body(body) => {
+                    let chunk = ready!(body.poll_data(cx)).transpose().map_err(|error| unavailable(&error))?;
+                    if let Some(chunk) = chunk {
+                        body.flow_control().release_capacity(chunk.len()).map_err(|error| unavailable(&error))?;
+                        self.buffer.extend_from_slice(&chunk);
+                        if let Some(response) = self.take_message() {
+                            return Poll::Ready(Some(response));
                         }
-                    } else if let At::Body(body) = std::mem::replace(&mut self.at, At::End) {
-                        self.at = At::Trailers(body);
+                    } else if let ResponseState::Body(body) = std::mem::replace(&mut self.state, ResponseState::End) {
+                        self.state = ResponseState::Trailers(body);
                     }
                 }
-                At::Trailers(body) => {
-                    let trailers = ready!(body.poll_trailers(cx)).map_err(|error| broken(&error))?;
+                ResponseState::Trailers(body) => {
+                    let trailers = ready!(body.poll_trailers(cx)).map_err(|error| unavailable(&error))?;
                     let status = trailers.as_ref().and_then(Status::from_header_map);
-                    return self.end(status.unwrap_or_else(|| Status::unknown("the answer has no end")));
+                    return self.finish(status.unwrap_or_else(|| Status::unknown("the answer has no end")));
                 }
-                At::End => return Poll::Ready(None),
+                ResponseState::End => return Poll::Ready(None),
             }
         }
     }
 
-    fn end(&mut self, status: Status) -> Poll<Option<Result<A, Status>>> {
-        (self.at, self.sending) = (At::End, None);
+    fn finish(&mut self, status: Status) -> Poll<Option<Result<A, Status>>> {
+        (self.state, self.sending) = (ResponseState::End, None);
         Poll::Ready((status.code() != Code::Ok).then_some(Err(status)))
     }
 }
 
-impl<A: Message + Default> Stream for Answers<A> {
+impl<A: Message + Default> Stream for ResponseStream<A> {
     type Item = Result<A, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if self.sending.as_mut().is_some_and(|sending| sending.poll_unpin(cx).is_ready()) {
             self.sending = None;
         }
-        if let Some(answer) = self.take_message() {
-            return Poll::Ready(Some(answer));
+        if let Some(response) = self.take_message() {
+            return Poll::Ready(Some(response));
         }
-        let answer = ready!(self.poll_answer(cx));
-        if matches!(answer, Some(Err(_))) {
-            (self.at, self.sending) = (At::End, None);
+        let response = ready!(self.poll_response(cx));
+        if matches!(response, Some(Err(_))) {
+            (self.state, self.sending) = (ResponseState::End, None);
         }
-        Poll::Ready(answer)
+        Poll::Ready(response)
     }
 }
 
-fn broken(error: &h2::Error) -> Status {
+fn unavailable(error: &h2::Error) -> Status {
     Status::unavailable(error.to_string())
 }
 
 /// What gRPC takes an answer for that is none of its own.
-fn code(status: StatusCode) -> Code {
+fn grpc_code(status: StatusCode) -> Code {
     match status {
         StatusCode::BAD_REQUEST => Code::Internal,
         StatusCode::UNAUTHORIZED => Code::Unauthenticated,
@@ -443,25 +450,25 @@ mod tests {
 
     /// How a member of the tests answers: in what pieces, and with which code behind them.
     #[derive(Clone)]
-    struct Reply {
+    struct MockReply {
         http: u16,
-        pieces: Vec<Bytes>,
+        chunks: Vec<Bytes>,
         code: &'static str,
     }
 
-    fn reply(pieces: Vec<Bytes>, code: &'static str) -> Reply {
-        Reply { http: 200, pieces, code }
+    fn reply(chunks: Vec<Bytes>, code: &'static str) -> MockReply {
+        MockReply { http: 200, chunks, code }
     }
 
-    fn answer(index: u64) -> Bytes {
-        framed(&peer::ReadIndexResponse { index })
+    fn response_frame(index: u64) -> Bytes {
+        encode_frame(&peer::ReadIndexResponse { index })
     }
 
-    async fn respond(mut to: SendResponse<Bytes>, reply: Reply) {
+    async fn respond(mut to: SendResponse<Bytes>, reply: MockReply) {
         let response = Response::builder().status(reply.http).body(()).unwrap();
         let mut body = to.send_response(response, false).unwrap();
-        for piece in reply.pieces {
-            body.send_data(piece, false).unwrap();
+        for chunk in reply.chunks {
+            body.send_data(chunk, false).unwrap();
             tokio::task::yield_now().await;
         }
         let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from_static(reply.code))]);
@@ -469,21 +476,21 @@ mod tests {
     }
 
     /// A line to one that answers each call so, and ends each connection after so many; and how many connections there were.
-    fn line(reply: Reply, calls: usize) -> (Line, Arc<AtomicUsize>) {
-        let made = Arc::<AtomicUsize>::default();
-        let count = made.clone();
+    fn mock_connection(reply: MockReply, calls: usize) -> (Connection, Arc<AtomicUsize>) {
+        let dials = Arc::<AtomicUsize>::default();
+        let count = dials.clone();
         let open = move || {
             count.fetch_add(1, Ordering::Relaxed);
-            let (near, far) = duplex(1 << 16);
-            tokio::spawn(serve(far, reply.clone(), calls));
-            async { Ok(Wire::new(Box::new(near), None)) }.boxed()
+            let (client_io, server_io) = duplex(1 << 16);
+            tokio::spawn(serve(server_io, reply.clone(), calls));
+            async { Ok(MeteredStream::new(Box::new(client_io), None)) }.boxed()
         };
-        (Line::new(Box::new(open)), made)
+        (Connection::new(Box::new(open)), dials)
     }
 
     /// Answers so many calls, and ends the connection.
-    async fn serve(far: DuplexStream, reply: Reply, calls: usize) {
-        let mut connection = h2::server::Builder::new().handshake::<_, Bytes>(far).await.unwrap();
+    async fn serve(server_io: DuplexStream, reply: MockReply, calls: usize) {
+        let mut connection = h2::server::Builder::new().handshake::<_, Bytes>(server_io).await.unwrap();
         for _ in 0..calls {
             let Some(Ok((_, respond_to))) = connection.accept().await else { return };
             tokio::spawn(respond(respond_to, reply.clone()));
@@ -492,43 +499,51 @@ mod tests {
         while connection.accept().await.is_some() {}
     }
 
-    async fn ask(reply: Reply) -> Result<u64, Code> {
-        match line(reply, 1).0.ask(&peer::ReadIndexRequest::default()).await {
-            Ok(answer) => Ok(answer.index),
+    async fn call_once(reply: MockReply) -> Result<u64, Code> {
+        match mock_connection(reply, 1).0.unary(&peer::ReadIndexRequest::default()).await {
+            Ok(response) => Ok(response.index),
             Err(CallError::Unknown(status)) => Err(status.code()),
             Err(failure) => panic!("{failure}"),
         }
     }
 
     #[tokio::test]
-    async fn a_call_has_one_whole_answer_or_says_why_not() {
-        assert_eq!(ask(reply(vec![answer(7)], "0")).await, Ok(7));
-        let whole = answer(1 << 40);
-        let pieces = whole.iter().map(|&byte| Bytes::copy_from_slice(&[byte])).collect();
-        assert_eq!(ask(reply(pieces, "0")).await, Ok(1 << 40), "however it is cut");
-        assert_eq!(ask(reply(vec![], "9")).await, Err(Code::FailedPrecondition));
-        assert_eq!(ask(reply(vec![answer(7)], "14")).await, Err(Code::Unavailable), "its end counts");
-        assert_eq!(ask(reply(vec![], "0")).await, Err(Code::Internal), "no answer");
-        assert_eq!(ask(reply(vec![answer(7), answer(8)], "0")).await, Err(Code::Internal), "two answers");
-        assert_eq!(ask(reply(vec![whole.slice(..6)], "0")).await, Err(Code::Internal), "half of one");
+    async fn unary_call_requires_exactly_one_complete_response() {
+        assert_eq!(call_once(reply(vec![response_frame(7)], "0")).await, Ok(7));
+        let frame = response_frame(1 << 40);
+        let chunks = frame.iter().map(|&byte| Bytes::copy_from_slice(&[byte])).collect();
+        assert_eq!(call_once(reply(chunks, "0")).await, Ok(1 << 40), "however it is cut");
+        assert_eq!(call_once(reply(vec![], "9")).await, Err(Code::FailedPrecondition));
+        assert_eq!(call_once(reply(vec![response_frame(7)], "14")).await, Err(Code::Unavailable), "its end counts");
+        assert_eq!(call_once(reply(vec![], "0")).await, Err(Code::Internal), "no answer");
         assert_eq!(
-            ask(reply(vec![Bytes::from_static(&[0, 0xff, 0, 0, 0])], "0")).await,
+            call_once(reply(vec![response_frame(7), response_frame(8)], "0")).await,
+            Err(Code::Internal),
+            "two answers"
+        );
+        assert_eq!(call_once(reply(vec![frame.slice(..6)], "0")).await, Err(Code::Internal), "half of one");
+        assert_eq!(
+            call_once(reply(vec![Bytes::from_static(&[0, 0xff, 0, 0, 0])], "0")).await,
             Err(Code::Internal),
             "too long"
         );
-        assert_eq!(ask(Reply { http: 403, ..reply(vec![], "0") }).await, Err(Code::PermissionDenied), "no member");
+        assert_eq!(
+            call_once(MockReply { http: 403, ..reply(vec![], "0") }).await,
+            Err(Code::PermissionDenied),
+            "no member"
+        );
     }
 
     /// A socket that counts its packets.
-    struct Counted(DuplexStream, Arc<AtomicUsize>);
+    struct CountingStream(DuplexStream, Arc<AtomicUsize>);
 
-    impl AsyncRead for Counted {
+    impl AsyncRead for CountingStream {
         fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
             Pin::new(&mut self.0).poll_read(cx, buffer)
         }
     }
 
-    impl AsyncWrite for Counted {
+    impl AsyncWrite for CountingStream {
         fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
             self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
         }
@@ -557,21 +572,21 @@ mod tests {
 
     /// A second packet would wake the other member for nothing.
     #[tokio::test]
-    async fn a_call_is_one_packet() {
+    async fn unary_call_is_sent_in_one_packet() {
         let packets = Arc::<AtomicUsize>::default();
         let count = packets.clone();
         let open = move || {
-            let (near, far) = duplex(1 << 16);
-            tokio::spawn(serve(far, reply(vec![answer(7)], "0"), usize::MAX));
-            let near = Counted(near, count.clone());
-            async { Ok(Wire::new(Box::new(near), None)) }.boxed()
+            let (client_io, server_io) = duplex(1 << 16);
+            tokio::spawn(serve(server_io, reply(vec![response_frame(7)], "0"), usize::MAX));
+            let client_io = CountingStream(client_io, count.clone());
+            async { Ok(MeteredStream::new(Box::new(client_io), None)) }.boxed()
         };
-        let line = Line::new(Box::new(open));
-        line.ask(&peer::ReadIndexRequest::default()).await.unwrap();
+        let client = Connection::new(Box::new(open));
+        client.unary(&peer::ReadIndexRequest::default()).await.unwrap();
         let before = packets.load(Ordering::Relaxed);
         for bytes in [0, 10, 5000].repeat(9) {
             let request = peer::ProposeRequest { proposal: vec![0; bytes].into(), ..Default::default() };
-            line.ask(&request).await.unwrap();
+            client.unary(&request).await.unwrap();
         }
         let packets = packets.load(Ordering::Relaxed) - before;
         // On a slow machine there may be a ping between them.
@@ -579,54 +594,61 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_has_ended_is_made_anew() {
-        let (line, made) = line(reply(vec![answer(7)], "0"), 2);
+    async fn closed_connection_is_reopened() {
+        let (client, dials) = mock_connection(reply(vec![response_frame(7)], "0"), 2);
         for _ in 0..6 {
-            assert_eq!(line.ask(&peer::ReadIndexRequest::default()).await.unwrap().index, 7);
+            assert_eq!(client.unary(&peer::ReadIndexRequest::default()).await.unwrap().index, 7);
         }
-        assert_eq!(made.load(Ordering::Relaxed), 3);
+        assert_eq!(dials.load(Ordering::Relaxed), 3);
     }
 
     #[tokio::test]
-    async fn one_that_takes_long_to_make_serves_who_comes_later() {
-        let (go, gone) = tokio::sync::watch::channel(false);
+    async fn slow_dial_is_reused_after_caller_cancels() {
+        let (release, released) = tokio::sync::watch::channel(false);
         let open = move || {
-            let mut gone = gone.clone();
-            async move { gone.wait_for(|go| *go).await.map(|_| ()).map_err(|error| error.to_string()).and(Err("no".into())) }
-                .boxed()
+            let mut released = released.clone();
+            async move {
+                released
+                    .wait_for(|release| *release)
+                    .await
+                    .map(|_| ())
+                    .map_err(|error| error.to_string())
+                    .and(Err("no".into()))
+            }
+            .boxed()
         };
-        let line = Line::new(Box::new(open));
+        let client = Connection::new(Box::new(open));
         let request = peer::ReadIndexRequest::default();
         {
-            let mut impatient = Box::pin(line.ask(&request));
-            assert!(futures_util::poll!(&mut impatient).is_pending());
+            let mut cancelled = Box::pin(client.unary(&request));
+            assert!(futures_util::poll!(&mut cancelled).is_pending());
         }
-        let connection = line.newest.lock().clone().expect("it is being made");
-        go.send_replace(true);
-        assert!(matches!(line.ask(&request).await, Err(CallError::NotSent(reason)) if reason == "no"));
-        assert!(connection.peek().is_some() && line.newest.lock().is_none());
+        let connection = client.current.lock().clone().expect("it is being made");
+        release.send_replace(true);
+        assert!(matches!(client.unary(&request).await, Err(CallError::NotSent(reason)) if reason == "no"));
+        assert!(connection.peek().is_some() && client.current.lock().is_none());
     }
 
     #[tokio::test]
-    async fn requests_go_on_while_answers_are_waited_for() {
-        let answers = reply((1..=3).map(answer).collect(), "0");
-        let (line, _) = line(answers, 1);
-        let (taken, count) = (Arc::<AtomicUsize>::default(), 2000);
+    async fn polling_responses_drives_requests() {
+        let responses = reply((1..=3).map(response_frame).collect(), "0");
+        let (client, _) = mock_connection(responses, 1);
+        let (consumed, count) = (Arc::<AtomicUsize>::default(), 2000);
         let requests = {
-            let taken = taken.clone();
+            let consumed = consumed.clone();
             stream::iter(0..count).map(move |_| {
-                taken.fetch_add(1, Ordering::Relaxed);
+                consumed.fetch_add(1, Ordering::Relaxed);
                 peer::ProposeRequest { proposal: vec![0; 1000].into(), ..Default::default() }
             })
         };
-        let mut answers = line.exchange::<_, peer::ReadIndexResponse>("Append", requests).await.unwrap();
-        let mut got = Vec::new();
-        while let Some(answer) = answers.next().await {
-            got.push(answer.unwrap().index);
+        let mut responses = client.streaming::<_, peer::ReadIndexResponse>("Append", requests).await.unwrap();
+        let mut received = Vec::new();
+        while let Some(response) = responses.next().await {
+            received.push(response.unwrap().index);
         }
-        assert_eq!(got, [1, 2, 3]);
+        assert_eq!(received, [1, 2, 3]);
         assert!(
-            taken.load(Ordering::Relaxed) < count,
+            consumed.load(Ordering::Relaxed) < count,
             "the other end has ended the call, and taken no more than its window"
         );
     }

@@ -15,20 +15,20 @@ use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
-use super::{Answers, Ask, CallError, Requests, broken, framed};
+use super::{CallError, RequestSink, ResponseStream, UnaryRequest, encode_frame, unavailable};
 use crate::proto::peer;
 
 /// What is asked so: nothing that is large, or does harm when it is asked twice.
-pub const METHODS: [&str; 3] = ["Confirm", "ReadIndex", "Renew"];
+pub const MULTIPLEXED_METHODS: [&str; 3] = ["Confirm", "ReadIndex", "Renew"];
 /// The method that carries them.
-pub const METHOD: &str = "Talk";
+pub const STREAM_METHOD: &str = "Talk";
 
 /// What comes back for a question, or why nothing does.
-type Replied = Result<peer::Reply, Status>;
+type ReplyResult = Result<peer::Reply, Status>;
 
 /// The questions on one connection.
 #[derive(Default)]
-pub struct Talk {
+pub struct Mux {
     /// Guards the call; locked to put a question, and to give a reply to whoever waits for it.
     state: Mutex<State>,
 }
@@ -36,96 +36,99 @@ pub struct Talk {
 #[derive(Default)]
 struct State {
     /// There from the first question on.
-    call: Option<Call>,
+    call: Option<SharedCall>,
     /// The other end does not know such a call.
-    is_unknown: bool,
+    is_unsupported: bool,
 }
 
-struct Call {
-    questions: Requests,
+struct SharedCall {
+    requests: RequestSink,
     /// The number of the last one.
-    last: u64,
+    last_number: u64,
     /// Who waits for which reply. There are few.
-    waiting: Vec<(u64, oneshot::Sender<Replied>)>,
+    waiters: Vec<(u64, oneshot::Sender<ReplyResult>)>,
     /// Takes the replies.
     _reader: AbortOnDropHandle<()>,
 }
 
-impl Talk {
+impl Mux {
     /// Puts a question, in a call that is begun if there is none. `None`, or an end without a reply: the other end does not know such
     /// calls.
     ///
     /// # Errors
     /// The connection has broken.
-    pub fn put<Q: Ask>(
+    pub fn send<Q: UnaryRequest>(
         self: &Arc<Self>,
         request: &Q,
         runtime: &Handle,
-        begin: impl FnOnce() -> Result<(Requests, Answers<peer::Reply>), CallError>,
-    ) -> Result<Option<oneshot::Receiver<Replied>>, CallError> {
+        open_stream: impl FnOnce() -> Result<(RequestSink, ResponseStream<peer::Reply>), CallError>,
+    ) -> Result<Option<oneshot::Receiver<ReplyResult>>, CallError> {
         let mut state = self.state.lock();
-        if state.is_unknown {
+        if state.is_unsupported {
             return Ok(None);
         }
         let call = match state.call.take() {
             Some(call) => call,
             None => {
-                let (questions, replies) = begin()?;
-                let reader = AbortOnDropHandle::new(runtime.spawn(read(Arc::downgrade(self), replies)));
-                Call { questions, last: 0, waiting: Vec::new(), _reader: reader }
+                let (requests, replies) = open_stream()?;
+                let reader = AbortOnDropHandle::new(runtime.spawn(read_replies(Arc::downgrade(self), replies)));
+                SharedCall { requests, last_number: 0, waiters: Vec::new(), _reader: reader }
             }
         };
         let call = state.call.insert(call);
         // Some have given up.
-        call.waiting.retain(|(_, asker)| !asker.is_closed());
-        call.last += 1;
-        let question =
-            peer::Question { number: call.last, method: Q::METHOD.to_owned(), message: request.encode_to_vec().into() };
-        let sent = call.questions.0.send_data(framed(&question), false);
-        sent.map_err(|error| CallError::Unknown(broken(&error)))?;
-        let (asker, replied) = oneshot::channel();
-        call.waiting.push((call.last, asker));
-        Ok(Some(replied))
+        call.waiters.retain(|(_, waiter)| !waiter.is_closed());
+        call.last_number += 1;
+        let question = peer::Question {
+            number: call.last_number,
+            method: Q::METHOD.to_owned(),
+            message: request.encode_to_vec().into(),
+        };
+        let sent = call.requests.0.send_data(encode_frame(&question), false);
+        sent.map_err(|error| CallError::Unknown(unavailable(&error)))?;
+        let (waiter, receiver) = oneshot::channel();
+        call.waiters.push((call.last_number, waiter));
+        Ok(Some(receiver))
     }
 
-    fn pass_on(&self, reply: peer::Reply) {
+    fn dispatch(&self, reply: peer::Reply) {
         let mut state = self.state.lock();
         let Some(call) = &mut state.call else { return };
-        if let Some(at) = call.waiting.iter().position(|(number, _)| *number == reply.number) {
+        if let Some(position) = call.waiters.iter().position(|(number, _)| *number == reply.number) {
             // Whoever has given up needs it no more.
-            call.waiting.swap_remove(at).1.send(Ok(reply)).ok();
+            call.waiters.swap_remove(position).1.send(Ok(reply)).ok();
         }
     }
 
     /// The call is over. Those who wait are told why, or that they are to ask otherwise.
-    fn end(&self, status: &Status) {
-        let is_unknown = matches!(status.code(), Code::Unimplemented | Code::Ok);
+    fn on_stream_end(&self, status: &Status) {
+        let is_unsupported = matches!(status.code(), Code::Unimplemented | Code::Ok);
         let call = {
             let mut state = self.state.lock();
-            state.is_unknown = is_unknown;
+            state.is_unsupported = is_unsupported;
             state.call.take()
         };
-        for (_, asker) in call.into_iter().flat_map(|call| call.waiting).filter(|_| !is_unknown) {
+        for (_, waiter) in call.into_iter().flat_map(|call| call.waiters).filter(|_| !is_unsupported) {
             // As above.
-            asker.send(Err(status.clone())).ok();
+            waiter.send(Err(status.clone())).ok();
         }
     }
 }
 
 /// Takes the replies of a call, for as long as somebody may put questions.
-async fn read(talk: Weak<Talk>, mut replies: Answers<peer::Reply>) {
+async fn read_replies(mux: Weak<Mux>, mut replies: ResponseStream<peer::Reply>) {
     loop {
         let next = replies.next().await.unwrap_or_else(|| Err(Status::ok("")));
-        let Some(talk) = talk.upgrade() else { return };
+        let Some(mux) = mux.upgrade() else { return };
         match next {
-            Ok(reply) => talk.pass_on(reply),
-            Err(status) => return talk.end(&status),
+            Ok(reply) => mux.dispatch(reply),
+            Err(status) => return mux.on_stream_end(&status),
         }
     }
 }
 
 /// The answer in a reply.
-pub fn answer<A: Message + Default>(reply: peer::Reply) -> Result<A, Status> {
+pub fn decode_reply<A: Message + Default>(reply: peer::Reply) -> Result<A, Status> {
     if reply.code != i32::from(Code::Ok) {
         return Err(Status::new(Code::from(reply.code), reply.reason));
     }
@@ -144,11 +147,11 @@ mod tests {
     use tokio::io::{DuplexStream, duplex};
 
     use super::*;
-    use crate::raft::transport::conn_stats::Wire;
-    use crate::raft::transport::connection::{HEAD_BYTES, Line};
+    use crate::raft::transport::conn_stats::MeteredStream;
+    use crate::raft::transport::connection::{Connection, PREFIX_BYTES};
 
     /// What a member is asked for, and when a connection to it ends.
-    type Called = Arc<Mutex<Vec<String>>>;
+    type CallLog = Arc<Mutex<Vec<String>>>;
 
     fn status(code: &'static str) -> HeaderMap {
         HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from_static(code))])
@@ -156,11 +159,11 @@ mod tests {
 
     /// Replies to two questions at a time, to the later one first, with the term that was named; refuses term 0, and ends the call with the
     /// last one that there is.
-    async fn reply_in_pairs(mut questions: RecvStream, mut respond: SendResponse<Bytes>) {
+    async fn reply_in_pairs(mut requests: RecvStream, mut respond: SendResponse<Bytes>) {
         let mut replies = respond.send_response(Response::new(()), false).unwrap();
         let mut pair = Vec::new();
-        while let Some(Ok(frame)) = questions.data().await {
-            let peer::Question { number, message, .. } = peer::Question::decode(frame.slice(HEAD_BYTES..)).unwrap();
+        while let Some(Ok(frame)) = requests.data().await {
+            let peer::Question { number, message, .. } = peer::Question::decode(frame.slice(PREFIX_BYTES..)).unwrap();
             let request = peer::ReadIndexRequest::decode(message).unwrap();
             let reply = match request.vote.unwrap().term {
                 0 => peer::Reply { number, code: 9, reason: "none".to_owned(), ..Default::default() },
@@ -172,85 +175,88 @@ mod tests {
             };
             pair.push(reply);
             if pair.len() == 2 {
-                pair.drain(..).rev().for_each(|reply| replies.send_data(framed(&reply), false).unwrap());
+                pair.drain(..).rev().for_each(|reply| replies.send_data(encode_frame(&reply), false).unwrap());
             }
         }
     }
 
-    async fn serve(far: DuplexStream, talks: bool, called: Called) {
-        let mut connection = h2::server::handshake(far).await.unwrap();
+    async fn serve(server_io: DuplexStream, supports_mux: bool, calls: CallLog) {
+        let mut connection = h2::server::handshake(server_io).await.unwrap();
         while let Some(Ok((request, mut respond))) = connection.accept().await {
             let method = request.uri().path().trim_start_matches("/kelson_peer.Peer/").to_owned();
-            called.lock().push(method.clone());
-            if method != METHOD {
-                let mut answer = respond.send_response(Response::new(()), false).unwrap();
-                answer.send_data(framed(&peer::ReadIndexResponse { index: 7 }), false).unwrap();
-                answer.send_trailers(status("0")).unwrap();
-            } else if talks {
+            calls.lock().push(method.clone());
+            if method != STREAM_METHOD {
+                let mut response = respond.send_response(Response::new(()), false).unwrap();
+                response.send_data(encode_frame(&peer::ReadIndexResponse { index: 7 }), false).unwrap();
+                response.send_trailers(status("0")).unwrap();
+            } else if supports_mux {
                 tokio::spawn(reply_in_pairs(request.into_body(), respond));
             } else {
-                let mut unknown = Response::new(());
-                *unknown.headers_mut() = status("12");
-                respond.send_response(unknown, true).unwrap();
+                let mut unimplemented = Response::new(());
+                *unimplemented.headers_mut() = status("12");
+                respond.send_response(unimplemented, true).unwrap();
             }
         }
-        called.lock().push("end".to_owned());
+        calls.lock().push("end".to_owned());
     }
 
     /// A line to a member that knows of such calls, or does not.
-    fn line(talks: bool) -> (Line, Called) {
-        let called = Called::default();
-        let count = called.clone();
+    fn mock_connection(supports_mux: bool) -> (Connection, CallLog) {
+        let calls = CallLog::default();
+        let server_calls = calls.clone();
         let open = move || {
-            let (near, far) = duplex(1 << 16);
-            tokio::spawn(serve(far, talks, count.clone()));
-            async { Ok(Wire::new(Box::new(near), None)) }.boxed()
+            let (client_io, server_io) = duplex(1 << 16);
+            tokio::spawn(serve(server_io, supports_mux, server_calls.clone()));
+            async { Ok(MeteredStream::new(Box::new(client_io), None)) }.boxed()
         };
-        (Line::new(Box::new(open)), called)
+        (Connection::new(Box::new(open)), calls)
     }
 
-    async fn ask(line: &Line, term: u64) -> Result<u64, Code> {
+    async fn read_index(client: &Connection, term: u64) -> Result<u64, Code> {
         let vote = Some(peer::Ballot { term, ..Default::default() });
-        match line.talk(&peer::ReadIndexRequest { envelope: None, vote }).await {
-            Ok(answer) => Ok(answer.index),
+        match client.unary_multiplexed(&peer::ReadIndexRequest { envelope: None, vote }).await {
+            Ok(response) => Ok(response.index),
             Err(CallError::Unknown(status)) => Err(status.code()),
             Err(failure) => panic!("{failure}"),
         }
     }
 
     #[tokio::test]
-    async fn questions_share_a_call_and_each_has_its_own_reply() {
-        let (line, called) = line(true);
-        assert_eq!(tokio::join!(ask(&line, 5), ask(&line, 6)), (Ok(5), Ok(6)));
-        assert_eq!(tokio::join!(ask(&line, 0), ask(&line, 6)), (Err(Code::FailedPrecondition), Ok(6)));
-        assert!(futures_util::poll!(Box::pin(ask(&line, 5))).is_pending());
-        assert_eq!(ask(&line, 6).await, Ok(6), "whoever was before has given up");
-        assert_eq!(*called.lock(), ["Talk"]);
-        assert_eq!(ask(&line, u64::MAX).await, Err(Code::Unavailable));
-        assert_eq!(tokio::join!(ask(&line, 5), ask(&line, 6)), (Ok(5), Ok(6)));
-        assert_eq!(*called.lock(), ["Talk", "Talk"], "it had ended");
+    async fn requests_share_stream_and_get_matching_replies() {
+        let (client, calls) = mock_connection(true);
+        assert_eq!(tokio::join!(read_index(&client, 5), read_index(&client, 6)), (Ok(5), Ok(6)));
+        assert_eq!(
+            tokio::join!(read_index(&client, 0), read_index(&client, 6)),
+            (Err(Code::FailedPrecondition), Ok(6))
+        );
+        assert!(futures_util::poll!(Box::pin(read_index(&client, 5))).is_pending());
+        assert_eq!(read_index(&client, 6).await, Ok(6), "whoever was before has given up");
+        assert_eq!(*calls.lock(), ["Talk"]);
+        assert_eq!(read_index(&client, u64::MAX).await, Err(Code::Unavailable));
+        assert_eq!(tokio::join!(read_index(&client, 5), read_index(&client, 6)), (Ok(5), Ok(6)));
+        assert_eq!(*calls.lock(), ["Talk", "Talk"], "it had ended");
     }
 
     #[tokio::test]
-    async fn a_member_of_a_former_version_is_asked_in_calls_of_their_own() {
-        let (line, called) = line(false);
-        assert_eq!([ask(&line, 7).await, ask(&line, 7).await], [Ok(7), Ok(7)]);
-        assert_eq!(*called.lock(), ["Talk", "ReadIndex", "ReadIndex"]);
+    async fn older_peer_falls_back_to_unary_calls() {
+        let (client, calls) = mock_connection(false);
+        assert_eq!([read_index(&client, 7).await, read_index(&client, 7).await], [Ok(7), Ok(7)]);
+        assert_eq!(*calls.lock(), ["Talk", "ReadIndex", "ReadIndex"]);
     }
 
     /// The call goes on for ever by itself.
     #[tokio::test]
-    async fn a_connection_that_is_let_go_ends_when_nobody_waits_there() {
-        let (line, called) = line(true);
-        let mut first = Box::pin(ask(&line, 5));
-        while called.lock().is_empty() {
+    async fn reset_connection_closes_after_last_waiter() {
+        let (client, calls) = mock_connection(true);
+        let mut first = Box::pin(read_index(&client, 5));
+        while calls.lock().is_empty() {
             assert!(futures_util::poll!(&mut first).is_pending());
             tokio::task::yield_now().await;
         }
-        line.hang_up();
+        client.reset();
         drop(first);
         let ended = async {
-            while called.lock().last().is_none_or(|last| last != "end") {
+            while calls.lock().last().is_none_or(|last| last != "end") {
                 tokio::task::yield_now().await;
             }
         };

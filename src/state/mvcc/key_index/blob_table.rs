@@ -10,58 +10,58 @@ use crate::proto::Block;
 
 /// Keeps every block alive that has a number.
 #[derive(Clone, Default)]
-pub struct Blocks(Arc<Table>);
+pub struct BlockTable(Arc<Inner>);
 
 /// `by_number[numbers[address]]` lies at `address`, and all others are `None`.
 #[derive(Clone, Default)]
-struct Table {
-    by_number: Vec<Option<Arc<Block>>>,
-    numbers: BTreeMap<usize, u32>,
+struct Inner {
+    by_id: Vec<Option<Arc<Block>>>,
+    ids: BTreeMap<usize, u32>,
 }
 
-impl Blocks {
+impl BlockTable {
     /// The number of a block; the least that is free, if it has none yet.
-    pub fn number(&mut self, block: &Arc<Block>) -> u32 {
-        if let Some(number) = self.0.numbers.get(&address(block)) {
-            return *number;
+    pub fn intern(&mut self, block: &Arc<Block>) -> u32 {
+        if let Some(id) = self.0.ids.get(&address(block)) {
+            return *id;
         }
-        let Table { by_number, numbers } = Arc::make_mut(&mut self.0);
-        let free = by_number.iter().position(Option::is_none).unwrap_or_else(|| {
-            by_number.push(None);
-            by_number.len() - 1
+        let Inner { by_id, ids } = Arc::make_mut(&mut self.0);
+        let free = by_id.iter().position(Option::is_none).unwrap_or_else(|| {
+            by_id.push(None);
+            by_id.len() - 1
         });
-        by_number[free] = Some(block.clone());
-        let number = u32::try_from(free).expect("there are less than 2^32 blocks");
-        numbers.insert(address(block), number);
-        number
+        by_id[free] = Some(block.clone());
+        let id = u32::try_from(free).expect("there are less than 2^32 blocks");
+        ids.insert(address(block), id);
+        id
     }
 
     /// The block of a number.
     #[inline]
-    pub fn get(&self, number: u32) -> &Arc<Block> {
-        self.0.by_number[number as usize].as_ref().expect("a block keeps its number while a version lies there")
+    pub fn get(&self, id: u32) -> &Arc<Block> {
+        self.0.by_id[id as usize].as_ref().expect("a block keeps its number while a version lies there")
     }
 
     /// Lets go of a block in which no version of the index lies; another will get its number.
-    pub fn forget(&mut self, block: &Arc<Block>) {
-        if let Some(&number) = self.0.numbers.get(&address(block)) {
-            let Table { by_number, numbers } = Arc::make_mut(&mut self.0);
-            numbers.remove(&address(block));
-            by_number[number as usize] = None;
+    pub fn remove(&mut self, block: &Arc<Block>) {
+        if let Some(&id) = self.0.ids.get(&address(block)) {
+            let Inner { by_id, ids } = Arc::make_mut(&mut self.0);
+            ids.remove(&address(block));
+            by_id[id as usize] = None;
         }
     }
 
     /// All that have a number.
     #[cfg(test)]
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Block>> {
-        self.0.by_number.iter().flatten()
+        self.0.by_id.iter().flatten()
     }
 }
 
 /// Not their bytes.
-impl fmt::Debug for Blocks {
+impl fmt::Debug for BlockTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} blocks", self.0.numbers.len())
+        write!(f, "{} blocks", self.0.ids.len())
     }
 }
 

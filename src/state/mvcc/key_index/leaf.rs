@@ -2,15 +2,15 @@
 
 use std::ops::Range;
 
-use super::blob_table::Blocks;
+use super::blob_table::BlockTable;
 use super::entries::Entries;
 use super::entry::Entry;
-use super::search::{find, head, shared_prefix};
-use super::separators::separator;
-use super::stats::{Bounds, Delta, Share, Stats};
+use super::search::{common_prefix_len, find, head};
+use super::separators::shortest_separator;
+use super::stats::{Bounds, EntryStats, Stats, StatsDelta};
 use super::versions::{Garbage, Version, Versions};
 use crate::state::mvcc::event::Revision;
-use crate::state::mvcc::image_codec::{Input, Output};
+use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
 
 /// Entries of a leaf at most. Tests take small nodes, so that a few keys make a high tree.
 pub const LEAF_MAX: usize = if cfg!(test) { 8 } else { 64 };
@@ -21,19 +21,19 @@ const _: () = assert!(LEAF_MAX <= u64::BITS as usize, "a leaf has one bit for ea
 pub const MERGED_LEAF_MAX: usize = LEAF_MAX / 4 * 3;
 
 /// Entries, or children, by which a node's memory grows.
-pub const GROWTH: usize = 8;
+pub const GROWTH_STEP: usize = 8;
 
 /// Among no more entries than these a version is sought by its revision.
-const SOUGHT_BY_REVISION_MAX: usize = LEAF_MAX / 4;
+const REVISION_SEARCH_MAX: usize = LEAF_MAX / 4;
 
 /// The right half of a node that was split, after the separator before it.
-pub type Half<N> = (Box<[u8]>, N);
+pub type RightHalf<N> = (Box<[u8]>, N);
 
 /// Entries in key order.
 #[derive(Debug, Default)]
 pub struct Leaf {
     /// Bytes that all keys share.
-    pub skip: usize,
+    pub prefix_len: usize,
     /// `heads[i]` belongs to entry `i`.
     pub heads: Vec<u64>,
     /// By key.
@@ -43,71 +43,71 @@ pub struct Leaf {
 impl Leaf {
     /// Of sorted entries.
     pub fn new(entries: Entries) -> Self {
-        let skip = match entries.len().checked_sub(1) {
-            Some(last) => shared_prefix(entries.key(0), entries.key(last)),
+        let prefix_len = match entries.len().checked_sub(1) {
+            Some(last) => common_prefix_len(entries.key(0), entries.key(last)),
             None => 0,
         };
         // Both grow together.
         let mut heads = Vec::with_capacity(entries.capacity());
-        heads.extend(entries.records(0..entries.len()).map(|record| head(record.key(), skip)));
-        Self { skip, heads, entries }
+        heads.extend(entries.records(0..entries.len()).map(|record| head(record.key(), prefix_len)));
+        Self { prefix_len, heads, entries }
     }
 
     /// Writes it without its records.
-    pub fn write_to(&self, blocks: &Blocks, output: &mut Output<'_>) {
-        output.number(self.skip as u64);
-        output.number(self.entries.len() as u64);
-        self.heads.iter().for_each(|head| output.word(*head));
+    pub fn write_to(&self, blocks: &BlockTable, output: &mut ImageWriter<'_>) {
+        output.write_varint(self.prefix_len as u64);
+        output.write_varint(self.entries.len() as u64);
+        self.heads.iter().for_each(|head| output.write_word(*head));
         self.entries.iter(blocks).for_each(|entry| entry.write_to(output));
     }
 
     /// The leaf that was written; no record is looked at.
-    pub fn read_from(input: &mut Input<'_>, blocks: &mut Blocks) -> Option<Self> {
-        let skip = usize::try_from(input.number()?).ok()?;
-        let len = input.count().filter(|len| *len <= LEAF_MAX)?;
+    pub fn read_from(input: &mut ImageReader<'_>, blocks: &mut BlockTable) -> Option<Self> {
+        let prefix_len = usize::try_from(input.read_varint()?).ok()?;
+        let len = input.read_count().filter(|len| *len <= LEAF_MAX)?;
         let (mut heads, mut entries) = (Vec::with_capacity(len), Entries::with_capacity(len));
         for _ in 0..len {
-            heads.push(input.word()?);
+            heads.push(input.read_word()?);
         }
         for _ in 0..len {
             entries.push(Versions::read_from(input, blocks)?);
         }
-        Some(Self { skip, heads, entries })
+        Some(Self { prefix_len, heads, entries })
     }
 
     /// `Ok` with the place of a key, or `Err` with the place it would take.
     #[inline]
     pub fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        find(&self.heads, self.skip, |at| self.entries.key(at), key)
+        find(&self.heads, self.prefix_len, |pos| self.entries.key(pos), key)
     }
 
     /// The only place that may have what was written to a key at a revision. Mostly no record is looked at: the newest ones of all the
     /// keys in an old volume lie in all the others.
-    pub fn place_of_written(&self, key: &[u8], revision: Revision, blocks: &Blocks) -> Option<usize> {
-        let mut places = self.compared(key);
-        match places.len() {
-            0 | 1 => places.next(),
-            len if len <= SOUGHT_BY_REVISION_MAX => {
-                places.find(|at| self.entries.get(*at, blocks).written_at(revision).is_some())
+    pub fn position_of_version(&self, key: &[u8], revision: Revision, blocks: &BlockTable) -> Option<usize> {
+        let mut positions = self.candidates(key);
+        match positions.len() {
+            0 | 1 => positions.next(),
+            len if len <= REVISION_SEARCH_MAX => {
+                positions.find(|pos| self.entries.get(*pos, blocks).written_at(revision).is_some())
             }
             _ => self.find(key).ok(),
         }
     }
 
     /// Places of the entries whose keys are looked at to write this one: all, where a new key splits a full leaf.
-    pub fn compared_to_write(&self, key: &[u8]) -> Range<usize> {
-        let wanted = head(key, self.skip);
-        let is_split =
-            self.entries.len() == LEAF_MAX && self.heads.last() > Some(&wanted) && !self.heads.contains(&wanted);
-        if is_split { 0..self.entries.len() } else { self.compared(key) }
+    pub fn write_candidates(&self, key: &[u8]) -> Range<usize> {
+        let key_head = head(key, self.prefix_len);
+        let will_split =
+            self.entries.len() == LEAF_MAX && self.heads.last() > Some(&key_head) && !self.heads.contains(&key_head);
+        if will_split { 0..self.entries.len() } else { self.candidates(key) }
     }
 
     /// Places of the entries whose keys are looked at to find this one.
-    pub fn compared(&self, key: &[u8]) -> Range<usize> {
-        let wanted = head(key, self.skip);
-        let first = self.heads.partition_point(|head| *head < wanted).min(self.heads.len().saturating_sub(1));
+    pub fn candidates(&self, key: &[u8]) -> Range<usize> {
+        let key_head = head(key, self.prefix_len);
+        let first = self.heads.partition_point(|head| *head < key_head).min(self.heads.len().saturating_sub(1));
         // Without an equal head, one key shows whether this one shares the prefix.
-        let equal = self.heads[first..].iter().take_while(|head| **head == wanted).count().max(1);
+        let equal = self.heads[first..].iter().take_while(|head| **head == key_head).count().max(1);
         first..self.entries.len().min(first + equal)
     }
 
@@ -122,20 +122,20 @@ impl Leaf {
     }
 
     /// Places of the entries in `bounds`.
-    pub fn within(&self, bounds: Bounds<'_>) -> Range<usize> {
-        let place = |key| self.find(key).unwrap_or_else(|place| place);
-        let start = bounds.lower.map_or(0, place);
-        let end = bounds.upper.map_or(self.entries.len(), place);
+    pub fn positions_in(&self, bounds: Bounds<'_>) -> Range<usize> {
+        let pos = |key| self.find(key).unwrap_or_else(|pos| pos);
+        let start = bounds.lower.map_or(0, pos);
+        let end = bounds.upper.map_or(self.entries.len(), pos);
         start..end.max(start)
     }
 
     /// Exact, but for `reshaped`, which entries do not tell.
     pub fn stats(&self) -> Stats {
         Stats {
-            live: u64::from(self.entries.live().count_ones()),
+            live: u64::from(self.entries.live_bitmap().count_ones()),
             bytes: self.entries.live_bytes(0..self.entries.len()),
-            stale: (0..self.entries.len()).filter(|at| self.entries.is_stale(*at)).count() as u64,
-            reshaped: 0,
+            stale: (0..self.entries.len()).filter(|pos| self.entries.is_stale(*pos)).count() as u64,
+            count_changed_at: 0,
         }
     }
 
@@ -143,87 +143,87 @@ impl Leaf {
     pub fn write(
         &mut self,
         key: &[u8],
-        blocks: &mut Blocks,
-        make: impl FnOnce(Option<Entry<'_>>) -> Version,
-    ) -> (Delta, Option<Half<Self>>) {
+        blocks: &mut BlockTable,
+        make_version: impl FnOnce(Option<Entry<'_>>) -> Version,
+    ) -> (StatsDelta, Option<RightHalf<Self>>) {
         match self.find(key) {
-            Ok(at) => {
-                let entry = self.entries.get(at, blocks);
-                let before = Share::of(entry);
-                let version = make(Some(entry));
-                self.entries.write(at, version, blocks);
-                (Delta::between(before, self.entries.get(at, blocks)), None)
+            Ok(pos) => {
+                let entry = self.entries.get(pos, blocks);
+                let before = EntryStats::of(entry);
+                let version = make_version(Some(entry));
+                self.entries.write(pos, version, blocks);
+                (StatsDelta::between(before, self.entries.get(pos, blocks)), None)
             }
-            Err(at) => {
-                let version = make(None);
+            Err(pos) => {
+                let version = make_version(None);
                 debug_assert_eq!(version.record().key(), key, "the version is of the key");
-                let delta = Delta::of_first(&version);
+                let delta = StatsDelta::for_new_entry(&version);
                 if self.entries.len() < LEAF_MAX {
-                    self.insert(at, version);
+                    self.insert(pos, version);
                     return (delta, None);
                 }
-                (delta, Some(self.insert_and_split(at, version)))
+                (delta, Some(self.insert_and_split(pos, version)))
             }
         }
     }
 
-    fn insert(&mut self, at: usize, version: Version) {
+    fn insert(&mut self, pos: usize, version: Version) {
         let (key, len) = (version.record().key(), self.entries.len());
         // Between two keys that share the prefix a key shares it too; at the ends it may share less.
-        let shared = match at {
+        let shared = match pos {
             _ if len == 0 => key.len(),
-            0 => shared_prefix(self.entries.key(0), key).min(self.skip),
-            _ if at == len => shared_prefix(self.entries.key(at - 1), key).min(self.skip),
-            _ => self.skip,
+            0 => common_prefix_len(self.entries.key(0), key).min(self.prefix_len),
+            _ if pos == len => common_prefix_len(self.entries.key(pos - 1), key).min(self.prefix_len),
+            _ => self.prefix_len,
         };
-        if shared != self.skip {
-            self.skip = shared;
-            for (head_of, record) in self.heads.iter_mut().zip(self.entries.records(0..len)) {
-                *head_of = head(record.key(), shared);
+        if shared != self.prefix_len {
+            self.prefix_len = shared;
+            for (slot, record) in self.heads.iter_mut().zip(self.entries.records(0..len)) {
+                *slot = head(record.key(), shared);
             }
         }
         if len == self.entries.capacity() {
-            let more = GROWTH.min(LEAF_MAX - len);
-            self.heads.reserve_exact(more);
-            self.entries.reserve_exact(more);
+            let additional = GROWTH_STEP.min(LEAF_MAX - len);
+            self.heads.reserve_exact(additional);
+            self.entries.reserve_exact(additional);
         }
-        self.heads.insert(at, head(key, shared));
-        self.entries.insert(at, version);
+        self.heads.insert(pos, head(key, shared));
+        self.entries.insert(pos, version);
     }
 
     /// Inserts into a full leaf; moves the right half out. Keys that come in order leave full leaves behind them, also where others lie
     /// behind theirs: then it is split where they come.
-    fn insert_and_split(&mut self, at: usize, version: Version) -> Half<Self> {
+    fn insert_and_split(&mut self, pos: usize, version: Version) -> RightHalf<Self> {
         let middle = self.entries.len() / 2;
         let mut right = Self::default();
-        if at == self.entries.len() {
+        if pos == self.entries.len() {
             right.insert(0, version);
         } else {
-            let is_in_order = at > middle && self.came_last(at - 1);
-            right = Self::new(self.entries.split_off(if is_in_order { at } else { middle }));
+            let is_sequential = pos > middle && self.is_latest_insert(pos - 1);
+            right = Self::new(self.entries.split_off(if is_sequential { pos } else { middle }));
             *self = Self::new(std::mem::take(&mut self.entries));
-            if at < middle || is_in_order {
-                self.insert(at, version);
+            if pos < middle || is_sequential {
+                self.insert(pos, version);
             } else {
-                right.insert(at - middle, version);
+                right.insert(pos - middle, version);
             }
         }
-        let separator = separator(self.last_key().unwrap_or_default(), right.entries.key(0)).into();
+        let separator = shortest_separator(self.last_key().unwrap_or_default(), right.entries.key(0)).into();
         (separator, right)
     }
 
     /// Whether the key at `at` was created by the last write here. One that is written again and again says nothing of those behind it.
-    fn came_last(&self, at: usize) -> bool {
-        let newest = self.entries.newest(at).revision();
+    fn is_latest_insert(&self, pos: usize) -> bool {
+        let newest = self.entries.newest(pos).revision();
         (0..self.entries.len()).all(|other| self.entries.newest(other).revision() <= newest)
-            && self.entries.record(at).version() == 1
+            && self.entries.record(pos).version() == 1
     }
 
     /// Compacts every entry; see [`Versions::compact`].
-    pub fn compact(&mut self, at: i64, blocks: &mut Blocks, garbage: &mut Garbage) {
-        let kept = self.entries.compact(at, blocks, garbage);
+    pub fn compact(&mut self, at_rev: i64, blocks: &mut BlockTable, garbage: &mut Garbage) {
+        let kept = self.entries.compact(at_rev, blocks, garbage);
         let mut heads = Vec::with_capacity(self.entries.capacity());
-        heads.extend(self.heads.iter().enumerate().filter(|(place, _)| kept >> place & 1 == 1).map(|(_, head)| *head));
+        heads.extend(self.heads.iter().enumerate().filter(|(pos, _)| kept >> pos & 1 == 1).map(|(_, head)| *head));
         self.heads = heads;
     }
 }
@@ -231,7 +231,7 @@ impl Leaf {
 /// Copied only while a view holds it.
 impl Clone for Leaf {
     fn clone(&self) -> Self {
-        self.entries.fetch_alone(0..self.entries.len());
-        Self { skip: self.skip, heads: self.heads.clone(), entries: self.entries.clone() }
+        self.entries.prefetch_heap_records(0..self.entries.len());
+        Self { prefix_len: self.prefix_len, heads: self.heads.clone(), entries: self.entries.clone() }
     }
 }

@@ -6,19 +6,19 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use super::blob_table::Blocks;
+use super::blob_table::BlockTable;
 use super::branch::{BRANCH_MAX, Branch, MERGED_BRANCH_MAX};
 use super::entries::Entries;
 use super::entry::Entry;
 use super::leaf::{Leaf, MERGED_LEAF_MAX};
-use super::prefetch::{FETCH, fetch};
-use super::separators::{Separators, separator};
+use super::prefetch::{PREFETCH_BATCH, prefetch_records};
+use super::separators::{Separators, shortest_separator};
 use super::sparse::mask;
-use super::stats::{Bounds, Delta, Share, Stats};
-use super::versions::{Garbage, Size, Version};
+use super::stats::{Bounds, EntryStats, Stats, StatsDelta};
+use super::versions::{Garbage, IndexMemory, Version};
 use crate::proto::Record;
 use crate::state::mvcc::event::Revision;
-use crate::state::mvcc::image_codec::{Input, Output};
+use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
 
 /// A node with its statistics. Where `blocks` are asked for, they are those of its index.
 #[derive(Clone, Debug)]
@@ -45,13 +45,13 @@ enum Node {
 impl Subtree {
     /// No key at all.
     pub fn empty() -> Self {
-        Self::of(Node::Leaf(Leaf::default()))
+        Self::from_node(Node::Leaf(Leaf::default()))
     }
 
     /// Sorted entries, at most [`super::leaf::LEAF_MAX`]; `reshaped` as in [`Stats`].
-    pub fn leaf(entries: Entries, reshaped: i64) -> Self {
-        let mut subtree = Self::of(Node::Leaf(Leaf::new(entries)));
-        subtree.stats.reshaped = reshaped;
+    pub fn leaf(entries: Entries, count_changed_at: i64) -> Self {
+        let mut subtree = Self::from_node(Node::Leaf(Leaf::new(entries)));
+        subtree.stats.count_changed_at = count_changed_at;
         subtree
     }
 
@@ -60,26 +60,27 @@ impl Subtree {
         let separators: Vec<Box<[u8]>> = children
             .windows(2)
             .map(|pair| {
-                separator(pair[0].last_key().unwrap_or_default(), pair[1].first_key().unwrap_or_default()).into()
+                shortest_separator(pair[0].last_key().unwrap_or_default(), pair[1].first_key().unwrap_or_default())
+                    .into()
             })
             .collect();
         let separators = Arc::new(Separators::new(separators.iter().map(|key| &**key)));
-        Self::of(Node::Branch(Branch { separators, children }))
+        Self::from_node(Node::Branch(Branch { separators, children }))
     }
 
     /// Writes it without its records, unless the output wants no more.
-    pub fn write_to(&self, blocks: &Blocks, output: &mut Output<'_>) {
-        output.number(self.stats.reshaped as u64);
+    pub fn write_to(&self, blocks: &BlockTable, output: &mut ImageWriter<'_>) {
+        output.write_varint(self.stats.count_changed_at as u64);
         match &*self.node {
             Node::Leaf(leaf) => {
-                output.number(0);
+                output.write_varint(0);
                 leaf.write_to(blocks, output);
             }
             Node::Branch(branch) => {
-                output.number(branch.children.len() as u64);
+                output.write_varint(branch.children.len() as u64);
                 branch.separators.write_to(output);
                 for child in &branch.children {
-                    if !output.goes_on() {
+                    if !output.flush_if_full() {
                         return;
                     }
                     child.write_to(blocks, output);
@@ -89,8 +90,8 @@ impl Subtree {
     }
 
     /// The subtree that was written, if it is no higher than `height_max`.
-    pub fn read_from(input: &mut Input<'_>, blocks: &mut Blocks, height_max: usize) -> Option<Self> {
-        let (reshaped, width) = (input.number()? as i64, input.count()?);
+    pub fn read_from(input: &mut ImageReader<'_>, blocks: &mut BlockTable, height_max: usize) -> Option<Self> {
+        let (count_changed_at, width) = (input.read_varint()? as i64, input.read_count()?);
         let node = if width == 0 {
             Node::Leaf(Leaf::read_from(input, blocks)?)
         } else {
@@ -102,15 +103,15 @@ impl Subtree {
             }
             Node::Branch(Branch { separators, children })
         };
-        let mut subtree = Self::of(node);
-        subtree.stats.reshaped = reshaped;
+        let mut subtree = Self::from_node(node);
+        subtree.stats.count_changed_at = count_changed_at;
         Some(subtree)
     }
 
     /// A root over the two halves of the old root.
     pub fn grow(self, split: Split) -> Self {
         let separators = Arc::new(Separators::new(std::iter::once(&*split.separator)));
-        Self::of(Node::Branch(Branch { separators, children: vec![self, split.right] }))
+        Self::from_node(Node::Branch(Branch { separators, children: vec![self, split.right] }))
     }
 
     /// The only child, when there is but one: a root that became too high.
@@ -121,12 +122,12 @@ impl Subtree {
         }
     }
 
-    fn of(node: Node) -> Self {
+    fn from_node(node: Node) -> Self {
         Self { stats: node.stats(), node: Arc::new(node) }
     }
 
     /// Adds what it takes in memory; one leaf in `step` stands for those beside it.
-    pub fn measure(&self, blocks: &Blocks, size: &mut Size, step: usize) {
+    pub fn measure(&self, blocks: &BlockTable, size: &mut IndexMemory, step: usize) {
         size.index += size_of::<Node>();
         match &*self.node {
             Node::Leaf(leaf) => {
@@ -135,60 +136,61 @@ impl Subtree {
             }
             Node::Branch(branch) => {
                 size.index += branch.separators.bytes() + branch.children.capacity() * size_of::<Self>();
-                let is_lowest = branch.children.first().is_some_and(|child| matches!(*child.node, Node::Leaf(_)));
-                let (mut seen, mut looked_at) = (Size::default(), 0);
-                for child in branch.children.iter().step_by(if is_lowest { step } else { 1 }) {
-                    child.measure(blocks, &mut seen, step);
-                    looked_at += 1;
+                let has_leaf_children =
+                    branch.children.first().is_some_and(|child| matches!(*child.node, Node::Leaf(_)));
+                let (mut sampled, mut sample_count) = (IndexMemory::default(), 0);
+                for child in branch.children.iter().step_by(if has_leaf_children { step } else { 1 }) {
+                    child.measure(blocks, &mut sampled, step);
+                    sample_count += 1;
                 }
-                let of_all = |bytes: usize| bytes * branch.children.len() / looked_at.max(1);
-                size.index += of_all(seen.index);
-                size.records += of_all(seen.records);
+                let extrapolate = |bytes: usize| bytes * branch.children.len() / sample_count.max(1);
+                size.index += extrapolate(sampled.index);
+                size.records += extrapolate(sampled.records);
             }
         }
     }
 
     /// The entry of a key.
-    pub fn get<'a>(&'a self, key: &[u8], blocks: &'a Blocks) -> Option<Entry<'a>> {
-        let leaf = self.leaf_of(key);
-        leaf.find(key).ok().map(|at| leaf.entries.get(at, blocks))
+    pub fn get<'a>(&'a self, key: &[u8], blocks: &'a BlockTable) -> Option<Entry<'a>> {
+        let leaf = self.find_leaf(key);
+        leaf.find(key).ok().map(|pos| leaf.entries.get(pos, blocks))
     }
 
     /// Where a key is or would be.
-    pub fn leaf_of(&self, key: &[u8]) -> &Leaf {
+    pub fn find_leaf(&self, key: &[u8]) -> &Leaf {
         let mut node = &*self.node;
         loop {
             match node {
                 Node::Leaf(leaf) => return leaf,
-                Node::Branch(branch) => node = &branch.children[branch.separators.child_of(key)].node,
+                Node::Branch(branch) => node = &branch.children[branch.separators.child_position(key)].node,
             }
         }
     }
 
     /// Keys in `bounds` that exist.
     pub fn count(&self, bounds: Bounds<'_>) -> u64 {
-        if bounds.is_open() {
+        if bounds.is_unbounded() {
             return self.stats.live;
         }
         match &*self.node {
-            Node::Leaf(leaf) => u64::from((leaf.entries.live() & mask(leaf.within(bounds))).count_ones()),
-            Node::Branch(branch) => branch.within(bounds).map(|(child, bounds)| child.count(bounds)).sum(),
+            Node::Leaf(leaf) => u64::from((leaf.entries.live_bitmap() & mask(leaf.positions_in(bounds))).count_ones()),
+            Node::Branch(branch) => branch.children_in(bounds).map(|(child, bounds)| child.count(bounds)).sum(),
         }
     }
 
     /// As [`Subtree::count`], with the bytes of their records.
-    pub fn sum(&self, bounds: Bounds<'_>) -> (u64, u64) {
-        if bounds.is_open() {
+    pub fn count_and_bytes(&self, bounds: Bounds<'_>) -> (u64, u64) {
+        if bounds.is_unbounded() {
             return (self.stats.live, self.stats.bytes);
         }
         match &*self.node {
             Node::Leaf(leaf) => {
-                let within = leaf.within(bounds);
-                let bytes = leaf.entries.live_bytes(within.clone());
-                (u64::from((leaf.entries.live() & mask(within)).count_ones()), bytes)
+                let positions = leaf.positions_in(bounds);
+                let bytes = leaf.entries.live_bytes(positions.clone());
+                (u64::from((leaf.entries.live_bitmap() & mask(positions)).count_ones()), bytes)
             }
             Node::Branch(branch) => {
-                let sums = branch.within(bounds).map(|(child, bounds)| child.sum(bounds));
+                let sums = branch.children_in(bounds).map(|(child, bounds)| child.count_and_bytes(bounds));
                 sums.fold((0, 0), |(keys, bytes), (more_keys, more_bytes)| (keys + more_keys, bytes + more_bytes))
             }
         }
@@ -196,28 +198,35 @@ impl Subtree {
 
     /// Keys in `bounds` that existed at main revision `at`. Walks the leaves where keys were created or removed since;
     /// `None` when these are more than `leaves_max`.
-    pub fn count_at(&self, bounds: Bounds<'_>, at: i64, blocks: &Blocks, leaves_max: &mut usize) -> Option<u64> {
-        if self.stats.reshaped <= at {
+    pub fn count_at(
+        &self,
+        bounds: Bounds<'_>,
+        at_rev: i64,
+        blocks: &BlockTable,
+        leaves_max: &mut usize,
+    ) -> Option<u64> {
+        if self.stats.count_changed_at <= at_rev {
             return Some(self.count(bounds));
         }
         match &*self.node {
             Node::Leaf(leaf) => {
                 *leaves_max = leaves_max.checked_sub(1)?;
-                let entries = leaf.entries.within(leaf.within(bounds), blocks);
-                Some(entries.filter(|entry| entry.exists_at(at)).count() as u64)
+                let entries = leaf.entries.range(leaf.positions_in(bounds), blocks);
+                Some(entries.filter(|entry| entry.exists_at(at_rev)).count() as u64)
             }
-            Node::Branch(branch) => {
-                branch.within(bounds).map(|(child, bounds)| child.count_at(bounds, at, blocks, leaves_max)).sum()
-            }
+            Node::Branch(branch) => branch
+                .children_in(bounds)
+                .map(|(child, bounds)| child.count_at(bounds, at_rev, blocks, leaves_max))
+                .sum(),
         }
     }
 
     /// Visits every entry in key order. Unlike a scan, it looks at no record that lies in a block.
-    pub fn for_each<'a>(&'a self, blocks: &'a Blocks, visit: &mut impl FnMut(Entry<'a>)) {
+    pub fn for_each<'a>(&'a self, blocks: &'a BlockTable, visit: &mut impl FnMut(Entry<'a>)) {
         match &*self.node {
-            Node::Leaf(leaf) => runs(0..leaf.entries.len()).for_each(|places| {
-                leaf.entries.fetch_alone(places.clone());
-                leaf.entries.within(places, blocks).for_each(&mut *visit);
+            Node::Leaf(leaf) => prefetch_batches(0..leaf.entries.len()).for_each(|positions| {
+                leaf.entries.prefetch_heap_records(positions.clone());
+                leaf.entries.range(positions, blocks).for_each(&mut *visit);
             }),
             Node::Branch(branch) => branch.children.iter().for_each(|child| child.for_each(blocks, visit)),
         }
@@ -227,7 +236,7 @@ impl Subtree {
     pub fn scan<'a, B>(
         &'a self,
         bounds: Bounds<'_>,
-        blocks: &'a Blocks,
+        blocks: &'a BlockTable,
         skip: &impl Fn(&Stats) -> bool,
         visit: &mut impl FnMut(Entry<'a>) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
@@ -235,21 +244,21 @@ impl Subtree {
             return ControlFlow::Continue(());
         }
         match &*self.node {
-            Node::Leaf(leaf) => runs(leaf.within(bounds)).try_for_each(|places| {
-                fetch(leaf.entries.records(places.clone()));
-                leaf.entries.within(places, blocks).try_for_each(&mut *visit)
+            Node::Leaf(leaf) => prefetch_batches(leaf.positions_in(bounds)).try_for_each(|positions| {
+                prefetch_records(leaf.entries.records(positions.clone()));
+                leaf.entries.range(positions, blocks).try_for_each(&mut *visit)
             }),
             Node::Branch(branch) => {
-                branch.within(bounds).try_for_each(|(child, bounds)| child.scan(bounds, blocks, skip, visit))
+                branch.children_in(bounds).try_for_each(|(child, bounds)| child.scan(bounds, blocks, skip, visit))
             }
         }
     }
 
     /// As [`Subtree::scan`], from the last key to the first.
-    pub fn scan_back<'a, B>(
+    pub fn scan_reverse<'a, B>(
         &'a self,
         bounds: Bounds<'_>,
-        blocks: &'a Blocks,
+        blocks: &'a BlockTable,
         skip: &impl Fn(&Stats) -> bool,
         visit: &mut impl FnMut(Entry<'a>) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
@@ -257,13 +266,14 @@ impl Subtree {
             return ControlFlow::Continue(());
         }
         match &*self.node {
-            Node::Leaf(leaf) => runs(leaf.within(bounds)).rev().try_for_each(|places| {
-                fetch(leaf.entries.records(places.clone()));
-                leaf.entries.within(places, blocks).rev().try_for_each(&mut *visit)
+            Node::Leaf(leaf) => prefetch_batches(leaf.positions_in(bounds)).rev().try_for_each(|positions| {
+                prefetch_records(leaf.entries.records(positions.clone()));
+                leaf.entries.range(positions, blocks).rev().try_for_each(&mut *visit)
             }),
-            Node::Branch(branch) => {
-                branch.within(bounds).rev().try_for_each(|(child, bounds)| child.scan_back(bounds, blocks, skip, visit))
-            }
+            Node::Branch(branch) => branch
+                .children_in(bounds)
+                .rev()
+                .try_for_each(|(child, bounds)| child.scan_reverse(bounds, blocks, skip, visit)),
         }
     }
 
@@ -271,35 +281,35 @@ impl Subtree {
     pub fn write(
         &mut self,
         key: &[u8],
-        blocks: &mut Blocks,
-        make: impl FnOnce(Option<Entry<'_>>) -> Version,
+        blocks: &mut BlockTable,
+        make_version: impl FnOnce(Option<Entry<'_>>) -> Version,
     ) -> Option<Split> {
-        self.write_below(key, blocks, make).1
+        self.write_recursive(key, blocks, make_version).1
     }
 
-    fn write_below(
+    fn write_recursive(
         &mut self,
         key: &[u8],
-        blocks: &mut Blocks,
-        make: impl FnOnce(Option<Entry<'_>>) -> Version,
-    ) -> (Delta, Option<Split>) {
+        blocks: &mut BlockTable,
+        make_version: impl FnOnce(Option<Entry<'_>>) -> Version,
+    ) -> (StatsDelta, Option<Split>) {
         let (delta, right) = match Arc::make_mut(&mut self.node) {
             Node::Leaf(leaf) => {
-                let (delta, half) = leaf.write(key, blocks, make);
+                let (delta, half) = leaf.write(key, blocks, make_version);
                 (delta, half.map(|(key, half)| (key, Node::Leaf(half))))
             }
             Node::Branch(branch) => {
-                let at = branch.separators.child_of(key);
-                let (delta, split) = branch.children[at].write_below(key, blocks, make);
-                (delta, split.and_then(|split| branch.insert(at, split)).map(|(key, half)| (key, Node::Branch(half))))
+                let pos = branch.separators.child_position(key);
+                let (delta, split) = branch.children[pos].write_recursive(key, blocks, make_version);
+                (delta, split.and_then(|split| branch.insert(pos, split)).map(|(key, half)| (key, Node::Branch(half))))
             }
         };
-        self.stats.add(delta);
+        self.stats.apply(delta);
         let split = right.map(|(separator, node)| {
-            let reshaped = self.stats.reshaped;
-            self.stats = Stats { reshaped, ..self.node.stats() };
-            let mut right = Self::of(node);
-            right.stats.reshaped = reshaped;
+            let count_changed_at = self.stats.count_changed_at;
+            self.stats = Stats { count_changed_at, ..self.node.stats() };
+            let mut right = Self::from_node(node);
+            right.stats.count_changed_at = count_changed_at;
             Split { separator, right }
         });
         (delta, split)
@@ -307,39 +317,44 @@ impl Subtree {
 
     /// Lets the version of a record's key that was written at `revision` be read from there. Returns the record that is of no
     /// more use: the one that it had, or this one if there is no such version.
-    pub fn settle(&mut self, revision: Revision, record: Record, blocks: &mut Blocks) -> Record {
+    pub fn relocate(&mut self, revision: Revision, record: Record, blocks: &mut BlockTable) -> Record {
         match Arc::make_mut(&mut self.node) {
             Node::Leaf(leaf) => {
-                let Some(at) = leaf.place_of_written(record.key(), revision, blocks) else { return record };
-                leaf.entries.settle(at, revision, record, blocks)
+                let Some(pos) = leaf.position_of_version(record.key(), revision, blocks) else { return record };
+                leaf.entries.relocate(pos, revision, record, blocks)
             }
             Node::Branch(branch) => {
-                let at = branch.separators.child_of(record.key());
-                branch.children[at].settle(revision, record, blocks)
+                let pos = branch.separators.child_position(record.key());
+                branch.children[pos].relocate(revision, record, blocks)
             }
         }
     }
 
     /// Gives every key in `bounds` that exists the tombstone that `make` makes for it, in key order.
-    pub fn retire(&mut self, bounds: Bounds<'_>, blocks: &mut Blocks, make: &mut impl FnMut(Entry<'_>) -> Version) {
+    pub fn delete_range(
+        &mut self,
+        bounds: Bounds<'_>,
+        blocks: &mut BlockTable,
+        make_version: &mut impl FnMut(Entry<'_>) -> Version,
+    ) {
         if self.count(bounds) == 0 {
             return;
         }
         match Arc::make_mut(&mut self.node) {
             Node::Leaf(leaf) => {
-                for at in leaf.within(bounds) {
-                    let entry = leaf.entries.get(at, blocks);
+                for pos in leaf.positions_in(bounds) {
+                    let entry = leaf.entries.get(pos, blocks);
                     if entry.live().is_some() {
-                        let before = Share::of(entry);
-                        let tombstone = make(entry);
-                        leaf.entries.write(at, tombstone, blocks);
-                        self.stats.add(Delta::between(before, leaf.entries.get(at, blocks)));
+                        let before = EntryStats::of(entry);
+                        let tombstone = make_version(entry);
+                        leaf.entries.write(pos, tombstone, blocks);
+                        self.stats.apply(StatsDelta::between(before, leaf.entries.get(pos, blocks)));
                     }
                 }
             }
             Node::Branch(branch) => {
-                for (at, bounds) in branch.positions(bounds) {
-                    branch.children[at].retire(bounds, blocks, make);
+                for (pos, bounds) in branch.positions(bounds) {
+                    branch.children[pos].delete_range(bounds, blocks, make_version);
                 }
                 self.stats = branch.stats();
             }
@@ -351,27 +366,27 @@ impl Subtree {
     pub fn compact(
         &mut self,
         lower: Option<&[u8]>,
-        at: i64,
+        at_rev: i64,
         budget: &mut usize,
-        blocks: &mut Blocks,
+        blocks: &mut BlockTable,
         garbage: &mut Garbage,
     ) -> Option<Vec<u8>> {
         if self.stats.stale == 0 {
             return None;
         }
         if matches!(*self.node, Node::Leaf(_)) {
-            return self.compact_leaf(lower, at, budget, blocks, garbage);
+            return self.compact_leaf(lower, at_rev, budget, blocks, garbage);
         }
         // A branch is not copied for a view's sake before something below it has to change; but by then most have.
         let Node::Branch(branch) = Arc::make_mut(&mut self.node) else { return None };
         let mut next = None;
         for (position, bounds) in branch.positions(Bounds { lower, upper: None }) {
-            next = branch.children[position].compact(bounds.lower, at, budget, blocks, garbage);
+            next = branch.children[position].compact(bounds.lower, at_rev, budget, blocks, garbage);
             if next.is_some() {
                 break;
             }
         }
-        branch.tidy();
+        branch.merge_small_children();
         self.stats = branch.stats();
         next
     }
@@ -379,9 +394,9 @@ impl Subtree {
     fn compact_leaf(
         &mut self,
         lower: Option<&[u8]>,
-        at: i64,
+        at_rev: i64,
         budget: &mut usize,
-        blocks: &mut Blocks,
+        blocks: &mut BlockTable,
         garbage: &mut Garbage,
     ) -> Option<Vec<u8>> {
         let Node::Leaf(leaf) = &*self.node else { return None };
@@ -391,11 +406,11 @@ impl Subtree {
         *budget = budget.saturating_sub(leaf.entries.len());
         // Only then is the key looked at, which may have to come from a disk.
         let next = if *budget == 0 { leaf.last_key().map(|last| [last, &[0]].concat()) } else { None };
-        if leaf.entries.iter(blocks).any(|entry| entry.has_garbage(at))
+        if leaf.entries.iter(blocks).any(|entry| entry.has_garbage(at_rev))
             && let Node::Leaf(leaf) = Arc::make_mut(&mut self.node)
         {
-            leaf.compact(at, blocks, garbage);
-            self.stats = Stats { reshaped: self.stats.reshaped, ..leaf.stats() };
+            leaf.compact(at_rev, blocks, garbage);
+            self.stats = Stats { count_changed_at: self.stats.count_changed_at, ..leaf.stats() };
         }
         next
     }
@@ -416,7 +431,7 @@ impl Subtree {
     }
 
     /// Whether it and its right neighbour would leave room in one node.
-    pub fn may_merge_with(&self, right: &Self) -> bool {
+    pub fn can_merge_with(&self, right: &Self) -> bool {
         let max = if matches!(*self.node, Node::Leaf(_)) { MERGED_LEAF_MAX } else { MERGED_BRANCH_MAX };
         self.width() + right.width() <= max
     }
@@ -455,18 +470,18 @@ impl Subtree {
 
     /// Asserts everything that holds of a tree; returns its height.
     #[cfg(test)]
-    pub fn check(&self, blocks: &Blocks, bounds: Bounds<'_>) -> usize {
+    pub fn check_invariants(&self, blocks: &BlockTable, bounds: Bounds<'_>) -> usize {
         let exact = self.node.stats();
         let counts = |stats: &Stats| (stats.live, stats.bytes, stats.stale);
         assert_eq!(counts(&self.stats), counts(&exact), "statistics");
-        assert!(self.stats.reshaped >= exact.reshaped, "reshaped {:?} < {exact:?}", self.stats);
+        assert!(self.stats.count_changed_at >= exact.count_changed_at, "reshaped {:?} < {exact:?}", self.stats);
         match &*self.node {
             Node::Leaf(leaf) => {
                 assert_eq!(leaf.heads.len(), leaf.entries.len());
                 assert!(leaf.entries.len() <= super::leaf::LEAF_MAX);
-                leaf.entries.check();
-                for (entry, found) in leaf.entries.iter(blocks).zip(&leaf.heads) {
-                    assert_eq!(*found, super::search::head(entry.key(), leaf.skip));
+                leaf.entries.check_invariants();
+                for (entry, head) in leaf.entries.iter(blocks).zip(&leaf.heads) {
+                    assert_eq!(*head, super::search::head(entry.key(), leaf.prefix_len));
                     assert!(bounds.lower.is_none_or(|lower| lower <= entry.key()));
                     assert!(bounds.upper.is_none_or(|upper| upper > entry.key()));
                     let versions: Vec<_> = entry.versions().map(|version| version.revision()).collect();
@@ -479,12 +494,12 @@ impl Subtree {
                 assert!(branch.children.len() <= super::branch::BRANCH_MAX);
                 assert_eq!(branch.separators.len() + 1, branch.children.len());
                 let last = branch.children.len() - 1;
-                let heights = branch.children.iter().enumerate().map(|(at, child)| {
-                    child.check(
+                let heights = branch.children.iter().enumerate().map(|(pos, child)| {
+                    child.check_invariants(
                         blocks,
                         Bounds {
-                            lower: if at == 0 { bounds.lower } else { Some(branch.separators.get(at - 1)) },
-                            upper: if at == last { bounds.upper } else { Some(branch.separators.get(at)) },
+                            lower: if pos == 0 { bounds.lower } else { Some(branch.separators.get(pos - 1)) },
+                            upper: if pos == last { bounds.upper } else { Some(branch.separators.get(pos)) },
                         },
                     )
                 });
@@ -507,7 +522,7 @@ impl Node {
 }
 
 /// Places by runs, whose records are fetched together.
-fn runs(places: Range<usize>) -> impl DoubleEndedIterator<Item = Range<usize>> {
-    let end = places.end;
-    places.step_by(FETCH).map(move |start| start..end.min(start + FETCH))
+fn prefetch_batches(positions: Range<usize>) -> impl DoubleEndedIterator<Item = Range<usize>> {
+    let end = positions.end;
+    positions.step_by(PREFETCH_BATCH).map(move |start| start..end.min(start + PREFETCH_BATCH))
 }

@@ -3,14 +3,14 @@
 use crate::proto::Record;
 
 /// Records to fetch together: enough to keep memory busy, few enough to still be in the cache when they are used.
-pub const FETCH: usize = 16;
+pub const PREFETCH_BATCH: usize = 16;
 
 /// Reads a byte of each record. Records lie all over the heap; met one by one, with a reference counted between, each
 /// costs a whole trip to memory, but asked for together they arrive together.
-pub fn fetch<'a>(records: impl Iterator<Item = &'a Record> + Clone) {
-    if Record::may_be_far() {
-        records.clone().for_each(Record::call_for);
+pub fn prefetch_records<'a>(records: impl Iterator<Item = &'a Record> + Clone) {
+    if Record::may_be_paged_out() {
+        records.clone().for_each(Record::prefetch);
     }
-    let read = records.fold(0_u8, |read, record| read ^ record.unread().first().unwrap_or(&0));
-    std::hint::black_box(read);
+    let xor = records.fold(0_u8, |xor, record| xor ^ record.unverified_bytes().first().unwrap_or(&0));
+    std::hint::black_box(xor);
 }

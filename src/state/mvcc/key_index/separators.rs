@@ -1,13 +1,13 @@
 //! The keys between the children of a branch. Immutable and shared, so that copying a branch for a pinned view does not
 //! copy them.
 
-use super::search::{find, head, shared_prefix};
-use crate::state::mvcc::image_codec::{Input, Output};
+use super::search::{common_prefix_len, find, head};
+use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
 
 /// Sorted separators in one block of bytes; child `i` of a branch holds the keys `separator(i - 1) <= key < separator(i)`.
 #[derive(Debug, Default)]
 pub struct Separators {
-    skip: usize,
+    prefix_len: usize,
     heads: Box<[u64]>,
     /// Where each separator ends in `bytes`.
     ends: Box<[usize]>,
@@ -19,25 +19,31 @@ impl Separators {
     pub fn new<'a>(keys: impl Iterator<Item = &'a [u8]> + Clone) -> Self {
         let first = keys.clone().next().unwrap_or_default();
         let last = keys.clone().last().unwrap_or_default();
-        let skip = shared_prefix(first, last);
+        let prefix_len = common_prefix_len(first, last);
         let mut bytes = Vec::new();
         let mut ends = Vec::new();
         for key in keys.clone() {
             bytes.extend_from_slice(key);
             ends.push(bytes.len());
         }
-        Self { skip, heads: keys.map(|key| head(key, skip)).collect(), ends: ends.into(), bytes: bytes.into() }
+        Self {
+            prefix_len,
+            heads: keys.map(|key| head(key, prefix_len)).collect(),
+            ends: ends.into(),
+            bytes: bytes.into(),
+        }
     }
 
     /// Writes them.
-    pub fn write_to(&self, output: &mut Output<'_>) {
-        output.number(self.len() as u64);
-        self.iter().for_each(|key| output.bytes(key));
+    pub fn write_to(&self, output: &mut ImageWriter<'_>) {
+        output.write_varint(self.len() as u64);
+        self.iter().for_each(|key| output.write_bytes(key));
     }
 
     /// Those that were written.
-    pub fn read_from(input: &mut Input<'_>) -> Option<Self> {
-        let keys = (0..input.count()?).map(|_| input.bytes().map(<[u8]>::to_vec)).collect::<Option<Vec<_>>>()?;
+    pub fn read_from(input: &mut ImageReader<'_>) -> Option<Self> {
+        let keys =
+            (0..input.read_count()?).map(|_| input.read_bytes().map(<[u8]>::to_vec)).collect::<Option<Vec<_>>>()?;
         Some(Self::new(keys.iter().map(Vec::as_slice)))
     }
 
@@ -53,38 +59,38 @@ impl Separators {
 
     /// The separator before child `at + 1`.
     #[inline]
-    pub fn get(&self, at: usize) -> &[u8] {
-        let start = if at == 0 { 0 } else { self.ends[at - 1] };
-        &self.bytes[start..self.ends[at]]
+    pub fn get(&self, pos: usize) -> &[u8] {
+        let start = if pos == 0 { 0 } else { self.ends[pos - 1] };
+        &self.bytes[start..self.ends[pos]]
     }
 
     /// All of them, in order.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
-        (0..self.len()).map(|at| self.get(at))
+        (0..self.len()).map(|pos| self.get(pos))
     }
 
     /// The child that holds `key`.
     #[inline]
-    pub fn child_of(&self, key: &[u8]) -> usize {
-        match find(&self.heads, self.skip, |at| self.get(at), key) {
-            Ok(at) => at + 1,
-            Err(at) => at,
+    pub fn child_position(&self, key: &[u8]) -> usize {
+        match find(&self.heads, self.prefix_len, |pos| self.get(pos), key) {
+            Ok(pos) => pos + 1,
+            Err(pos) => pos,
         }
     }
 
     /// With one more, before what is at `at` now.
-    pub fn with(&self, at: usize, key: &[u8]) -> Self {
-        let before = (0..at).map(|i| self.get(i));
-        Self::new(before.chain(std::iter::once(key)).chain((at..self.len()).map(|i| self.get(i))))
+    pub fn with_inserted(&self, pos: usize, key: &[u8]) -> Self {
+        let before = (0..pos).map(|i| self.get(i));
+        Self::new(before.chain(std::iter::once(key)).chain((pos..self.len()).map(|i| self.get(i))))
     }
 
     /// Those in `range`.
     pub fn slice(&self, range: std::ops::Range<usize>) -> Self {
-        Self::new(range.map(|at| self.get(at)))
+        Self::new(range.map(|pos| self.get(pos)))
     }
 }
 
 /// A short key `s` with `left < s <= right`.
-pub fn separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
-    &right[..(shared_prefix(left, right) + 1).min(right.len())]
+pub fn shortest_separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
+    &right[..(common_prefix_len(left, right) + 1).min(right.len())]
 }

@@ -22,16 +22,16 @@ enum Op {
     /// At this part of history, in 1/100, in steps of about so many keys.
     Compact(i64, usize),
     /// Of the versions up to this part of history, in 1/100, one in so many goes to a new block.
-    Settle(i64, usize),
+    Flush(i64, usize),
     /// What counts do not follow is forgotten.
-    Shorten,
+    TrimLog,
     /// The index is cloned, as for a reader.
     Pin,
 }
 
 /// An index, what it was at each revision from 0 on, and where it was compacted.
 #[derive(Clone, Default)]
-struct Run {
+struct Harness {
     index: KeyIndex,
     states: Vec<State>,
     compacted: i64,
@@ -39,32 +39,35 @@ struct Run {
 
 /// Some are prefixes of others, one is empty, and some share more than any node keeps of a key.
 fn key(number: u8) -> Vec<u8> {
-    let few = usize::from(number / 8);
+    let variant = usize::from(number / 8);
     match number % 8 {
-        0 => vec![b'a'; few],
-        1 => vec![0; few + 1],
-        2 => vec![0xff; few + 1],
+        0 => vec![b'a'; variant],
+        1 => vec![0; variant + 1],
+        2 => vec![0xff; variant + 1],
         3 => [vec![0xff; 20], vec![number]].concat(),
-        4 => [vec![b'a'; 40], vec![0; few]].concat(),
-        5 => format!("/registry/pods/namespace-{}/name-{number}", few / 3).into_bytes(),
-        6 => format!("/registry/pods/namespace-{}", few / 3 * 10 + few).into_bytes(),
+        4 => [vec![b'a'; 40], vec![0; variant]].concat(),
+        5 => format!("/registry/pods/namespace-{}/name-{number}", variant / 3).into_bytes(),
+        6 => format!("/registry/pods/namespace-{}", variant / 3 * 10 + variant).into_bytes(),
         _ => format!("{}{number}", "long".repeat(50)).into_bytes(),
     }
 }
 
 /// The same record in a block of its own, and not at its start.
-pub fn in_block(record: &Record) -> Record {
+pub fn copy_to_block(record: &Record) -> Record {
     let start = record.size() % 7;
-    Record::within(&Block::new([&vec![0; start][..], record.as_bytes()].concat().into()), start..start + record.size())
+    Record::from_block(
+        &Block::new([&vec![0; start][..], record.as_bytes()].concat().into()),
+        start..start + record.size(),
+    )
 }
 
 fn any_op() -> impl Strategy<Value = Op> {
     prop_oneof![
         10 => vec(prop_oneof![0..KEYS, 4..7_u8], 1..6).prop_map(Op::Put),
         3 => (0..KEYS, 0..KEYS).prop_map(|(start, end)| Op::Delete(start, end)),
-        1 => (0..=100_i64, 1..30_usize).prop_map(|(part, keys_max)| Op::Compact(part, keys_max)),
-        3 => (0..=100_i64, 1..3_usize).prop_map(|(part, step)| Op::Settle(part, step)),
-        1 => Just(Op::Shorten),
+        1 => (0..=100_i64, 1..30_usize).prop_map(|(percent, keys_max)| Op::Compact(percent, keys_max)),
+        3 => (0..=100_i64, 1..3_usize).prop_map(|(percent, step)| Op::Flush(percent, step)),
+        1 => Just(Op::TrimLog),
         1 => Just(Op::Pin),
     ]
 }
@@ -73,22 +76,22 @@ fn span<'a>(start: &'a [u8], end: &'a [u8]) -> KeyRange<'a> {
     KeyRange::Span { start, end: Some(end).filter(|end| !end.is_empty()) }
 }
 
-impl Run {
+impl Harness {
     fn step(&mut self, op: Op) {
         let main = self.states.len() as i64;
         let mut state = self.states.last().cloned().unwrap_or_default();
         match op {
             Op::Pin => return,
-            Op::Shorten => return drop(self.index.shorten_reshapings()),
-            Op::Settle(part, step) => {
+            Op::TrimLog => return drop(self.index.trim_key_count_log()),
+            Op::Flush(percent, step) => {
                 let mut all = Vec::new();
                 self.index.for_each(|entry| {
-                    all.extend(entry.versions().map(|version| (version.revision(), in_block(&version.record()))));
+                    all.extend(entry.versions().map(|version| (version.revision(), copy_to_block(&version.record()))));
                 });
-                all.retain(|(revision, _)| revision.main <= main * part / 100);
+                all.retain(|(revision, _)| revision.main <= main * percent / 100);
                 all.sort_by_key(|(revision, _)| *revision);
-                all.into_iter().step_by(step).for_each(|(revision, record)| self.index.settle(revision, record));
-                return self.forget_empty_blocks();
+                all.into_iter().step_by(step).for_each(|(revision, record)| self.index.relocate(revision, record));
+                return self.release_empty_blocks();
             }
             Op::Put(keys) => {
                 for (key, sub) in keys.into_iter().map(key).zip(0..) {
@@ -99,21 +102,21 @@ impl Run {
             }
             Op::Delete(start, end) => {
                 let (start, end, mut sub) = (key(start), key(end), 0..);
-                self.index.retire(span(&start, &end), |entry| {
+                self.index.delete_range(span(&start, &end), |entry| {
                     let revision = Revision { main, sub: sub.next().expect("it has no end") };
                     Version::new(Record::tombstone(entry.key(), main), revision, true)
                 });
                 state.retain(|key, _| !span(&start, &end).contains(key));
             }
-            Op::Compact(part, keys_max) => {
-                self.compacted = self.compacted.max((main - 1) * part / 100);
-                drop(self.index.forget_reshapings(self.compacted));
+            Op::Compact(percent, keys_max) => {
+                self.compacted = self.compacted.max((main - 1) * percent / 100);
+                drop(self.index.prune_key_count_log(self.compacted));
                 let (mut from, mut garbage) = (None, Garbage::default());
                 loop {
                     from = self.index.compact(from.as_deref(), self.compacted, keys_max, &mut garbage);
                     if from.is_none() {
-                        garbage.versions().for_each(|version| version.record().count_out());
-                        return self.forget_empty_blocks();
+                        garbage.versions().for_each(|version| version.record().mark_dead());
+                        return self.release_empty_blocks();
                     }
                 }
             }
@@ -122,13 +125,13 @@ impl Run {
     }
 
     /// So their numbers are used again, while clones have them still.
-    fn forget_empty_blocks(&mut self) {
+    fn release_empty_blocks(&mut self) {
         let empty: Vec<_> = self.index.blocks().filter(|block| block.live_bytes() == 0).cloned().collect();
-        empty.iter().for_each(|block| self.index.forget_block(block));
+        empty.iter().for_each(|block| self.index.release_block(block));
     }
 
     fn check(&self) {
-        self.index.check();
+        self.index.check_invariants();
         for (at, state) in (0..).zip(&self.states).skip(self.compacted as usize) {
             for number in 0..KEYS {
                 let record = self.index.get(&key(number)).and_then(|entry| entry.live_at(at));
@@ -143,16 +146,16 @@ impl Run {
                 let range = span(&start, &end);
                 let expected: Vec<_> = state.iter().filter(|(key, _)| range.contains(key)).collect();
                 assert_eq!(self.index.count(range, at), expected.len() as u64, "{range:?} at {at}");
-                let (mut found, mut found_back) = (Vec::new(), Vec::new());
-                let visit = |found: &mut Vec<(Vec<u8>, i64)>, entry: Entry<'_>| {
-                    found.extend(entry.live_at(at).map(|record| (record.key().to_vec(), record.mod_revision())));
+                let (mut actual, mut actual_reversed) = (Vec::new(), Vec::new());
+                let visit = |actual: &mut Vec<(Vec<u8>, i64)>, entry: Entry<'_>| {
+                    actual.extend(entry.live_at(at).map(|record| (record.key().to_vec(), record.mod_revision())));
                     ControlFlow::<()>::Continue(())
                 };
-                assert!(self.index.scan(range, at, |entry| visit(&mut found, entry)).is_continue());
-                assert!(self.index.scan_back(range, at, |entry| visit(&mut found_back, entry)).is_continue());
-                found_back.reverse();
-                assert_eq!(found, found_back, "{range:?} at {at}");
-                assert!(found.iter().map(|found| (&found.0, &found.1)).eq(expected), "{range:?} at {at}");
+                assert!(self.index.scan(range, at, |entry| visit(&mut actual, entry)).is_continue());
+                assert!(self.index.scan_reverse(range, at, |entry| visit(&mut actual_reversed, entry)).is_continue());
+                actual_reversed.reverse();
+                assert_eq!(actual, actual_reversed, "{range:?} at {at}");
+                assert!(actual.iter().map(|actual| (&actual.0, &actual.1)).eq(expected), "{range:?} at {at}");
             }
         }
     }
@@ -162,38 +165,41 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_revision_is_as_it_was(ops in vec(any_op(), 1..60)) {
-        let mut run = Run { states: vec![State::new()], ..Run::default() };
+    fn every_revision_matches_the_model(ops in vec(any_op(), 1..60)) {
+        let mut harness = Harness { states: vec![State::new()], ..Harness::default() };
         let mut pinned = Vec::new();
         for op in ops {
             if matches!(op, Op::Pin) {
-                pinned.push(run.clone());
+                pinned.push(harness.clone());
             }
-            run.step(op);
+            harness.step(op);
         }
-        run.check();
-        pinned.iter().for_each(Run::check);
+        harness.check();
+        pinned.iter().for_each(Harness::check);
     }
 }
 
 /// To put together what was left in one volume brought all the others into memory, for the newest versions of its keys lie there.
 #[test]
-fn a_version_is_found_without_a_look_at_the_newest_record_of_its_key() {
+fn get_version_does_not_read_the_newest_record() {
     let mut index = KeyIndex::default();
-    let at = |main| Revision { main, sub: 0 };
+    let revision = |main| Revision { main, sub: 0 };
     // The first two have the same head.
     let keys: [&[u8]; 3] = [b"a long key 1", b"a long key 2", b"b"];
     for (key, main) in keys.into_iter().zip(2..) {
-        index.write(key, |_| Version::new(Record::put(Put { key, ..Put::default() }), at(main), false));
+        index.write(key, |_| Version::new(Record::put(Put { key, ..Put::default() }), revision(main), false));
     }
     for (key, main) in keys.into_iter().zip(5..) {
         // Whoever looks at it takes it for another key's.
         let misleading = Record::put(Put { key: b"\0", ..Put::default() });
-        index.write(key, |_| Version::new(misleading, at(main), false));
+        index.write(key, |_| Version::new(misleading, revision(main), false));
     }
     for (key, main) in keys.into_iter().zip(2..) {
-        assert_eq!(index.written(key, at(main)).and_then(VersionRef::alone).map(Record::key), Some(key));
-        assert!(index.written(key, at(1)).is_none());
+        assert_eq!(
+            index.get_version(key, revision(main)).and_then(VersionRef::heap_record).map(Record::key),
+            Some(key)
+        );
+        assert!(index.get_version(key, revision(1)).is_none());
     }
-    assert!(index.written(b"c", at(2)).is_none());
+    assert!(index.get_version(b"c", revision(2)).is_none());
 }

@@ -5,13 +5,13 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::blob_table::Blocks;
-use super::list::{Cut, Dated, List};
-use super::packed::{Dropped, Item, Packed};
+use super::blob_table::BlockTable;
+use super::list::{HasRevision, List, RemovedItems};
+use super::packed::{DroppedVersions, PackedVersion, PackedVersions};
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::{Block, Record};
 use crate::state::mvcc::event::Revision;
-use crate::state::mvcc::image_codec::{Input, Output};
+use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
 
 /// Versions of one key that are packed at a time while others wait. One that was left on the heap may have had millions wait behind it;
 /// these follow with the key's further versions, faster than those come, for this is twice a block of their list.
@@ -19,7 +19,7 @@ pub const PACKED_UNDER_LOCK_MAX: usize = 512;
 
 /// Bytes of memory.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Size {
+pub struct IndexMemory {
     /// Nodes, entries and lists of versions.
     pub index: usize,
     /// Records on the heap.
@@ -42,7 +42,7 @@ pub struct Version {
 /// One version of a key where it lies in the index.
 #[derive(Clone, Copy, Debug)]
 pub struct VersionRef<'a> {
-    record: Held<'a>,
+    record: RecordRef<'a>,
     main: i64,
     sub: u32,
     tombstone: bool,
@@ -52,8 +52,8 @@ const _: () = assert!(size_of::<VersionRef<'_>>() == 32, "millions are sorted");
 
 /// How the index has a record.
 #[derive(Clone, Copy, Debug)]
-enum Held<'a> {
-    Whole(&'a Record),
+enum RecordRef<'a> {
+    Direct(&'a Record),
     Packed { block: &'a Arc<Block>, start: u32, len: u32 },
 }
 
@@ -65,17 +65,17 @@ pub struct Versions {
     /// Those before it.
     pub(super) loose: List<Version>,
     /// Those before these.
-    pub(super) packed: Packed,
+    pub(super) packed: PackedVersions,
 }
 
 /// What compaction took out of the index, to be counted and freed outside any lock.
 #[derive(Debug, Default)]
 pub struct Garbage {
     removed: Vec<Version>,
-    cuts: Vec<Cut<Version>>,
-    packed: Dropped,
+    loose: Vec<RemovedItems<Version>>,
+    packed: DroppedVersions,
     /// Those of the index, which forgets none while something in it counts as live.
-    pub(super) blocks: Blocks,
+    pub(super) blocks: BlockTable,
 }
 
 impl Version {
@@ -86,10 +86,10 @@ impl Version {
     }
 
     /// Counts its record as live.
-    fn read_from(input: &mut Input<'_>) -> Option<Self> {
-        let ((record, main), rest) = (input.place()?, input.number()?);
-        record.count_in();
-        Some(Self { record, main, sub: u32::try_from(rest >> 1).ok()?, tombstone: rest & 1 == 1 })
+    fn read_from(input: &mut ImageReader<'_>) -> Option<Self> {
+        let ((record, main), sub_and_flag) = (input.read_location()?, input.read_varint()?);
+        record.mark_live();
+        Some(Self { record, main, sub: u32::try_from(sub_and_flag >> 1).ok()?, tombstone: sub_and_flag & 1 == 1 })
     }
 
     /// To be read where it lies.
@@ -100,12 +100,12 @@ impl Version {
     }
 
     /// To be packed; `None` while its record lies on the heap.
-    pub(super) fn pack(&self, blocks: &mut Blocks) -> Option<Item> {
+    pub(super) fn pack(&self, blocks: &mut BlockTable) -> Option<PackedVersion> {
         let Self { main, sub, tombstone, .. } = *self;
-        let (block, place) = self.record.in_block()?;
+        let (block, range) = self.record.block_range()?;
         // No block has 4 GiB.
-        let (start, len) = (place.start as u32, place.len() as u32);
-        Some(Item { main, sub, tombstone, block: blocks.number(block), start, len })
+        let (start, len) = (range.start as u32, range.len() as u32);
+        Some(PackedVersion { main, sub, tombstone, block: blocks.intern(block), start, len })
     }
 
     /// Its record.
@@ -131,46 +131,46 @@ impl<'a> VersionRef<'a> {
     /// A version of which the parts lie apart.
     #[inline]
     pub fn new(record: &'a Record, main: i64, sub: u32, tombstone: bool) -> Self {
-        Self { record: Held::Whole(record), main, sub, tombstone }
+        Self { record: RecordRef::Direct(record), main, sub, tombstone }
     }
 
     /// One that is packed, in the index that has these blocks.
     #[inline]
-    pub(super) fn unpack(item: Item, blocks: &'a Blocks) -> Self {
-        let Item { main, sub, tombstone, block, start, len } = item;
-        Self { record: Held::Packed { block: blocks.get(block), start, len }, main, sub, tombstone }
+    pub(super) fn unpack(item: PackedVersion, blocks: &'a BlockTable) -> Self {
+        let PackedVersion { main, sub, tombstone, block, start, len } = item;
+        Self { record: RecordRef::Packed { block: blocks.get(block), start, len }, main, sub, tombstone }
     }
 
     /// Writes it without its record.
-    pub(super) fn write_to(self, output: &mut Output<'_>) {
-        output.place(&self.record(), self.revision());
-        output.number(u64::from(self.sub) << 1 | u64::from(self.tombstone));
+    pub(super) fn write_to(self, output: &mut ImageWriter<'_>) {
+        output.write_location(&self.record(), self.revision());
+        output.write_varint(u64::from(self.sub) << 1 | u64::from(self.tombstone));
     }
 
     /// Its record. That of a packed version is made for the caller, which costs as much as a clone.
     #[inline]
     pub fn record(self) -> Cow<'a, Record> {
         match self.record {
-            Held::Whole(record) => Cow::Borrowed(record),
-            Held::Packed { block, start, len } => Cow::Owned(Record::within(block, place(start, len))),
+            RecordRef::Direct(record) => Cow::Borrowed(record),
+            RecordRef::Packed { block, start, len } => Cow::Owned(Record::from_block(block, byte_range(start, len))),
         }
     }
 
     /// Its record, if that lies alone on the heap.
     #[inline]
-    pub fn alone(self) -> Option<&'a Record> {
+    pub fn heap_record(self) -> Option<&'a Record> {
         match self.record {
-            Held::Whole(record) => record.block().is_none().then_some(record),
-            Held::Packed { .. } => None,
+            RecordRef::Direct(record) => record.block().is_none().then_some(record),
+            RecordRef::Packed { .. } => None,
         }
     }
 
     /// As [`Record::in_block`].
     #[inline]
-    pub fn in_block(self) -> Option<(&'a Arc<Block>, Range<usize>)> {
+    pub fn block_range(self) -> Option<(&'a Arc<Block>, Range<usize>)> {
         match self.record {
-            Held::Whole(record) => record.in_block(),
-            Held::Packed { block, start, len } => Some((block, place(start, len))),
+            RecordRef::Direct(record) => record.block_range(),
+            RecordRef::Packed { block, start, len } => Some((block, byte_range(start, len))),
         }
     }
 
@@ -178,8 +178,8 @@ impl<'a> VersionRef<'a> {
     #[inline]
     pub fn size(self) -> usize {
         match self.record {
-            Held::Whole(record) => record.size(),
-            Held::Packed { len, .. } => len as usize,
+            RecordRef::Direct(record) => record.size(),
+            RecordRef::Packed { len, .. } => len as usize,
         }
     }
 
@@ -196,14 +196,14 @@ impl<'a> VersionRef<'a> {
     }
 
     /// A tombstone from before `at`. One at `at` itself counts as younger, because a watcher may start there.
-    pub fn is_past_tombstone(self, at: i64) -> bool {
-        self.tombstone && self.main < at
+    pub fn is_tombstone_before(self, at_rev: i64) -> bool {
+        self.tombstone && self.main < at_rev
     }
 }
 
-impl Dated for Version {
+impl HasRevision for Version {
     #[inline]
-    fn main(&self) -> i64 {
+    fn main_revision(&self) -> i64 {
         self.main
     }
 }
@@ -211,13 +211,13 @@ impl Dated for Version {
 impl Versions {
     /// A key with one version.
     pub fn new(newest: Version) -> Self {
-        Self { newest, loose: List::default(), packed: Packed::default() }
+        Self { newest, loose: List::default(), packed: PackedVersions::default() }
     }
 
     /// Those that [`Entry::write_to`](super::Entry::write_to) wrote.
-    pub(super) fn read_from(input: &mut Input<'_>, blocks: &mut Blocks) -> Option<Self> {
+    pub(super) fn read_from(input: &mut ImageReader<'_>, blocks: &mut BlockTable) -> Option<Self> {
         let mut versions = Self::new(Version::read_from(input)?);
-        let (count, mut read) = (input.count()?, 0);
+        let (count, mut read) = (input.read_count()?, 0);
         if count > 0 {
             let older = (0..count).map_while(|_| Version::read_from(input)?.pack(blocks));
             versions.packed.extend(older.inspect(|_| read += 1));
@@ -234,22 +234,23 @@ impl Versions {
     /// Drops what nobody may ask for when nothing before `at` may be read: all but the newest version at or before
     /// `at`, and that one too if it is a tombstone from before `at`; a tombstone at `at` itself stays until the next
     /// compaction. Returns whether the whole entry is to be removed; then only its newest version is left.
-    pub(super) fn compact(&mut self, at: i64, blocks: &mut Blocks, garbage: &mut Garbage) -> bool {
+    pub(super) fn compact(&mut self, at_rev: i64, blocks: &mut BlockTable, garbage: &mut Garbage) -> bool {
         let Self { newest, loose, packed } = self;
-        if newest.main <= at {
-            garbage.add(Cut::all(std::mem::take(loose)));
-            packed.cut(|_| true, &mut garbage.packed);
-            return newest.as_ref().is_past_tombstone(at);
+        if newest.main <= at_rev {
+            garbage.add_loose(RemovedItems::from_list(std::mem::take(loose)));
+            packed.remove_old(|_| true, &mut garbage.packed);
+            return newest.as_ref().is_tombstone_before(at_rev);
         }
-        let is_kept = |keeper: VersionRef<'_>| !keeper.is_past_tombstone(at) && !planted(Mutant::CompactionTooMuch);
-        if loose.newest_of(|version| version.main <= at).is_some() {
-            garbage.add(loose.cut(at, |keeper| is_kept(keeper.as_ref())));
-            packed.cut(|_| true, &mut garbage.packed);
+        let is_kept =
+            |survivor: VersionRef<'_>| !survivor.is_tombstone_before(at_rev) && !planted(Mutant::CompactionTooMuch);
+        if loose.find_newest(|version| version.main <= at_rev).is_some() {
+            garbage.add_loose(loose.remove_up_to(at_rev, |survivor| is_kept(survivor.as_ref())));
+            packed.remove_old(|_| true, &mut garbage.packed);
             // What kept the others from being packed may be gone.
-            pack(loose, packed, blocks, PACKED_UNDER_LOCK_MAX);
-        } else if let Some(keeper) = packed.newest_of(|revision| revision.main <= at) {
-            let (last, is_kept) = (keeper.revision(), is_kept(VersionRef::unpack(keeper, blocks)));
-            packed.cut(|revision| if is_kept { revision < last } else { revision <= last }, &mut garbage.packed);
+            pack_flushed(loose, packed, blocks, PACKED_UNDER_LOCK_MAX);
+        } else if let Some(survivor) = packed.find_newest(|revision| revision.main <= at_rev) {
+            let (last, is_kept) = (survivor.revision(), is_kept(VersionRef::unpack(survivor, blocks)));
+            packed.remove_old(|revision| if is_kept { revision < last } else { revision <= last }, &mut garbage.packed);
         }
         false
     }
@@ -263,28 +264,28 @@ impl Garbage {
 
     /// Everything dropped.
     pub fn versions(&self) -> impl Iterator<Item = VersionRef<'_>> {
-        let whole = self.removed.iter().chain(self.cuts.iter().flat_map(Cut::iter)).map(Version::as_ref);
-        whole.chain(self.packed.iter().map(|item| VersionRef::unpack(item, &self.blocks)))
+        let unpacked = self.removed.iter().chain(self.loose.iter().flat_map(RemovedItems::iter)).map(Version::as_ref);
+        unpacked.chain(self.packed.iter().map(|item| VersionRef::unpack(item, &self.blocks)))
     }
 
-    fn add(&mut self, cut: Cut<Version>) {
-        if !cut.is_empty() {
-            self.cuts.push(cut);
+    fn add_loose(&mut self, removed: RemovedItems<Version>) {
+        if !removed.is_empty() {
+            self.loose.push(removed);
         }
     }
 }
 
 /// Packs the oldest loose versions of a key, up to the first whose record lies on the heap, and `count_max` at most.
-pub fn pack(loose: &mut List<Version>, packed: &mut Packed, blocks: &mut Blocks, count_max: usize) {
+pub fn pack_flushed(loose: &mut List<Version>, packed: &mut PackedVersions, blocks: &mut BlockTable, count_max: usize) {
     let mut last = None;
-    let items = loose.oldest_first().take(count_max).map_while(|version| version.pack(blocks));
+    let items = loose.iter_oldest_first().take(count_max).map_while(|version| version.pack(blocks));
     packed.extend(items.inspect(|item| last = Some(item.revision())));
     if let Some(last) = last {
-        drop(loose.cut_where(|version| version.revision() <= last, |_| false));
+        drop(loose.remove_old(|version| version.revision() <= last, |_| false));
     }
 }
 
 #[inline]
-fn place(start: u32, len: u32) -> Range<usize> {
+fn byte_range(start: u32, len: u32) -> Range<usize> {
     start as usize..start as usize + len as usize
 }

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Error;
-use super::memory::MemoryEngine;
+use super::memory::MemoryBackend;
 use crate::storage::encryption::Cipher;
 
 /// In memory.
-pub type SledEngine = MemoryEngine;
+pub type SledBackend = MemoryBackend;
 
 /// As sled would have it.
 #[derive(Clone, Debug)]
@@ -19,23 +19,23 @@ pub type SledEngine = MemoryEngine;
 pub struct SledConfig {
     pub dir: PathBuf,
     pub cache_bytes: usize,
-    pub open_deadline: Duration,
+    pub open_timeout: Duration,
     pub bytes_per_second: Option<u64>,
     pub cipher: Option<Cipher>,
 }
 
-impl SledEngine {
+impl SledBackend {
     /// An empty one; nothing is ever set aside.
     ///
     /// # Errors
     /// What `check` finds wrong with it.
-    pub fn reopen_or_set_aside(
+    pub fn reopen_or_quarantine(
         config: SledConfig,
         check: impl FnOnce(&Self) -> Result<(), String>,
     ) -> Result<(Self, Option<Infallible>), Error> {
-        let engine = Self::default();
-        check(&engine).map_err(|reason| Error::Corrupt { path: config.dir, reason })?;
-        Ok((engine, None))
+        let backend = Self::default();
+        check(&backend).map_err(|reason| Error::Corrupt { path: config.dir, reason })?;
+        Ok((backend, None))
     }
 
     /// There is none to replace.
@@ -64,6 +64,6 @@ impl SledEngine {
     /// # Errors
     /// None; why it cannot be looked at is `Err` within `Ok`.
     pub fn examine(_: SledConfig, _: impl FnOnce(&Self) -> Result<(), String>) -> Result<Result<(), String>, Error> {
-        Ok(Err(crate::config::left_out("checkpoints on a disk")))
+        Ok(Err(crate::config::missing_feature("checkpoints on a disk")))
     }
 }

@@ -10,30 +10,30 @@ use std::fs;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-use super::STORED;
-use super::sync::{io, sync_dir};
-use crate::storage::backend::{Error, Stored, is_reserved};
+use super::TAG_BLOB;
+use super::sync::{io_error, sync_dir};
+use crate::storage::backend::{BlobRef, Error, is_reserved};
 
 /// The directory, within sled's.
-pub const VALUES_DIR: &str = "values";
+pub const BLOB_DIR: &str = "values";
 /// How an entry says where its value lies.
-pub const STORED_BYTES: usize = 16;
+pub const BLOB_REF_BYTES: usize = 16;
 /// A file of which less than one in so many bytes is named is given up.
-const NAMED_ONE_IN: u64 = 2;
+const GC_LIVE_DIVISOR: u64 = 2;
 
 /// The files of a store.
 #[derive(Default)]
-pub struct Values {
+pub struct BlobTracker {
     /// By number, those that entries name.
     files: BTreeMap<u32, Usage>,
     /// Of which less may be named than when they were last looked at.
     shrunk: BTreeSet<u32>,
     /// The number of the next file.
-    next: u32,
+    last_number: u32,
     /// Whether the directory has names that may not be durable.
-    is_dir_new: bool,
+    is_dir_dirty: bool,
     /// The file that was read last; neighbours lie in one.
-    recent: RefCell<Option<(u32, Vec<u8>)>>,
+    read_cache: RefCell<Option<(u32, Vec<u8>)>>,
 }
 
 /// What entries name of a file.
@@ -42,96 +42,98 @@ struct Usage {
     entries: u64,
     bytes: u64,
     /// The least and the greatest of their keys so far.
-    first: Vec<u8>,
-    last: Vec<u8>,
+    min_key: Vec<u8>,
+    max_key: Vec<u8>,
 }
 
 /// The entry of a value that lies in a file.
-pub fn entry_of(stored: &Stored) -> Vec<u8> {
-    let mut entry = vec![STORED];
-    for number in [stored.file, stored.at, stored.bytes, stored.crc] {
+pub fn encode_blob_ref(blob: &BlobRef) -> Vec<u8> {
+    let mut entry = vec![TAG_BLOB];
+    for number in [blob.file, blob.offset, blob.bytes, blob.crc] {
         entry.extend_from_slice(&number.to_le_bytes());
     }
     entry
 }
 
 /// Where an entry's value lies, if in a file. The engine's own entries, pieces among them, may be any bytes.
-pub fn stored_in(key: &[u8], entry: &[u8]) -> Option<Stored> {
-    let [STORED, numbers @ ..] = entry else { return None };
+pub fn decode_blob_ref(key: &[u8], entry: &[u8]) -> Option<BlobRef> {
+    let [TAG_BLOB, numbers @ ..] = entry else { return None };
     if is_reserved(key) {
         return None;
     }
-    let numbers: &[u8; STORED_BYTES] = numbers.try_into().ok()?;
-    let number = |at: usize| u32::from_le_bytes([numbers[at], numbers[at + 1], numbers[at + 2], numbers[at + 3]]);
-    Some(Stored { file: number(0), at: number(4), bytes: number(8), crc: number(12) })
+    let numbers: &[u8; BLOB_REF_BYTES] = numbers.try_into().ok()?;
+    let number = |offset: usize| {
+        u32::from_le_bytes([numbers[offset], numbers[offset + 1], numbers[offset + 2], numbers[offset + 3]])
+    };
+    Some(BlobRef { file: number(0), offset: number(4), bytes: number(8), crc: number(12) })
 }
 
-impl Values {
+impl BlobTracker {
     /// Notes an entry that is there.
-    pub fn count_in(&mut self, key: &[u8], entry: &[u8]) {
-        let Some(stored) = stored_in(key, entry) else { return };
-        let usage = self.files.entry(stored.file).or_default();
-        if usage.entries == 0 || *key < *usage.first {
-            usage.first = key.to_vec();
+    pub fn add_ref(&mut self, key: &[u8], entry: &[u8]) {
+        let Some(blob) = decode_blob_ref(key, entry) else { return };
+        let usage = self.files.entry(blob.file).or_default();
+        if usage.entries == 0 || *key < *usage.min_key {
+            usage.min_key = key.to_vec();
         }
-        if *key > *usage.last {
-            usage.last = key.to_vec();
+        if *key > *usage.max_key {
+            usage.max_key = key.to_vec();
         }
         usage.entries += 1;
-        usage.bytes += u64::from(stored.bytes);
+        usage.bytes += u64::from(blob.bytes);
     }
 
     /// Notes an entry that is gone.
-    pub fn count_out(&mut self, key: &[u8], entry: &[u8]) {
-        let Some(stored) = stored_in(key, entry) else { return };
-        if let Some(usage) = self.files.get_mut(&stored.file) {
+    pub fn remove_ref(&mut self, key: &[u8], entry: &[u8]) {
+        let Some(blob) = decode_blob_ref(key, entry) else { return };
+        if let Some(usage) = self.files.get_mut(&blob.file) {
             usage.entries = usage.entries.saturating_sub(1);
-            usage.bytes = usage.bytes.saturating_sub(stored.bytes.into());
-            self.shrunk.insert(stored.file);
+            usage.bytes = usage.bytes.saturating_sub(blob.bytes.into());
+            self.shrunk.insert(blob.file);
         }
     }
 
     /// A value, if it is as it was written.
-    pub fn read(&self, sled_dir: impl Fn() -> PathBuf, stored: &Stored) -> Result<Vec<u8>, Error> {
-        let mut recent = self.recent.borrow_mut();
-        let path = || path(&sled_dir(), stored.file);
-        if recent.as_ref().is_none_or(|(file, _)| *file != stored.file) {
+    pub fn read(&self, sled_dir: impl Fn() -> PathBuf, blob: &BlobRef) -> Result<Vec<u8>, Error> {
+        let mut read_cache = self.read_cache.borrow_mut();
+        let path = || path(&sled_dir(), blob.file);
+        if read_cache.as_ref().is_none_or(|(file, _)| *file != blob.file) {
             let path = path();
             // Into the same memory again: a start reads all files.
-            let (_, mut bytes) = recent.take().unwrap_or_default();
+            let (_, mut bytes) = read_cache.take().unwrap_or_default();
             bytes.clear();
             let read = fs::File::open(&path).and_then(|mut file| file.read_to_end(&mut bytes));
-            read.map_err(io("read", &path))?;
-            *recent = Some((stored.file, bytes));
+            read.map_err(io_error("read", &path))?;
+            *read_cache = Some((blob.file, bytes));
         }
-        let file = recent.as_ref().map_or_else(Default::default, |(_, bytes)| bytes.as_slice());
-        stored.read(file).map(<[u8]>::to_vec).ok_or_else(|| Error::Corrupt {
+        let file = read_cache.as_ref().map_or_else(Default::default, |(_, bytes)| bytes.as_slice());
+        blob.read(file).map(<[u8]>::to_vec).ok_or_else(|| Error::Corrupt {
             path: path(),
-            reason: format!("the value at byte {} is not as it was written", stored.at),
+            reason: format!("the value at byte {} is not as it was written", blob.offset),
         })
     }
 
     /// Gives back what reading took.
-    pub fn forget(&self) {
-        self.recent.take();
+    pub fn clear_cache(&self) {
+        self.read_cache.take();
     }
 
     /// Number and path of a new file.
-    pub fn begin(&mut self, sled_dir: &Path) -> Result<(u32, PathBuf), Error> {
-        let dir = sled_dir.join(VALUES_DIR);
+    pub fn allocate(&mut self, sled_dir: &Path) -> Result<(u32, PathBuf), Error> {
+        let dir = sled_dir.join(BLOB_DIR);
         match fs::create_dir(&dir) {
             Ok(()) => sync_dir(sled_dir)?,
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(io("create", &dir)(error)),
+            Err(error) => return Err(io_error("create", &dir)(error)),
         }
-        self.is_dir_new = true;
-        self.next += 1;
-        Ok((self.next, path(sled_dir, self.next)))
+        self.is_dir_dirty = true;
+        self.last_number += 1;
+        Ok((self.last_number, path(sled_dir, self.last_number)))
     }
 
     /// Makes the names of new files durable; before an entry names one.
     pub fn sync(&mut self, sled_dir: &Path) -> Result<(), Error> {
-        if std::mem::take(&mut self.is_dir_new) { sync_dir(&sled_dir.join(VALUES_DIR)) } else { Ok(()) }
+        if std::mem::take(&mut self.is_dir_dirty) { sync_dir(&sled_dir.join(BLOB_DIR)) } else { Ok(()) }
     }
 
     /// Removes files of which nothing is named, as soon as the disk knows that; and after an opening, which has counted all
@@ -140,14 +142,14 @@ impl Values {
         let unused: Vec<u32> = match is_opening {
             false => self.shrunk.iter().copied().filter(|file| self.is_unused(*file)).collect(),
             true => {
-                let found = list(sled_dir).unwrap_or_else(|error| {
+                let on_disk = list(sled_dir).unwrap_or_else(|error| {
                     tracing::warn!(%error, "unused blob files of the checkpoint stay until it is opened again");
                     Vec::new()
                 });
                 // The entries name every file in use, even if the listing failed.
-                self.next = found.iter().chain(self.files.keys()).copied().max().unwrap_or(0);
+                self.last_number = on_disk.iter().chain(self.files.keys()).copied().max().unwrap_or(0);
                 self.shrunk = self.files.keys().copied().collect();
-                found.into_iter().filter(|file| self.is_unused(*file)).collect()
+                on_disk.into_iter().filter(|file| self.is_unused(*file)).collect()
             }
         };
         for file in unused {
@@ -165,13 +167,13 @@ impl Values {
     }
 
     /// A file that is mostly garbage.
-    pub fn sparse(&mut self, sled_dir: &Path) -> Result<Option<Sparse>, Error> {
+    pub fn next_gc_candidate(&mut self, sled_dir: &Path) -> Result<Option<GcCandidate>, Error> {
         while let Some(file) = self.shrunk.pop_first() {
             let Some(usage) = self.files.get(&file).filter(|usage| usage.entries > 0) else { continue };
             let path = path(sled_dir, file);
-            let bytes = fs::metadata(&path).map_err(io("stat", &path))?.len();
-            if usage.bytes * NAMED_ONE_IN < bytes {
-                return Ok(Some((file, usage.first.clone(), usage.last.clone())));
+            let bytes = fs::metadata(&path).map_err(io_error("stat", &path))?.len();
+            if usage.bytes * GC_LIVE_DIVISOR < bytes {
+                return Ok(Some((file, usage.min_key.clone(), usage.max_key.clone())));
             }
         }
         Ok(None)
@@ -180,20 +182,20 @@ impl Values {
 
 /// The numbers of all files.
 fn list(sled_dir: &Path) -> Result<Vec<u32>, Error> {
-    let dir = sled_dir.join(VALUES_DIR);
+    let dir = sled_dir.join(BLOB_DIR);
     let names = match fs::read_dir(&dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        names => names.and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(io("list", &dir))?,
+        names => names.and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(io_error("list", &dir))?,
     };
     Ok(names.iter().filter_map(|name| name.file_name().to_str()?.parse().ok()).collect())
 }
 
 /// A file's number, with the least and the greatest key whose entries may name it.
-type Sparse = (u32, Vec<u8>, Vec<u8>);
+type GcCandidate = (u32, Vec<u8>, Vec<u8>);
 
 /// Where a file is.
 pub fn path(sled_dir: &Path, file: u32) -> PathBuf {
-    sled_dir.join(VALUES_DIR).join(file.to_string())
+    sled_dir.join(BLOB_DIR).join(file.to_string())
 }
 
 #[cfg(test)]
@@ -201,11 +203,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_listing_does_not_reuse_the_number_of_a_file_in_use() {
-        let (dir, mut values) = (tempfile::tempdir().unwrap(), Values::default());
-        values.count_in(b"key", &entry_of(&Stored { file: 7, at: 0, bytes: 1, crc: 0 }));
-        fs::write(dir.path().join(VALUES_DIR), "not a directory").unwrap();
-        values.remove_unused(dir.path(), true);
-        assert_eq!(values.begin(dir.path()).unwrap().0, 8);
+    fn failed_listing_does_not_reuse_live_file_number() {
+        let (dir, mut tracker) = (tempfile::tempdir().unwrap(), BlobTracker::default());
+        tracker.add_ref(b"key", &encode_blob_ref(&BlobRef { file: 7, offset: 0, bytes: 1, crc: 0 }));
+        fs::write(dir.path().join(BLOB_DIR), "not a directory").unwrap();
+        tracker.remove_unused(dir.path(), true);
+        assert_eq!(tracker.allocate(dir.path()).unwrap().0, 8);
     }
 }

@@ -11,50 +11,54 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Between two looks.
-pub const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Looks in a row at which nothing has happened.
-const LOOKS_MAX: u32 = 20;
-const THREADS: &str = "/proc/self/task";
+const IDLE_POLLS_MAX: u32 = 20;
+const TASK_DIR: &str = "/proc/self/task";
 
 /// Looks at one thread, again and again.
 #[derive(Default)]
-pub struct Stall {
+pub struct HangDetector {
     thread: Arc<OnceLock<PathBuf>>,
     /// How often it had slept at the last look, as the kernel writes it.
-    sleeps: Option<String>,
-    looks: u32,
+    context_switches: Option<String>,
+    idle_polls: u32,
 }
 
-impl Stall {
+impl HangDetector {
     /// To be called by the thread that is looked at.
-    pub fn introduction(&self) -> impl FnOnce() + Send + use<> {
+    pub fn registration(&self) -> impl FnOnce() + Send + use<> {
         let thread = self.thread.clone();
         move || {
-            thread.get_or_init(|| Path::new(THREADS).join(rustix::thread::gettid().as_raw_nonzero().to_string()));
+            thread.get_or_init(|| Path::new(TASK_DIR).join(rustix::thread::gettid().as_raw_nonzero().to_string()));
         }
     }
 
     /// Looks once more; whether the thread has been waiting for nothing at so many looks that it will for ever.
-    pub fn is_for_good(&mut self) -> bool {
-        let sleeps = self.thread.get().and_then(|thread| sleeps_in_vain(thread));
-        self.looks = if sleeps.is_some() && sleeps == self.sleeps { self.looks + 1 } else { 0 };
-        self.sleeps = sleeps;
-        self.looks >= LOOKS_MAX
+    pub fn poll_hung(&mut self) -> bool {
+        let context_switches = self.thread.get().and_then(|thread| context_switches_if_blocked(thread));
+        self.idle_polls = if context_switches.is_some() && context_switches == self.context_switches {
+            self.idle_polls + 1
+        } else {
+            0
+        };
+        self.context_switches = context_switches;
+        self.idle_polls >= IDLE_POLLS_MAX
     }
 }
 
 /// How often a thread has slept, if it waits for another one now, and so do all that it has started: those have its name.
-fn sleeps_in_vain(thread: &Path) -> Option<String> {
+fn context_switches_if_blocked(thread: &Path) -> Option<String> {
     let status = |thread: &Path| fs::read_to_string(thread.join("status")).ok();
     let line = |status: &str, name: &str| Some(status.lines().find(|line| line.starts_with(name))?.to_owned());
-    let own = status(thread).filter(|_| waits_for_a_thread(thread))?;
-    let all = fs::read_dir(THREADS).ok()?.filter_map(|entry| Some(entry.ok()?.path()));
-    let name = line(&own, "Name:");
-    let mut namesakes = all.filter(|other| status(other).is_some_and(|other| line(&other, "Name:") == name));
-    namesakes.all(|other| waits_for_a_thread(&other)).then(|| line(&own, "voluntary_ctxt_switches:"))?
+    let thread_status = status(thread).filter(|_| is_blocked_on_futex(thread))?;
+    let threads = fs::read_dir(TASK_DIR).ok()?.filter_map(|entry| Some(entry.ok()?.path()));
+    let name = line(&thread_status, "Name:");
+    let mut same_name = threads.filter(|other| status(other).is_some_and(|other| line(&other, "Name:") == name));
+    same_name.all(|other| is_blocked_on_futex(&other)).then(|| line(&thread_status, "voluntary_ctxt_switches:"))?
 }
 
-fn waits_for_a_thread(thread: &Path) -> bool {
+fn is_blocked_on_futex(thread: &Path) -> bool {
     fs::read_to_string(thread.join("wchan")).is_ok_and(|function| function.contains("futex"))
 }
 
@@ -66,39 +70,39 @@ mod tests {
     use super::*;
 
     /// Whether it is taken for stalled, at any of many looks, while it does this until it is told to end.
-    fn seems_stalled(name: &str, work: fn(&std::sync::mpsc::Receiver<()>)) -> bool {
-        let (mut stall, (end, ended)) = (Stall::default(), sync_channel(0));
-        let introduce = stall.introduction();
-        let working = thread::Builder::new().name(name.to_owned()).spawn(move || {
-            introduce();
-            work(&ended);
+    fn is_reported_hung(name: &str, work: fn(&std::sync::mpsc::Receiver<()>)) -> bool {
+        let (mut detector, (stop_tx, stop_rx)) = (HangDetector::default(), sync_channel(0));
+        let register = detector.registration();
+        let worker = thread::Builder::new().name(name.to_owned()).spawn(move || {
+            register();
+            work(&stop_rx);
         });
-        let seems = (0..LOOKS_MAX * 10).any(|_| {
+        let is_hung = (0..IDLE_POLLS_MAX * 10).any(|_| {
             thread::sleep(Duration::from_millis(2));
-            stall.is_for_good()
+            detector.poll_hung()
         });
-        drop(end);
-        working.unwrap().join().unwrap();
-        seems
+        drop(stop_tx);
+        worker.unwrap().join().unwrap();
+        is_hung
     }
 
     #[test]
-    fn a_thread_that_pauses_or_waits_for_one_that_works_has_not_stalled() {
+    fn sleeping_or_waiting_for_busy_worker_is_not_a_hang() {
         use std::sync::mpsc::TryRecvError::Empty;
-        assert!(!seems_stalled("pauses", |ended| {
-            while ended.try_recv() == Err(Empty) {
+        assert!(!is_reported_hung("pauses", |stop_rx| {
+            while stop_rx.try_recv() == Err(Empty) {
                 thread::sleep(Duration::from_millis(200));
             }
         }));
-        assert!(!seems_stalled("has a worker", |ended| {
-            let is_over = OnceLock::new();
+        assert!(!is_reported_hung("has a worker", |stop_rx| {
+            let done = OnceLock::new();
             thread::scope(|scope| {
                 scope.spawn(|| {
-                    while is_over.get().is_none() {
+                    while done.get().is_none() {
                         std::hint::spin_loop();
                     }
                 });
-                is_over.get_or_init(|| ended.recv());
+                done.get_or_init(|| stop_rx.recv());
             });
         }));
     }

@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 
-use super::sync::{io, sync_dir};
+use super::sync::{io_error, sync_dir};
 use crate::storage::backend::Error;
 
 /// File name within the engine's directory.
@@ -21,9 +21,9 @@ const MANIFEST_TMP: &str = "MANIFEST.tmp";
 const MAGIC: &[u8; 8] = b"KELSONCK";
 const FORMAT: u32 = 1;
 const ENCRYPTED_FORMAT: u32 = 2;
-const SEAL_BYTES: usize = 24;
-const MANIFEST_BYTES: usize = MAGIC.len() + 4 + 4 + SEAL_BYTES + 4;
-const KEY_BYTES: usize = 8;
+const CHECKSUM_BYTES: usize = 24;
+const MANIFEST_BYTES: usize = MAGIC.len() + 4 + 4 + CHECKSUM_BYTES + 4;
+const KEY_ID_BYTES: usize = 8;
 
 /// What the file says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,14 +31,14 @@ pub struct Manifest {
     /// Which of sled's directories is the store.
     pub generation: u32,
     /// What must be in it.
-    pub seal: Seal,
+    pub checksum: ContentChecksum,
     /// The data key of its values; 0 if they are in clear.
-    pub key: u64,
+    pub key_id: u64,
 }
 
 /// The sum of a store's entries, kept in the store and changed in the same batch as they are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Seal {
+pub struct ContentChecksum {
     /// Batches ever written.
     pub batches: u64,
     /// Entries there, without the seal's own.
@@ -47,7 +47,7 @@ pub struct Seal {
     pub hash: u64,
 }
 
-impl Seal {
+impl ContentChecksum {
     /// Counts an entry in.
     pub fn add(&mut self, key: &[u8], value: &[u8]) {
         self.entries += 1;
@@ -61,8 +61,8 @@ impl Seal {
     }
 
     /// The bytes drawn above.
-    pub fn encode(&self) -> [u8; SEAL_BYTES] {
-        let mut bytes = [0; SEAL_BYTES];
+    pub fn encode(&self) -> [u8; CHECKSUM_BYTES] {
+        let mut bytes = [0; CHECKSUM_BYTES];
         bytes[..8].copy_from_slice(&self.batches.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.entries.to_le_bytes());
         bytes[16..].copy_from_slice(&self.hash.to_le_bytes());
@@ -71,8 +71,8 @@ impl Seal {
 
     /// Reads them; `None` when the length is another.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let bytes: &[u8; SEAL_BYTES] = bytes.try_into().ok()?;
-        let int = |at: usize| Some(u64::from_le_bytes(bytes[at..at + 8].try_into().ok()?));
+        let bytes: &[u8; CHECKSUM_BYTES] = bytes.try_into().ok()?;
+        let int = |offset: usize| Some(u64::from_le_bytes(bytes[offset..offset + 8].try_into().ok()?));
         Some(Self { batches: int(0)?, entries: int(8)?, hash: int(16)? })
     }
 }
@@ -94,20 +94,20 @@ fn entry_hash(key: &[u8], value: &[u8]) -> u64 {
 /// # Errors
 /// [`Error::Io`]
 pub fn write(dir: &Path, manifest: &Manifest) -> Result<(), Error> {
-    let mut bytes = Vec::with_capacity(MANIFEST_BYTES + KEY_BYTES);
+    let mut bytes = Vec::with_capacity(MANIFEST_BYTES + KEY_ID_BYTES);
     bytes.extend_from_slice(MAGIC);
-    bytes.extend_from_slice(&if manifest.key == 0 { FORMAT } else { ENCRYPTED_FORMAT }.to_le_bytes());
+    bytes.extend_from_slice(&if manifest.key_id == 0 { FORMAT } else { ENCRYPTED_FORMAT }.to_le_bytes());
     bytes.extend_from_slice(&manifest.generation.to_le_bytes());
-    bytes.extend_from_slice(&manifest.seal.encode());
-    if manifest.key != 0 {
-        bytes.extend_from_slice(&manifest.key.to_le_bytes());
+    bytes.extend_from_slice(&manifest.checksum.encode());
+    if manifest.key_id != 0 {
+        bytes.extend_from_slice(&manifest.key_id.to_le_bytes());
     }
     bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
     let tmp = dir.join(MANIFEST_TMP);
-    let mut file = File::create(&tmp).map_err(io("create", &tmp))?;
-    file.write_all(&bytes).map_err(io("write", &tmp))?;
-    file.sync_all().map_err(io("sync", &tmp))?;
-    fs::rename(&tmp, dir.join(MANIFEST)).map_err(io("rename", &tmp))?;
+    let mut file = File::create(&tmp).map_err(io_error("create", &tmp))?;
+    file.write_all(&bytes).map_err(io_error("write", &tmp))?;
+    file.sync_all().map_err(io_error("sync", &tmp))?;
+    fs::rename(&tmp, dir.join(MANIFEST)).map_err(io_error("rename", &tmp))?;
     sync_dir(dir)
 }
 
@@ -117,9 +117,9 @@ pub fn write(dir: &Path, manifest: &Manifest) -> Result<(), Error> {
 /// [`Error::Io`], also when there is none; [`Error::Corrupt`].
 pub fn read(dir: &Path) -> Result<Manifest, Error> {
     let path = dir.join(MANIFEST);
-    let bytes = fs::read(&path).map_err(io("read", &path))?;
+    let bytes = fs::read(&path).map_err(io_error("read", &path))?;
     let corrupt = |reason: &str| Error::Corrupt { path: path.clone(), reason: reason.to_owned() };
-    let is_encrypted = bytes.len() == MANIFEST_BYTES + KEY_BYTES;
+    let is_encrypted = bytes.len() == MANIFEST_BYTES + KEY_ID_BYTES;
     let Some((body, crc)) = bytes.split_last_chunk::<4>().filter(|_| is_encrypted || bytes.len() == MANIFEST_BYTES)
     else {
         return Err(corrupt("the length is not a manifest's"));
@@ -131,9 +131,13 @@ pub fn read(dir: &Path) -> Result<Manifest, Error> {
     let rest = body.strip_prefix(MAGIC).and_then(|rest| rest.strip_prefix(&format.to_le_bytes()));
     let parts = rest.and_then(|rest| rest.split_first_chunk::<4>());
     let manifest = parts.and_then(|(generation, rest)| {
-        let (seal, key) = rest.split_at_checked(SEAL_BYTES)?;
-        let key = key.try_into().map_or(0, u64::from_le_bytes);
-        Some(Manifest { generation: u32::from_le_bytes(*generation), seal: Seal::decode(seal)?, key })
+        let (checksum, key_id) = rest.split_at_checked(CHECKSUM_BYTES)?;
+        let key_id = key_id.try_into().map_or(0, u64::from_le_bytes);
+        Some(Manifest {
+            generation: u32::from_le_bytes(*generation),
+            checksum: ContentChecksum::decode(checksum)?,
+            key_id,
+        })
     });
     manifest.ok_or_else(|| corrupt("another format"))
 }
@@ -143,34 +147,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manifest_reads_back_and_any_flipped_byte_is_refused() {
+    fn manifest_round_trips_and_rejects_bit_flips() {
         let dir = tempfile::tempdir().unwrap();
-        for key in [0, 9] {
-            let manifest = Manifest { generation: 2, seal: Seal { batches: 7, entries: 3, hash: u64::MAX }, key };
+        for key_id in [0, 9] {
+            let manifest = Manifest {
+                generation: 2,
+                checksum: ContentChecksum { batches: 7, entries: 3, hash: u64::MAX },
+                key_id,
+            };
             write(dir.path(), &manifest).unwrap();
             assert_eq!(read(dir.path()).unwrap(), manifest);
             let path = dir.path().join(MANIFEST);
             let good = fs::read(&path).unwrap();
-            for at in 0..good.len() {
+            for offset in 0..good.len() {
                 let mut bad = good.clone();
-                bad[at] ^= 1;
+                bad[offset] ^= 1;
                 fs::write(&path, bad).unwrap();
-                assert!(matches!(read(dir.path()), Err(Error::Corrupt { .. })), "byte {at}");
+                assert!(matches!(read(dir.path()), Err(Error::Corrupt { .. })), "byte {offset}");
             }
         }
     }
 
     #[test]
-    fn a_seal_does_not_depend_on_the_order_and_comes_back_to_nothing() {
-        let mut forth = Seal::default();
-        forth.add(b"a", b"1");
-        forth.add(b"b", b"2");
-        let mut back = Seal::default();
-        back.add(b"b", b"2");
-        back.add(b"a", b"1");
-        assert_eq!(forth, back);
-        forth.remove(b"a", b"1");
-        forth.remove(b"b", b"2");
-        assert_eq!(forth, Seal::default());
+    fn checksum_is_order_independent_and_reversible() {
+        let mut forward = ContentChecksum::default();
+        forward.add(b"a", b"1");
+        forward.add(b"b", b"2");
+        let mut reverse = ContentChecksum::default();
+        reverse.add(b"b", b"2");
+        reverse.add(b"a", b"1");
+        assert_eq!(forward, reverse);
+        forward.remove(b"a", b"1");
+        forward.remove(b"b", b"2");
+        assert_eq!(forward, ContentChecksum::default());
     }
 }

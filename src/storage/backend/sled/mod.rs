@@ -49,19 +49,21 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-use self::blob_refs::{STORED_BYTES, Values, stored_in};
-use self::hang_detector::{LOOK_INTERVAL, Stall};
-use self::manifest::{Manifest, Seal};
-use self::quarantine::{discard_outdated, discard_set_aside, is_held, remove_generations_but, set_aside, succeed};
-use self::sync::{bytes_below, io, sync_dir, sync_tree};
+use self::blob_refs::{BLOB_REF_BYTES, BlobTracker, decode_blob_ref};
+use self::hang_detector::{HangDetector, POLL_INTERVAL};
+use self::manifest::{ContentChecksum, Manifest};
+use self::quarantine::{
+    advance_generation, discard_outdated, discard_quarantined, is_lock_leaked, quarantine, remove_other_generations,
+};
+use self::sync::{dir_size_bytes, io_error, sync_dir, sync_tree};
 use super::{
-    Engine, Error, Found, MAIN_ZERO, RESERVED, REVISIONS_END, REVISIONS_START, UnreadVisitor, Visitor, WriteBatch,
+    Backend, Error, LazyValue, LazyVisitor, MAIN_ZERO, RESERVED, REVISIONS_END, REVISIONS_START, Visitor, WriteBatch,
     assert_key, is_reserved,
 };
 use crate::base::mutants::{Mutant, planted};
 use crate::base::{memory_budget, mmap};
 use crate::storage::encryption::{Cipher, DataKey};
-use crate::storage::fs::{Disk, RealDisk, is_passing};
+use crate::storage::fs::{Disk, RealDisk, is_transient};
 
 mod blob_refs;
 mod hang_detector;
@@ -75,36 +77,36 @@ mod tests;
 /// Entries of a sled leaf. Cannot change for a store that exists.
 const FANOUT: usize = 128;
 /// Longest part of a value within one entry: a leaf stays below 128 times this.
-const PIECE_BYTES: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 /// A store that is being opened goes on while the process reads more than this within the deadline. Looking reads a little, too.
 const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 /// It is given so many deadlines at most, for in a member that serves others read as well.
-const DEADLINES_MAX: u32 = 24;
+const OPEN_TIMEOUTS_MAX: u32 = 24;
 /// sled's own choice, 3, takes twice the time for a tenth less.
 const ZSTD_LEVEL: i32 = 1;
-const STALLED: &str = "it is damaged: opening it waits for what never comes";
+const HANG_REASON: &str = "it is damaged: opening it waits for what never comes";
 const SLED_DIR: &str = "sled";
 const UNFINISHED: &str = "UNFINISHED";
 /// What an entry takes in sled's memory beside key and value: its place in a leaf, and two counts of references with their rounding.
-const ENTRY_BYTES: u64 = 48;
+const ENTRY_OVERHEAD_BYTES: u64 = 48;
 /// Bytes counted between two pauses.
-const PACE_BYTES: u64 = 1 << 20;
+const THROTTLE_BYTES: u64 = 1 << 20;
 /// What sled may come to hold while its entries are counted, or files are taken in, beside a member that serves.
-const PASSED_BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
+const SCAN_CACHE_BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 /// To open sled takes time for each of its leaves. With more entries than these it may hold as many times more before that, so that the time
 /// for each byte that passes stays the same, …
 const SMALL_ENTRIES_MAX: u64 = if cfg!(test) { 1 << 10 } else { 1 << 19 };
 /// … but no more than this part of the memory that is left, for short entries take several times their bytes.
-const SPARE_ONE_IN: u64 = 8;
+const FREE_MEMORY_DIVISOR: u64 = 8;
 /// What sled may need besides what it is given: it writes leaves as a whole, and its own lists anew.
-const ROOM_BYTES_MIN: u64 = 4 << 20;
+const FREE_BYTES_MIN: u64 = 4 << 20;
 const FIRST_GENERATION: u32 = 1;
-const WHOLE: u8 = 0;
-const PIECES: u8 = 1;
-const STORED: u8 = 2;
+const TAG_INLINE: u8 = 0;
+const TAG_CHUNKED: u8 = 1;
+const TAG_BLOB: u8 = 2;
 /// How often opening is tried when the store is locked: the threads of one just closed let go a moment later.
-const LOCK_TRIES: u32 = 100;
-const LOCK_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_ATTEMPTS: u32 = 100;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 type Db = sled::Db<FANOUT>;
 
@@ -126,7 +128,7 @@ pub struct SledConfig {
     pub cache_bytes: usize,
     /// Opening and checking may go on for so long without reading; then the store is set aside. A large one on a slow disk
     /// takes its time and loses nothing.
-    pub open_deadline: Duration,
+    pub open_timeout: Duration,
     /// Entries are counted no faster than this, beside a member that serves; `None` as fast as can be.
     pub bytes_per_second: Option<u64>,
     /// Has the keys of values; `None` when they are in clear.
@@ -141,7 +143,7 @@ impl SledConfig {
 
 /// A store that was moved out of the way: its owner rebuilds from snapshot and log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SetAside {
+pub struct Quarantine {
     /// Why.
     pub reason: String,
     /// Where it is now.
@@ -149,7 +151,7 @@ pub struct SetAside {
 }
 
 /// See the module.
-pub struct SledEngine {
+pub struct SledBackend {
     config: SledConfig,
     /// How many stores stood in this directory before, and one; part of the path of sled's files.
     generation: u32,
@@ -157,52 +159,52 @@ pub struct SledEngine {
     key: Option<Arc<DataKey>>,
     /// `None` only while reopening.
     db: Option<Db>,
-    seal: Seal,
+    checksum: ContentChecksum,
     /// The greatest key ever put; keys above it need not be looked up before a write.
-    greatest: Vec<u8>,
+    max_key: Vec<u8>,
     /// Long values that lie beside sled's own files.
-    values: Values,
+    blobs: BlobTracker,
     /// Whether sled holds batches that were not flushed.
-    pending: Cell<bool>,
+    dirty: Cell<bool>,
     /// The seal in the manifest.
-    promised: Option<Seal>,
+    manifest_checksum: Option<ContentChecksum>,
     /// Whether a call failed; then nothing is called any more.
-    failed: Cell<bool>,
+    poisoned: Cell<bool>,
     /// Bytes put and read since sled was opened; it keeps them all in memory.
-    held_bytes: Cell<u64>,
+    cached_bytes: Cell<u64>,
     /// Bytes put since the last flush: the disk does not have them yet.
-    bytes_unflushed: Cell<u64>,
+    unflushed_bytes: Cell<u64>,
     /// Where the entry lay that was read last.
-    last_read: Cell<u64>,
+    last_leaf: Cell<u64>,
     /// How often sled was opened anew to be rid of what it held.
-    reopenings: u64,
+    reopen_count: u64,
     /// Whether the entries are still to be counted, and what a scan has found of the revisions among them.
-    is_uncounted: bool,
-    revisions: Cell<Option<Count>>,
+    is_unverified: bool,
+    revision_summary: Cell<Option<ScanSummary>>,
 }
 
 /// Entries that were counted.
 #[derive(Default)]
-struct Count {
-    seal: Seal,
+struct ScanSummary {
+    checksum: ContentChecksum,
     /// The greatest key among them.
-    greatest: Vec<u8>,
+    max_key: Vec<u8>,
     /// What they name.
-    values: Values,
+    blobs: BlobTracker,
 }
 
-impl Count {
+impl ScanSummary {
     fn add(&mut self, key: &[u8], value: &[u8]) {
-        self.seal.add(key, value);
-        self.values.count_in(key, value);
-        if *key > *self.greatest {
-            self.greatest.clear();
-            self.greatest.extend_from_slice(key);
+        self.checksum.add(key, value);
+        self.blobs.add_ref(key, value);
+        if *key > *self.max_key {
+            self.max_key.clear();
+            self.max_key.extend_from_slice(key);
         }
     }
 }
 
-impl SledEngine {
+impl SledBackend {
     /// Opens the store, or makes an empty one where there is none; counts its entries and compares them with the seal
     /// and the manifest. In the caller's thread, which a damaged store may hold for ever:
     /// [`SledEngine::open_or_set_aside`] is for servers.
@@ -214,7 +216,7 @@ impl SledEngine {
     /// [`Error`]
     pub fn open(config: SledConfig) -> Result<Self, Error> {
         let is_new = is_absent(&config.dir)?;
-        Self::open_and(config, is_new, |_| Ok(Ok(()))).map(|opened| opened.expect("nothing was found wrong"))
+        Self::open_with_check(config, is_new, |_| Ok(Ok(()))).map(|opened| opened.expect("nothing was found wrong"))
     }
 
     /// Lets `check` look at the entries before they are counted, so that one scan over the revisions serves both. What it has
@@ -222,24 +224,24 @@ impl SledEngine {
     ///
     /// `is_new` says whether there was no store when somebody decided to open one. Who comes too late, when another store has
     /// taken its place, makes none.
-    fn open_and(
+    fn open_with_check(
         config: SledConfig,
         is_new: bool,
         check: impl FnOnce(&Self) -> Result<Result<(), String>, Error>,
     ) -> Result<Result<Self, String>, Error> {
         if is_new {
-            let engine = Self::create(config, FIRST_GENERATION)?;
-            return Ok(check(&engine)?.map(|()| engine));
+            let backend = Self::create(config, FIRST_GENERATION)?;
+            return Ok(check(&backend)?.map(|()| backend));
         }
-        let promised = manifest::read(&config.dir)?;
+        let last_flush = manifest::read(&config.dir)?;
         // sled writes its lists anew when it opens.
-        check_room(&config.dir, 0)?;
-        remove_generations_but(&config.dir, promised.generation);
-        mend_metadata(&sled_dir(&config.dir, promised.generation))?;
+        check_free_space(&config.dir, 0)?;
+        remove_other_generations(&config.dir, last_flush.generation);
+        repair_metadata(&sled_dir(&config.dir, last_flush.generation))?;
         // What sled runs `sync` for: it builds on files that a killed process may not have synced, nor their names.
-        sync_tree(&sled_dir(&config.dir, promised.generation))?;
+        sync_tree(&sled_dir(&config.dir, last_flush.generation))?;
         config.dir.ancestors().take(2).filter(|dir| !dir.as_os_str().is_empty()).try_for_each(sync_dir)?;
-        let key = match promised.key {
+        let key = match last_flush.key_id {
             0 => None,
             id => {
                 let unknown = || crate::storage::encryption::Error::Unknown(id).to_string();
@@ -247,14 +249,14 @@ impl SledEngine {
                 Some(key.ok_or_else(|| Error::Corrupt { path: config.dir.clone(), reason: unknown() })?)
             }
         };
-        let mut engine = Self::new(config, promised.generation, key)?;
-        engine.is_uncounted = true;
-        if let Err(reason) = check(&engine)? {
+        let mut backend = Self::new(config, last_flush.generation, key)?;
+        backend.is_unverified = true;
+        if let Err(reason) = check(&backend)? {
             return Ok(Err(reason));
         }
-        engine.count(&promised.seal)?;
-        sync_tree(&engine.sled_dir())?;
-        Ok(Ok(engine))
+        backend.verify(&last_flush.checksum)?;
+        sync_tree(&backend.sled_dir())?;
+        Ok(Ok(backend))
     }
 
     /// Opens the store on a thread of its own and lets `check` look at it there. If that fails, panics or takes too
@@ -265,23 +267,23 @@ impl SledEngine {
     /// # Errors
     /// When the machine is at fault and not the store (no permission, no space, a lock held by another process), when
     /// the directory cannot be renamed, or when the empty store cannot be made.
-    pub fn open_or_set_aside(
+    pub fn open_or_quarantine(
         config: SledConfig,
         check: impl FnOnce(&Self) -> Result<(), String> + Send + 'static,
-    ) -> Result<(Self, Option<SetAside>), Error> {
+    ) -> Result<(Self, Option<Quarantine>), Error> {
         // Nobody misses them, and they may be in clear.
         discard_outdated(&config.dir, config.key_id());
         let reason = match Self::open_on_thread(config.clone(), check)? {
-            Ok(engine) => return Ok((engine, None)),
+            Ok(backend) => return Ok((backend, None)),
             Err(reason) => reason,
         };
-        let (path, generation) = set_aside(&config.dir)?;
+        let (path, generation) = quarantine(&config.dir)?;
         tracing::error!(
             dir = %config.dir.display(), moved_to = %path.display(), %reason,
             "checkpoint store set aside; it is rebuilt from the snapshot file and the log"
         );
         discard_outdated(&config.dir, config.key_id());
-        Ok((Self::create(config, generation)?, Some(SetAside { reason, path })))
+        Ok((Self::create(config, generation)?, Some(Quarantine { reason, path })))
     }
 
     /// As [`SledEngine::open_or_set_aside`], for a directory that no other process has open: a lock on it is that of an
@@ -289,20 +291,20 @@ impl SledEngine {
     ///
     /// # Errors
     /// As there.
-    pub fn reopen_or_set_aside(
+    pub fn reopen_or_quarantine(
         config: SledConfig,
         check: impl FnOnce(&Self) -> Result<(), String> + Send + 'static,
-    ) -> Result<(Self, Option<SetAside>), Error> {
-        if !is_absent(&config.dir)? && is_held(&config.dir) {
-            check_room(&config.dir, 0)?;
-            if let Err(error) = succeed(&config.dir) {
-                let (path, generation) = set_aside(&config.dir)?;
+    ) -> Result<(Self, Option<Quarantine>), Error> {
+        if !is_absent(&config.dir)? && is_lock_leaked(&config.dir) {
+            check_free_space(&config.dir, 0)?;
+            if let Err(error) = advance_generation(&config.dir) {
+                let (path, generation) = quarantine(&config.dir)?;
                 let reason = error.to_string();
                 tracing::error!(moved_to = %path.display(), %reason, "failed checkpoint store set aside; it is rebuilt");
-                return Ok((Self::create(config, generation)?, Some(SetAside { reason, path })));
+                return Ok((Self::create(config, generation)?, Some(Quarantine { reason, path })));
             }
         }
-        Self::open_or_set_aside(config, check)
+        Self::open_or_quarantine(config, check)
     }
 
     /// Makes an empty store in the place of one whose values are not encrypted as they would be now, and which is gone on return,
@@ -312,11 +314,11 @@ impl SledEngine {
     /// As [`SledEngine::open_or_set_aside`].
     pub fn replace_outdated(config: &SledConfig) -> Result<Option<Self>, Error> {
         let key = config.key_id();
-        if is_absent(&config.dir)? || manifest::read(&config.dir).is_ok_and(|manifest| manifest.key == key) {
+        if is_absent(&config.dir)? || manifest::read(&config.dir).is_ok_and(|manifest| manifest.key_id == key) {
             return Ok(None);
         }
-        check_room(&config.dir, 0)?;
-        let (_, generation) = set_aside(&config.dir)?;
+        check_free_space(&config.dir, 0)?;
+        let (_, generation) = quarantine(&config.dir)?;
         discard_outdated(&config.dir, key);
         Self::create(config.clone(), generation).map(Some)
     }
@@ -338,32 +340,35 @@ impl SledEngine {
         config: SledConfig,
         check: impl FnOnce(&Self) -> Result<(), String> + Send + 'static,
     ) -> Result<Result<Self, String>, Error> {
-        let (dir, deadline) = (config.dir.clone(), config.open_deadline);
+        let (dir, timeout) = (config.dir.clone(), config.open_timeout);
         let is_new = is_absent(&dir)?;
-        let ((done, opened), mut stall) = (sync_channel(1), Stall::default());
-        let introduce = stall.introduction();
+        let ((done, opened), mut detector) = (sync_channel(1), HangDetector::default());
+        let register_thread = detector.registration();
         let opener = thread::Builder::new().name("sled-open".to_owned()).spawn(move || {
-            introduce();
-            let result = Self::open_and(config, is_new, |engine| guard("be checked", || Ok(check(engine))));
+            register_thread();
+            let result =
+                Self::open_with_check(config, is_new, |backend| catch_panic("be checked", || Ok(check(backend))));
             // Nobody waits any more after the deadline; the engine is then dropped here.
             drop(done.send(result));
         });
-        opener.map_err(io("start a thread for", &dir))?;
+        opener.map_err(io_error("start a thread for", &dir))?;
         let mut bytes_read = process_bytes_read();
         let mut wait = || {
-            let mut left = deadline;
+            let mut remaining = timeout;
             loop {
-                let outcome = opened.recv_timeout(left.min(LOOK_INTERVAL));
-                left = left.saturating_sub(LOOK_INTERVAL);
+                let outcome = opened.recv_timeout(remaining.min(POLL_INTERVAL));
+                remaining = remaining.saturating_sub(POLL_INTERVAL);
                 match outcome {
-                    Err(RecvTimeoutError::Timeout) if stall.is_for_good() => return Ok(Ok(Err(STALLED.to_owned()))),
-                    Err(RecvTimeoutError::Timeout) if !left.is_zero() => {}
+                    Err(RecvTimeoutError::Timeout) if detector.poll_hung() => {
+                        return Ok(Ok(Err(HANG_REASON.to_owned())));
+                    }
+                    Err(RecvTimeoutError::Timeout) if !remaining.is_zero() => {}
                     outcome => return outcome,
                 }
             }
         };
         let mut outcome = wait();
-        for _ in 1..DEADLINES_MAX {
+        for _ in 1..OPEN_TIMEOUTS_MAX {
             let before = mem::replace(&mut bytes_read, process_bytes_read());
             if !matches!(outcome, Err(RecvTimeoutError::Timeout)) || bytes_read < before + PROGRESS_BYTES_MIN {
                 break;
@@ -373,10 +378,10 @@ impl SledEngine {
         }
         match outcome {
             Ok(Ok(verdict)) => Ok(verdict),
-            Ok(Err(error)) if is_machines_fault(&error) => Err(error),
+            Ok(Err(error)) if is_environment_error(&error) => Err(error),
             Ok(Err(error)) => Ok(Err(error.to_string())),
             Err(RecvTimeoutError::Timeout) => {
-                Ok(Err(Error::Deadline { path: dir, seconds: deadline.as_secs() }.to_string()))
+                Ok(Err(Error::Deadline { path: dir, seconds: timeout.as_secs() }.to_string()))
             }
             Err(RecvTimeoutError::Disconnected) => Ok(Err("the opening thread panicked".to_owned())),
         }
@@ -388,53 +393,53 @@ impl SledEngine {
     /// rewrites that small leaf and the one at the right edge, not the oldest revisions too.
     fn create(config: SledConfig, generation: u32) -> Result<Self, Error> {
         let sled_dir = sled_dir(&config.dir, generation);
-        let made_from = sled_dir.ancestors().find(|dir| dir.is_dir()).map(Path::to_owned);
-        fs::create_dir_all(&config.dir).map_err(io("create", &config.dir))?;
-        check_room(&config.dir, 0)?;
+        let existing_ancestor = sled_dir.ancestors().find(|dir| dir.is_dir()).map(Path::to_owned);
+        fs::create_dir_all(&config.dir).map_err(io_error("create", &config.dir))?;
+        check_free_space(&config.dir, 0)?;
         let unfinished = config.dir.join(UNFINISHED);
-        let making = fs::File::create(&unfinished).map_err(io("create", &unfinished))?;
-        making.lock().map_err(io("lock", &unfinished))?;
-        fs::create_dir_all(&sled_dir).map_err(io("create", &sled_dir))?;
+        let creation_lock = fs::File::create(&unfinished).map_err(io_error("create", &unfinished))?;
+        creation_lock.lock().map_err(io_error("lock", &unfinished))?;
+        fs::create_dir_all(&sled_dir).map_err(io_error("create", &sled_dir))?;
         let key = config.cipher.as_ref().and_then(Cipher::current);
-        let mut engine = Self::new(config, generation, key)?;
+        let mut backend = Self::new(config, generation, key)?;
         sync_tree(&sled_dir)?;
         let filler = |number: usize| [&RESERVED[..], b"f", &[number as u8]].concat();
         let put = |number| (filler(number), Change { old: None, new: Some(Vec::new()) });
         let remove = |number| (filler(number), Change { old: Some(sled::InlineArray::default()), new: None });
-        engine.apply((0..FANOUT).map(put).collect())?;
-        engine.apply((1..FANOUT).map(remove).collect())?;
-        engine.flush()?;
-        fs::remove_file(&unfinished).map_err(io("remove", &unfinished))?;
-        drop(making);
+        backend.apply((0..FANOUT).map(put).collect())?;
+        backend.apply((1..FANOUT).map(remove).collect())?;
+        backend.flush()?;
+        fs::remove_file(&unfinished).map_err(io_error("remove", &unfinished))?;
+        drop(creation_lock);
         // The flush has synced what is in the directory; its own name is in its parent, and the parent's may be new too.
-        for dir in engine.config.dir.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty()) {
+        for dir in backend.config.dir.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty()) {
             sync_dir(dir)?;
-            if Some(dir) == made_from.as_deref() {
+            if Some(dir) == existing_ancestor.as_deref() {
                 break;
             }
         }
-        Ok(engine)
+        Ok(backend)
     }
 
     fn new(config: SledConfig, generation: u32, key: Option<Arc<DataKey>>) -> Result<Self, Error> {
-        let db = guard("open", || open_db(&sled_dir(&config.dir, generation), config.cache_bytes))?;
+        let db = catch_panic("open", || open_db(&sled_dir(&config.dir, generation), config.cache_bytes))?;
         Ok(Self {
             config,
             generation,
             key,
             db: Some(db),
-            seal: Seal::default(),
-            greatest: Vec::new(),
-            values: Values::default(),
-            pending: Cell::new(false),
-            promised: None,
-            failed: Cell::new(false),
-            held_bytes: Cell::new(0),
-            last_read: Cell::new(0),
-            reopenings: 0,
-            bytes_unflushed: Cell::new(0),
-            is_uncounted: false,
-            revisions: Cell::new(None),
+            checksum: ContentChecksum::default(),
+            max_key: Vec::new(),
+            blobs: BlobTracker::default(),
+            dirty: Cell::new(false),
+            manifest_checksum: None,
+            poisoned: Cell::new(false),
+            cached_bytes: Cell::new(0),
+            last_leaf: Cell::new(0),
+            reopen_count: 0,
+            unflushed_bytes: Cell::new(0),
+            is_unverified: false,
+            revision_summary: Cell::new(None),
         })
     }
 
@@ -444,11 +449,11 @@ impl SledEngine {
 
     /// Whether the disk has room for what sled holds and `more` bytes. While it has not, sled is not called: it would fail
     /// for good.
-    fn check_room(&self, more: u64) -> Result<(), Error> {
-        if self.failed.get() {
+    fn check_free_space(&self, extra_bytes: u64) -> Result<(), Error> {
+        if self.poisoned.get() {
             return Err(Error::Failed);
         }
-        check_room(&self.config.dir, self.bytes_unflushed.get() + more)
+        check_free_space(&self.config.dir, self.unflushed_bytes.get() + extra_bytes)
     }
 
     /// Closes and opens the store when more than `bytes` were put or read since it was opened, for sled gives such pages
@@ -458,119 +463,128 @@ impl SledEngine {
     /// [`Error`]; the store must then be opened anew with [`SledEngine::open_or_set_aside`].
     pub fn reopen_if_over(&mut self, bytes: u64) -> Result<bool, Error> {
         // Opening takes room as well; while there is none, memory has to do.
-        let held = self.held_bytes.get();
-        if held <= bytes || held <= step_bytes(bytes, self.seal.entries) || self.check_room(0).is_err() {
+        let cached = self.cached_bytes.get();
+        if cached <= bytes
+            || cached <= scaled_cache_limit(bytes, self.checksum.entries)
+            || self.check_free_space(0).is_err()
+        {
             return Ok(false);
         }
         // What is flushed here need not be flushed by the drop, which could not say that it failed.
         self.flush()?;
-        self.reopen(Some(&self.seal.encode()))?;
+        self.reopen(Some(&self.checksum.encode()))?;
         Ok(true)
     }
 
     /// Closes and opens sled, which has nothing to flush, and must have this seal afterwards.
-    fn reopen(&mut self, seal: Option<&[u8]>) -> Result<(), Error> {
+    fn reopen(&mut self, checksum: Option<&[u8]>) -> Result<(), Error> {
         let db = self.db.take();
-        let reopened = guard("reopen", || {
+        let reopened = catch_panic("reopen", || {
             drop(db);
             open_db(&self.sled_dir(), self.config.cache_bytes)
         });
-        let db = reopened.inspect_err(|_| self.failed.set(true))?;
-        let found = guard("read", || self.stored(&db, &MAIN_ZERO)).inspect_err(|_| self.failed.set(true))?;
-        if found.as_deref() != seal {
-            self.failed.set(true);
+        let db = reopened.inspect_err(|_| self.poisoned.set(true))?;
+        let actual = catch_panic("read", || self.get_raw(&db, &MAIN_ZERO)).inspect_err(|_| self.poisoned.set(true))?;
+        if actual.as_deref() != checksum {
+            self.poisoned.set(true);
             mem::forget(db);
             return Err(self.corrupt("the seal changed while the store was reopened".to_owned()));
         }
         self.db = Some(db);
-        self.reopenings += 1;
-        tracing::debug!(times = self.reopenings, held_bytes = self.held_bytes.get(), "checkpoint store opened anew");
-        self.held_bytes.set(0);
+        self.reopen_count += 1;
+        tracing::debug!(
+            times = self.reopen_count,
+            held_bytes = self.cached_bytes.get(),
+            "checkpoint store opened anew"
+        );
+        self.cached_bytes.set(0);
         Ok(())
     }
 
     /// Runs a call into sled; whatever it fails with is the last thing this engine does.
-    fn call<T>(&self, what: &'static str, run: impl FnOnce(&Db) -> Result<T, Error>) -> Result<T, Error> {
-        let Some(db) = self.db.as_ref().filter(|_| !self.failed.get()) else {
+    fn with_db<T>(&self, operation: &'static str, run: impl FnOnce(&Db) -> Result<T, Error>) -> Result<T, Error> {
+        let Some(db) = self.db.as_ref().filter(|_| !self.poisoned.get()) else {
             return Err(Error::Failed);
         };
-        guard(what, || run(db)).inspect_err(|error| self.failed.set(!matches!(error, Error::Visitor(_))))
+        catch_panic(operation, || run(db)).inspect_err(|error| self.poisoned.set(!matches!(error, Error::Visitor(_))))
     }
 
     /// Compares what is there with the seal, and the seal with the manifest.
-    fn count(&mut self, promised: &Seal) -> Result<(), Error> {
-        self.is_uncounted = false;
-        let found = self.revisions.take();
-        let spans: &[(&[u8], Option<&[u8]>)] = match found {
+    fn verify(&mut self, manifest_checksum: &ContentChecksum) -> Result<(), Error> {
+        self.is_unverified = false;
+        let scanned = self.revision_summary.take();
+        let spans: &[(&[u8], Option<&[u8]>)] = match scanned {
             Some(_) => &[(b"", Some(REVISIONS_START)), (REVISIONS_END, None)],
             None => &[(b"", None)],
         };
-        let mut counted = found.unwrap_or_default();
-        let sealed = self.call("count", |db| self.stored(db, &MAIN_ZERO))?;
+        let mut summary = scanned.unwrap_or_default();
+        let stored_checksum = self.with_db("count", |db| self.get_raw(db, &MAIN_ZERO))?;
         for &(from, to) in spans {
             let mut from = from.to_vec();
-            while let Some(next) = self.count_some(&from, to, promised.entries, &mut counted)? {
+            while let Some(next) = self.verify_batch(&from, to, manifest_checksum.entries, &mut summary)? {
                 // Opening takes room; while there is none, memory has to do.
-                if self.check_room(0).is_ok() {
-                    self.reopen(sealed.as_deref())?;
+                if self.check_free_space(0).is_ok() {
+                    self.reopen(stored_checksum.as_deref())?;
                 }
                 from = next;
             }
         }
-        let seal = sealed.as_deref().and_then(Seal::decode);
-        let Count { seal: mut counted, greatest, values } = counted;
-        let refuse = |reason: String| {
-            self.failed.set(true);
+        let checksum = stored_checksum.as_deref().and_then(ContentChecksum::decode);
+        let ScanSummary { checksum: mut computed, max_key, blobs } = summary;
+        let reject = |reason: String| {
+            self.poisoned.set(true);
             Err(self.corrupt(reason))
         };
-        let Some(seal) = seal else { return refuse("there is no seal".to_owned()) };
-        counted.batches = seal.batches;
-        if counted != seal {
-            return refuse(format!("the entries are {counted:?}, the seal says {seal:?}"));
+        let Some(checksum) = checksum else { return reject("there is no seal".to_owned()) };
+        computed.batches = checksum.batches;
+        if computed != checksum {
+            return reject(format!("the entries are {computed:?}, the seal says {checksum:?}"));
         }
-        if seal.batches < promised.batches || (seal.batches == promised.batches && seal != *promised) {
-            return refuse(format!("the store is at {seal:?}, the manifest promises {promised:?}"));
+        if checksum.batches < manifest_checksum.batches
+            || (checksum.batches == manifest_checksum.batches && checksum != *manifest_checksum)
+        {
+            return reject(format!("the store is at {checksum:?}, the manifest promises {manifest_checksum:?}"));
         }
-        self.seal = seal;
-        self.promised = Some(*promised);
-        self.greatest = greatest;
-        self.values = values;
-        self.values.remove_unused(&self.sled_dir(), true);
+        self.checksum = checksum;
+        self.manifest_checksum = Some(*manifest_checksum);
+        self.max_key = max_key;
+        self.blobs = blobs;
+        self.blobs.remove_unused(&self.sled_dir(), true);
         Ok(())
     }
 
     /// Counts entries from a key on, in a store of about so many. Beside a member that serves it stops when sled has read much, and gives
     /// the first key that is left.
-    fn count_some(
+    fn verify_batch(
         &self,
         from: &[u8],
         to: Option<&[u8]>,
         entries: u64,
-        counted: &mut Count,
+        summary: &mut ScanSummary,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let read_bytes_max = step_bytes(passed_bytes_max(), entries);
-        let (mut read_bytes, mut unpaid_bytes, mut next) = (0, 0, None);
+        let read_bytes_max = scaled_cache_limit(scan_cache_bytes_max(), entries);
+        let (mut read_bytes, mut unthrottled_bytes, mut next) = (0, 0, None);
         let mut visit = |key: &[u8], value: &[u8]| {
             if self.config.bytes_per_second.is_some() && read_bytes >= read_bytes_max {
                 next = Some(key.to_vec());
                 return Ok(ControlFlow::Break(()));
             }
             if key != MAIN_ZERO {
-                counted.add(key, value);
+                summary.add(key, value);
             }
-            if let Some(stored) = stored_in(key, value) {
-                unpaid_bytes += u64::from(stored.bytes);
-                self.values.read(|| self.sled_dir(), &stored)?;
+            if let Some(blob) = decode_blob_ref(key, value) {
+                unthrottled_bytes += u64::from(blob.bytes);
+                self.blobs.read(|| self.sled_dir(), &blob)?;
             }
             read_bytes += (key.len() + value.len()) as u64;
-            unpaid_bytes += (key.len() + value.len()) as u64;
-            if let Some(rate) = self.config.bytes_per_second.filter(|_| unpaid_bytes >= PACE_BYTES) {
-                thread::sleep(Duration::from_nanos(unpaid_bytes * 1_000_000_000 / rate));
-                unpaid_bytes = 0;
+            unthrottled_bytes += (key.len() + value.len()) as u64;
+            if let Some(rate) = self.config.bytes_per_second.filter(|_| unthrottled_bytes >= THROTTLE_BYTES) {
+                thread::sleep(Duration::from_nanos(unthrottled_bytes * 1_000_000_000 / rate));
+                unthrottled_bytes = 0;
             }
             Ok(ControlFlow::Continue(()))
         };
-        self.call("count", |db| self.each(db, from, to, &mut visit))?;
+        self.with_db("count", |db| self.scan_raw(db, from, to, &mut visit))?;
         Ok(next)
     }
 
@@ -578,28 +592,28 @@ impl SledEngine {
         Error::Corrupt { path: self.config.dir.clone(), reason }
     }
 
-    fn stored(&self, db: &Db, key: &[u8]) -> Result<Option<sled::InlineArray>, Error> {
-        let entry = db.get(key).map_err(io("read", &self.config.dir))?;
+    fn get_raw(&self, db: &Db, key: &[u8]) -> Result<Option<sled::InlineArray>, Error> {
+        let entry = db.get(key).map_err(io_error("read", &self.config.dir))?;
         // With an entry sled reads its leaf, where neighbouring revisions lie: mostly half as many as there is room for.
-        let place = key.first_chunk::<8>().map_or(0, |main| u64::from_be_bytes(*main) / (FANOUT / 2) as u64);
-        if self.last_read.replace(place) != place {
-            self.hold(entry.as_ref().map_or(0, |entry| (entry.len() * FANOUT / 2) as u64));
+        let leaf = key.first_chunk::<8>().map_or(0, |main| u64::from_be_bytes(*main) / (FANOUT / 2) as u64);
+        if self.last_leaf.replace(leaf) != leaf {
+            self.charge_cache(entry.as_ref().map_or(0, |entry| (entry.len() * FANOUT / 2) as u64));
         }
         Ok(entry)
     }
 
-    fn hold(&self, bytes: u64) {
-        self.held_bytes.set(self.held_bytes.get() + bytes);
+    fn charge_cache(&self, bytes: u64) {
+        self.cached_bytes.set(self.cached_bytes.get() + bytes);
     }
 
     /// Visits sled's entries from a key on, up to another if there is one.
-    fn each(&self, db: &Db, from: &[u8], to: Option<&[u8]>, visit: &mut Visitor<'_>) -> Result<(), Error> {
+    fn scan_raw(&self, db: &Db, from: &[u8], to: Option<&[u8]>, visit: &mut Visitor<'_>) -> Result<(), Error> {
         for entry in db.range(from..) {
-            let (key, value) = entry.map_err(io("read", &self.config.dir))?;
+            let (key, value) = entry.map_err(io_error("read", &self.config.dir))?;
             if to.is_some_and(|to| *key >= *to) {
                 break;
             }
-            self.hold((key.len() + value.len()) as u64);
+            self.charge_cache((key.len() + value.len()) as u64);
             if let ControlFlow::Break(()) = visit(&key, &value)? {
                 break;
             }
@@ -618,29 +632,29 @@ impl SledEngine {
     }
 
     /// The value of an entry.
-    fn join<'a>(&self, db: &Db, key: &[u8], entry: &'a [u8]) -> Result<Cow<'a, [u8]>, Error> {
-        if let Some(stored) = stored_in(key, entry) {
-            return self.values.read(|| self.sled_dir(), &stored).map(Cow::Owned);
+    fn read_value<'a>(&self, db: &Db, key: &[u8], entry: &'a [u8]) -> Result<Cow<'a, [u8]>, Error> {
+        if let Some(blob) = decode_blob_ref(key, entry) {
+            return self.blobs.read(|| self.sled_dir(), &blob).map(Cow::Owned);
         }
-        let pieces = pieces_of(entry).map_err(|reason| self.corrupt(reason))?;
-        if pieces == 0 {
+        let chunks = chunk_count(entry).map_err(|reason| self.corrupt(reason))?;
+        if chunks == 0 {
             return Ok(entry[1..].into());
         }
         let mut value = Vec::new();
-        for number in 0..pieces {
-            let piece = self.stored(db, &piece_key(key, number))?;
+        for number in 0..chunks {
+            let chunk = self.get_raw(db, &chunk_key(key, number))?;
             let missing = || self.corrupt(format!("piece {number} of a value is missing"));
-            value.extend_from_slice(&piece.ok_or_else(missing)?);
+            value.extend_from_slice(&chunk.ok_or_else(missing)?);
         }
         Ok(value.into())
     }
 
     /// Adds a change of one of sled's entries to a plan, with what is there now.
-    fn plan(&self, db: &Db, plan: &mut Plan, key: Vec<u8>, new: Option<Vec<u8>>) -> Result<(), Error> {
+    fn plan_change(&self, db: &Db, plan: &mut Plan, key: Vec<u8>, new: Option<Vec<u8>>) -> Result<(), Error> {
         match plan.entry(key) {
             MapEntry::Occupied(mut planned) => planned.get_mut().new = new,
             MapEntry::Vacant(unplanned) => {
-                let old = if *unplanned.key() > self.greatest { None } else { self.stored(db, unplanned.key())? };
+                let old = if *unplanned.key() > self.max_key { None } else { self.get_raw(db, unplanned.key())? };
                 unplanned.insert(Change { old, new });
             }
         }
@@ -648,27 +662,27 @@ impl SledEngine {
     }
 
     /// Adds to a plan that an entry takes the place of what is there, and of its pieces.
-    fn replace(&self, db: &Db, plan: &mut Plan, key: &[u8], new: Option<Vec<u8>>) -> Result<(), Error> {
-        self.plan(db, plan, key.to_vec(), new)?;
+    fn plan_replace(&self, db: &Db, plan: &mut Plan, key: &[u8], new: Option<Vec<u8>>) -> Result<(), Error> {
+        self.plan_change(db, plan, key.to_vec(), new)?;
         let old = plan.get(key).and_then(|change| change.old.as_deref());
-        let old_pieces = old.map_or(Ok(0), pieces_of).map_err(|reason| self.corrupt(reason))?;
-        (0..old_pieces).try_for_each(|number| self.plan(db, plan, piece_key(key, number), None))
+        let old_chunks = old.map_or(Ok(0), chunk_count).map_err(|reason| self.corrupt(reason))?;
+        (0..old_chunks).try_for_each(|number| self.plan_change(db, plan, chunk_key(key, number), None))
     }
 
     /// Writes a plan and the seal that counts its entries, as one.
     fn apply(&mut self, plan: Plan) -> Result<(), Error> {
-        let mut seal = self.seal;
+        let mut checksum = self.checksum;
         let mut bytes = 0;
         let mut batch = sled::Batch::default();
         for (key, change) in &plan {
             if let Some(old) = &change.old {
-                seal.remove(key, old);
-                self.values.count_out(key, old);
+                checksum.remove(key, old);
+                self.blobs.remove_ref(key, old);
             }
             match &change.new {
                 Some(new) => {
-                    seal.add(key, new);
-                    self.values.count_in(key, new);
+                    checksum.add(key, new);
+                    self.blobs.add_ref(key, new);
                     bytes += (key.len() + new.len()) as u64;
                     batch.insert(&key[..], &new[..]);
                 }
@@ -676,104 +690,104 @@ impl SledEngine {
                 None => {}
             }
         }
-        seal.batches += 1;
-        batch.insert(&MAIN_ZERO[..], &seal.encode()[..]);
-        self.pending.set(true);
-        self.call("write", |db| db.apply_batch(batch).map_err(io("write", &self.config.dir)))?;
-        self.seal = seal;
-        self.hold(bytes + ENTRY_BYTES * plan.len() as u64);
-        self.bytes_unflushed.set(self.bytes_unflushed.get() + bytes);
+        checksum.batches += 1;
+        batch.insert(&MAIN_ZERO[..], &checksum.encode()[..]);
+        self.dirty.set(true);
+        self.with_db("write", |db| db.apply_batch(batch).map_err(io_error("write", &self.config.dir)))?;
+        self.checksum = checksum;
+        self.charge_cache(bytes + ENTRY_OVERHEAD_BYTES * plan.len() as u64);
+        self.unflushed_bytes.set(self.unflushed_bytes.get() + bytes);
         let last_put = plan.into_iter().rev().find(|(_, change)| change.new.is_some());
-        if let Some((key, _)) = last_put.filter(|(key, _)| *key > self.greatest) {
-            self.greatest = key;
+        if let Some((key, _)) = last_put.filter(|(key, _)| *key > self.max_key) {
+            self.max_key = key;
         }
         Ok(())
     }
 
     /// Hands what is pending to the disk, without the manifest.
     fn flush_sled(&self) -> Result<(), Error> {
-        if self.pending.get() {
-            self.check_room(0)?;
+        if self.dirty.get() {
+            self.check_free_space(0)?;
         }
-        self.call("flush", |db| match self.pending.get() {
-            true => db.flush().map(drop).map_err(io("flush", &self.config.dir)),
+        self.with_db("flush", |db| match self.dirty.get() {
+            true => db.flush().map(drop).map_err(io_error("flush", &self.config.dir)),
             false => Ok(()),
         })?;
-        self.pending.set(false);
-        self.bytes_unflushed.set(0);
+        self.dirty.set(false);
+        self.unflushed_bytes.set(0);
         Ok(())
     }
 }
 
-impl Engine for SledEngine {
+impl Backend for SledBackend {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         if is_reserved(key) {
             return Ok(None);
         }
-        self.call("read", |db| {
-            let Some(entry) = self.stored(db, key)? else { return Ok(None) };
-            let value = self.decrypt(key, self.join(db, key, &entry)?)?;
+        self.with_db("read", |db| {
+            let Some(entry) = self.get_raw(db, key)? else { return Ok(None) };
+            let value = self.decrypt(key, self.read_value(db, key, &entry)?)?;
             Ok(Some(value.into_owned()))
         })
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), Error> {
-        self.scan_unread(from, to, &mut |key, found| match found {
-            Found::Value(value) => visit(key, value),
-            Found::Stored(stored) => visit(key, &self.values.read(|| self.sled_dir(), &stored)?),
+        self.scan_lazy(from, to, &mut |key, lazy| match lazy {
+            LazyValue::Inline(value) => visit(key, value),
+            LazyValue::Blob(blob) => visit(key, &self.blobs.read(|| self.sled_dir(), &blob)?),
         })
     }
 
-    fn scan_unread(&self, from: &[u8], to: &[u8], visit: &mut UnreadVisitor<'_>) -> Result<(), Error> {
+    fn scan_lazy(&self, from: &[u8], to: &[u8], visit: &mut LazyVisitor<'_>) -> Result<(), Error> {
         // sled flushes at the end of an iteration and keeps the error to itself; so there must be nothing to flush.
         self.flush_sled()?;
-        let is_of_all = (from, to) == (REVISIONS_START, REVISIONS_END);
-        let mut count = (self.is_uncounted && is_of_all).then(Count::default);
-        self.call("scan", |db| {
-            self.each(db, from, Some(to), &mut |key, entry| {
+        let is_full_scan = (from, to) == (REVISIONS_START, REVISIONS_END);
+        let mut summary = (self.is_unverified && is_full_scan).then(ScanSummary::default);
+        self.with_db("scan", |db| {
+            self.scan_raw(db, from, Some(to), &mut |key, entry| {
                 if is_reserved(key) {
                     return Ok(ControlFlow::Continue(()));
                 }
-                if let Some(count) = &mut count {
-                    count.add(key, entry);
+                if let Some(summary) = &mut summary {
+                    summary.add(key, entry);
                 }
-                let goes_on = match stored_in(key, entry) {
-                    Some(stored) => visit(key, Found::Stored(stored))?,
-                    None => visit(key, Found::Value(&self.decrypt(key, self.join(db, key, entry)?)?))?,
+                let flow = match decode_blob_ref(key, entry) {
+                    Some(blob) => visit(key, LazyValue::Blob(blob))?,
+                    None => visit(key, LazyValue::Inline(&self.decrypt(key, self.read_value(db, key, entry)?)?))?,
                 };
-                if goes_on.is_break() {
-                    count = None;
+                if flow.is_break() {
+                    summary = None;
                 }
-                Ok(goes_on)
+                Ok(flow)
             })?;
-            db.check_error().map_err(io("scan", &self.config.dir))
+            db.check_error().map_err(io_error("scan", &self.config.dir))
         })?;
-        if count.is_some() {
-            self.revisions.set(count);
+        if summary.is_some() {
+            self.revision_summary.set(summary);
         }
         Ok(())
     }
 
-    fn file(&self, number: u32) -> Option<PathBuf> {
+    fn blob_path(&self, number: u32) -> Option<PathBuf> {
         Some(blob_refs::path(&self.sled_dir(), number))
     }
 
     fn write(&mut self, batch: &WriteBatch) -> Result<(), Error> {
-        self.check_room(batch.bytes() as u64)?;
+        self.check_free_space(batch.bytes() as u64)?;
         let changes = batch.changes();
         changes.iter().for_each(|(key, _)| assert_key(key));
-        self.values.sync(&self.sled_dir()).inspect_err(|_| self.failed.set(true))?;
-        let plan = self.call("write", |db| {
+        self.blobs.sync(&self.sled_dir()).inspect_err(|_| self.poisoned.set(true))?;
+        let plan = self.with_db("write", |db| {
             let mut plan = Plan::new();
-            for (key, stored) in batch.stored() {
-                self.replace(db, &mut plan, key, Some(blob_refs::entry_of(stored)))?;
+            for (key, blob) in batch.blobs() {
+                self.plan_replace(db, &mut plan, key, Some(blob_refs::encode_blob_ref(blob)))?;
             }
             for (key, value) in changes {
                 let value = value.map(|value| self.encrypt(key, value));
                 let value = value.as_deref();
-                self.replace(db, &mut plan, key, value.map(entry_of))?;
-                for (piece, number) in value.into_iter().flat_map(pieces).zip(0..) {
-                    self.plan(db, &mut plan, piece_key(key, number), Some(piece.to_vec()))?;
+                self.plan_replace(db, &mut plan, key, value.map(encode_entry))?;
+                for (chunk, number) in value.into_iter().flat_map(split_chunks).zip(0..) {
+                    self.plan_change(db, &mut plan, chunk_key(key, number), Some(chunk.to_vec()))?;
                 }
             }
             Ok(plan)
@@ -783,53 +797,53 @@ impl Engine for SledEngine {
 
     fn flush(&mut self) -> Result<(), Error> {
         self.flush_sled()?;
-        if self.promised == Some(self.seal) {
+        if self.manifest_checksum == Some(self.checksum) {
             return Ok(());
         }
-        let manifest = Manifest { generation: self.generation, seal: self.seal, key: self.key_id() };
+        let manifest = Manifest { generation: self.generation, checksum: self.checksum, key_id: self.key_id() };
         let written = manifest::write(&self.config.dir, &manifest);
         // After a failed fsync nothing written before it can be trusted.
-        written.inspect_err(|_| self.failed.set(true))?;
-        self.promised = Some(self.seal);
-        self.values.remove_unused(&self.sled_dir(), false);
+        written.inspect_err(|_| self.poisoned.set(true))?;
+        self.manifest_checksum = Some(self.checksum);
+        self.blobs.remove_unused(&self.sled_dir(), false);
         Ok(())
     }
 
-    fn note_applied(&mut self, index: u64) {
+    fn set_applied_hint(&mut self, index: u64) {
         if let Err(error) = offline::write_applied(&self.config.dir, index) {
             tracing::warn!(%error, dir = %self.config.dir.display(), "cannot record the checkpoint's applied index");
         }
     }
 
-    fn begin_file(&mut self, bytes: usize) -> Result<Option<(u32, PathBuf)>, Error> {
+    fn allocate_blob_file(&mut self, bytes: usize) -> Result<Option<(u32, PathBuf)>, Error> {
         // Whoever maps a file cannot decrypt it.
         if self.key.is_some() {
             return Ok(None);
         }
-        self.check_room(bytes as u64)?;
-        self.values.begin(&self.sled_dir()).map(Some)
+        self.check_free_space(bytes as u64)?;
+        self.blobs.allocate(&self.sled_dir()).map(Some)
     }
 
     /// What is left of such a file moves into sled.
-    fn tidy(&mut self) -> Result<(), Error> {
-        while let Some((file, first, mut end)) = self.values.sparse(&self.sled_dir())? {
+    fn collect_blob_garbage(&mut self) -> Result<(), Error> {
+        while let Some((file, first, mut end)) = self.blobs.next_gc_candidate(&self.sled_dir())? {
             end.push(0);
             // As before a scan.
             self.flush_sled()?;
             let mut batch = WriteBatch::default();
-            self.call("tidy", |db| {
-                self.each(db, &first, Some(&end), &mut |key, entry| {
-                    if stored_in(key, entry).is_some_and(|stored| stored.file == file) {
-                        batch.put(key, &self.join(db, key, entry)?);
+            self.with_db("tidy", |db| {
+                self.scan_raw(db, &first, Some(&end), &mut |key, entry| {
+                    if decode_blob_ref(key, entry).is_some_and(|blob| blob.file == file) {
+                        batch.put(key, &self.read_value(db, key, entry)?);
                     }
                     Ok(ControlFlow::Continue(()))
                 })
             })?;
             self.write(&batch)?;
             self.flush()?;
-            self.reopen_if_over(passed_bytes_max())?;
+            self.reopen_if_over(scan_cache_bytes_max())?;
         }
-        self.values.forget();
+        self.blobs.clear_cache();
         Ok(())
     }
 
@@ -837,30 +851,30 @@ impl Engine for SledEngine {
         self.key.as_ref().map_or(0, |key| key.id())
     }
 
-    fn is_outdated(&self) -> bool {
+    fn has_outdated_key(&self) -> bool {
         self.key_id() != self.config.key_id()
     }
 
-    fn held_bytes(&self) -> u64 {
-        self.held_bytes.get()
+    fn cached_bytes(&self) -> u64 {
+        self.cached_bytes.get()
     }
 
-    fn relieve(&mut self, held_bytes_max: u64) -> Result<(), Error> {
-        self.reopen_if_over(held_bytes_max).map(drop)
+    fn trim_cache(&mut self, cached_bytes_max: u64) -> Result<(), Error> {
+        self.reopen_if_over(cached_bytes_max).map(drop)
     }
 
     fn size_on_disk(&self) -> Result<u64, Error> {
-        bytes_below(&self.config.dir)
+        dir_size_bytes(&self.config.dir)
     }
 }
 
-impl Drop for SledEngine {
+impl Drop for SledBackend {
     fn drop(&mut self) {
         let Some(db) = self.db.take() else { return };
-        if self.failed.get() || (self.pending.get() && self.check_room(0).is_err()) {
+        if self.poisoned.get() || (self.dirty.get() && self.check_free_space(0).is_err()) {
             // Dropping it would flush, and after a failure that waits for ever.
             mem::forget(db);
-        } else if let Err(error) = guard("close", || {
+        } else if let Err(error) = catch_panic("close", || {
             drop(db);
             Ok(())
         }) {
@@ -869,19 +883,20 @@ impl Drop for SledEngine {
     }
 }
 
-fn passed_bytes_max() -> u64 {
-    PASSED_BYTES_MAX.min(memory_budget::CHECKPOINT.bytes() as u64)
+fn scan_cache_bytes_max() -> u64 {
+    SCAN_CACHE_BYTES_MAX.min(memory_budget::CHECKPOINT.bytes() as u64)
 }
 
 /// What sled may hold with so many entries, where a small store may hold `bytes`.
-fn step_bytes(bytes: u64, entries: u64) -> u64 {
+fn scaled_cache_limit(bytes: u64, entries: u64) -> u64 {
     if entries <= SMALL_ENTRIES_MAX {
         return bytes;
     }
-    let (limit, used) = (mmap::memory_bytes(), mmap::Resident::now().map_or(0, |resident| resident.own_bytes));
-    let spare = (limit - memory_budget::RESERVE.of(limit)).saturating_sub(used);
-    let most = memory_budget::LARGE_CHECKPOINT.of(limit).min(spare / SPARE_ONE_IN);
-    (bytes.saturating_mul(entries) / SMALL_ENTRIES_MAX).min(most).max(bytes)
+    let (limit, used) =
+        (mmap::memory_limit_bytes(), mmap::ResidentSet::current().map_or(0, |resident| resident.anon_bytes));
+    let spare = (limit - memory_budget::RESERVE.for_limit(limit)).saturating_sub(used);
+    let cap = memory_budget::LARGE_CHECKPOINT.for_limit(limit).min(spare / FREE_MEMORY_DIVISOR);
+    (bytes.saturating_mul(entries) / SMALL_ENTRIES_MAX).min(cap).max(bytes)
 }
 
 fn sled_dir(dir: &Path, generation: u32) -> PathBuf {
@@ -897,13 +912,13 @@ fn process_bytes_read() -> u64 {
 }
 
 /// Whether the file system of a store has room for so many bytes more. If need be, stores that were set aside make it.
-fn check_room(dir: &Path, bytes: u64) -> Result<(), Error> {
-    let needed = ROOM_BYTES_MIN + 2 * bytes;
+fn check_free_space(dir: &Path, bytes: u64) -> Result<(), Error> {
+    let needed = FREE_BYTES_MIN + 2 * bytes;
     let free = || -> Result<u64, Error> {
-        let space = RealDisk.space(dir).map_err(io("read the free space of", dir))?;
+        let space = RealDisk.space(dir).map_err(io_error("read the free space of", dir))?;
         Ok(space.map_or(u64::MAX, |space| space.free_bytes))
     };
-    if free()? >= needed || (discard_set_aside(dir) && free()? >= needed) {
+    if free()? >= needed || (discard_quarantined(dir) && free()? >= needed) {
         return Ok(());
     }
     Err(Error::NoRoom { path: dir.to_owned(), free: free()?, needed })
@@ -915,71 +930,71 @@ fn open_db(sled_dir: &Path, cache_bytes: usize) -> Result<Db, Error> {
         .flush_every_ms(None)
         .cache_capacity_bytes(cache_bytes)
         .zstd_compression_level(ZSTD_LEVEL);
-    let mut tries = 1;
+    let mut attempts = 1;
     loop {
         match options.open() {
-            Err(error) if error.kind() == ErrorKind::WouldBlock && tries < LOCK_TRIES => {
-                tries += 1;
-                thread::sleep(LOCK_PAUSE);
+            Err(error) if error.kind() == ErrorKind::WouldBlock && attempts < LOCK_ATTEMPTS => {
+                attempts += 1;
+                thread::sleep(LOCK_RETRY_DELAY);
             }
-            other => return other.map_err(io("open", sled_dir)),
+            other => return other.map_err(io_error("open", sled_dir)),
         }
     }
 }
 
 /// Turns a panic into an error, as the library below panics on what it does not expect.
-fn guard<T>(what: &'static str, run: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+fn catch_panic<T>(operation: &'static str, run: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
     let panicked = |payload: Box<dyn Any + Send>| {
         let text = payload.downcast_ref::<&str>().map(|text| (*text).to_owned());
         let message = text.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_default();
-        Error::Panicked { what, message }
+        Error::Panicked { what: operation, message }
     };
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|payload| Err(panicked(payload)))
 }
 
-fn piece_key(key: &[u8], number: u32) -> Vec<u8> {
+fn chunk_key(key: &[u8], number: u32) -> Vec<u8> {
     [&RESERVED[..], b"c", key, &number.to_be_bytes()].concat()
 }
 
 /// The entry of a value: the value, or how long it is in pieces.
-fn entry_of(value: &[u8]) -> Vec<u8> {
-    let mut entry = Vec::with_capacity(1 + value.len().min(PIECE_BYTES));
-    if value.len() <= PIECE_BYTES {
-        entry.push(WHOLE);
+fn encode_entry(value: &[u8]) -> Vec<u8> {
+    let mut entry = Vec::with_capacity(1 + value.len().min(CHUNK_BYTES));
+    if value.len() <= CHUNK_BYTES {
+        entry.push(TAG_INLINE);
         entry.extend_from_slice(value);
     } else {
-        entry.push(PIECES);
+        entry.push(TAG_CHUNKED);
         entry.extend_from_slice(&(value.len() as u64).to_le_bytes());
     }
     entry
 }
 
 /// The pieces of a value; none of one that is kept whole.
-fn pieces(value: &[u8]) -> impl Iterator<Item = &[u8]> {
-    value.chunks(PIECE_BYTES).filter(|_| value.len() > PIECE_BYTES)
+fn split_chunks(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    value.chunks(CHUNK_BYTES).filter(|_| value.len() > CHUNK_BYTES)
 }
 
 /// How many pieces an entry's value has.
-fn pieces_of(entry: &[u8]) -> Result<u32, String> {
+fn chunk_count(entry: &[u8]) -> Result<u32, String> {
     let bytes = match entry {
-        [WHOLE, ..] => return Ok(0),
-        [STORED, place @ ..] if place.len() == STORED_BYTES => return Ok(0),
-        [PIECES, bytes @ ..] => <[u8; 8]>::try_from(bytes).ok().map(u64::from_le_bytes),
+        [TAG_INLINE, ..] => return Ok(0),
+        [TAG_BLOB, blob @ ..] if blob.len() == BLOB_REF_BYTES => return Ok(0),
+        [TAG_CHUNKED, bytes @ ..] => <[u8; 8]>::try_from(bytes).ok().map(u64::from_le_bytes),
         _ => None,
     };
-    let pieces = bytes.and_then(|bytes| u32::try_from(bytes.div_ceil(PIECE_BYTES as u64)).ok());
-    pieces.ok_or_else(|| "an entry that is neither whole nor in pieces".to_owned())
+    let chunks = bytes.and_then(|bytes| u32::try_from(bytes.div_ceil(CHUNK_BYTES as u64)).ok());
+    chunks.ok_or_else(|| "an entry that is neither whole nor in pieces".to_owned())
 }
 
 /// Whether there is no store yet: no directory, an empty one, or one that a killed process has not finished; what is in
 /// that is removed.
 fn is_absent(dir: &Path) -> Result<bool, Error> {
-    await_maker(&dir.join(UNFINISHED))?;
+    wait_for_creation(&dir.join(UNFINISHED))?;
     match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
         Ok(true) => Ok(true),
         Ok(false) if planted(Mutant::UnfinishedIsBad) => Ok(false),
         Ok(false) if dir.join(UNFINISHED).exists() && !dir.join(manifest::MANIFEST).exists() => {
-            fs::remove_dir_all(dir).map_err(io("remove", dir))?;
+            fs::remove_dir_all(dir).map_err(io_error("remove", dir))?;
             Ok(true)
         }
         Ok(false) => Ok(false),
@@ -989,15 +1004,15 @@ fn is_absent(dir: &Path) -> Result<bool, Error> {
 }
 
 /// Waits while a store is made: a member that was killed within this process may have a thread that is still at it.
-fn await_maker(unfinished: &Path) -> Result<(), Error> {
+fn wait_for_creation(unfinished: &Path) -> Result<(), Error> {
     let Ok(file) = fs::File::open(unfinished) else { return Ok(()) };
-    for _ in 0..LOCK_TRIES {
+    for _ in 0..LOCK_ATTEMPTS {
         if file.try_lock().is_ok() {
             return Ok(());
         }
-        thread::sleep(LOCK_PAUSE);
+        thread::sleep(LOCK_RETRY_DELAY);
     }
-    Err(io("lock", unfinished)(ErrorKind::WouldBlock.into()))
+    Err(io_error("lock", unfinished)(ErrorKind::WouldBlock.into()))
 }
 
 /// A store whose process died between writing the metadata snapshot and making the next log has a snapshot and no log.
@@ -1006,11 +1021,11 @@ fn await_maker(unfinished: &Path) -> Result<(), Error> {
 /// # Errors
 /// [`Error::Corrupt`] if the snapshot or a log after it is missing. sled would open such a store
 /// without some of its leaves, and then spin on the first lookup.
-fn mend_metadata(sled_dir: &Path) -> Result<(), Error> {
+fn repair_metadata(sled_dir: &Path) -> Result<(), Error> {
     let dir = sled_dir.join("metadata");
     let (mut snapshot, mut logs) = (None, Vec::new());
-    for entry in fs::read_dir(&dir).map_err(io("list", &dir))? {
-        let name = entry.map_err(io("list", &dir))?.file_name();
+    for entry in fs::read_dir(&dir).map_err(io_error("list", &dir))? {
+        let name = entry.map_err(io_error("list", &dir))?.file_name();
         let number = |prefix: &str| {
             let hex = name.to_str()?.strip_prefix(prefix)?;
             u64::from_str_radix(hex, 16).ok()
@@ -1026,16 +1041,16 @@ fn mend_metadata(sled_dir: &Path) -> Result<(), Error> {
     }
     if let Some(number) = snapshot.filter(|_| logs.is_empty()) {
         let path = dir.join(format!("log_{:016x}", number + 1));
-        fs::File::create(&path).map_err(io("create", &path))?;
+        fs::File::create(&path).map_err(io_error("create", &path))?;
         sync_dir(&dir)?;
     }
     Ok(())
 }
 
 /// Whether an error says nothing about the store's bytes.
-fn is_machines_fault(error: &Error) -> bool {
+fn is_environment_error(error: &Error) -> bool {
     match error {
-        Error::Io { source, .. } if is_passing(source) => true,
+        Error::Io { source, .. } if is_transient(source) => true,
         Error::Io { source, .. } => matches!(
             source.kind(),
             ErrorKind::PermissionDenied

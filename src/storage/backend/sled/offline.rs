@@ -13,9 +13,9 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use super::SledEngine;
-use super::blob_refs::VALUES_DIR;
-use crate::storage::fs::{PAGE_BYTES, is_passing};
+use super::SledBackend;
+use super::blob_refs::BLOB_DIR;
+use crate::storage::fs::{PAGE_BYTES, is_transient};
 
 const APPLIED: &str = "APPLIED";
 /// Bytes of a file that are copied at a time.
@@ -32,7 +32,7 @@ pub fn write_applied(dir: &Path, index: u64) -> io::Result<()> {
     file.write_all_at(&encode(index), 0)
 }
 
-impl SledEngine {
+impl SledBackend {
     /// The last WAL entry that the store in `dir` probably holds; `None` without a readable hint.
     pub fn applied_hint(dir: &Path) -> Option<u64> {
         let bytes = fs::read(dir.join(APPLIED)).ok()?;
@@ -53,7 +53,7 @@ impl SledEngine {
 
 fn copy_dir(from: &Path, to: &Path, bytes_left: &mut u64) -> io::Result<()> {
     fs::create_dir(to)?;
-    let has_blobs = from.ends_with(VALUES_DIR);
+    let has_blobs = from.ends_with(BLOB_DIR);
     for entry in unless_corrupt(fs::read_dir(from))?.into_iter().flatten() {
         let Some(entry) = unless_corrupt(entry)? else { break };
         let (from, to) = (entry.path(), to.join(entry.file_name()));
@@ -72,24 +72,24 @@ fn copy_dir(from: &Path, to: &Path, bytes_left: &mut u64) -> io::Result<()> {
 
 fn unless_corrupt<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
-        Err(error) if is_passing(&error) || error.kind() == io::ErrorKind::PermissionDenied => Err(error),
+        Err(error) if is_transient(&error) || error.kind() == io::ErrorKind::PermissionDenied => Err(error),
         result => Ok(result.ok()),
     }
 }
 
 fn copy_file(from: &fs::File, to: &fs::File, bytes: u64) -> io::Result<()> {
-    let (mut at, mut buffer) = (0, vec![0; bytes.min(COPY_BYTES as u64) as usize]);
-    while at < bytes {
-        let part = &mut buffer[..(bytes - at).min(COPY_BYTES as u64) as usize];
-        if from.read_exact_at(part, at).is_err() {
-            for (offset, page) in (at..).step_by(PAGE_BYTES).zip(part.chunks_mut(PAGE_BYTES)) {
+    let (mut position, mut buffer) = (0, vec![0; bytes.min(COPY_BYTES as u64) as usize]);
+    while position < bytes {
+        let chunk = &mut buffer[..(bytes - position).min(COPY_BYTES as u64) as usize];
+        if from.read_exact_at(chunk, position).is_err() {
+            for (offset, page) in (position..).step_by(PAGE_BYTES).zip(chunk.chunks_mut(PAGE_BYTES)) {
                 if from.read_exact_at(page, offset).is_err() {
                     page.fill(0);
                 }
             }
         }
-        to.write_all_at(part, at)?;
-        at += part.len() as u64;
+        to.write_all_at(chunk, position)?;
+        position += chunk.len() as u64;
     }
     Ok(())
 }
@@ -99,29 +99,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hint_has_a_stable_format_and_a_corrupt_one_is_ignored() {
+    fn hint_format_is_stable_and_corrupt_hint_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(SledEngine::applied_hint(dir.path()), None);
+        assert_eq!(SledBackend::applied_hint(dir.path()), None);
         write_applied(dir.path(), 300).unwrap();
         let path = dir.path().join(APPLIED);
         assert_eq!(fs::read(&path).unwrap(), b"\x2c\x01\x00\x00\x00\x00\x00\x00\xc4\xa3\x8c\x6d");
-        assert_eq!(SledEngine::applied_hint(dir.path()), Some(300));
+        assert_eq!(SledBackend::applied_hint(dir.path()), Some(300));
         fs::write(&path, [&[1][..], &encode(300)[1..]].concat()).unwrap();
-        assert_eq!(SledEngine::applied_hint(dir.path()), None);
+        assert_eq!(SledBackend::applied_hint(dir.path()), None);
     }
 
     #[test]
-    fn a_copy_links_blob_files_and_respects_its_limit() {
+    fn copy_links_blob_files_and_respects_size_limit() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
-        fs::create_dir_all(path("from").join(VALUES_DIR)).unwrap();
+        fs::create_dir_all(path("from").join(BLOB_DIR)).unwrap();
         fs::write(path("from/slab"), "four").unwrap();
-        fs::write(path("from").join(VALUES_DIR).join("1"), "not counted").unwrap();
-        let error = SledEngine::copy(&path("from"), &path("small"), 3).unwrap_err();
+        fs::write(path("from").join(BLOB_DIR).join("1"), "not counted").unwrap();
+        let error = SledBackend::copy(&path("from"), &path("small"), 3).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
-        SledEngine::copy(&path("from"), &path("to"), 4).unwrap();
+        SledBackend::copy(&path("from"), &path("to"), 4).unwrap();
         assert_eq!(fs::read(path("to/slab")).unwrap(), b"four");
-        let blob = path("to").join(VALUES_DIR).join("1");
+        let blob = path("to").join(BLOB_DIR).join("1");
         assert!(blob.is_symlink() && fs::read(blob).unwrap() == b"not counted");
     }
 }

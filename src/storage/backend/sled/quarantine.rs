@@ -10,27 +10,27 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::blob_refs::VALUES_DIR;
+use super::blob_refs::BLOB_DIR;
 use super::manifest::{self, Manifest};
-use super::sync::{io, sync_dir};
+use super::sync::{io_error, sync_dir};
 use super::{SLED_DIR, sled_dir};
 use crate::storage::backend::Error;
 
 /// Directories set aside that stay for whoever wants to look; older ones are removed.
-const SET_ASIDE_KEPT: u32 = 3;
-const ASIDE: &str = ".bad-";
+const QUARANTINED_MAX: u32 = 3;
+const QUARANTINE_SUFFIX: &str = ".bad-";
 /// How often a lock is tried before it counts as held for ever.
-const HELD_TRIES: u32 = 20;
+const LOCK_PROBES: u32 = 20;
 
 /// Whether a failed store in this process, for no other one opens the directory, holds the lock of the current
 /// generation. One that was closed lets go a moment later.
-pub fn is_held(dir: &Path) -> bool {
+pub fn is_lock_leaked(dir: &Path) -> bool {
     let Ok(manifest) = manifest::read(dir) else { return false };
     let Ok(current) = fs::File::open(sled_dir(dir, manifest.generation)) else { return false };
-    (0..HELD_TRIES).all(|_| {
+    (0..LOCK_PROBES).all(|_| {
         let is_held = flock(&current, FlockOperation::NonBlockingLockExclusive).is_err();
         if is_held {
-            std::thread::sleep(super::LOCK_PAUSE);
+            std::thread::sleep(super::LOCK_RETRY_DELAY);
         }
         is_held
     })
@@ -40,36 +40,36 @@ pub fn is_held(dir: &Path) -> bool {
 ///
 /// # Errors
 /// The disk's; the store is then as it was, or has both.
-pub fn succeed(dir: &Path) -> Result<(), Error> {
-    let Manifest { generation, seal, key } = manifest::read(dir)?;
+pub fn advance_generation(dir: &Path) -> Result<(), Error> {
+    let Manifest { generation, checksum, key_id } = manifest::read(dir)?;
     let next = last_generation(dir)? + 1;
     link_all(&sled_dir(dir, generation), &sled_dir(dir, next))?;
     sync_dir(dir)?;
-    manifest::write(dir, &Manifest { generation: next, seal, key })?;
-    remove_generations_but(dir, next);
+    manifest::write(dir, &Manifest { generation: next, checksum, key_id })?;
+    remove_other_generations(dir, next);
     Ok(())
 }
 
 fn link_all(from: &Path, to: &Path) -> Result<(), Error> {
-    fs::create_dir(to).map_err(io("create", to))?;
-    for entry in fs::read_dir(from).map_err(io("list", from))? {
-        let path = entry.map_err(io("list", from))?.path();
+    fs::create_dir(to).map_err(io_error("create", to))?;
+    for entry in fs::read_dir(from).map_err(io_error("list", from))? {
+        let path = entry.map_err(io_error("list", from))?.path();
         let Some(name) = path.file_name() else { continue };
         let link = to.join(name);
         if path.is_dir() {
             link_all(&path, &link)?;
         } else {
-            fs::hard_link(&path, &link).map_err(io("link", &path))?;
+            fs::hard_link(&path, &link).map_err(io_error("link", &path))?;
         }
     }
     sync_dir(to)
 }
 
 /// Removes what a killed process has left of other generations than the one in the manifest.
-pub fn remove_generations_but(dir: &Path, current: u32) {
+pub fn remove_other_generations(dir: &Path, current: u32) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.flatten() {
-        if generation_of(&entry.file_name()).is_some_and(|generation| generation != current)
+        if parse_generation(&entry.file_name()).is_some_and(|generation| generation != current)
             && let Err(error) = fs::remove_dir_all(entry.path())
         {
             tracing::warn!(%error, path = %entry.path().display(), "an old part of the checkpoint stays");
@@ -77,16 +77,16 @@ pub fn remove_generations_but(dir: &Path, current: u32) {
     }
 }
 
-fn generation_of(name: &std::ffi::OsStr) -> Option<u32> {
+fn parse_generation(name: &std::ffi::OsStr) -> Option<u32> {
     name.to_str()?.strip_prefix(SLED_DIR)?.strip_prefix('-')?.parse().ok()
 }
 
 /// The greatest generation that has files in the directory; 0 when none has.
 fn last_generation(dir: &Path) -> Result<u32, Error> {
     let mut last = 0;
-    for entry in fs::read_dir(dir).map_err(io("list", dir))? {
-        let name = entry.map_err(io("list", dir))?.file_name();
-        last = last.max(generation_of(&name).unwrap_or(0));
+    for entry in fs::read_dir(dir).map_err(io_error("list", dir))? {
+        let name = entry.map_err(io_error("list", dir))?.file_name();
+        last = last.max(parse_generation(&name).unwrap_or(0));
     }
     Ok(last)
 }
@@ -95,50 +95,52 @@ fn last_generation(dir: &Path) -> Result<u32, Error> {
 ///
 /// # Errors
 /// The disk's.
-pub fn set_aside(dir: &Path) -> Result<(PathBuf, u32), Error> {
+pub fn quarantine(dir: &Path) -> Result<(PathBuf, u32), Error> {
     let generation = last_generation(dir)? + 1;
-    let earlier = all_set_aside(dir);
+    let earlier = list_quarantined(dir);
     let number = earlier.last().map_or(0, |(number, _)| *number) + 1;
     let mut name = dir.as_os_str().to_owned();
-    name.push(format!("{ASIDE}{number}"));
+    name.push(format!("{QUARANTINE_SUFFIX}{number}"));
     let target = PathBuf::from(name);
-    fs::rename(dir, &target).map_err(io("rename", dir))?;
+    fs::rename(dir, &target).map_err(io_error("rename", dir))?;
     if let Some(parent) = target.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         sync_dir(parent)?;
     }
-    remove(earlier.iter().filter(|(earlier, _)| earlier + SET_ASIDE_KEPT <= number));
+    remove(earlier.iter().filter(|(earlier, _)| earlier + QUARANTINED_MAX <= number));
     Ok((target, generation))
 }
 
 /// Removes all stores that were set aside, for room; whether there were any.
-pub fn discard_set_aside(dir: &Path) -> bool {
-    let all = all_set_aside(dir);
-    remove(all.iter());
-    !all.is_empty()
+pub fn discard_quarantined(dir: &Path) -> bool {
+    let quarantined = list_quarantined(dir);
+    remove(quarantined.iter());
+    !quarantined.is_empty()
 }
 
 /// Removes stores that were set aside and have another key than this.
-pub fn discard_outdated(dir: &Path, key: u64) {
-    let all = all_set_aside(dir);
-    remove(all.iter().filter(|(_, path)| manifest::read(path).map_or(0, |manifest| manifest.key) != key));
+pub fn discard_outdated(dir: &Path, key_id: u64) {
+    let quarantined = list_quarantined(dir);
+    remove(quarantined.iter().filter(|(_, path)| manifest::read(path).map_or(0, |manifest| manifest.key_id) != key_id));
 }
 
 /// Numbers and paths, ascending.
-fn all_set_aside(dir: &Path) -> Vec<(u32, PathBuf)> {
+fn list_quarantined(dir: &Path) -> Vec<(u32, PathBuf)> {
     let (Some(parent), Some(name)) = (dir.parent(), dir.file_name().and_then(|name| name.to_str())) else {
         return Vec::new();
     };
     let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-    let number = |other: &std::ffi::OsStr| other.to_str()?.strip_prefix(name)?.strip_prefix(ASIDE)?.parse().ok();
+    let number =
+        |other: &std::ffi::OsStr| other.to_str()?.strip_prefix(name)?.strip_prefix(QUARANTINE_SUFFIX)?.parse().ok();
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
-    let mut all: Vec<_> = entries.filter_map(|entry| Some((number(&entry.file_name())?, entry.path()))).collect();
-    all.sort();
-    all
+    let mut quarantined: Vec<_> =
+        entries.filter_map(|entry| Some((number(&entry.file_name())?, entry.path()))).collect();
+    quarantined.sort();
+    quarantined
 }
 
-fn remove<'a>(aside: impl Iterator<Item = &'a (u32, PathBuf)>) {
-    for (_, path) in aside {
-        empty_files(path);
+fn remove<'a>(quarantined: impl Iterator<Item = &'a (u32, PathBuf)>) {
+    for (_, path) in quarantined {
+        truncate_files(path);
         match fs::remove_dir_all(path) {
             Ok(()) => tracing::info!(path = %path.display(), "a store that was set aside is removed"),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -148,15 +150,15 @@ fn remove<'a>(aside: impl Iterator<Item = &'a (u32, PathBuf)>) {
 }
 
 /// A failed store that is still in memory has the files open: their space is free only when they are cut.
-fn empty_files(dir: &Path) {
+fn truncate_files(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
-        if entry.file_name() == VALUES_DIR {
+        if entry.file_name() == BLOB_DIR {
             // Whoever has these files mapped still reads them.
             continue;
         }
         if path.is_dir() {
-            empty_files(&path);
+            truncate_files(&path);
         } else if let Err(error) = fs::File::create(&path) {
             tracing::debug!(%error, path = %path.display(), "not cut");
         }

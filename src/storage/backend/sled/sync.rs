@@ -14,8 +14,8 @@ use std::path::Path;
 use crate::storage::backend::Error;
 
 /// Makes the `map_err` of a file operation.
-pub fn io<'a>(what: &'static str, path: &'a Path) -> impl Fn(std_io::Error) -> Error + 'a {
-    move |source| Error::Io { what, path: path.to_owned(), source }
+pub fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl Fn(std_io::Error) -> Error + 'a {
+    move |source| Error::Io { what: operation, path: path.to_owned(), source }
 }
 
 /// Makes the names in a directory durable.
@@ -23,7 +23,7 @@ pub fn io<'a>(what: &'static str, path: &'a Path) -> impl Fn(std_io::Error) -> E
 /// # Errors
 /// [`Error::Io`]
 pub fn sync_dir(dir: &Path) -> Result<(), Error> {
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(io("sync", dir))
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", dir))
 }
 
 /// Syncs the files and directories of a tree. Empty files are left alone: sled makes one for each of its 78 page sizes and does not miss
@@ -32,13 +32,15 @@ pub fn sync_dir(dir: &Path) -> Result<(), Error> {
 /// # Errors
 /// [`Error::Io`]; nothing may be trusted to be durable then.
 pub fn sync_tree(dir: &Path) -> Result<(), Error> {
-    for entry in fs::read_dir(dir).map_err(io("list", dir))? {
-        let path = entry.map_err(io("list", dir))?.path();
-        let Some(meta) = unless_gone(fs::symlink_metadata(&path)).map_err(io("stat", &path))? else { continue };
+    for entry in fs::read_dir(dir).map_err(io_error("list", dir))? {
+        let path = entry.map_err(io_error("list", dir))?.path();
+        let Some(meta) = ignore_not_found(fs::symlink_metadata(&path)).map_err(io_error("stat", &path))? else {
+            continue;
+        };
         if meta.is_dir() {
             sync_tree(&path)?;
         } else if meta.is_file() && meta.len() > 0 {
-            unless_gone(File::open(&path).and_then(|file| file.sync_all())).map_err(io("sync", &path))?;
+            ignore_not_found(File::open(&path).and_then(|file| file.sync_all())).map_err(io_error("sync", &path))?;
         }
     }
     sync_dir(dir)
@@ -48,12 +50,12 @@ pub fn sync_tree(dir: &Path) -> Result<(), Error> {
 ///
 /// # Errors
 /// [`Error::Io`]
-pub fn bytes_below(dir: &Path) -> Result<u64, Error> {
+pub fn dir_size_bytes(dir: &Path) -> Result<u64, Error> {
     let mut bytes = 0;
-    for entry in fs::read_dir(dir).map_err(io("list", dir))? {
-        let path = entry.map_err(io("list", dir))?.path();
-        match unless_gone(fs::symlink_metadata(&path)).map_err(io("stat", &path))? {
-            Some(meta) if meta.is_dir() => bytes += bytes_below(&path)?,
+    for entry in fs::read_dir(dir).map_err(io_error("list", dir))? {
+        let path = entry.map_err(io_error("list", dir))?.path();
+        match ignore_not_found(fs::symlink_metadata(&path)).map_err(io_error("stat", &path))? {
+            Some(meta) if meta.is_dir() => bytes += dir_size_bytes(&path)?,
             Some(meta) => bytes += meta.len(),
             None => {}
         }
@@ -61,7 +63,7 @@ pub fn bytes_below(dir: &Path) -> Result<u64, Error> {
     Ok(bytes)
 }
 
-fn unless_gone<T>(result: std_io::Result<T>) -> std_io::Result<Option<T>> {
+fn ignore_not_found<T>(result: std_io::Result<T>) -> std_io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

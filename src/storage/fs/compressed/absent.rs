@@ -11,7 +11,7 @@ const MAGIC: &[u8; 8] = b"kelsonzs";
 ///
 /// # Errors
 /// None.
-pub fn write(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
+pub fn writer(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
     Ok(file)
 }
 
@@ -19,19 +19,19 @@ pub fn write(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
 ///
 /// # Errors
 /// None.
-pub fn bytes_of(text: &[u8]) -> io::Result<usize> {
-    Ok(text.len())
+pub fn compressed_len(data: &[u8]) -> io::Result<usize> {
+    Ok(data.len())
 }
 
 /// The file itself, if it is not compressed.
 ///
 /// # Errors
 /// The disk's.
-pub fn read(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
-    let mut head = [0; MAGIC.len()];
-    let read = file.read_at(0, &mut head)?;
-    match head[..read] == *MAGIC {
-        true => Err(io::Error::new(io::ErrorKind::Unsupported, crate::config::left_out("compressed snapshots"))),
+pub fn reader(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
+    let mut header = [0; MAGIC.len()];
+    let reader = file.read_at(0, &mut header)?;
+    match header[..reader] == *MAGIC {
+        true => Err(io::Error::new(io::ErrorKind::Unsupported, crate::config::missing_feature("compressed snapshots"))),
         false => Ok(file),
     }
 }

@@ -16,142 +16,142 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use zstd::stream::raw::CParameter;
 
-use super::{File, Map};
+use super::{File, Mapping};
 
 const MAGIC: &[u8; 8] = b"kelsonzs";
 const FORMAT: u32 = 1;
-const HEAD_BYTES: usize = MAGIC.len() + 4;
-const PIECE_BYTES: usize = 1 << 20;
+const HEADER_BYTES: usize = MAGIC.len() + 4;
+const CHUNK_BYTES: usize = 1 << 20;
 /// No piece takes so much in the file.
-const FRAME_BYTES_MAX: u64 = 2 * PIECE_BYTES as u64;
-const NUMBER_BYTES: usize = 8;
+const FRAME_BYTES_MAX: u64 = 2 * CHUNK_BYTES as u64;
+const U64_BYTES: usize = 8;
 const CRC_BYTES: usize = 4;
 /// The quickest of zstd's usual levels.
 const LEVEL: i32 = 1;
 /// Pieces that a reader keeps at hand: in an image a branch lies behind the leaves that it leads to.
-const RECENT_MAX: usize = 2;
+const CACHED_CHUNKS_MAX: usize = 2;
 
 /// Begins a compressed file in an empty one. It can be read, by others, once it was synced with all metadata, and takes nothing more then.
 ///
 /// # Errors
 /// The disk's.
-pub fn write(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
+pub fn writer(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
     file.write_at(0, &[&MAGIC[..], &FORMAT.to_le_bytes()].concat())?;
-    Ok(Arc::new(Writing { file, written: Mutex::default() }))
+    Ok(Arc::new(CompressedWriter { file, state: Mutex::default() }))
 }
 
 /// What a text that is no longer than a piece would take in a file.
 ///
 /// # Errors
 /// When there is no memory for it.
-pub fn bytes_of(text: &[u8]) -> io::Result<usize> {
-    compress(text).map(|frame| frame.len())
+pub fn compressed_len(data: &[u8]) -> io::Result<usize> {
+    compress(data).map(|frame| frame.len())
 }
 
-fn compress(piece: &[u8]) -> io::Result<Vec<u8>> {
+fn compress(chunk: &[u8]) -> io::Result<Vec<u8>> {
     let mut compressor = zstd::bulk::Compressor::new(LEVEL)?;
     // The versions of one object are much alike, and by itself this level looks back for half a piece.
-    compressor.set_parameter(CParameter::WindowLog(PIECE_BYTES.ilog2()))?;
-    compressor.compress(piece)
+    compressor.set_parameter(CParameter::WindowLog(CHUNK_BYTES.ilog2()))?;
+    compressor.compress(chunk)
 }
 
 /// What was written to a file, whether it is compressed or not.
 ///
 /// # Errors
 /// The disk's; [`io::ErrorKind::InvalidData`] when it is damaged, or of a later version.
-pub fn read(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
-    let mut head = [0; HEAD_BYTES];
-    let read = file.read_at(0, &mut head)?;
-    let Some(format) = head[..read].strip_prefix(MAGIC) else { return Ok(file) };
+pub fn reader(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
+    let mut header = [0; HEADER_BYTES];
+    let read = file.read_at(0, &mut header)?;
+    let Some(format) = header[..read].strip_prefix(MAGIC) else { return Ok(file) };
     if format != FORMAT.to_le_bytes() {
-        return Err(damaged());
+        return Err(corrupt());
     }
     let end = file.len()?;
-    let text_bytes_at = end.checked_sub((NUMBER_BYTES + CRC_BYTES) as u64).ok_or_else(damaged)?;
-    let mut text_bytes = [0; NUMBER_BYTES];
-    file.read_at(text_bytes_at, &mut text_bytes)?;
-    let text_bytes = u64::from_le_bytes(text_bytes);
-    let pieces = text_bytes.div_ceil(PIECE_BYTES as u64);
-    let ends_at = pieces.checked_mul(NUMBER_BYTES as u64).and_then(|bytes| text_bytes_at.checked_sub(bytes));
-    let ends_at = ends_at.filter(|at| *at >= HEAD_BYTES as u64).ok_or_else(damaged)?;
-    let mut index = vec![0; (end - ends_at) as usize];
-    let is_whole = file.read_at(ends_at, &mut index)? == index.len();
-    let (numbers, crc) = index.split_last_chunk::<CRC_BYTES>().ok_or_else(damaged)?;
-    if !is_whole || crc32fast::hash(numbers).to_le_bytes() != *crc {
-        return Err(damaged());
+    let trailer_offset = end.checked_sub((U64_BYTES + CRC_BYTES) as u64).ok_or_else(corrupt)?;
+    let mut data_bytes = [0; U64_BYTES];
+    file.read_at(trailer_offset, &mut data_bytes)?;
+    let data_bytes = u64::from_le_bytes(data_bytes);
+    let chunks = data_bytes.div_ceil(CHUNK_BYTES as u64);
+    let index_offset = chunks.checked_mul(U64_BYTES as u64).and_then(|bytes| trailer_offset.checked_sub(bytes));
+    let index_offset = index_offset.filter(|offset| *offset >= HEADER_BYTES as u64).ok_or_else(corrupt)?;
+    let mut index = vec![0; (end - index_offset) as usize];
+    let is_complete = file.read_at(index_offset, &mut index)? == index.len();
+    let (numbers, crc) = index.split_last_chunk::<CRC_BYTES>().ok_or_else(corrupt)?;
+    if !is_complete || crc32fast::hash(numbers).to_le_bytes() != *crc {
+        return Err(corrupt());
     }
-    let (numbers, _) = numbers.as_chunks::<NUMBER_BYTES>();
-    let ends = numbers.iter().take(pieces as usize).map(|end| u64::from_le_bytes(*end)).collect();
-    Ok(Arc::new(Reading { file, text_bytes, ends, recent: Mutex::default() }))
+    let (numbers, _) = numbers.as_chunks::<U64_BYTES>();
+    let ends = numbers.iter().take(chunks as usize).map(|end| u64::from_le_bytes(*end)).collect();
+    Ok(Arc::new(CompressedReader { file, data_bytes, ends, cache: Mutex::default() }))
 }
 
-fn damaged() -> io::Error {
+fn corrupt() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "a compressed file is not as it was written, or a newer kelson wrote it")
 }
 
 /// A file that is being written.
-struct Writing {
+struct CompressedWriter {
     file: Arc<dyn File>,
     /// Held while something is added, so that there is one writer at a time.
-    written: Mutex<Written>,
+    state: Mutex<WriterState>,
 }
 
 #[derive(Default)]
-struct Written {
-    text_bytes: u64,
+struct WriterState {
+    data_bytes: u64,
     /// The end of the text, which is not in the file yet.
-    piece: Vec<u8>,
+    chunk: Vec<u8>,
     ends: Vec<u64>,
     /// Nothing can be added any more.
-    is_whole: bool,
+    is_finished: bool,
 }
 
-impl Written {
+impl WriterState {
     /// Where the file ends so far.
     fn end(&self) -> u64 {
-        self.ends.last().copied().unwrap_or(HEAD_BYTES as u64)
+        self.ends.last().copied().unwrap_or(HEADER_BYTES as u64)
     }
 
-    fn put_piece(&mut self, file: &dyn File) -> io::Result<()> {
-        let frame = compress(&self.piece)?;
-        let at = self.end();
-        file.write_at(at, &frame)?;
-        self.ends.push(at + frame.len() as u64);
-        self.piece.clear();
+    fn flush_chunk(&mut self, file: &dyn File) -> io::Result<()> {
+        let frame = compress(&self.chunk)?;
+        let offset = self.end();
+        file.write_at(offset, &frame)?;
+        self.ends.push(offset + frame.len() as u64);
+        self.chunk.clear();
         Ok(())
     }
 
     fn finish(&mut self, file: &dyn File) -> io::Result<()> {
-        if !self.piece.is_empty() {
-            self.put_piece(file)?;
+        if !self.chunk.is_empty() {
+            self.flush_chunk(file)?;
         }
-        let numbers = self.ends.iter().chain([&self.text_bytes]);
+        let numbers = self.ends.iter().chain([&self.data_bytes]);
         let mut index: Vec<u8> = numbers.flat_map(|number| number.to_le_bytes()).collect();
         index.extend_from_slice(&crc32fast::hash(&index).to_le_bytes());
         file.write_at(self.end(), &index)?;
-        self.is_whole = true;
+        self.is_finished = true;
         Ok(())
     }
 }
 
-impl File for Writing {
+impl File for CompressedWriter {
     fn read_at(&self, _offset: u64, _buffer: &mut [u8]) -> io::Result<usize> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
     fn write_at(&self, offset: u64, mut bytes: &[u8]) -> io::Result<()> {
-        let mut written = self.written.lock();
-        if offset != written.text_bytes || written.is_whole {
+        let mut state = self.state.lock();
+        if offset != state.data_bytes || state.is_finished {
             let reason = "a compressed file is written once, from its start to its end";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
         }
         while !bytes.is_empty() {
-            if written.piece.len() == PIECE_BYTES {
-                written.put_piece(&*self.file)?;
+            if state.chunk.len() == CHUNK_BYTES {
+                state.flush_chunk(&*self.file)?;
             }
-            let (part, rest) = bytes.split_at(bytes.len().min(PIECE_BYTES - written.piece.len()));
-            written.piece.extend_from_slice(part);
-            written.text_bytes += part.len() as u64;
+            let (part, rest) = bytes.split_at(bytes.len().min(CHUNK_BYTES - state.chunk.len()));
+            state.chunk.extend_from_slice(part);
+            state.data_bytes += part.len() as u64;
             bytes = rest;
         }
         Ok(())
@@ -171,66 +171,66 @@ impl File for Writing {
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        let mut written = self.written.lock();
-        if !written.is_whole {
-            written.finish(&*self.file)?;
+        let mut state = self.state.lock();
+        if !state.is_finished {
+            state.finish(&*self.file)?;
         }
         self.file.sync_all()
     }
 
-    fn map(&self) -> io::Result<Arc<dyn Map>> {
+    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.written.lock().text_bytes)
+        Ok(self.state.lock().data_bytes)
     }
 }
 
 /// A file that is whole.
-struct Reading {
+struct CompressedReader {
     file: Arc<dyn File>,
-    text_bytes: u64,
+    data_bytes: u64,
     /// As many as there are pieces.
     ends: Vec<u64>,
     /// The pieces that were looked at last, the latest first.
-    recent: Mutex<VecDeque<(usize, Vec<u8>)>>,
+    cache: Mutex<VecDeque<(usize, Vec<u8>)>>,
 }
 
-impl Reading {
+impl CompressedReader {
     /// Makes a piece the latest of the recent ones.
-    fn load<'a>(&self, recent: &'a mut VecDeque<(usize, Vec<u8>)>, number: usize) -> io::Result<&'a [u8]> {
-        let place = recent.iter().position(|(found, _)| *found == number);
-        let piece = match place.and_then(|place| recent.remove(place)) {
-            Some(piece) => piece,
+    fn load<'a>(&self, cache: &'a mut VecDeque<(usize, Vec<u8>)>, number: usize) -> io::Result<&'a [u8]> {
+        let position = cache.iter().position(|(cached, _)| *cached == number);
+        let chunk = match position.and_then(|position| cache.remove(position)) {
+            Some(chunk) => chunk,
             None => (number, self.decompress(number)?),
         };
-        recent.truncate(RECENT_MAX - 1);
-        recent.push_front(piece);
-        Ok(&recent[0].1)
+        cache.truncate(CACHED_CHUNKS_MAX - 1);
+        cache.push_front(chunk);
+        Ok(&cache[0].1)
     }
 
     /// A piece, which is as long as it must be.
     fn decompress(&self, number: usize) -> io::Result<Vec<u8>> {
-        let from = number.checked_sub(1).map_or(HEAD_BYTES as u64, |before| self.ends[before]);
+        let from = number.checked_sub(1).map_or(HEADER_BYTES as u64, |previous| self.ends[previous]);
         let frame_bytes = self.ends[number].checked_sub(from).filter(|bytes| *bytes <= FRAME_BYTES_MAX);
-        let mut frame = vec![0; frame_bytes.ok_or_else(damaged)? as usize];
+        let mut frame = vec![0; frame_bytes.ok_or_else(corrupt)? as usize];
         let read = self.file.read_at(from, &mut frame)?;
-        let piece = zstd::bulk::decompress(&frame[..read], PIECE_BYTES).map_err(|_| damaged())?;
-        let expected = (self.text_bytes - (number * PIECE_BYTES) as u64).min(PIECE_BYTES as u64);
-        if piece.len() as u64 == expected { Ok(piece) } else { Err(damaged()) }
+        let chunk = zstd::bulk::decompress(&frame[..read], CHUNK_BYTES).map_err(|_| corrupt())?;
+        let expected = (self.data_bytes - (number * CHUNK_BYTES) as u64).min(CHUNK_BYTES as u64);
+        if chunk.len() as u64 == expected { Ok(chunk) } else { Err(corrupt()) }
     }
 }
 
-impl File for Reading {
+impl File for CompressedReader {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.text_bytes.saturating_sub(offset).min(buffer.len() as u64) as usize;
-        let mut recent = self.recent.lock();
+        let bytes = self.data_bytes.saturating_sub(offset).min(buffer.len() as u64) as usize;
+        let mut cache = self.cache.lock();
         let mut read = 0;
         while read < bytes {
-            let at = offset + read as u64;
-            let piece = self.load(&mut recent, (at / PIECE_BYTES as u64) as usize)?;
-            let rest = &piece[(at % PIECE_BYTES as u64) as usize..];
+            let position = offset + read as u64;
+            let chunk = self.load(&mut cache, (position / CHUNK_BYTES as u64) as usize)?;
+            let rest = &chunk[(position % CHUNK_BYTES as u64) as usize..];
             let part = rest.len().min(bytes - read);
             buffer[read..read + part].copy_from_slice(&rest[..part]);
             read += part;
@@ -258,12 +258,12 @@ impl File for Reading {
         self.file.sync_all()
     }
 
-    fn map(&self) -> io::Result<Arc<dyn Map>> {
+    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.text_bytes)
+        Ok(self.data_bytes)
     }
 }
 
@@ -272,87 +272,90 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::storage::fs::{Disk, Open, SimDisk};
+    use crate::storage::fs::{Disk, OpenMode, SimDisk};
 
     const PATH: &str = "/file";
 
     /// It is long and says little.
-    fn text(bytes: usize) -> Vec<u8> {
-        (0..bytes).map(|at| (at / 5000) as u8).collect()
+    fn compressible_data(bytes: usize) -> Vec<u8> {
+        (0..bytes).map(|offset| (offset / 5000) as u8).collect()
     }
 
-    fn put(disk: &SimDisk, text: &[u8]) {
-        let file = write(disk.open(Path::new(PATH), Open::Create).unwrap()).unwrap();
-        let mut at = 0;
-        for part in text.chunks(300_000) {
-            file.write_at(at, part).unwrap();
-            at += part.len() as u64;
+    fn put(disk: &SimDisk, data: &[u8]) {
+        let file = writer(disk.open(Path::new(PATH), OpenMode::Create).unwrap()).unwrap();
+        let mut offset = 0;
+        for part in data.chunks(300_000) {
+            file.write_at(offset, part).unwrap();
+            offset += part.len() as u64;
         }
-        assert_eq!(file.len().unwrap(), text.len() as u64);
+        assert_eq!(file.len().unwrap(), data.len() as u64);
         file.sync_all().unwrap();
-        assert!(file.write_at(at, b"more").is_err());
+        assert!(file.write_at(offset, b"more").is_err());
     }
 
     fn open(disk: &SimDisk) -> io::Result<Arc<dyn File>> {
-        read(disk.open(Path::new(PATH), Open::Read)?)
+        reader(disk.open(Path::new(PATH), OpenMode::Read)?)
     }
 
     #[test]
-    fn a_file_reads_as_it_was_written_and_is_shorter() {
-        for bytes in [0, 1, PIECE_BYTES, PIECE_BYTES + 1, 3 * PIECE_BYTES + 5000] {
-            let (disk, text) = (SimDisk::new(), text(bytes));
-            put(&disk, &text);
+    fn file_round_trips_and_shrinks() {
+        for bytes in [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES + 5000] {
+            let (disk, data) = (SimDisk::new(), compressible_data(bytes));
+            put(&disk, &data);
             let file = open(&disk).unwrap();
             assert_eq!(file.len().unwrap(), bytes as u64);
-            for at in [0, 1, PIECE_BYTES - 3, 2 * PIECE_BYTES, 5, bytes] {
-                let mut found = vec![0; PIECE_BYTES + 9];
-                let count = file.read_at(at as u64, &mut found).unwrap();
-                let there = text.get(at..).unwrap_or_default();
-                assert!(found[..count] == there[..there.len().min(found.len())], "{bytes} bytes from {at} on");
+            for offset in [0, 1, CHUNK_BYTES - 3, 2 * CHUNK_BYTES, 5, bytes] {
+                let mut buffer = vec![0; CHUNK_BYTES + 9];
+                let count = file.read_at(offset as u64, &mut buffer).unwrap();
+                let expected = data.get(offset..).unwrap_or_default();
+                assert!(
+                    buffer[..count] == expected[..expected.len().min(buffer.len())],
+                    "{bytes} bytes from {offset} on"
+                );
             }
-            let stored = disk.open(Path::new(PATH), Open::Read).unwrap().len().unwrap();
+            let stored = disk.open(Path::new(PATH), OpenMode::Read).unwrap().len().unwrap();
             assert!(stored < 100 + bytes as u64 / 50, "{stored} bytes for {bytes}");
         }
     }
 
     #[test]
-    fn what_comes_again_at_the_other_end_of_a_piece_is_there_once() {
+    fn compression_window_spans_a_chunk() {
         let next = |x: &u64| Some(x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
-        let once: Vec<u8> = std::iter::successors(Some(1), next).map(|x| (x >> 56) as u8).take(4 << 10).collect();
-        let text = [&once[..], &vec![0; PIECE_BYTES - 2 * once.len()], &once].concat();
-        let bytes = bytes_of(&text).unwrap();
-        assert!((once.len()..once.len() * 3 / 2).contains(&bytes), "{bytes} bytes");
+        let block: Vec<u8> = std::iter::successors(Some(1), next).map(|x| (x >> 56) as u8).take(4 << 10).collect();
+        let data = [&block[..], &vec![0; CHUNK_BYTES - 2 * block.len()], &block].concat();
+        let bytes = compressed_len(&data).unwrap();
+        assert!((block.len()..block.len() * 3 / 2).contains(&bytes), "{bytes} bytes");
     }
 
     #[test]
-    fn other_files_are_read_as_they_are() {
+    fn uncompressed_file_passes_through() {
         let disk = SimDisk::new();
-        disk.open(Path::new(PATH), Open::Create).unwrap().write_at(0, b"in clear").unwrap();
-        let mut found = [0; 20];
-        assert_eq!(open(&disk).unwrap().read_at(3, &mut found).unwrap(), 5);
-        assert_eq!(found[..5], *b"clear");
+        disk.open(Path::new(PATH), OpenMode::Create).unwrap().write_at(0, b"in clear").unwrap();
+        let mut buffer = [0; 20];
+        assert_eq!(open(&disk).unwrap().read_at(3, &mut buffer).unwrap(), 5);
+        assert_eq!(buffer[..5], *b"clear");
     }
 
     #[test]
-    fn whatever_is_damaged_is_an_error_or_as_long_as_before() {
-        let (disk, text) = (SimDisk::new(), text(PIECE_BYTES + 9));
-        put(&disk, &text);
-        let stored = disk.open(Path::new(PATH), Open::Read).unwrap().len().unwrap();
-        let index_at = stored - (3 * NUMBER_BYTES + CRC_BYTES) as u64;
-        let mut found = vec![0; text.len()];
-        for at in (MAGIC.len() as u64..index_at).step_by(5).chain(index_at..stored) {
-            disk.flip_bit(Path::new(PATH), at, 2).unwrap();
+    fn corruption_fails_or_preserves_length() {
+        let (disk, data) = (SimDisk::new(), compressible_data(CHUNK_BYTES + 9));
+        put(&disk, &data);
+        let stored = disk.open(Path::new(PATH), OpenMode::Read).unwrap().len().unwrap();
+        let index_offset = stored - (3 * U64_BYTES + CRC_BYTES) as u64;
+        let mut buffer = vec![0; data.len()];
+        for offset in (MAGIC.len() as u64..index_offset).step_by(5).chain(index_offset..stored) {
+            disk.flip_bit(Path::new(PATH), offset, 2).unwrap();
             match open(&disk) {
                 Ok(file) => {
-                    assert!(at < index_at, "byte {at} of {stored}");
-                    let count = file.read_at(0, &mut found).unwrap_or(text.len());
-                    assert_eq!(count, text.len());
+                    assert!(offset < index_offset, "byte {offset} of {stored}");
+                    let count = file.read_at(0, &mut buffer).unwrap_or(data.len());
+                    assert_eq!(count, data.len());
                 }
                 Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidData),
             }
-            disk.flip_bit(Path::new(PATH), at, 2).unwrap();
+            disk.flip_bit(Path::new(PATH), offset, 2).unwrap();
         }
-        assert_eq!(open(&disk).unwrap().read_at(0, &mut found).unwrap(), text.len());
-        assert!(found == text);
+        assert_eq!(open(&disk).unwrap().read_at(0, &mut buffer).unwrap(), data.len());
+        assert!(buffer == data);
     }
 }

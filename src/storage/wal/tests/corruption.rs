@@ -1,29 +1,29 @@
 //! Disks that fail, fill up, or change what was written: refuse what was promised and is gone, cut what never was.
 
 use super::*;
-use crate::storage::fs::{Faults, Open};
-use crate::storage::wal::format::{Position, SegmentHeader, Stub};
+use crate::storage::fs::{Faults, OpenMode};
+use crate::storage::wal::format::{Position, SegmentHeader, TailPage};
 
 /// A cleanly closed log of a few segments.
-fn written() -> (SimDisk, Recovered, Vec<LogEntry>) {
+fn populated_wal() -> (SimDisk, WalState, Vec<LogEntry>) {
     let disk = new_disk();
-    let (log, _) = open(&disk);
+    let (wal, _) = open(&disk);
     for index in 0..12 {
-        append(&log, vec![entry(2 * index, 1, 2_500), entry(2 * index + 1, 1, 30)]).unwrap();
-        wait(|done| log.save_vote(format!("vote {index}").into(), done)).unwrap();
+        append(&wal, vec![entry(2 * index, 1, 2_500), entry(2 * index + 1, 1, 30)]).unwrap();
+        wait(|done| wal.save_vote(format!("vote {index}").into(), done)).unwrap();
     }
-    let (state, entries) = (log.state(), all_entries(&log));
-    drop(log);
+    let (state, entries) = (wal.state(), all_entries(&wal));
+    drop(wal);
     (disk, state, entries)
 }
 
 /// What a segment's stubs say, and its bytes with these in their place.
-fn stubs(disk: &SimDisk, number: u32) -> (SegmentHeader, Vec<Stub>, Vec<u8>) {
+fn read_segment(disk: &SimDisk, number: u32) -> (SegmentHeader, Vec<TailPage>, Vec<u8>) {
     let mut bytes = crate::storage::fs::read(disk, &segment_path(number)).unwrap();
     let header = SegmentHeader::decode(&bytes).unwrap();
-    let stubs = header.place_stubs(&mut bytes);
+    let tail_pages = header.apply_tail_pages(&mut bytes);
     bytes.truncate(header.records_end() as usize);
-    (header, stubs, bytes)
+    (header, tail_pages, bytes)
 }
 
 /// Where the valid records of a segment are, by kind, but for those of an idle log.
@@ -32,18 +32,18 @@ fn records(disk: &SimDisk, number: u32) -> Vec<(Kind, std::ops::Range<u64>)> {
 }
 
 fn all_records(disk: &SimDisk, number: u32) -> Vec<(Kind, std::ops::Range<u64>)> {
-    let (header, _, bytes) = stubs(disk, number);
+    let (header, _, bytes) = read_segment(disk, number);
     let mut offset = segment::FIRST_OFFSET as usize;
-    let mut found = Vec::new();
+    let mut ranges = Vec::new();
     while let Some((record, _)) = Record::decode(&bytes[offset..], header.epoch) {
         let end = offset + format::RECORD_HEADER_BYTES + record.payload.len();
-        found.push((record.kind, offset as u64..end as u64));
+        ranges.push((record.kind, offset as u64..end as u64));
         offset = header.next_offset(offset + record.bytes());
     }
-    found
+    ranges
 }
 
-fn assert_damaged(error: &Error, number: u32, within: std::ops::RangeInclusive<u64>) {
+fn assert_corrupt(error: &Error, number: u32, within: std::ops::RangeInclusive<u64>) {
     match error {
         Error::Damaged { file, offset, .. } if *file == segment_path(number) && within.contains(offset) => {}
         other => panic!("expected damage of segment {number} within {within:?}, got: {other}"),
@@ -53,70 +53,71 @@ fn assert_damaged(error: &Error, number: u32, within: std::ops::RangeInclusive<u
 }
 
 #[test]
-fn a_flipped_bit_in_any_acknowledged_record_is_refused_with_its_place() {
-    let (disk, state, entries) = written();
-    let mut refused = 0;
+fn bit_flip_in_an_acknowledged_record_is_reported_with_its_offset() {
+    let (disk, state, entries) = populated_wal();
+    let mut rejected = 0;
     for number in 1..=3 {
         let records = records(&disk, number);
         assert!(records.len() > 4);
-        let stubs = stubs(&disk, number).1;
-        let is_made_good = |offset| stubs.iter().any(|stub| (stub.offset..stub.end).contains(&(offset as usize)));
+        let tail_pages = read_segment(&disk, number).1;
+        let is_in_tail_page =
+            |offset| tail_pages.iter().any(|tail_page| (tail_page.offset..tail_page.end).contains(&(offset as usize)));
         for (kind, range) in &records {
             let step = if *kind == Kind::Entry { 23 } else { 5 };
-            for offset in range.clone().step_by(step).filter(|offset| !is_made_good(*offset)) {
+            for offset in range.clone().step_by(step).filter(|offset| !is_in_tail_page(*offset)) {
                 let bit = (offset % 8) as u8;
                 disk.flip_bit(&segment_path(number), offset, bit).unwrap();
-                assert_damaged(&refusal(&disk), number, range.start..=range.start);
-                refused += 1;
+                assert_corrupt(&open_error(&disk), number, range.start..=range.start);
+                rejected += 1;
                 disk.flip_bit(&segment_path(number), offset, bit).unwrap();
             }
         }
     }
-    assert!(refused > 500);
-    let (log, recovered) = open(&disk);
-    assert_eq!((recovered, all_entries(&log)), (state, entries));
+    assert!(rejected > 500);
+    let (wal, recovered) = open(&disk);
+    assert_eq!((recovered, all_entries(&wal)), (state, entries));
 }
 
 /// A key is forgotten as soon as the log needs it no more, and a killed member may not have removed the files yet. It took them for
 /// damaged then, and did not start.
 #[test]
-fn a_purged_segment_may_come_back_when_its_key_is_forgotten_and_one_that_is_needed_may_not() {
-    let cipher = encrypt();
+fn missing_key_is_tolerated_only_for_purged_segments() {
+    let cipher = enable_encryption();
     for is_purged in [true, false] {
         let disk = new_disk();
-        let (log, _) = open(&disk);
-        append(&log, (0..10).map(|index| entry(index, 1, 300)).collect()).unwrap();
-        cipher.change();
-        wait(|done| log.rekey(done)).unwrap();
-        append(&log, vec![entry(10, 1, 300)]).unwrap();
+        let (wal, _) = open(&disk);
+        append(&wal, (0..10).map(|index| entry(index, 1, 300)).collect()).unwrap();
+        cipher.force_rotation();
+        wait(|done| wal.rekey(done)).unwrap();
+        append(&wal, vec![entry(10, 1, 300)]).unwrap();
         let old = crate::storage::fs::read(&disk, &segment_path(1)).unwrap();
         if is_purged {
-            wait(|done| log.purge(9, "purged".into(), done)).unwrap();
+            wait(|done| wal.purge(9, "purged".into(), done)).unwrap();
         }
-        drop(log);
+        drop(wal);
         assert_eq!(disk.exists(&segment_path(1)).unwrap(), !is_purged);
-        disk.open(&segment_path(1), Open::Create).unwrap().write_at(0, &old).unwrap();
-        cipher.forget_all_but(cipher.current_id()).unwrap();
+        disk.open(&segment_path(1), OpenMode::Create).unwrap().write_at(0, &old).unwrap();
+        cipher.retain_only(cipher.current_id()).unwrap();
         if is_purged {
-            let (log, recovered) = open(&disk);
-            assert_eq!((recovered.first_index, all_entries(&log)), (10, vec![entry(10, 1, 300)]));
+            let (wal, recovered) = open(&disk);
+            assert_eq!((recovered.first_index, all_entries(&wal)), (10, vec![entry(10, 1, 300)]));
         } else {
-            assert!(matches!(refusal(&disk), Error::Damaged { .. }));
+            assert!(matches!(open_error(&disk), Error::Damaged { .. }));
         }
     }
 }
 
 /// Both hold everything once the log is closed, or has been idle.
 #[test]
-fn a_damaged_stub_loses_nothing() {
-    for number in 0..format::STUBS as u64 {
-        let (disk, state, entries) = written();
-        let last = disk.open(&segment_path(3), Open::Write).unwrap();
+fn one_corrupt_tail_page_loses_nothing() {
+    for number in 0..format::TAIL_PAGES as u64 {
+        let (disk, state, entries) = populated_wal();
+        let last = disk.open(&segment_path(3), OpenMode::Write).unwrap();
         last.write_at(SMALL_SEGMENT_BYTES - (number + 1) * PAGE_BYTES as u64, &[7; PAGE_BYTES]).unwrap();
-        let (log, recovered) = open(&disk);
-        assert_eq!((recovered, all_entries(&log)), (state, entries));
-        append(&log, vec![entry(24, 1, 10)]).unwrap();
-        drop(log);
+        let (wal, recovered) = open(&disk);
+        assert_eq!((recovered, all_entries(&wal)), (state, entries));
+        append(&wal, vec![entry(24, 1, 10)]).unwrap();
+        drop(wal);
         assert_eq!(open(&disk).1.last, Some((24, 1)));
     }
 }
@@ -124,18 +125,18 @@ fn a_damaged_stub_loses_nothing() {
 /// Disks whose sectors are larger than 512 bytes leave garbage of the page that they were writing. It used to be the one in
 /// which the log ended, with what had been acknowledged in it.
 #[test]
-fn writes_of_which_only_garbage_is_left_damage_nothing_acknowledged() {
+fn garbled_writes_lose_no_acknowledged_entries() {
     let disk = new_disk();
     let mut acknowledged = None;
     for round in 0..150_u64 {
-        let (log, recovered) = open(&disk);
+        let (wal, recovered) = open(&disk);
         assert_eq!(recovered.last, acknowledged, "round {round}");
         let next = acknowledged.map_or(0, |(index, _)| index + 1);
-        append(&log, vec![entry(next, 1, 300)]).unwrap();
+        append(&wal, vec![entry(next, 1, 300)]).unwrap();
         acknowledged = Some((next, 1));
         // The power goes before the next one is synced: after its first write, its second, or none.
         disk.set_faults(Faults { power_off_after: Some(round % 3), ..Faults::default() });
-        if append(&log, vec![entry(next + 1, 1, 300)]).is_ok() {
+        if append(&wal, vec![entry(next + 1, 1, 300)]).is_ok() {
             acknowledged = Some((next + 1, 1));
         }
         disk.crash_to_garbage(round);
@@ -145,93 +146,93 @@ fn writes_of_which_only_garbage_is_left_damage_nothing_acknowledged() {
 }
 
 #[test]
-fn the_last_batch_is_protected_by_what_an_idle_log_writes() {
+fn corruption_of_the_last_batch_is_detected_after_an_idle_period() {
     let disk = new_disk();
-    let (log, _) = open_with(&disk, LogOptions { idle_pause: Duration::from_millis(1), ..options() }).unwrap();
-    append(&log, vec![entry(0, 1, 5_000)]).unwrap();
+    let (wal, _) = open_with(&disk, WalOptions { idle_delay: Duration::from_millis(1), ..options() }).unwrap();
+    append(&wal, vec![entry(0, 1, 5_000)]).unwrap();
     let end = records(&disk, 1)[1].1.end.next_multiple_of(format::RECORD_ALIGN as u64);
-    while stubs(&disk, 1).1.iter().all(|stub| u64::from(stub.durable.offset()) < end) {
+    while read_segment(&disk, 1).1.iter().all(|tail_page| u64::from(tail_page.durable.offset()) < end) {
         std::thread::sleep(Duration::from_millis(1));
     }
     // The process is killed, the machine goes on: what was written is there.
     disk.crash(1.0, 0);
     let range = records(&disk, 1)[1].1.clone();
     disk.flip_bit(&segment_path(1), range.start + 100, 0).unwrap();
-    assert_damaged(&refusal(&disk), 1, range.start..=range.start);
+    assert_corrupt(&open_error(&disk), 1, range.start..=range.start);
 }
 
 #[test]
-fn a_damaged_segment_header_is_refused_and_so_is_a_newer_format() {
-    let (disk, ..) = written();
+fn corrupt_header_and_newer_format_are_rejected() {
+    let (disk, ..) = populated_wal();
     for number in 1..=3 {
         disk.flip_bit(&segment_path(number), 17, 0).unwrap();
-        assert_damaged(&refusal(&disk), number, 0..=0);
+        assert_corrupt(&open_error(&disk), number, 0..=0);
         disk.flip_bit(&segment_path(number), 17, 0).unwrap();
     }
-    let file = disk.open(&segment_path(1), Open::Write).unwrap();
+    let file = disk.open(&segment_path(1), OpenMode::Write).unwrap();
     let mut page = [0; 40];
     file.read_at(0, &mut page).unwrap();
     page[12] = 9;
     let crc = crc32fast::hash(&page[12..]);
     page[8..12].copy_from_slice(&crc.to_le_bytes());
     file.write_at(0, &page).unwrap();
-    assert!(matches!(refusal(&disk), Error::Format { found: 9, .. }));
+    assert!(matches!(open_error(&disk), Error::Format { found: 9, .. }));
 }
 
 #[test]
-fn a_shortened_or_missing_segment_is_refused() {
+fn truncated_or_missing_segment_is_rejected() {
     for number in 1..=3 {
         for len in [0, 5_000, SMALL_SEGMENT_BYTES - 1] {
-            let (disk, ..) = written();
-            disk.open(&segment_path(number), Open::Write).unwrap().set_len(len).unwrap();
-            assert_damaged(&refusal(&disk), number, 0..=len);
+            let (disk, ..) = populated_wal();
+            disk.open(&segment_path(number), OpenMode::Write).unwrap().set_len(len).unwrap();
+            assert_corrupt(&open_error(&disk), number, 0..=len);
         }
     }
     for number in 1..=2 {
-        let (disk, ..) = written();
+        let (disk, ..) = populated_wal();
         disk.remove(&segment_path(number)).unwrap();
-        assert_damaged(&refusal(&disk), number, 0..=0);
+        assert_corrupt(&open_error(&disk), number, 0..=0);
     }
 }
 
 #[test]
-fn a_lost_page_in_the_middle_is_refused() {
-    let (disk, ..) = written();
-    let file = disk.open(&segment_path(2), Open::Write).unwrap();
+fn lost_page_in_the_middle_is_rejected() {
+    let (disk, ..) = populated_wal();
+    let file = disk.open(&segment_path(2), OpenMode::Write).unwrap();
     file.write_at(8_192, &[0; 4_096]).unwrap();
-    assert_damaged(&refusal(&disk), 2, 4_096..=12_288);
+    assert_corrupt(&open_error(&disk), 2, 4_096..=12_288);
 }
 
 #[test]
-fn segments_under_each_others_names_are_refused() {
-    let (disk, ..) = written();
-    let aside = Path::new("aside");
-    disk.rename(&segment_path(1), aside).unwrap();
+fn swapped_segment_files_are_rejected() {
+    let (disk, ..) = populated_wal();
+    let temp = Path::new("aside");
+    disk.rename(&segment_path(1), temp).unwrap();
     disk.rename(&segment_path(2), &segment_path(1)).unwrap();
-    disk.rename(aside, &segment_path(2)).unwrap();
-    assert_damaged(&refusal(&disk), 1, 0..=0);
+    disk.rename(temp, &segment_path(2)).unwrap();
+    assert_corrupt(&open_error(&disk), 1, 0..=0);
 }
 
 #[test]
-fn an_encrypted_log_refuses_the_same_and_payloads_that_were_exchanged() {
-    encrypt();
-    a_flipped_bit_in_any_acknowledged_record_is_refused_with_its_place();
-    a_damaged_stub_loses_nothing();
-    a_damaged_segment_header_is_refused_and_so_is_a_newer_format();
-    a_shortened_or_missing_segment_is_refused();
-    a_lost_page_in_the_middle_is_refused();
-    segments_under_each_others_names_are_refused();
-    an_unacknowledged_tail_is_cut_where_it_is_torn_and_cannot_come_back();
-    writes_of_which_only_garbage_is_left_damage_nothing_acknowledged();
+fn encrypted_wal_detects_corruption_and_swapped_payloads() {
+    enable_encryption();
+    bit_flip_in_an_acknowledged_record_is_reported_with_its_offset();
+    one_corrupt_tail_page_loses_nothing();
+    corrupt_header_and_newer_format_are_rejected();
+    truncated_or_missing_segment_is_rejected();
+    lost_page_in_the_middle_is_rejected();
+    swapped_segment_files_are_rejected();
+    torn_tail_is_discarded_permanently();
+    garbled_writes_lose_no_acknowledged_entries();
 
     let disk = new_disk();
-    let (log, _) = open(&disk);
-    append(&log, vec![entry(0, 1, 100), entry(1, 1, 100), entry(2, 1, 9_000)]).unwrap();
-    drop(log);
+    let (wal, _) = open(&disk);
+    append(&wal, vec![entry(0, 1, 100), entry(1, 1, 100), entry(2, 1, 9_000)]).unwrap();
+    drop(wal);
     drop(open(&disk));
     // With checksums that fit, as only somebody makes them who wants to.
     let [first, second] = [0, 1].map(|entry| records(&disk, 1)[entry + 1].1.clone());
-    let file = disk.open(&segment_path(1), Open::Write).unwrap();
+    let file = disk.open(&segment_path(1), OpenMode::Write).unwrap();
     let mut records = [first.clone(), second.clone()].map(|range| vec![0; (range.end - range.start) as usize]);
     for (range, record) in [&first, &second].into_iter().zip(&mut records) {
         file.read_at(range.start, record).unwrap();
@@ -243,134 +244,134 @@ fn an_encrypted_log_refuses_the_same_and_payloads_that_were_exchanged() {
         record[..4].copy_from_slice(&crc.to_le_bytes());
         file.write_at(range.start, record).unwrap();
     }
-    let refused = refusal(&disk);
-    assert_damaged(&refused, 1, first.start..=first.start);
-    assert!(refused.to_string().contains("not as it was encrypted"), "{refused}");
+    let error = open_error(&disk);
+    assert_corrupt(&error, 1, first.start..=first.start);
+    assert!(error.to_string().contains("not as it was encrypted"), "{error}");
 }
 
 /// Writes a batch whose sync fails, so that it stands on disk unacknowledged; then the process ends, not the machine.
 fn with_unacknowledged_batch() -> (SimDisk, u64) {
     let disk = new_disk();
-    let (log, _) = open(&disk);
-    append(&log, vec![entry(0, 1, 300)]).unwrap();
+    let (wal, _) = open(&disk);
+    append(&wal, vec![entry(0, 1, 300)]).unwrap();
     disk.set_faults(Faults { fail_sync_after: Some(0), ..Faults::default() });
-    append(&log, (1..4).map(|index| entry(index, 1, 2_500)).collect()).unwrap_err();
-    drop(log);
+    append(&wal, (1..4).map(|index| entry(index, 1, 2_500)).collect()).unwrap_err();
+    drop(wal);
     let start = records(&disk, 1)[2].1.start;
     (disk, start)
 }
 
 #[test]
-fn an_unacknowledged_tail_is_cut_where_it_is_torn_and_cannot_come_back() {
+fn torn_tail_is_discarded_permanently() {
     for torn in [0, 1_u64] {
         let (disk, start) = with_unacknowledged_batch();
         let record_bytes = format::record_bytes(2_500) as u64;
         disk.flip_bit(&segment_path(1), start + torn * record_bytes + 100, 1).unwrap();
-        let (log, recovered) = open(&disk);
+        let (wal, recovered) = open(&disk);
         assert_eq!(recovered.last, Some((torn, 1)));
         // A record of the same size goes where the bad one was: those behind it must not fit on.
-        append(&log, vec![entry(torn + 1, 2, 2_500)]).unwrap();
-        drop(log);
+        append(&wal, vec![entry(torn + 1, 2, 2_500)]).unwrap();
+        drop(wal);
         assert_eq!(open(&disk).1.last, Some((torn + 1, 2)));
     }
 }
 
 #[test]
-fn a_whole_record_behind_the_cut_does_not_follow_the_next_one() {
+fn intact_record_after_a_torn_one_does_not_reappear() {
     let disk = new_disk();
-    let options = LogOptions { segment_bytes: 2 * SMALL_SEGMENT_BYTES, ..options() };
-    let (log, _) = open_with(&disk, options).unwrap();
+    let options = WalOptions { segment_bytes: 2 * SMALL_SEGMENT_BYTES, ..options() };
+    let (wal, _) = open_with(&disk, options).unwrap();
     // Records that fill a page each: no padding of a later write covers what stands behind it.
     let page = PAGE_BYTES as u64;
     let payload_bytes = PAGE_BYTES - format::RECORD_HEADER_BYTES;
-    append(&log, vec![entry(0, 1, payload_bytes)]).unwrap();
+    append(&wal, vec![entry(0, 1, payload_bytes)]).unwrap();
     disk.set_faults(Faults { fail_sync_after: Some(0), ..Faults::default() });
-    append(&log, vec![entry(1, 1, payload_bytes), entry(2, 1, payload_bytes)]).unwrap_err();
-    drop(log);
+    append(&wal, vec![entry(1, 1, payload_bytes), entry(2, 1, payload_bytes)]).unwrap_err();
+    drop(wal);
     assert_eq!(records(&disk, 1)[3].1, 4 * page..5 * page);
     disk.flip_bit(&segment_path(1), 3 * page + 100, 0).unwrap();
-    let (log, recovered) = open(&disk);
+    let (wal, recovered) = open(&disk);
     assert_eq!(recovered.last, Some((0, 1)));
-    append(&log, vec![entry(1, 2, payload_bytes)]).unwrap();
+    append(&wal, vec![entry(1, 2, payload_bytes)]).unwrap();
     disk.crash(1.0, 0);
-    drop(log);
+    drop(wal);
     assert_eq!(open(&disk).1.last, Some((1, 2)));
 }
 
 #[test]
-fn what_a_failed_sync_left_readable_is_durable_after_the_next_start() {
+fn recovery_persists_data_left_by_a_failed_sync() {
     let (disk, _) = with_unacknowledged_batch();
-    let (log, recovered) = open(&disk);
+    let (wal, recovered) = open(&disk);
     assert_eq!(recovered.last, Some((3, 1)));
     disk.crash(0.0, 0);
-    drop(log);
+    drop(wal);
     assert_eq!(open(&disk).1.last, Some((3, 1)));
 }
 
 #[test]
-fn after_a_failure_every_call_says_so_and_the_owner_is_told() {
+fn all_calls_fail_after_an_io_error() {
     for faults in [
         Faults { fail_sync_after: Some(0), ..Faults::default() },
         Faults { fail_write_after: Some(0), ..Faults::default() },
     ] {
         let disk = new_disk();
-        let (log, _) = open(&disk);
-        append(&log, vec![entry(0, 1, 10)]).unwrap();
-        assert_eq!(log.failure(), None);
+        let (wal, _) = open(&disk);
+        append(&wal, vec![entry(0, 1, 10)]).unwrap();
+        assert_eq!(wal.failure(), None);
         disk.set_faults(faults);
-        assert!(append(&log, vec![entry(1, 1, 10)]).unwrap_err().to_string().contains("0000000001.log"));
-        assert!(log.failure().unwrap().contains("0000000001.log"));
-        assert!(append(&log, vec![entry(2, 1, 10)]).is_err());
-        assert!(wait(|done| log.save_vote("v".into(), done)).is_err());
-        assert!(wait(|done| log.truncate_after(Some(0), done)).is_err());
-        assert!(wait(|done| log.purge(0, "p".into(), done)).is_err());
-        assert!(matches!(log.read(0, 1, 10), Err(Error::Failed(_))));
+        assert!(append(&wal, vec![entry(1, 1, 10)]).unwrap_err().to_string().contains("0000000001.log"));
+        assert!(wal.failure().unwrap().contains("0000000001.log"));
+        assert!(append(&wal, vec![entry(2, 1, 10)]).is_err());
+        assert!(wait(|done| wal.save_vote("v".into(), done)).is_err());
+        assert!(wait(|done| wal.truncate_after(Some(0), done)).is_err());
+        assert!(wait(|done| wal.purge(0, "p".into(), done)).is_err());
+        assert!(matches!(wal.read(0, 1, 10), Err(Error::Failed(_))));
         let syncs = disk.boundaries();
-        drop(log);
+        drop(wal);
         assert_eq!(disk.boundaries(), syncs, "nothing is written after a failure");
     }
 }
 
 /// Room for two segments and a half.
-fn fill(disk: &SimDisk) {
+fn limit_capacity(disk: &SimDisk) {
     let capacity_bytes = Some(SMALL_SEGMENT_BYTES * 5 / 2);
     disk.set_faults(Faults { capacity_bytes, ..Faults::default() });
 }
 
 #[test]
-fn a_log_that_must_not_wait_for_room_fails_and_keeps_what_was_acknowledged() {
-    for prepare_ahead in [false, true] {
+fn full_disk_fails_without_data_loss_when_waiting_is_disabled() {
+    for preallocate in [false, true] {
         let disk = new_disk();
-        let options = LogOptions { prepare_ahead, ..options() };
-        let (log, _) = open_with(&disk, options.clone()).unwrap();
-        log.stop_waiting_for_room();
-        fill(&disk);
-        let failed = (0..100).map(|index| (index, append(&log, vec![entry(index, 1, 900)]))).find(|(_, r)| r.is_err());
+        let options = WalOptions { preallocate, ..options() };
+        let (wal, _) = open_with(&disk, options.clone()).unwrap();
+        wal.stop_waiting_for_space();
+        limit_capacity(&disk);
+        let failed = (0..100).map(|index| (index, append(&wal, vec![entry(index, 1, 900)]))).find(|(_, r)| r.is_err());
         let (failed, result) = failed.unwrap();
         let error = result.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert!(error.to_string().contains("disk full: the file system of log has"), "{error}");
-        drop(log);
+        drop(wal);
         disk.crash(0.0, 0);
-        fill(&disk);
-        let (log, recovered) = open_with(&disk, options).unwrap();
+        limit_capacity(&disk);
+        let (wal, recovered) = open_with(&disk, options).unwrap();
         assert_eq!(recovered.last, Some((failed - 1, 1)));
-        assert_eq!(all_entries(&log).len() as u64, failed);
+        assert_eq!(all_entries(&wal).len() as u64, failed);
     }
 }
 
 /// What a killed process leaves that has written this.
-fn killed_after(write: impl Fn(&Log)) -> SimDisk {
+fn killed_after(write: impl Fn(&Wal)) -> SimDisk {
     let disk = new_disk();
-    let (log, _) = open(&disk);
-    write(&log);
+    let (wal, _) = open(&disk);
+    write(&wal);
     disk.crash(1.0, 0);
-    drop(log);
+    drop(wal);
     disk
 }
 
 /// Starts a log on a full disk, and lets the power go at this step; whether it had come up by then.
-fn start_cut_off(disk: &SimDisk, steps: u64) -> bool {
+fn open_with_power_cut(disk: &SimDisk, steps: u64) -> bool {
     let capacity_bytes = Some(disk.used_bytes());
     disk.set_faults(Faults { capacity_bytes, power_off_after: Some(steps), ..Faults::default() });
     let is_open = open_with(disk, options()).is_ok();
@@ -379,46 +380,46 @@ fn start_cut_off(disk: &SimDisk, steps: u64) -> bool {
 }
 
 /// The last entries that are found when a disk is full, and the power goes at one step or another of a start.
-fn found_on_a_full_disk(left: impl Fn() -> SimDisk) -> Vec<Option<(u64, u64)>> {
-    let mut found = Vec::new();
+fn recover_on_full_disk(make_disk: impl Fn() -> SimDisk) -> Vec<Option<(u64, u64)>> {
+    let mut recovered = Vec::new();
     for steps in 0.. {
-        let disk = left();
-        let is_open = start_cut_off(&disk, steps);
-        found.push(open(&disk).1.last);
+        let disk = make_disk();
+        let is_open = open_with_power_cut(&disk, steps);
+        recovered.push(open(&disk).1.last);
         if is_open {
             break;
         }
     }
-    assert!(found.len() > 5, "{found:?}");
-    found
+    assert!(recovered.len() > 5, "{recovered:?}");
+    recovered
 }
 
 /// The end of the log was written over where it stood, while files were kept that could have made room.
 #[test]
-fn a_start_on_a_full_disk_risks_nothing_acknowledged_for_what_is_kept_for_later() {
-    let write = |log: &Log| {
-        (0..22).for_each(|index| append(log, vec![entry(index, 1, 900)]).unwrap());
-        wait(|done| log.purge(20, "purged".into(), done)).unwrap();
+fn recovery_on_a_full_disk_deletes_spares_before_repairing_in_place() {
+    let write = |wal: &Wal| {
+        (0..22).for_each(|index| append(wal, vec![entry(index, 1, 900)]).unwrap());
+        wait(|done| wal.purge(20, "purged".into(), done)).unwrap();
         // Some pages, and nothing behind them says that they are durable.
-        append(log, (22..25).map(|index| entry(index, 1, 2_500)).collect()).unwrap();
+        append(wal, (22..25).map(|index| entry(index, 1, 2_500)).collect()).unwrap();
     };
-    let found = found_on_a_full_disk(|| killed_after(write));
-    assert!(found.iter().all(|last| *last == Some((24, 1))), "{found:?}");
+    let recovered = recover_on_full_disk(|| killed_after(write));
+    assert!(recovered.iter().all(|last| *last == Some((24, 1))), "{recovered:?}");
 }
 
 /// Without such files it wrote over pages that were whole, and over the stubs that had held their beginnings. When the power went, and once more
 /// at the next start, they were garbage.
 #[test]
-fn nor_does_one_that_writes_over_the_end_however_often_it_is_cut_off() {
-    let write = |log: &Log| (0..5).for_each(|index| append(log, vec![entry(index, 1, 900)]).unwrap());
+fn in_place_repair_survives_repeated_power_failures() {
+    let write = |wal: &Wal| (0..5).for_each(|index| append(wal, vec![entry(index, 1, 900)]).unwrap());
     for first in 0.. {
         let mut is_open = false;
         for second in 0.. {
             let disk = killed_after(write);
-            is_open = start_cut_off(&disk, first);
-            let is_open_then = start_cut_off(&disk, second);
+            is_open = open_with_power_cut(&disk, first);
+            let is_reopened = open_with_power_cut(&disk, second);
             assert_eq!(open(&disk).1.last, Some((4, 1)), "after {first} and {second} steps");
-            if is_open_then {
+            if is_reopened {
                 break;
             }
         }
@@ -430,138 +431,138 @@ fn nor_does_one_that_writes_over_the_end_however_often_it_is_cut_off() {
 }
 
 #[test]
-fn nor_does_what_it_cuts_come_back() {
-    let found = found_on_a_full_disk(|| {
+fn in_place_repair_does_not_revive_discarded_records() {
+    let recovered = recover_on_full_disk(|| {
         let disk = new_disk();
-        let (log, _) = open(&disk);
-        append(&log, vec![entry(0, 1, 300)]).unwrap();
+        let (wal, _) = open(&disk);
+        append(&wal, vec![entry(0, 1, 300)]).unwrap();
         // The power goes before these are synced. The first ends with its page, and the second is in a stub.
         disk.set_faults(Faults { power_off_after: Some(2), ..Faults::default() });
-        append(&log, vec![entry(1, 1, 3_696), entry(2, 1, 10)]).unwrap_err();
+        append(&wal, vec![entry(1, 1, 3_696), entry(2, 1, 10)]).unwrap_err();
         disk.crash(1.0, 0);
-        drop(log);
+        drop(wal);
         let range = records(&disk, 1)[2].1.clone();
         assert!(range.end.is_multiple_of(PAGE_BYTES as u64));
         disk.flip_bit(&segment_path(1), range.start + 100, 0).unwrap();
         disk
     });
-    assert!(found.iter().all(|last| *last == Some((0, 1))), "{found:?}");
+    assert!(recovered.iter().all(|last| *last == Some((0, 1))), "{recovered:?}");
 }
 
 /// It used to end the member, and again after each start.
 #[test]
-fn a_log_without_room_waits_for_it() {
+fn writer_waits_for_free_space() {
     let full = || {
         let disk = new_disk();
-        let (log, _) = open(&disk);
-        fill(&disk);
-        (disk, log)
+        let (wal, _) = open(&disk);
+        limit_capacity(&disk);
+        (disk, wal)
     };
     let fitting = {
-        let (_, log) = full();
-        log.stop_waiting_for_room();
-        (0..100).take_while(|&index| append(&log, vec![entry(index, 1, 900)]).is_ok()).count() as u64
+        let (_, wal) = full();
+        wal.stop_waiting_for_space();
+        (0..100).take_while(|&index| append(&wal, vec![entry(index, 1, 900)]).is_ok()).count() as u64
     };
-    let (disk, log) = full();
-    (0..fitting).for_each(|index| append(&log, vec![entry(index, 1, 900)]).unwrap());
+    let (disk, wal) = full();
+    (0..fitting).for_each(|index| append(&wal, vec![entry(index, 1, 900)]).unwrap());
     let (done, durable) = sync_channel(1);
-    log.append(vec![entry(fitting, 1, 900)], Box::new(move |result| done.send(result).unwrap()));
-    assert_eq!(log.failure(), None);
+    wal.append(vec![entry(fitting, 1, 900)], Box::new(move |result| done.send(result).unwrap()));
+    assert_eq!(wal.failure(), None);
     disk.set_faults(Faults::default());
     durable.recv().unwrap().unwrap();
-    assert_eq!(all_entries(&log).len() as u64, fitting + 1);
+    assert_eq!(all_entries(&wal).len() as u64, fitting + 1);
 }
 
 /// Each request of the log asked for it anew, and each time there was a line.
 #[test]
-fn a_segment_that_cannot_be_prepared_is_tried_for_once_and_leaves_nothing() {
+fn failed_preallocation_is_not_retried_and_leaves_no_file() {
     let disk = new_disk();
-    let (log, _) = open_with(&disk, LogOptions { prepare_ahead: true, ..options() }).unwrap();
+    let (wal, _) = open_with(&disk, WalOptions { preallocate: true, ..options() }).unwrap();
     let capacity_bytes = Some(SMALL_SEGMENT_BYTES * 3 / 2);
     disk.set_faults(Faults { capacity_bytes, ..Faults::default() });
-    append(&log, vec![entry(0, 1, 5000)]).unwrap();
+    append(&wal, vec![entry(0, 1, 5000)]).unwrap();
     let files = || disk.read_dir(dir()).unwrap();
-    append(&log, vec![entry(1, 1, 10)]).unwrap();
-    drop(log);
+    append(&wal, vec![entry(1, 1, 10)]).unwrap();
+    drop(wal);
     assert_eq!(files(), ["0000000001.log"]);
 }
 
 /// A bad sector was no damage, and so `--resync-from-peers` did not help against it.
 #[test]
-fn what_the_disk_cannot_read_is_damaged_and_what_it_does_not_write_is_not() {
-    let (disk, ..) = written();
+fn read_errors_count_as_corruption_but_write_errors_do_not() {
+    let (disk, ..) = populated_wal();
     for count in 0..6 {
         disk.set_faults(Faults { fail_read_after: Some(count), ..Faults::default() });
-        let error = refusal(&disk);
+        let error = open_error(&disk);
         assert!(matches!(error, Error::Damaged { .. }) && error.to_string().contains(".log"), "{error}");
     }
     disk.set_faults(Faults { read_only: true, ..Faults::default() });
-    assert!(matches!(refusal(&disk), Error::Io { .. }));
+    assert!(matches!(open_error(&disk), Error::Io { .. }));
 }
 
 #[test]
-fn damage_found_by_a_read_is_an_error_and_no_wrong_entry() {
+fn reading_a_corrupt_entry_returns_an_error() {
     let disk = new_disk();
-    let (log, _) = open(&disk);
+    let (wal, _) = open(&disk);
     for index in 0..20 {
-        append(&log, vec![entry(index, 1, 1_000)]).unwrap();
+        append(&wal, vec![entry(index, 1, 1_000)]).unwrap();
     }
     let range = records(&disk, 1)[3].1.clone();
     disk.flip_bit(&segment_path(1), range.start + 500, 0).unwrap();
-    assert_eq!(log.read(0, 2, 10_000).unwrap().len(), 2);
-    assert_damaged(&log.read(0, 5, 10_000).unwrap_err(), 1, range.start..=range.start);
+    assert_eq!(wal.read(0, 2, 10_000).unwrap().len(), 2);
+    assert_corrupt(&wal.read(0, 5, 10_000).unwrap_err(), 1, range.start..=range.start);
 }
 
 #[test]
-fn files_left_by_an_interrupted_preparation_or_removal_do_no_harm() {
-    let (disk, state, entries) = written();
-    let made =
-        |name: &str, bytes: &[u8]| disk.open(&dir().join(name), Open::Create).unwrap().write_at(0, bytes).unwrap();
-    made("0000000009.new", &[7; 5_000]);
-    made("0000000002.spare", &[7; 5_000]);
-    made("lock", b"1");
-    let (log, recovered) = open(&disk);
-    assert_eq!((recovered, all_entries(&log)), (state, entries));
-    drop(log);
+fn leftover_files_are_removed_on_recovery() {
+    let (disk, state, entries) = populated_wal();
+    let create_file =
+        |name: &str, bytes: &[u8]| disk.open(&dir().join(name), OpenMode::Create).unwrap().write_at(0, bytes).unwrap();
+    create_file("0000000009.new", &[7; 5_000]);
+    create_file("0000000002.spare", &[7; 5_000]);
+    create_file("lock", b"1");
+    let (wal, recovered) = open(&disk);
+    assert_eq!((recovered, all_entries(&wal)), (state, entries));
+    drop(wal);
     assert!(!disk.exists(&dir().join("0000000009.new")).unwrap());
     assert!(!disk.exists(&dir().join("0000000002.spare")).unwrap());
 }
 
 #[test]
-fn old_records_in_a_recycled_file_are_never_taken_for_new_ones() {
+fn stale_records_in_a_recycled_segment_are_ignored() {
     let disk = new_disk();
-    let (log, _) = open(&disk);
-    append(&log, vec![entry(0, 1, 464)]).unwrap();
-    drop(log);
+    let (wal, _) = open(&disk);
+    append(&wal, vec![entry(0, 1, 464)]).unwrap();
+    drop(wal);
     // Every entry has the same size, so that old ones stand where new ones would be looked for.
     for round in 0..60_u64 {
-        let (log, recovered) = open(&disk);
+        let (wal, recovered) = open(&disk);
         let next = recovered.last.map_or(recovered.first_index, |(index, _)| index + 1);
         for index in next..next + 3 + round % 5 {
-            append(&log, vec![entry(index, round + 2, 464)]).unwrap();
+            append(&wal, vec![entry(index, round + 2, 464)]).unwrap();
         }
-        let (last, expected) = (log.state().last, all_entries(&log));
-        wait(|done| log.purge(last.unwrap().0 - 2, "p".into(), done)).unwrap();
+        let (last, expected) = (wal.state().last, all_entries(&wal));
+        wait(|done| wal.purge(last.unwrap().0 - 2, "p".into(), done)).unwrap();
         disk.crash(0.0, round);
-        drop(log);
-        let (log, recovered) = open(&disk);
+        drop(wal);
+        let (wal, recovered) = open(&disk);
         assert_eq!(recovered.last, last);
-        assert_eq!(all_entries(&log), expected[expected.len() - 2..]);
+        assert_eq!(all_entries(&wal), expected[expected.len() - 2..]);
     }
 }
 
 #[test]
-fn spares_of_another_size_are_not_used_when_the_size_changes() {
+fn spares_are_not_recycled_after_a_segment_size_change() {
     let disk = new_disk();
     for segment_bytes in [SMALL_SEGMENT_BYTES, 2 * SMALL_SEGMENT_BYTES, SMALL_SEGMENT_BYTES] {
-        let options = LogOptions { segment_bytes, ..options() };
-        let (log, recovered) = open_with(&disk, options.clone()).unwrap();
+        let options = WalOptions { segment_bytes, ..options() };
+        let (wal, recovered) = open_with(&disk, options.clone()).unwrap();
         let next = recovered.last.map_or(0, |(index, _)| index + 1);
         for index in next..next + 100 {
-            append(&log, vec![entry(index, 1, 900)]).unwrap();
+            append(&wal, vec![entry(index, 1, 900)]).unwrap();
         }
-        wait(|done| log.purge(next + 98, "p".into(), done)).unwrap();
-        drop(log);
+        wait(|done| wal.purge(next + 98, "p".into(), done)).unwrap();
+        drop(wal);
         assert!(disk.read_dir(dir()).unwrap().iter().any(|name| name.ends_with(segment::SPARE)));
         assert_eq!(open_with(&disk, options).unwrap().1.last, Some((next + 99, 1)));
     }
@@ -586,7 +587,7 @@ fn forge(disk: &SimDisk, number: u32, start: u64, at: u64, value: u64) -> SimDis
                 bytes[start..start + 4].copy_from_slice(&crc.to_le_bytes());
             }
         }
-        let file = forged.open(&path, Open::Create).unwrap();
+        let file = forged.open(&path, OpenMode::Create).unwrap();
         file.write_at(0, &bytes).unwrap();
         file.sync_all().unwrap();
     }
@@ -597,63 +598,67 @@ fn forge(disk: &SimDisk, number: u32, start: u64, at: u64, value: u64) -> SimDis
 /// Found by fuzzing: each of these made opening panic, by a slice that ends before it begins or by counting on from the
 /// last number there is.
 #[test]
-fn what_no_log_writes_is_refused_although_its_crc_fits() {
+fn out_of_range_fields_are_rejected_despite_a_valid_crc() {
     let disk = new_disk();
-    let (log, _) = open(&disk);
-    append(&log, vec![entry(0, 1, 100), entry(1, 1, 100)]).unwrap();
-    wait(|done| log.purge(0, Bytes::from_static(b"id"), done)).unwrap();
+    let (wal, _) = open(&disk);
+    append(&wal, vec![entry(0, 1, 100), entry(1, 1, 100)]).unwrap();
+    wait(|done| wal.purge(0, Bytes::from_static(b"id"), done)).unwrap();
     // So that all of these are at their place, and one of an idle log as well, which fills the last page.
-    append(&log, vec![entry(2, 1, 5_000)]).unwrap();
-    drop(log);
+    append(&wal, vec![entry(2, 1, 5_000)]).unwrap();
+    drop(wal);
     drop(open(&disk));
     let number = 1;
     let records = all_records(&disk, number);
-    let start_of = |kind| records.iter().find(|(found, _)| *found == kind).unwrap().1.start;
+    let start_of = |kind| records.iter().find(|(actual, _)| *actual == kind).unwrap().1.start;
     const INDEX: u64 = 24;
     const TERM: u64 = 32;
     const DURABLE: u64 = 40;
     for kind in [Kind::Start, Kind::Entry, Kind::Purge, Kind::Durable] {
         let start = start_of(kind);
         let beyond = forge(&disk, number, start, DURABLE, Position::new(number, 30_000).0);
-        assert_damaged(&refusal(&beyond), number, start..=start);
+        assert_corrupt(&open_error(&beyond), number, start..=start);
     }
     for (kind, field) in [(Kind::Start, INDEX), (Kind::Purge, INDEX), (Kind::Entry, TERM)] {
         let start = start_of(kind);
         let last = forge(&disk, number, start, field, u64::MAX);
-        assert_damaged(&refusal(&last), number, start..=start);
+        assert_corrupt(&open_error(&last), number, start..=start);
     }
     const EPOCH: u64 = 24;
     const BYTES: u64 = 32;
-    assert!(refusal(&forge(&disk, number, 0, EPOCH, u64::MAX)).to_string().contains("last epoch"));
-    assert_damaged(&refusal(&forge(&disk, number, 0, BYTES, 1 << 40)), number, 0..=0);
+    assert!(open_error(&forge(&disk, number, 0, EPOCH, u64::MAX)).to_string().contains("last epoch"));
+    assert_corrupt(&open_error(&forge(&disk, number, 0, BYTES, 1 << 40)), number, 0..=0);
 }
 
 /// Files are used again with what they held, and that is what clients write.
 #[test]
-fn nobody_can_write_what_the_log_takes_for_its_own_records() {
+fn client_payloads_cannot_forge_records() {
     let mut forged = Vec::new();
     for epoch in 1..50 {
         Record::plain(Kind::Durable, &[]).encode(epoch, Position(u64::MAX), &mut forged);
     }
     let disk = new_disk();
     for index in 0..60_u64 {
-        let (log, recovered) = open(&disk);
+        let (wal, recovered) = open(&disk);
         assert_eq!(recovered.last.map(|(last, _)| last), index.checked_sub(1));
-        append(&log, vec![LogEntry { index, term: 1, kind: 1, payload: forged.clone().into() }]).unwrap();
+        append(&wal, vec![LogEntry { index, term: 1, kind: 1, payload: forged.clone().into() }]).unwrap();
         if index > 2 {
-            wait(|done| log.purge(index - 2, "p".into(), done)).unwrap();
+            wait(|done| wal.purge(index - 2, "p".into(), done)).unwrap();
         }
     }
 }
 
 #[test]
-fn what_a_disk_cannot_read_any_more_keeps_nothing_else_from_being_salvaged() {
-    let (disk, state, entries) = written();
+fn salvage_continues_past_unreadable_pages() {
+    let (disk, state, entries) = populated_wal();
     for reads in 0..20 {
         disk.set_faults(Faults { fail_read_after: Some(reads), ..Faults::default() });
-        let found = salvage::salvage(&disk, dir(), state.first_index, None).unwrap();
+        let salvaged = salvage::salvage(&disk, dir(), state.first_index, None).unwrap();
         disk.set_faults(Faults::default());
-        assert!(!found.damage.is_empty() && found.entries.len() + 10 > entries.len(), "{:?}", found.damage);
-        assert!(found.entries.values().all(|entry| entries.contains(entry)));
+        assert!(
+            !salvaged.corruption.is_empty() && salvaged.entries.len() + 10 > entries.len(),
+            "{:?}",
+            salvaged.corruption
+        );
+        assert!(salvaged.entries.values().all(|entry| entries.contains(entry)));
     }
 }

@@ -11,15 +11,15 @@ enum Step {
     /// So many entries of so many bytes.
     Append(u64, usize),
     Vote,
-    Hint,
+    CommitHint,
     /// Void so many of the last entries.
     Truncate(u64),
     /// Keep at most so many entries.
     Purge(u64),
     /// Purge past the end, as after installing a snapshot.
-    Jump(u64),
+    PurgePastEnd(u64),
     /// The next steps, without waiting between them.
-    Together(Vec<Step>),
+    Batch(Vec<Step>),
     /// Another key, if the log is encrypted.
     Rekey,
     Reopen,
@@ -91,9 +91,9 @@ impl History {
                 let first = self.last().next().saturating_sub(*keep);
                 (first > self.last().first).then(|| self.purge_before(first))
             }
-            Step::Jump(ahead) => Some(self.purge_before(self.last().next() + ahead + 1)),
+            Step::PurgePastEnd(ahead) => Some(self.purge_before(self.last().next() + ahead + 1)),
             Step::Rekey => Some(Request::Rekey),
-            Step::Hint | Step::Together(_) | Step::Reopen => None,
+            Step::CommitHint | Step::Batch(_) | Step::Reopen => None,
         }
     }
 
@@ -108,52 +108,52 @@ impl History {
     }
 
     /// Opens the disk and compares; the error is what a user would have lost. Gives the state found, by number.
-    fn check(&self, disk: &SimDisk, options: &LogOptions) -> Result<(Log, usize), String> {
-        let (log, recovered) = open_with(disk, options.clone()).map_err(|error| error.to_string())?;
-        let found = Model {
+    fn check(&self, disk: &SimDisk, options: &WalOptions) -> Result<(Wal, usize), String> {
+        let (wal, recovered) = open_with(disk, options.clone()).map_err(|error| error.to_string())?;
+        let actual = Model {
             first: recovered.first_index,
-            entries: all_entries(&log),
+            entries: all_entries(&wal),
             purged: recovered.purged.clone(),
             vote: recovered.vote.clone(),
         };
-        if found.entries.last().map(|last| (last.index, last.term)) != recovered.last {
-            return Err(format!("{:?} is not the last of {found:?}", recovered.last));
+        if actual.entries.last().map(|last| (last.index, last.term)) != recovered.last {
+            return Err(format!("{:?} is not the last of {actual:?}", recovered.last));
         }
-        let Some(state) = self.states[self.acked..].iter().rposition(|state| *state == found) else {
-            return Err(format!("acknowledged was {:?}\nfound is {found:?}", self.states[self.acked]));
+        let Some(state) = self.states[self.acked..].iter().rposition(|state| *state == actual) else {
+            return Err(format!("acknowledged was {:?}\nfound is {actual:?}", self.states[self.acked]));
         };
         match &recovered.committed {
             Some(hint) if !self.hints.contains(hint) => Err(format!("nobody gave the hint {hint:?}")),
-            _ => Ok((log, self.acked + state)),
+            _ => Ok((wal, self.acked + state)),
         }
     }
 }
 
 /// Runs steps until one fails; counts what was acknowledged.
-fn run(disk: &SimDisk, options: &LogOptions, steps: &[Step], history: &mut History) {
-    let Ok((mut log, _)) = open_with(disk, options.clone()) else { return };
+fn run(disk: &SimDisk, options: &WalOptions, steps: &[Step], history: &mut History) {
+    let Ok((mut wal, _)) = open_with(disk, options.clone()) else { return };
     for step in steps {
         match step {
             Step::Reopen => {
-                drop(log);
-                let Ok((again, _)) = open_with(disk, options.clone()) else { return };
-                log = again;
+                drop(wal);
+                let Ok((reopened, _)) = open_with(disk, options.clone()) else { return };
+                wal = reopened;
             }
-            Step::Hint => {
+            Step::CommitHint => {
                 let hint = Bytes::from(format!("hint {}", history.states.len()));
                 history.hints.push(hint.clone());
-                log.save_committed(hint);
+                wal.save_committed(hint);
             }
             step => {
                 if let (Step::Rekey, Some(cipher)) = (step, &options.cipher) {
-                    cipher.change();
+                    cipher.force_rotation();
                 }
-                let steps = if let Step::Together(steps) = step { steps } else { std::slice::from_ref(step) };
+                let steps = if let Step::Batch(steps) = step { steps } else { std::slice::from_ref(step) };
                 let (sender, receiver) = sync_channel(steps.len());
                 for step in steps {
                     if let Some(request) = history.plan(step) {
                         let (sender, reached) = (sender.clone(), history.states.len() - 1);
-                        submit(&log, request, Box::new(move |result| sender.send(result.map(|()| reached)).unwrap()));
+                        submit(&wal, request, Box::new(move |result| sender.send(result.map(|()| reached)).unwrap()));
                     }
                 }
                 drop(sender);
@@ -168,26 +168,26 @@ fn run(disk: &SimDisk, options: &LogOptions, steps: &[Step], history: &mut Histo
     }
 }
 
-fn submit(log: &Log, request: Request, done: Done) {
+fn submit(wal: &Wal, request: Request, done: Completion) {
     match request {
-        Request::Append(entries, _) => log.append(entries, done),
-        Request::Vote(vote) => log.save_vote(vote, done),
-        Request::Truncate(from) => log.truncate_after(from.checked_sub(1), done),
-        Request::Purge(index, id) => log.purge(index, id, done),
-        Request::Rekey => log.rekey(done),
-        Request::RemoveSpares => log.remove_spares(done),
+        Request::Append(entries, _) => wal.append(entries, done),
+        Request::Vote(vote) => wal.save_vote(vote, done),
+        Request::Truncate(from) => wal.truncate_after(from.checked_sub(1), done),
+        Request::Purge(index, id) => wal.purge(index, id, done),
+        Request::Rekey => wal.rekey(done),
+        Request::RemoveSpares => wal.remove_spares(done),
     }
 }
 
 /// One power cut, and life after it.
-fn cut(steps: &[Step], options: &LogOptions, faults: Faults, keep: f64, seed: u64) -> Result<bool, String> {
-    cut_and_fail(steps, options, faults, keep, seed, None)
+fn check_crash(steps: &[Step], options: &WalOptions, faults: Faults, keep: f64, seed: u64) -> Result<bool, String> {
+    check_crash_with_failed_sync(steps, options, faults, keep, seed, None)
 }
 
 /// The same with a first start after it in which this sync fails.
-fn cut_and_fail(
+fn check_crash_with_failed_sync(
     steps: &[Step],
-    options: &LogOptions,
+    options: &WalOptions,
     faults: Faults,
     keep: f64,
     seed: u64,
@@ -205,12 +205,12 @@ fn cut_and_fail(
         disk.set_faults(Faults { fail_sync_after: failing_sync, ..Faults::default() });
         drop(open_with(&disk, options.clone()));
     }
-    disk.set_faults(Faults { lying_sync: faults.lying_sync, ..Faults::default() });
-    let (log, found) = history.check(&disk, options)?;
+    disk.set_faults(Faults { fake_sync: faults.fake_sync, ..Faults::default() });
+    let (wal, state_index) = history.check(&disk, options)?;
     // What was found is now promised, and the log goes on.
-    history.states.truncate(found + 1);
-    history.acked = found;
-    drop(log);
+    history.states.truncate(state_index + 1);
+    history.acked = state_index;
+    drop(wal);
     run(&disk, options, &[Step::Append(3, 700), Step::Vote, Step::Reopen, Step::Append(20, 700)], &mut history);
     disk.crash(keep, seed);
     history.check(&disk, options)?;
@@ -224,22 +224,22 @@ fn script() -> Vec<Step> {
         Vote,
         Append(1, 10),
         Append(5, 1_000),
-        Hint,
+        CommitHint,
         Rekey,
         Append(8, 1_500),
-        Together(vec![Append(2, 100), Vote, Append(3, 2_000), Truncate(4), Append(2, 50)]),
+        Batch(vec![Append(2, 100), Vote, Append(3, 2_000), Truncate(4), Append(2, 50)]),
         Reopen,
         Append(20, 900),
         Rekey,
         Purge(5),
-        Hint,
-        Together(vec![Append(9, 1_200), Truncate(3), Append(9, 1_300), Purge(8), Vote]),
+        CommitHint,
+        Batch(vec![Append(9, 1_200), Truncate(3), Append(9, 1_300), Purge(8), Vote]),
         Append(1, 9_000),
         Append(2, 30_000),
         Truncate(1),
         Purge(0),
         Append(15, 1_100),
-        Jump(7),
+        PurgePastEnd(7),
         Append(15, 1_100),
         Reopen,
         Vote,
@@ -248,15 +248,15 @@ fn script() -> Vec<Step> {
 }
 
 /// Cuts the power at each boundary of the script until it runs through.
-fn cut_everywhere(options: &LogOptions, every: usize, keeps: &[(f64, u64)]) {
-    for boundary in (0..).step_by(every) {
+fn check_all_crash_points(options: &WalOptions, stride: usize, crash_modes: &[(f64, u64)]) {
+    for boundary in (0..).step_by(stride) {
         let mut reached = false;
-        for (keep, seeds) in keeps {
+        for (keep, seeds) in crash_modes {
             for seed in 0..*seeds {
                 let seed = seed * 1_000 + boundary;
                 let faults = Faults { power_off_after: Some(boundary), ..Faults::default() };
-                match cut(&script(), options, faults, *keep, seed) {
-                    Ok(this) => reached |= this,
+                match check_crash(&script(), options, faults, *keep, seed) {
+                    Ok(was_cut) => reached |= was_cut,
                     Err(loss) => panic!("boundary {boundary}, keep {keep}, seed {seed}: {loss}"),
                 }
             }
@@ -268,47 +268,49 @@ fn cut_everywhere(options: &LogOptions, every: usize, keeps: &[(f64, u64)]) {
     }
 }
 
-const KEEPS: [(f64, u64); 4] = [(0.0, 1), (1.0, 1), (0.5, 3), (0.9, 1)];
+const CRASH_MODES: [(f64, u64); 4] = [(0.0, 1), (1.0, 1), (0.5, 3), (0.9, 1)];
 
 #[test]
-fn nothing_acknowledged_is_lost_by_a_power_cut_at_any_boundary() {
-    cut_everywhere(&options(), 1, &KEEPS);
+fn acknowledged_data_survives_a_power_cut_at_any_boundary() {
+    check_all_crash_points(&options(), 1, &CRASH_MODES);
 }
 
 #[test]
-fn nor_with_segments_prepared_ahead_and_marks() {
-    let options = LogOptions { prepare_ahead: true, idle_pause: Duration::ZERO, ..options() };
-    cut_everywhere(&options, 2, &KEEPS);
+fn acknowledged_data_survives_with_preallocation_and_idle_writes() {
+    let options = WalOptions { preallocate: true, idle_delay: Duration::ZERO, ..options() };
+    check_all_crash_points(&options, 2, &CRASH_MODES);
 }
 
 #[test]
-fn nor_of_an_encrypted_log_whose_key_changes() {
-    encrypt();
-    cut_everywhere(&LogOptions { prepare_ahead: true, ..options() }, 3, &KEEPS);
+fn acknowledged_data_survives_with_key_rotation() {
+    enable_encryption();
+    check_all_crash_points(&WalOptions { preallocate: true, ..options() }, 3, &CRASH_MODES);
 }
 
 #[test]
 fn a_power_cut_never_leaves_the_watermark_ahead_of_the_wal() {
-    cut_everywhere(&super::lost_tail::with_watermark(), 1, &KEEPS);
+    check_all_crash_points(&super::lost_tail::with_watermark(), 1, &CRASH_MODES);
 }
 
 #[test]
-fn nor_of_a_log_that_is_opened_by_its_outlines() {
-    cut_everywhere(&outlined(), 1, &KEEPS);
+fn acknowledged_data_survives_with_segment_indexes() {
+    check_all_crash_points(&indexed_options(), 1, &CRASH_MODES);
 }
 
 /// Every segment but the last three is passed over.
-fn outlined() -> LogOptions {
-    LogOptions { long_bytes: Some(0), ..options() }
+fn indexed_options() -> WalOptions {
+    WalOptions { indexed_scan_min_bytes: Some(0), ..options() }
 }
 
 #[test]
-fn nor_when_the_start_after_it_fails_because_of_a_sync() {
+fn acknowledged_data_survives_a_failed_sync_during_recovery() {
     for boundary in 10..90 {
         for failing_sync in 0..3 {
             let faults = Faults { power_off_after: Some(boundary), ..Faults::default() };
             let (keep, seed) = (0.5, boundary + 1_000 * failing_sync);
-            if let Err(loss) = cut_and_fail(&script(), &options(), faults, keep, seed, Some(failing_sync)) {
+            if let Err(loss) =
+                check_crash_with_failed_sync(&script(), &options(), faults, keep, seed, Some(failing_sync))
+            {
                 panic!("boundary {boundary}, failing sync {failing_sync}: {loss}");
             }
         }
@@ -316,8 +318,8 @@ fn nor_when_the_start_after_it_fails_because_of_a_sync() {
 }
 
 #[test]
-fn without_fsync_a_power_cut_loses_entries_but_the_log_still_opens() {
-    let options = LogOptions { unsafe_no_fsync: true, ..options() };
+fn wal_opens_after_a_power_cut_without_fsync() {
+    let options = WalOptions { unsafe_no_fsync: true, ..options() };
     for boundary in 0..80 {
         let disk = new_disk();
         disk.set_faults(Faults { power_off_after: Some(boundary), ..Faults::default() });
@@ -332,10 +334,10 @@ fn without_fsync_a_power_cut_loses_entries_but_the_log_still_opens() {
 }
 
 #[test]
-fn a_disk_that_lies_about_syncs_is_found_out() {
+fn harness_detects_a_disk_that_ignores_syncs() {
     let losses = (10..60).filter(|boundary| {
-        let faults = Faults { power_off_after: Some(*boundary), lying_sync: true, ..Faults::default() };
-        cut(&script(), &options(), faults, 0.5, *boundary).is_err()
+        let faults = Faults { power_off_after: Some(*boundary), fake_sync: true, ..Faults::default() };
+        check_crash(&script(), &options(), faults, 0.5, *boundary).is_err()
     });
     assert!(losses.count() > 20, "these tests do not see acknowledged entries that are lost");
 }
@@ -345,16 +347,16 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         4 => (1..12_u64, 1..3_000_usize).prop_map(|(count, bytes)| Step::Append(count, bytes)),
         1 => (1..3_u64, 5_000..40_000_usize).prop_map(|(count, bytes)| Step::Append(count, bytes)),
         2 => Just(Step::Vote),
-        1 => Just(Step::Hint),
+        1 => Just(Step::CommitHint),
         2 => (0..9_u64).prop_map(Step::Truncate),
         2 => (0..20_u64).prop_map(Step::Purge),
-        1 => (0..5_u64).prop_map(Step::Jump),
+        1 => (0..5_u64).prop_map(Step::PurgePastEnd),
     ];
-    let together = proptest::collection::vec(one.clone(), 1..6).prop_map(|steps| {
-        let queued = |step: &Step| !matches!(step, Step::Hint);
-        Step::Together(steps.into_iter().filter(queued).collect())
+    let batch = proptest::collection::vec(one.clone(), 1..6).prop_map(|steps| {
+        let queued = |step: &Step| !matches!(step, Step::CommitHint);
+        Step::Batch(steps.into_iter().filter(queued).collect())
     });
-    proptest::collection::vec(prop_oneof![5 => one, 2 => together, 1 => Just(Step::Reopen)], 1..40)
+    proptest::collection::vec(prop_oneof![5 => one, 2 => batch, 1 => Just(Step::Reopen)], 1..40)
 }
 
 proptest! {
@@ -369,17 +371,17 @@ proptest! {
     }
 
     #[test]
-    fn also_where_outlines_are_read(steps in steps()) {
+    fn any_script_agrees_with_the_model_with_segment_indexes(steps in steps()) {
         let (disk, mut history) = (new_disk(), History::new());
-        run(&disk, &outlined(), &steps, &mut history);
+        run(&disk, &indexed_options(), &steps, &mut history);
         prop_assert_eq!(history.acked, history.states.len() - 1);
-        prop_assert!(history.check(&disk, &outlined()).is_ok());
+        prop_assert!(history.check(&disk, &indexed_options()).is_ok());
     }
 
     #[test]
     fn any_script_survives_a_power_cut(steps in steps(), boundary in 0..120_u64, keep in 0.0..1.0, seed: u64) {
         let faults = Faults { power_off_after: Some(boundary), ..Faults::default() };
-        if let Err(loss) = cut(&steps, &options(), faults, keep, seed) {
+        if let Err(loss) = check_crash(&steps, &options(), faults, keep, seed) {
             prop_assert!(false, "{}", loss);
         }
     }
@@ -392,7 +394,7 @@ proptest! {
         } else {
             Faults { fail_write_after: fail, ..Faults::default() }
         };
-        if let Err(loss) = cut(&steps, &options(), faults, keep, seed) {
+        if let Err(loss) = check_crash(&steps, &options(), faults, keep, seed) {
             prop_assert!(false, "{}", loss);
         }
     }

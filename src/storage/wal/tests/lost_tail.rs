@@ -1,13 +1,13 @@
 //! A WAL whose end was removed or replaced by an older copy is rejected, and a scan changes nothing.
 
 use super::*;
-use crate::storage::fs::{self, Open, ReadOnlyDisk};
+use crate::storage::fs::{self, OpenMode, ReadOnlyDisk};
 
 const WATERMARK: &str = "log/watermark";
 
 /// The test keeps the watermark in the WAL directory only because that directory exists.
-pub(super) fn with_watermark() -> LogOptions {
-    LogOptions { watermark: Some(WATERMARK.into()), ..options() }
+pub(super) fn with_watermark() -> WalOptions {
+    WalOptions { watermark: Some(WATERMARK.into()), ..options() }
 }
 
 fn files(disk: &SimDisk) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -18,24 +18,24 @@ fn files(disk: &SimDisk) -> BTreeMap<PathBuf, Vec<u8>> {
 fn disk_with(files: &BTreeMap<PathBuf, Vec<u8>>) -> SimDisk {
     let disk = new_disk();
     for (path, bytes) in files {
-        disk.open(path, Open::Create).unwrap().write_at(0, bytes).unwrap();
+        disk.open(path, OpenMode::Create).unwrap().write_at(0, bytes).unwrap();
     }
     disk
 }
 
 /// The files after each of 30 acknowledged entries, as a kill would leave them.
-fn history(options: LogOptions) -> Vec<BTreeMap<PathBuf, Vec<u8>>> {
+fn history(options: WalOptions) -> Vec<BTreeMap<PathBuf, Vec<u8>>> {
     let disk = new_disk();
-    let (log, _) = open_with(&disk, options).unwrap();
+    let (wal, _) = open_with(&disk, options).unwrap();
     let step = |index| {
-        append(&log, vec![entry(index, 1, 1_500)]).unwrap();
+        append(&wal, vec![entry(index, 1, 1_500)]).unwrap();
         files(&disk)
     };
     (0..30).map(step).collect()
 }
 
 /// The file that the refusal names; nothing may have changed.
-fn blamed(before: &BTreeMap<PathBuf, Vec<u8>>, options: LogOptions) -> PathBuf {
+fn corrupt_file(before: &BTreeMap<PathBuf, Vec<u8>>, options: WalOptions) -> PathBuf {
     let disk = disk_with(before);
     let error = open_with(&disk, options).map(drop).unwrap_err();
     assert!(files(&disk) == *before, "the refusal changed a file");
@@ -46,14 +46,14 @@ fn blamed(before: &BTreeMap<PathBuf, Vec<u8>>, options: LogOptions) -> PathBuf {
 }
 
 #[test]
-fn a_missing_newest_segment_is_named_by_the_watermark_and_by_the_outline() {
-    for options in [with_watermark(), LogOptions { long_bytes: Some(u64::MAX), ..options() }] {
+fn missing_newest_segment_is_detected_by_watermark_or_segment_index() {
+    for options in [with_watermark(), WalOptions { indexed_scan_min_bytes: Some(u64::MAX), ..options() }] {
         let mut checked = 0;
         for mut files in history(options.clone()) {
             let newest = (2..10).map(segment_path).rfind(|path| files.contains_key(path));
             let Some(newest) = newest else { continue };
             files.remove(&newest);
-            assert_eq!(blamed(&files, options.clone()), newest);
+            assert_eq!(corrupt_file(&files, options.clone()), newest);
             checked += 1;
         }
         assert!(checked > 15);
@@ -69,7 +69,7 @@ fn every_older_copy_is_rejected_and_an_older_watermark_is_accepted() {
             files.insert(WATERMARK.into(), watermark[Path::new(WATERMARK)].clone());
             files
         };
-        blamed(&mixed(older, newer), with_watermark());
+        corrupt_file(&mixed(older, newer), with_watermark());
         open_with(&disk_with(&mixed(newer, older)), with_watermark()).unwrap();
     }
 }
@@ -78,7 +78,7 @@ fn every_older_copy_is_rejected_and_an_older_watermark_is_accepted() {
 fn a_longer_wal_of_another_member_is_rejected() {
     let (ours, mut theirs) = (history(with_watermark()).swap_remove(0), history(with_watermark()).swap_remove(5));
     theirs.insert(WATERMARK.into(), ours[Path::new(WATERMARK)].clone());
-    assert_eq!(blamed(&theirs, with_watermark()), segment_path(1));
+    assert_eq!(corrupt_file(&theirs, with_watermark()), segment_path(1));
 }
 
 #[test]
@@ -96,8 +96,8 @@ fn a_scan_of_a_read_only_disk_reads_every_entry() {
     for (last, mut files) in (0..).zip(history(options())) {
         files.insert(segment::path(dir(), 99, segment::NEW), vec![1]);
         let disk = Arc::new(ReadOnlyDisk(Arc::new(disk_with(&files))));
-        let (log, _, repair) = Log::scan(disk, dir(), LogOptions { tail_bytes_max: 0, ..options() }).unwrap();
-        assert_eq!(all_entries(&log), (0..=last).map(|index| entry(index, 1, 1_500)).collect::<Vec<_>>());
+        let (wal, _, repair) = Wal::scan(disk, dir(), WalOptions { cache_bytes_max: 0, ..options() }).unwrap();
+        assert_eq!(all_entries(&wal), (0..=last).map(|index| entry(index, 1, 1_500)).collect::<Vec<_>>());
         assert!(repair.run().is_err());
     }
 }

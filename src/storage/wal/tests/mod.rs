@@ -22,20 +22,20 @@ thread_local! {
 }
 
 /// Lets a test's logs be encrypted from now on.
-fn encrypt() -> Cipher {
+fn enable_encryption() -> Cipher {
     let cipher = crate::storage::encryption::for_test("AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=", &Arc::default());
     CIPHER.set(Some(cipher.clone()));
     cipher
 }
 
-fn options() -> LogOptions {
-    LogOptions {
+fn options() -> WalOptions {
+    WalOptions {
         cipher: CIPHER.with_borrow(Clone::clone),
         segment_bytes: SMALL_SEGMENT_BYTES,
-        tail_bytes_max: 4 << 10,
-        prepare_ahead: false,
-        idle_pause: NEVER,
-        ..LogOptions::new(Clock::system())
+        cache_bytes_max: 4 << 10,
+        preallocate: false,
+        idle_delay: NEVER,
+        ..WalOptions::new(Clock::system())
     }
 }
 
@@ -49,15 +49,15 @@ fn new_disk() -> SimDisk {
     disk
 }
 
-fn open_with(disk: &SimDisk, options: LogOptions) -> Result<(Log, Recovered), Error> {
-    Log::open(Arc::new(disk.clone()), dir(), options)
+fn open_with(disk: &SimDisk, options: WalOptions) -> Result<(Wal, WalState), Error> {
+    Wal::open(Arc::new(disk.clone()), dir(), options)
 }
 
-fn open(disk: &SimDisk) -> (Log, Recovered) {
+fn open(disk: &SimDisk) -> (Wal, WalState) {
     open_with(disk, options()).unwrap()
 }
 
-fn refusal(disk: &SimDisk) -> Error {
+fn open_error(disk: &SimDisk) -> Error {
     match open_with(disk, options()) {
         Ok((_, recovered)) => panic!("opened, with {recovered:?}"),
         Err(error) => error,
@@ -65,7 +65,7 @@ fn refusal(disk: &SimDisk) -> Error {
 }
 
 /// Waits for one request.
-fn wait(request: impl FnOnce(Done)) -> io::Result<()> {
+fn wait(request: impl FnOnce(Completion)) -> io::Result<()> {
     let (sender, receiver) = sync_channel(1);
     request(Box::new(move |result| sender.send(result).unwrap()));
     receiver.recv().unwrap()
@@ -79,13 +79,13 @@ fn entry(index: u64, term: u64, payload_bytes: usize) -> LogEntry {
     LogEntry { index, term, kind: (index % 5) as u8, payload: payload.into() }
 }
 
-fn append(log: &Log, entries: Vec<LogEntry>) -> io::Result<()> {
-    wait(|done| log.append(entries, done))
+fn append(wal: &Wal, entries: Vec<LogEntry>) -> io::Result<()> {
+    wait(|done| wal.append(entries, done))
 }
 
-fn all_entries(log: &Log) -> Vec<LogEntry> {
-    let first = log.state().first_index;
-    log.read(first, u64::MAX, usize::MAX).unwrap()
+fn all_entries(wal: &Wal) -> Vec<LogEntry> {
+    let first = wal.state().first_index;
+    wal.read(first, u64::MAX, usize::MAX).unwrap()
 }
 
 fn segment_path(number: u32) -> PathBuf {

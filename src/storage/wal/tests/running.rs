@@ -4,13 +4,13 @@ use super::*;
 use crate::storage::fs::{Faults, RealDisk};
 
 #[test]
-fn a_new_log_is_empty_and_stays_so() {
+fn new_wal_stays_empty_across_reopens() {
     let disk = new_disk();
     for _ in 0..3 {
-        let (log, recovered) = open(&disk);
-        assert_eq!(recovered, Recovered::default());
-        assert_eq!(log.state(), recovered);
-        assert_eq!(log.read(0, 10, 10).unwrap(), []);
+        let (wal, recovered) = open(&disk);
+        assert_eq!(recovered, WalState::default());
+        assert_eq!(wal.state(), recovered);
+        assert_eq!(wal.read(0, 10, 10).unwrap(), []);
     }
     assert_eq!(disk.read_dir(dir()).unwrap(), ["0000000001.log"]);
 }
@@ -18,14 +18,14 @@ fn a_new_log_is_empty_and_stays_so() {
 #[test]
 fn entries_votes_and_hints_survive_a_clean_close() {
     let disk = new_disk();
-    let (log, _) = open(&disk);
+    let (wal, _) = open(&disk);
     let entries: Vec<_> = (0..5).map(|index| entry(index, 1, 100)).collect();
-    append(&log, entries.clone()).unwrap();
-    wait(|done| log.save_vote("vote".into(), done)).unwrap();
-    log.save_committed("hint".into());
-    drop(log);
-    let (log, recovered) = open(&disk);
-    let expected = Recovered {
+    append(&wal, entries.clone()).unwrap();
+    wait(|done| wal.save_vote("vote".into(), done)).unwrap();
+    wal.save_committed("hint".into());
+    drop(wal);
+    let (wal, recovered) = open(&disk);
+    let expected = WalState {
         first_index: 0,
         last: Some((4, 1)),
         purged: None,
@@ -33,99 +33,99 @@ fn entries_votes_and_hints_survive_a_clean_close() {
         committed: Some("hint".into()),
     };
     assert_eq!(recovered, expected);
-    assert_eq!(all_entries(&log), entries);
+    assert_eq!(all_entries(&wal), entries);
 }
 
 #[test]
-fn a_file_system_that_refuses_pages_past_its_cache_gets_them_through_it() {
+fn writes_fall_back_to_buffered_io() {
     let disk = new_disk();
-    disk.set_faults(Faults { refuse_pages: true, ..Faults::default() });
-    let (log, _) = open_with(&disk, LogOptions { prepare_ahead: true, ..options() }).unwrap();
+    disk.set_faults(Faults { fail_direct_writes: true, ..Faults::default() });
+    let (wal, _) = open_with(&disk, WalOptions { preallocate: true, ..options() }).unwrap();
     let entries: Vec<_> = (0..200).map(|index| entry(index, 1, 300)).collect();
-    entries.iter().for_each(|entry| append(&log, vec![entry.clone()]).unwrap());
-    assert!(log.sizes().segments > 2);
-    drop(log);
+    entries.iter().for_each(|entry| append(&wal, vec![entry.clone()]).unwrap());
+    assert!(wal.sizes().segments > 2);
+    drop(wal);
     // And again past it, behind what was written through it.
     disk.set_faults(Faults::default());
-    let (log, _) = open(&disk);
-    append(&log, vec![entry(200, 1, 300)]).unwrap();
-    drop(log);
+    let (wal, _) = open(&disk);
+    append(&wal, vec![entry(200, 1, 300)]).unwrap();
+    drop(wal);
     disk.crash(0.0, 1);
-    let (log, _) = open(&disk);
-    assert_eq!(all_entries(&log).len(), 201);
-    assert_eq!(all_entries(&log)[..200], entries);
+    let (wal, _) = open(&disk);
+    assert_eq!(all_entries(&wal).len(), 201);
+    assert_eq!(all_entries(&wal)[..200], entries);
 }
 
 #[test]
-fn old_entries_need_no_memory_after_a_restart_and_can_be_cut_off_all_the_same() {
+fn uncached_entries_can_be_read_and_truncated_after_a_restart() {
     let disk = new_disk();
-    let (log, _) = open(&disk);
+    let (wal, _) = open(&disk);
     let entries: Vec<_> = (0..600).map(|index| entry(index, 1, 300)).collect();
-    entries.chunks(20).for_each(|some| append(&log, some.to_vec()).unwrap());
-    assert!(log.sizes().segments > 6);
-    drop(log);
-    let (log, _) = open(&disk);
-    assert_eq!(all_entries(&log), entries);
-    wait(|done| log.truncate_after(Some(49), done)).unwrap();
-    append(&log, vec![entry(50, 2, 300)]).unwrap();
-    drop(log);
-    let (log, _) = open(&disk);
-    assert_eq!(all_entries(&log), [&entries[..50], &[entry(50, 2, 300)]].concat());
+    entries.chunks(20).for_each(|chunk| append(&wal, chunk.to_vec()).unwrap());
+    assert!(wal.sizes().segments > 6);
+    drop(wal);
+    let (wal, _) = open(&disk);
+    assert_eq!(all_entries(&wal), entries);
+    wait(|done| wal.truncate_after(Some(49), done)).unwrap();
+    append(&wal, vec![entry(50, 2, 300)]).unwrap();
+    drop(wal);
+    let (wal, _) = open(&disk);
+    assert_eq!(all_entries(&wal), [&entries[..50], &[entry(50, 2, 300)]].concat());
 }
 
 /// The member panicked at each start while a long log in clear followed what was encrypted, or the other way round.
 #[test]
-fn a_log_of_which_a_part_is_encrypted_opens_however_long_the_rest_is() {
+fn partly_encrypted_wal_opens() {
     let (key, list, disk) = ("AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=", Arc::default(), new_disk());
     let mut entries = Vec::new();
     for keys in [key.to_owned(), format!("none\n{key}"), key.to_owned()] {
         CIPHER.set(Some(crate::storage::encryption::for_test(&keys, &list)));
-        let (log, _) = open(&disk);
-        let segments = log.sizes().segments;
+        let (wal, _) = open(&disk);
+        let segments = wal.sizes().segments;
         for _ in 0..40 {
             let next = entry(entries.len() as u64, 1, 2_000);
-            append(&log, vec![next.clone()]).unwrap();
+            append(&wal, vec![next.clone()]).unwrap();
             entries.push(next);
         }
-        assert!(log.sizes().segments > segments + 5);
-        drop(log);
+        assert!(wal.sizes().segments > segments + 5);
+        drop(wal);
         assert_eq!(all_entries(&open(&disk).0), entries);
     }
 }
 
 #[test]
-fn what_was_appended_is_readable_at_once_and_completions_come_in_order() {
+fn appends_are_readable_immediately_and_complete_in_order() {
     let disk = new_disk();
-    let (log, _) = open(&disk);
+    let (wal, _) = open(&disk);
     let (sender, receiver) = sync_channel(100);
     for index in 0..100 {
         let sender = sender.clone();
-        log.append(vec![entry(index, 1, 300)], Box::new(move |result| sender.send((index, result.is_ok())).unwrap()));
-        assert_eq!(log.read(index, index + 1, 0).unwrap(), [entry(index, 1, 300)]);
+        wal.append(vec![entry(index, 1, 300)], Box::new(move |result| sender.send((index, result.is_ok())).unwrap()));
+        assert_eq!(wal.read(index, index + 1, 0).unwrap(), [entry(index, 1, 300)]);
     }
     assert!((0..100).all(|index| receiver.recv().unwrap() == (index, true)));
-    assert!(log.sizes().fsyncs <= 110);
-    assert!(log.sizes().segments > 2);
+    assert!(wal.sizes().fsyncs <= 110);
+    assert!(wal.sizes().segments > 2);
 }
 
 #[test]
-fn reads_come_from_memory_and_disk_alike_and_keep_to_their_limit() {
+fn reads_span_cache_and_disk_and_respect_the_size_limit() {
     let disk = new_disk();
-    let (log, _) = open(&disk);
+    let (wal, _) = open(&disk);
     let entries: Vec<_> = (0..100).map(|index| entry(index, 1 + index / 40, 200)).collect();
-    for part in entries.chunks(7) {
-        append(&log, part.to_vec()).unwrap();
+    for chunk in entries.chunks(7) {
+        append(&wal, chunk.to_vec()).unwrap();
     }
-    assert!(log.sizes().tail_bytes <= 8 << 10, "the budget, and what is not at its place yet");
+    assert!(wal.sizes().cache_bytes <= 8 << 10, "the budget, and what is not at its place yet");
     for start in [0, 1, 50, 80, 85, 99] {
         for end in [start, start + 1, start + 20, 1_000] {
             let expected = &entries[start as usize..(end as usize).clamp(start as usize, 100)];
-            assert_eq!(log.read(start, end, usize::MAX).unwrap(), expected, "{start}..{end}");
+            assert_eq!(wal.read(start, end, usize::MAX).unwrap(), expected, "{start}..{end}");
         }
-        assert_eq!(log.read(start, 1_000, 0).unwrap().len(), 1);
-        assert_eq!(log.read(start, 1_000, 700).unwrap().len(), (100 - start as usize).min(3));
+        assert_eq!(wal.read(start, 1_000, 0).unwrap().len(), 1);
+        assert_eq!(wal.read(start, 1_000, 700).unwrap().len(), (100 - start as usize).min(3));
     }
-    assert_eq!(log.read(100, 200, 10).unwrap(), []);
+    assert_eq!(wal.read(100, 200, 10).unwrap(), []);
 }
 
 #[test]
@@ -134,78 +134,78 @@ fn an_entry_larger_than_a_segment_gets_a_larger_segment() {
     let sizes = [10, 100_000, 10, 12_000, 40_000, 1];
     let entries: Vec<_> = (0..).zip(sizes).map(|(index, bytes)| entry(index, 1, bytes)).collect();
     for ahead in [false, true] {
-        let (log, _) = open_with(&disk, LogOptions { prepare_ahead: ahead, ..options() }).unwrap();
-        let first = log.state().last.map_or(0, |(index, _)| index + 1);
+        let (wal, _) = open_with(&disk, WalOptions { preallocate: ahead, ..options() }).unwrap();
+        let first = wal.state().last.map_or(0, |(index, _)| index + 1);
         let renumbered = (first..).zip(sizes).map(|(index, bytes)| entry(index, 1, bytes));
-        renumbered.for_each(|entry| append(&log, vec![entry]).unwrap());
+        renumbered.for_each(|entry| append(&wal, vec![entry]).unwrap());
     }
-    let (log, _) = open(&disk);
-    assert_eq!(log.read(0, 6, usize::MAX).unwrap(), entries);
-    assert_eq!(log.read(6, u64::MAX, usize::MAX).unwrap().len(), 6);
+    let (wal, _) = open(&disk);
+    assert_eq!(wal.read(0, 6, usize::MAX).unwrap(), entries);
+    assert_eq!(wal.read(6, u64::MAX, usize::MAX).unwrap().len(), 6);
 }
 
 #[test]
 fn a_truncated_tail_is_replaced() {
     let disk = new_disk();
-    let (log, _) = open(&disk);
-    append(&log, (0..10).map(|index| entry(index, 1, 50)).collect()).unwrap();
-    log.truncate_after(Some(5), Box::new(|result| result.unwrap()));
-    assert_eq!(log.state().last, Some((5, 1)));
-    append(&log, (6..8).map(|index| entry(index, 2, 50)).collect()).unwrap();
-    let expected = all_entries(&log);
+    let (wal, _) = open(&disk);
+    append(&wal, (0..10).map(|index| entry(index, 1, 50)).collect()).unwrap();
+    wal.truncate_after(Some(5), Box::new(|result| result.unwrap()));
+    assert_eq!(wal.state().last, Some((5, 1)));
+    append(&wal, (6..8).map(|index| entry(index, 2, 50)).collect()).unwrap();
+    let expected = all_entries(&wal);
     assert_eq!(expected.last(), Some(&entry(7, 2, 50)));
-    drop(log);
-    let (log, recovered) = open(&disk);
+    drop(wal);
+    let (wal, recovered) = open(&disk);
     assert_eq!(recovered.last, Some((7, 2)));
-    assert_eq!(all_entries(&log), expected);
-    wait(|done| log.truncate_after(None, done)).unwrap();
-    append(&log, vec![entry(0, 3, 50)]).unwrap();
-    drop(log);
+    assert_eq!(all_entries(&wal), expected);
+    wait(|done| wal.truncate_after(None, done)).unwrap();
+    append(&wal, vec![entry(0, 3, 50)]).unwrap();
+    drop(wal);
     assert_eq!(all_entries(&open(&disk).0), [entry(0, 3, 50)]);
 }
 
 #[test]
 fn a_purge_frees_whole_segments_and_reuses_their_files() {
-    for prepare_ahead in [false, true] {
+    for preallocate in [false, true] {
         let disk = new_disk();
-        let options = LogOptions { prepare_ahead, ..options() };
-        let (log, _) = open_with(&disk, options.clone()).unwrap();
+        let options = WalOptions { preallocate, ..options() };
+        let (wal, _) = open_with(&disk, options.clone()).unwrap();
         for index in 0..500 {
-            append(&log, vec![entry(index, 1, 500)]).unwrap();
+            append(&wal, vec![entry(index, 1, 500)]).unwrap();
             if index % 20 == 19 {
-                wait(|done| log.purge(index - 10, format!("id {}", index - 10).into(), done)).unwrap();
+                wait(|done| wal.purge(index - 10, format!("id {}", index - 10).into(), done)).unwrap();
             }
         }
-        assert!(log.sizes().segments <= 3, "{:?}", log.sizes());
+        assert!(wal.sizes().segments <= 3, "{:?}", wal.sizes());
         assert!(disk.used_bytes() <= 7 * SMALL_SEGMENT_BYTES, "{}", disk.used_bytes());
-        assert!(matches!(log.read(489, 500, 10), Err(Error::Purged { first: 490 })));
-        drop(log);
-        let (log, recovered) = open_with(&disk, options).unwrap();
+        assert!(matches!(wal.read(489, 500, 10), Err(Error::Purged { first: 490 })));
+        drop(wal);
+        let (wal, recovered) = open_with(&disk, options).unwrap();
         assert_eq!((recovered.first_index, recovered.last), (490, Some((499, 1))));
         assert_eq!(recovered.purged, Some("id 489".into()));
-        assert_eq!(all_entries(&log), (490..500).map(|index| entry(index, 1, 500)).collect::<Vec<_>>());
+        assert_eq!(all_entries(&wal), (490..500).map(|index| entry(index, 1, 500)).collect::<Vec<_>>());
     }
 }
 
 #[test]
-fn spares_are_removed_and_kept_again_when_the_log_goes_on() {
-    for prepare_ahead in [false, true] {
-        let spares_after = |is_told: bool, goes_on: bool| {
+fn recycling_resumes_at_the_next_segment_after_removing_spares() {
+    for preallocate in [false, true] {
+        let spares_after = |remove_spares: bool, write_more: bool| {
             let disk = new_disk();
-            let (log, _) = open_with(&disk, LogOptions { prepare_ahead, ..options() }).unwrap();
+            let (wal, _) = open_with(&disk, WalOptions { preallocate, ..options() }).unwrap();
             let write = |indexes: std::ops::Range<u64>| {
-                indexes.for_each(|index| append(&log, vec![entry(index, 1, 900)]).unwrap());
+                indexes.for_each(|index| append(&wal, vec![entry(index, 1, 900)]).unwrap());
             };
             write(0..200);
-            wait(|done| log.purge(90, "purged".into(), done)).unwrap();
-            if is_told {
-                wait(|done| log.remove_spares(done)).unwrap();
+            wait(|done| wal.purge(90, "purged".into(), done)).unwrap();
+            if remove_spares {
+                wait(|done| wal.remove_spares(done)).unwrap();
             }
-            if goes_on {
+            if write_more {
                 write(200..250);
             }
-            wait(|done| log.purge(190, "purged".into(), done)).unwrap();
-            drop(log);
+            wait(|done| wal.purge(190, "purged".into(), done)).unwrap();
+            drop(wal);
             disk.read_dir(dir()).unwrap().iter().filter(|name| name.ends_with(segment::SPARE)).count()
         };
         assert_eq!([spares_after(false, false), spares_after(true, false), spares_after(true, true)], [2, 0, 2]);
@@ -214,17 +214,17 @@ fn spares_are_removed_and_kept_again_when_the_log_goes_on() {
 
 /// Two files stayed, with what the old key had encrypted, though the member said that everything had the new one.
 #[test]
-fn purged_files_are_not_kept_for_reuse_when_the_key_changes() {
-    let (cipher, disk) = (encrypt(), new_disk());
-    let (log, _) = open(&disk);
-    (0..60).for_each(|index| append(&log, vec![entry(index, 1, 900)]).unwrap());
-    wait(|done| log.purge(50, "purged".into(), done)).unwrap();
+fn key_rotation_deletes_spares() {
+    let (cipher, disk) = (enable_encryption(), new_disk());
+    let (wal, _) = open(&disk);
+    (0..60).for_each(|index| append(&wal, vec![entry(index, 1, 900)]).unwrap());
+    wait(|done| wal.purge(50, "purged".into(), done)).unwrap();
     let names = |kind: &str| -> Vec<String> {
         disk.read_dir(dir()).unwrap().into_iter().filter(|name| name.ends_with(kind)).collect()
     };
     assert_eq!(names(segment::SPARE).len(), 2);
-    cipher.change();
-    wait(|done| log.rekey(done)).unwrap();
+    cipher.force_rotation();
+    wait(|done| wal.rekey(done)).unwrap();
     assert_eq!(names(segment::SPARE), [""; 0]);
     let newest = names(segment::LOG).pop().unwrap();
     let bytes = crate::storage::fs::read(&disk, &dir().join(newest)).unwrap();
@@ -233,35 +233,35 @@ fn purged_files_are_not_kept_for_reuse_when_the_key_changes() {
 }
 
 #[test]
-fn a_purge_past_the_end_starts_the_log_anew_behind_it() {
+fn purge_past_the_end_advances_the_first_index() {
     let disk = new_disk();
-    let (log, _) = open(&disk);
-    append(&log, (0..60).map(|index| entry(index, 1, 400)).collect()).unwrap();
-    wait(|done| log.purge(1_000, "snapshot".into(), done)).unwrap();
-    assert_eq!((log.state().first_index, log.state().last), (1_001, None));
-    drop(log);
-    let (log, recovered) = open(&disk);
+    let (wal, _) = open(&disk);
+    append(&wal, (0..60).map(|index| entry(index, 1, 400)).collect()).unwrap();
+    wait(|done| wal.purge(1_000, "snapshot".into(), done)).unwrap();
+    assert_eq!((wal.state().first_index, wal.state().last), (1_001, None));
+    drop(wal);
+    let (wal, recovered) = open(&disk);
     assert_eq!((recovered.first_index, recovered.last), (1_001, None));
-    append(&log, vec![entry(1_001, 4, 400)]).unwrap();
-    drop(log);
+    append(&wal, vec![entry(1_001, 4, 400)]).unwrap();
+    drop(wal);
     assert_eq!(open(&disk).1.last, Some((1_001, 4)));
 }
 
 #[test]
-fn a_hint_is_written_when_the_log_idles_and_so_is_what_is_durable() {
+fn idle_wal_writes_the_commit_hint_and_durable_position() {
     let disk = new_disk();
-    let options = LogOptions { idle_pause: Duration::from_millis(1), ..options() };
-    let (log, _) = open_with(&disk, options).unwrap();
-    append(&log, vec![entry(0, 1, 10)]).unwrap();
+    let options = WalOptions { idle_delay: Duration::from_millis(1), ..options() };
+    let (wal, _) = open_with(&disk, options).unwrap();
+    append(&wal, vec![entry(0, 1, 10)]).unwrap();
     let wait_past = |bytes: u64| {
-        while log.sizes().written_bytes <= bytes {
+        while wal.sizes().written_bytes <= bytes {
             std::thread::sleep(Duration::from_millis(1));
         }
-        log.sizes().written_bytes
+        wal.sizes().written_bytes
     };
     // Each write is a whole page.
     let marked = wait_past(PAGE_BYTES as u64);
-    log.save_committed("hint".into());
+    wal.save_committed("hint".into());
     wait_past(marked);
     disk.crash(1.0, 0);
     assert_eq!(open(&disk).1.committed, Some("hint".into()));
@@ -275,18 +275,18 @@ fn syncs_are_observed_and_counted() {
     let observe: FsyncObserver = Arc::new(move |_| {
         counter.fetch_add(1, Ordering::Relaxed);
     });
-    let (log, _) = open_with(&disk, LogOptions { observe_fsync: Some(observe), ..options() }).unwrap();
-    append(&log, vec![entry(0, 1, 10)]).unwrap();
-    assert_eq!((seen.load(Ordering::Relaxed), log.sizes().fsyncs), (1, 1));
+    let (wal, _) = open_with(&disk, WalOptions { observe_fsync: Some(observe), ..options() }).unwrap();
+    append(&wal, vec![entry(0, 1, 10)]).unwrap();
+    assert_eq!((seen.load(Ordering::Relaxed), wal.sizes().fsyncs), (1, 1));
 }
 
 #[test]
 fn without_fsync_nothing_is_synced_until_the_close() {
     let disk = new_disk();
-    let (log, _) = open_with(&disk, LogOptions { unsafe_no_fsync: true, ..options() }).unwrap();
-    append(&log, vec![entry(0, 1, 10)]).unwrap();
-    assert_eq!(log.sizes().fsyncs, 0);
-    drop(log);
+    let (wal, _) = open_with(&disk, WalOptions { unsafe_no_fsync: true, ..options() }).unwrap();
+    append(&wal, vec![entry(0, 1, 10)]).unwrap();
+    assert_eq!(wal.sizes().fsyncs, 0);
+    drop(wal);
     disk.crash(0.0, 0);
     assert_eq!(open(&disk).1.last, Some((0, 1)));
 }
@@ -294,40 +294,40 @@ fn without_fsync_nothing_is_synced_until_the_close() {
 #[test]
 fn the_last_handle_may_be_dropped_by_a_completion() {
     let disk = new_disk();
-    let (log, _) = open(&disk);
+    let (wal, _) = open(&disk);
     let (sender, receiver) = sync_channel(1);
-    let clone = log.clone();
+    let clone = wal.clone();
     let done = Box::new(move |_| {
         drop(clone);
         sender.send(()).unwrap();
     });
-    log.append(vec![entry(0, 1, 10)], done);
-    drop(log);
+    wal.append(vec![entry(0, 1, 10)], done);
+    drop(wal);
     receiver.recv().unwrap();
 }
 
 #[test]
-fn a_log_that_must_exist_is_not_made() {
+fn must_exist_does_not_create_a_wal() {
     let disk = new_disk();
-    let refused = open_with(&disk, LogOptions { must_exist: true, ..options() }).err().unwrap();
-    assert!(matches!(refused, Error::Missing { .. }));
+    let error = open_with(&disk, WalOptions { must_exist: true, ..options() }).err().unwrap();
+    assert!(matches!(error, Error::Missing { .. }));
     assert_eq!(disk.read_dir(dir()).unwrap(), [""; 0]);
 }
 
 #[test]
-fn a_real_directory_serves_as_well() {
+fn wal_works_on_a_real_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let options = LogOptions { prepare_ahead: true, ..options() };
+    let options = WalOptions { preallocate: true, ..options() };
     let entries: Vec<_> = (0..200).map(|index| entry(index, 1, 500)).collect();
-    let (log, _) = Log::open(Arc::new(RealDisk), dir.path(), options.clone()).unwrap();
-    for part in entries.chunks(3) {
-        append(&log, part.to_vec()).unwrap();
+    let (wal, _) = Wal::open(Arc::new(RealDisk), dir.path(), options.clone()).unwrap();
+    for chunk in entries.chunks(3) {
+        append(&wal, chunk.to_vec()).unwrap();
     }
-    wait(|done| log.purge(99, "p".into(), done)).unwrap();
-    drop(log);
-    let (log, recovered) = Log::open(Arc::new(RealDisk), dir.path(), options).unwrap();
+    wait(|done| wal.purge(99, "p".into(), done)).unwrap();
+    drop(wal);
+    let (wal, recovered) = Wal::open(Arc::new(RealDisk), dir.path(), options).unwrap();
     assert_eq!((recovered.first_index, recovered.last), (100, Some((199, 1))));
-    assert_eq!(all_entries(&log), entries[100..]);
+    assert_eq!(all_entries(&wal), entries[100..]);
 }
 
 fn from_hex(hex: &str) -> Vec<u8> {
@@ -336,7 +336,7 @@ fn from_hex(hex: &str) -> Vec<u8> {
 
 /// A file of format 1, byte for byte: a header, and the records Start, Entry, Vote and Durable. Must open for ever.
 #[test]
-fn a_log_of_format_1_opens() {
+fn format_1_fixture_opens() {
     let header = "6b656c736f6e6c673b0b83ea01000000010000000000000001000000000000000040000000000000";
     let records = concat!(
         "78a589a81c0000000101000000000000010000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000ffffffffffffffffffffffff00000000",
@@ -345,36 +345,36 @@ fn a_log_of_format_1_opens() {
         "c6625599000000000107000000000000010000000000000000000000000000000000000000000000c810000001000000",
     );
     let disk = new_disk();
-    let file = disk.open(&segment_path(1), crate::storage::fs::Open::Create).unwrap();
+    let file = disk.open(&segment_path(1), crate::storage::fs::OpenMode::Create).unwrap();
     file.set_len(SMALL_SEGMENT_BYTES).unwrap();
     file.write_at(0, &from_hex(header)).unwrap();
     file.write_at(4_096, &from_hex(records)).unwrap();
-    let (log, recovered) = open(&disk);
-    let expected = Recovered { last: Some((0, 1)), vote: Some("vote".into()), ..Recovered::default() };
+    let (wal, recovered) = open(&disk);
+    let expected = WalState { last: Some((0, 1)), vote: Some("vote".into()), ..WalState::default() };
     assert_eq!(recovered, expected);
-    assert_eq!(all_entries(&log), [entry(0, 1, 10)]);
-    append(&log, vec![entry(1, 2, 10)]).unwrap();
-    assert_eq!(log.sizes().segments, 2, "nothing is added to a segment of format 1");
-    drop(log);
+    assert_eq!(all_entries(&wal), [entry(0, 1, 10)]);
+    append(&wal, vec![entry(1, 2, 10)]).unwrap();
+    assert_eq!(wal.sizes().segments, 2, "nothing is added to a segment of format 1");
+    drop(wal);
     assert_eq!(all_entries(&open(&disk).0), [entry(0, 1, 10), entry(1, 2, 10)]);
 }
 
 /// The same records in a segment of format 2, where they do not fill a page and so stand in a stub. Must open for ever.
 #[test]
-fn a_log_of_format_2_opens() {
+fn format_2_fixture_opens() {
     let header = "6b656c736f6e6c678035e02702000000010000000000000001000000000000000060000000000000";
-    let stub = concat!(
+    let tail_page = concat!(
         "4759e2cec80000000108000000000000010000000000000000100000000000000000000000000000c810000001000000",
         "78a589a81c0000000101000000000000010000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000ffffffffffffffffffffffff00000000",
         "9150d0810a00000001020000000000000100000000000000000000000000000001000000000000005010000001000000302f312f070707070707000000000000",
         "2eebf4070400000001030000000000000100000000000000000000000000000000000000000000009010000001000000766f746500000000",
     );
     let disk = new_disk();
-    let file = disk.open(&segment_path(1), crate::storage::fs::Open::Create).unwrap();
+    let file = disk.open(&segment_path(1), crate::storage::fs::OpenMode::Create).unwrap();
     file.set_len(SMALL_SEGMENT_BYTES).unwrap();
     file.write_at(0, &from_hex(header)).unwrap();
-    file.write_at(SMALL_SEGMENT_BYTES - PAGE_BYTES as u64, &from_hex(stub)).unwrap();
-    let (log, recovered) = open(&disk);
-    let expected = Recovered { last: Some((0, 1)), vote: Some("vote".into()), ..Recovered::default() };
-    assert_eq!((recovered, all_entries(&log)), (expected, vec![entry(0, 1, 10)]));
+    file.write_at(SMALL_SEGMENT_BYTES - PAGE_BYTES as u64, &from_hex(tail_page)).unwrap();
+    let (wal, recovered) = open(&disk);
+    let expected = WalState { last: Some((0, 1)), vote: Some("vote".into()), ..WalState::default() };
+    assert_eq!((recovered, all_entries(&wal)), (expected, vec![entry(0, 1, 10)]));
 }

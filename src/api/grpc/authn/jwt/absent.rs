@@ -8,7 +8,7 @@ use crate::config::{self, Config, JwtOptions};
 
 /// Nobody signs.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", config::left_out("signed tokens (--auth-token jwt)"))]
+#[error("{}", config::missing_feature("signed tokens (--auth-token jwt)"))]
 pub struct Error;
 
 /// There is none.
@@ -29,7 +29,7 @@ impl Jwt {
     }
 
     /// Never called.
-    pub fn find(&self, _: &str) -> Option<Found> {
+    pub fn validate(&self, _: &str) -> Option<Found> {
         match self.0 {}
     }
 }

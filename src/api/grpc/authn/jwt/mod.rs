@@ -18,7 +18,7 @@ use rustls::sign::SigningKey;
 use serde::{Deserialize, Serialize};
 use sha2::{Sha256, Sha384, Sha512};
 
-use super::claims::Found;
+use super::claims::UserClaims;
 use crate::base::clock::Clock;
 use crate::config::{Config, JwtOptions};
 use crate::tls::x509::der::Reader;
@@ -26,7 +26,7 @@ use crate::tls::x509::{PublicKey, SignatureAlgorithm};
 use crate::tls::{self, key_file};
 
 /// Tokens whose signature is remembered, so that the next request with one is not verified again.
-const VERIFIED_MAX: usize = 1 << 14;
+const CACHED_TOKENS_MAX: usize = 1 << 14;
 
 /// Why tokens cannot be signed or verified as the configuration has it.
 #[derive(Debug, thiserror::Error)]
@@ -75,26 +75,26 @@ fn required_files(method: &str) -> &'static str {
 #[derive(Clone, Copy, Debug)]
 enum Method {
     /// With a secret, and a hash of so many bits.
-    Secret(u32),
+    Hmac(u32),
     /// With a pair of keys. An elliptic curve's signature has two numbers of so many bytes; for others that is 0.
-    Pair(SignatureScheme, usize),
+    Asymmetric(SignatureScheme, usize),
 }
 
 /// By the names that etcd's library gives them.
 const METHODS: [(&str, Method); 13] = [
-    ("HS256", Method::Secret(256)),
-    ("HS384", Method::Secret(384)),
-    ("HS512", Method::Secret(512)),
-    ("RS256", Method::Pair(SignatureScheme::RSA_PKCS1_SHA256, 0)),
-    ("RS384", Method::Pair(SignatureScheme::RSA_PKCS1_SHA384, 0)),
-    ("RS512", Method::Pair(SignatureScheme::RSA_PKCS1_SHA512, 0)),
-    ("PS256", Method::Pair(SignatureScheme::RSA_PSS_SHA256, 0)),
-    ("PS384", Method::Pair(SignatureScheme::RSA_PSS_SHA384, 0)),
-    ("PS512", Method::Pair(SignatureScheme::RSA_PSS_SHA512, 0)),
-    ("ES256", Method::Pair(SignatureScheme::ECDSA_NISTP256_SHA256, 32)),
-    ("ES384", Method::Pair(SignatureScheme::ECDSA_NISTP384_SHA384, 48)),
-    ("ES512", Method::Pair(SignatureScheme::ECDSA_NISTP521_SHA512, 66)),
-    ("EdDSA", Method::Pair(SignatureScheme::ED25519, 0)),
+    ("HS256", Method::Hmac(256)),
+    ("HS384", Method::Hmac(384)),
+    ("HS512", Method::Hmac(512)),
+    ("RS256", Method::Asymmetric(SignatureScheme::RSA_PKCS1_SHA256, 0)),
+    ("RS384", Method::Asymmetric(SignatureScheme::RSA_PKCS1_SHA384, 0)),
+    ("RS512", Method::Asymmetric(SignatureScheme::RSA_PKCS1_SHA512, 0)),
+    ("PS256", Method::Asymmetric(SignatureScheme::RSA_PSS_SHA256, 0)),
+    ("PS384", Method::Asymmetric(SignatureScheme::RSA_PSS_SHA384, 0)),
+    ("PS512", Method::Asymmetric(SignatureScheme::RSA_PSS_SHA512, 0)),
+    ("ES256", Method::Asymmetric(SignatureScheme::ECDSA_NISTP256_SHA256, 32)),
+    ("ES384", Method::Asymmetric(SignatureScheme::ECDSA_NISTP384_SHA384, 48)),
+    ("ES512", Method::Asymmetric(SignatureScheme::ECDSA_NISTP521_SHA512, 66)),
+    ("EdDSA", Method::Asymmetric(SignatureScheme::ED25519, 0)),
 ];
 
 /// Signs and verifies.
@@ -105,7 +105,7 @@ pub struct Jwt {
     ttl: Duration,
     clock: Clock,
     // Guards tokens that were verified. Whoever shows one reads; a new one writes.
-    verified: RwLock<HashMap<String, Claims>>,
+    verified: RwLock<HashMap<String, Payload>>,
 }
 
 #[derive(Default)]
@@ -118,7 +118,7 @@ struct Keys {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct Header {
     alg: String,
     /// Not everybody writes it.
     #[serde(default)]
@@ -127,7 +127,7 @@ struct Head {
 
 /// What a token of ours says, in etcd's order. The numbers are whole: not everybody who reads them takes a point.
 #[derive(Serialize)]
-struct Issued<'a> {
+struct IssuedPayload<'a> {
     /// Seconds since 1970.
     exp: u64,
     revision: u64,
@@ -136,7 +136,7 @@ struct Issued<'a> {
 
 /// What anybody's token says.
 #[derive(Clone, Debug, Deserialize)]
-struct Claims {
+struct Payload {
     username: String,
     /// A number that may have a point, as every number of JSON.
     revision: f64,
@@ -152,16 +152,16 @@ impl Jwt {
     /// [`Error`].
     pub fn open(options: &JwtOptions, config: &Config, clock: Clock) -> Result<Self, Error> {
         let provider = tls::provider(config);
-        let asked = &options.sign_method;
-        let found = METHODS.into_iter().find(|(name, _)| name == asked);
-        let (name, method) = found.ok_or_else(|| Error::Method(asked.clone()))?;
+        let requested = &options.sign_method;
+        let entry = METHODS.into_iter().find(|(name, _)| name == requested);
+        let (name, method) = entry.ok_or_else(|| Error::Method(requested.clone()))?;
         let keys = match method {
-            Method::Secret(_) => {
-                let file = read("priv-key", options.private_key.as_deref())?;
-                let (_, secret) = file.ok_or_else(|| Error::Missing(asked.clone()))?;
+            Method::Hmac(_) => {
+                let file = read_key_file("priv-key", options.private_key.as_deref())?;
+                let (_, secret) = file.ok_or_else(|| Error::Missing(requested.clone()))?;
                 Keys { secret, ..Keys::default() }
             }
-            Method::Pair(scheme, _) => Keys::pair(options, scheme, &provider)?,
+            Method::Asymmetric(scheme, _) => Keys::load_pair(options, scheme, &provider)?,
         };
         Ok(Self { name, method, keys, ttl: options.ttl, clock, verified: RwLock::default() })
     }
@@ -169,30 +169,30 @@ impl Jwt {
     /// A token for a user; `None` without a private key.
     pub fn sign(&self, user: &str, revision: u64) -> Option<String> {
         let exp = Duration::from_millis(self.clock.unix_millis()).saturating_add(self.ttl).as_secs();
-        let head = Head { alg: self.name.to_owned(), typ: "JWT".to_owned() };
-        let claims = Issued { exp, revision, username: user };
-        let part = |json: serde_json::Result<Vec<u8>>| BASE64.encode(json.expect("texts and numbers have JSON"));
-        let text = format!("{}.{}", part(serde_json::to_vec(&head)), part(serde_json::to_vec(&claims)));
-        let signature = self.signature(text.as_bytes())?;
-        Some(format!("{text}.{}", BASE64.encode(signature)))
+        let header = Header { alg: self.name.to_owned(), typ: "JWT".to_owned() };
+        let claims = IssuedPayload { exp, revision, username: user };
+        let encode = |json: serde_json::Result<Vec<u8>>| BASE64.encode(json.expect("texts and numbers have JSON"));
+        let signing_input = format!("{}.{}", encode(serde_json::to_vec(&header)), encode(serde_json::to_vec(&claims)));
+        let signature = self.signature(signing_input.as_bytes())?;
+        Some(format!("{signing_input}.{}", BASE64.encode(signature)))
     }
 
-    fn signature(&self, text: &[u8]) -> Option<Vec<u8>> {
+    fn signature(&self, signing_input: &[u8]) -> Option<Vec<u8>> {
         match self.method {
-            Method::Secret(bits) => Some(self.seal(bits, text)),
-            Method::Pair(scheme, number_bytes) => {
+            Method::Hmac(bits) => Some(self.hmac(bits, signing_input)),
+            Method::Asymmetric(scheme, scalar_bytes) => {
                 let signer = self.keys.private.as_ref()?.choose_scheme(&[scheme])?;
-                let signature = signer.sign(text).ok()?;
-                if number_bytes == 0 { Some(signature) } else { numbers_of(&signature, number_bytes) }
+                let signature = signer.sign(signing_input).ok()?;
+                if scalar_bytes == 0 { Some(signature) } else { ecdsa_der_to_fixed(&signature, scalar_bytes) }
             }
         }
     }
 
-    fn seal(&self, bits: u32, text: &[u8]) -> Vec<u8> {
+    fn hmac(&self, bits: u32, signing_input: &[u8]) -> Vec<u8> {
         macro_rules! seal {
             ($hash:ty) => {{
                 let mut mac = Hmac::<$hash>::new_from_slice(&self.keys.secret).expect("any length will do");
-                mac.update(text);
+                mac.update(signing_input);
                 mac.finalize().into_bytes().to_vec()
             }};
         }
@@ -204,14 +204,14 @@ impl Jwt {
     }
 
     /// Whose a token is, if it is signed with our key and its time has not passed.
-    pub fn find(&self, token: &str) -> Option<Found> {
-        let known = self.verified.read().get(token).cloned();
-        let claims = match known {
+    pub fn validate(&self, token: &str) -> Option<UserClaims> {
+        let cached = self.verified.read().get(token).cloned();
+        let claims = match cached {
             Some(claims) => claims,
             None => {
                 let claims = self.verify(token)?;
                 let mut verified = self.verified.write();
-                if verified.len() >= VERIFIED_MAX {
+                if verified.len() >= CACHED_TOKENS_MAX {
                     verified.clear();
                 }
                 verified.insert(token.to_owned(), claims.clone());
@@ -219,46 +219,46 @@ impl Jwt {
             }
         };
         let now = self.clock.unix_millis() as f64 / 1000.0;
-        let is_now = claims.exp.is_none_or(|end| now < end) && claims.nbf.is_none_or(|begin| now >= begin);
+        let is_current = claims.exp.is_none_or(|end| now < end) && claims.nbf.is_none_or(|begin| now >= begin);
         let revision = claims.revision as u64;
-        is_now.then(|| Found { user: claims.username.into(), revision, login: Some(revision) })
+        is_current.then(|| UserClaims { user: claims.username.into(), revision, login_revision: Some(revision) })
     }
 
-    fn verify(&self, token: &str) -> Option<Claims> {
-        let (text, signature) = token.rsplit_once('.')?;
-        let (head, claims) = text.split_once('.')?;
-        let head: Head = serde_json::from_slice(&BASE64.decode(head).ok()?).ok()?;
+    fn verify(&self, token: &str) -> Option<Payload> {
+        let (signing_input, signature) = token.rsplit_once('.')?;
+        let (header, claims) = signing_input.split_once('.')?;
+        let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
         let signature = BASE64.decode(signature).ok()?;
         // A token does not choose how it is verified.
-        if head.alg != self.name || !self.is_signed(text.as_bytes(), &signature) {
+        if header.alg != self.name || !self.verify_signature(signing_input.as_bytes(), &signature) {
             return None;
         }
         serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()
     }
 
-    fn is_signed(&self, text: &[u8], signature: &[u8]) -> bool {
+    fn verify_signature(&self, signing_input: &[u8], signature: &[u8]) -> bool {
         match self.method {
-            Method::Secret(bits) => {
-                let expected = self.seal(bits, text);
+            Method::Hmac(bits) => {
+                let expected = self.hmac(bits, signing_input);
                 // However much of it is right, this takes as long.
                 expected.len() == signature.len()
-                    && expected.iter().zip(signature).fold(0, |differing, (a, b)| differing | (a ^ b)) == 0
+                    && expected.iter().zip(signature).fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
             }
-            Method::Pair(scheme, number_bytes) => {
-                let signature = match number_bytes {
+            Method::Asymmetric(scheme, scalar_bytes) => {
+                let signature = match scalar_bytes {
                     0 => signature.to_vec(),
-                    bytes if signature.len() == 2 * bytes => sequence_of(signature),
+                    bytes if signature.len() == 2 * bytes => ecdsa_fixed_to_der(signature),
                     _ => return false,
                 };
                 let verifier = self.keys.public.as_ref().zip(SignatureAlgorithm::from_scheme(scheme));
-                verifier.is_some_and(|(key, algorithm)| key.verifies(algorithm, text, &signature))
+                verifier.is_some_and(|(key, algorithm)| key.verifies(algorithm, signing_input, &signature))
             }
         }
     }
 }
 
 impl Keys {
-    fn pair(options: &JwtOptions, scheme: SignatureScheme, provider: &CryptoProvider) -> Result<Self, Error> {
+    fn load_pair(options: &JwtOptions, scheme: SignatureScheme, provider: &CryptoProvider) -> Result<Self, Error> {
         let method = &options.sign_method;
         let invalid = |option: &str, path: &Path, reason: String| Error::Key {
             path: path.to_owned(),
@@ -266,13 +266,13 @@ impl Keys {
             reason: format!("{option} {reason}"),
         };
         let mut keys = Self::default();
-        if let Some((path, file)) = read("priv-key", options.private_key.as_deref())? {
+        if let Some((path, file)) = read_key_file("priv-key", options.private_key.as_deref())? {
             let invalid = |reason| invalid("priv-key", path, reason);
             let (private, public) = key_file::private_key(&file, provider).map_err(invalid)?;
             check_key_type(&public, scheme).map_err(invalid)?;
             (keys.private, keys.public) = (Some(private), Some(public));
         }
-        if let Some((path, file)) = read("pub-key", options.public_key.as_deref())? {
+        if let Some((path, file)) = read_key_file("pub-key", options.public_key.as_deref())? {
             let invalid = |reason| invalid("pub-key", path, reason);
             let public = key_file::public_key(&file).map_err(invalid)?;
             check_key_type(&public, scheme).map_err(invalid)?;
@@ -286,7 +286,7 @@ impl Keys {
 }
 
 /// Reads the file of an option. As in etcd, an empty file is the same as no option.
-fn read<'a>(option: &str, path: Option<&'a Path>) -> Result<Option<(&'a Path, Vec<u8>)>, Error> {
+fn read_key_file<'a>(option: &str, path: Option<&'a Path>) -> Result<Option<(&'a Path, Vec<u8>)>, Error> {
     let Some(path) = path else { return Ok(None) };
     let file = std::fs::read(path).map_err(|error| Error::Io {
         path: path.to_owned(),
@@ -310,7 +310,7 @@ fn check_key_type(key: &PublicKey, scheme: SignatureScheme) -> Result<(), String
 }
 
 /// The two numbers of an elliptic curve's signature, each of so many bytes, from the sequence in which TLS has them.
-fn numbers_of(sequence: &[u8], bytes: usize) -> Option<Vec<u8>> {
+fn ecdsa_der_to_fixed(sequence: &[u8], bytes: usize) -> Option<Vec<u8>> {
     let mut sequence = Reader(sequence).sequence()?;
     let mut out = Vec::with_capacity(2 * bytes);
     for number in [sequence.unsigned()?, sequence.unsigned()?] {
@@ -321,7 +321,7 @@ fn numbers_of(sequence: &[u8], bytes: usize) -> Option<Vec<u8>> {
 }
 
 /// The other way round.
-fn sequence_of(numbers: &[u8]) -> Vec<u8> {
+fn ecdsa_fixed_to_der(numbers: &[u8]) -> Vec<u8> {
     let mut content = Vec::with_capacity(numbers.len() + 8);
     for number in numbers.chunks(numbers.len() / 2) {
         let number = &number[number.iter().position(|&byte| byte != 0).unwrap_or(number.len() - 1)..];
@@ -332,8 +332,8 @@ fn sequence_of(numbers: &[u8]) -> Vec<u8> {
         content.extend_from_slice(number);
     }
     let len = content.len() as u8;
-    let head = if len < 0x80 { vec![0x30, len] } else { vec![0x30, 0x81, len] };
-    [head, content].concat()
+    let header = if len < 0x80 { vec![0x30, len] } else { vec![0x30, 0x81, len] };
+    [header, content].concat()
 }
 
 #[cfg(test)]
@@ -353,10 +353,10 @@ mod tests {
     }
 
     #[test]
-    fn what_one_key_has_signed_only_it_verifies() {
+    fn every_method_verifies_only_its_own_signatures() {
         let dir = tempfile::tempdir().unwrap();
-        let file = |name: &str, text: &str| {
-            std::fs::write(dir.path().join(name), text).unwrap();
+        let file = |name: &str, contents: &str| {
+            std::fs::write(dir.path().join(name), contents).unwrap();
             dir.path().join(name)
         };
         let secret = file("secret", "a secret");
@@ -388,58 +388,58 @@ mod tests {
             // A number of the signature that begins with zeros is seldom.
             for revision in 0..20 {
                 let token = jwt.sign("u", revision).unwrap();
-                let found = jwt.find(&token).unwrap_or_else(|| panic!("{method}: {token}"));
-                assert_eq!((&*found.user, found.revision), ("u", revision), "{method}");
+                let claims = jwt.validate(&token).unwrap_or_else(|| panic!("{method}: {token}"));
+                assert_eq!((&*claims.user, claims.revision), ("u", revision), "{method}");
                 let end = token.len() - 3;
-                let spoilt = format!(
+                let tampered = format!(
                     "{}{}{}",
                     &token[..end],
                     if &token[end..=end] == "A" { "B" } else { "A" },
                     &token[end + 1..]
                 );
-                assert!(jwt.find(&spoilt).is_none(), "{method}");
+                assert!(jwt.validate(&tampered).is_none(), "{method}");
             }
             if let Some(pair) = pair {
                 let public = file("public", &pair.public_key_pem());
                 let verifier = open(method, None, Some(&public)).unwrap();
-                assert!(verifier.find(&jwt.sign("u", 7).unwrap()).is_some() && verifier.sign("u", 7).is_none());
+                assert!(verifier.validate(&jwt.sign("u", 7).unwrap()).is_some() && verifier.sign("u", 7).is_none());
                 let other = file("other", &KeyPair::generate_for(kind.unwrap()).unwrap().public_key_pem());
-                assert!(open(method, None, Some(&other)).unwrap().find(&jwt.sign("u", 7).unwrap()).is_none());
+                assert!(open(method, None, Some(&other)).unwrap().validate(&jwt.sign("u", 7).unwrap()).is_none());
                 assert!(matches!(open(method, Some(&private), Some(&other)), Err(Error::Mismatch)));
             }
         }
     }
 
     #[test]
-    fn a_token_ends_and_does_not_choose_how_it_is_verified() {
+    fn wrong_algorithm_and_expired_token_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let secret = dir.path().join("secret");
         std::fs::write(&secret, "a secret").unwrap();
         let (jwt, other) = (open("HS256", Some(&secret), None).unwrap(), open("HS512", Some(&secret), None).unwrap());
-        assert!(jwt.find(&other.sign("u", 1).unwrap()).is_none());
+        assert!(jwt.validate(&other.sign("u", 1).unwrap()).is_none());
         let none = format!(
             "{}.{}.",
             BASE64.encode(r#"{"alg":"none","typ":"JWT"}"#),
             BASE64.encode(r#"{"username":"root","revision":9}"#)
         );
-        assert!(jwt.find(&none).is_none());
-        let ended = Jwt { ttl: Duration::ZERO, ..open("HS256", Some(&secret), None).unwrap() };
-        assert!(ended.find(&ended.sign("u", 1).unwrap()).is_none());
+        assert!(jwt.validate(&none).is_none());
+        let expired = Jwt { ttl: Duration::ZERO, ..open("HS256", Some(&secret), None).unwrap() };
+        assert!(expired.validate(&expired.sign("u", 1).unwrap()).is_none());
     }
 
     #[test]
-    fn numbers_are_written_without_a_point_and_read_with_one() {
+    fn numbers_are_issued_as_integers_and_accepted_as_floats() {
         let dir = tempfile::tempdir().unwrap();
         let secret = dir.path().join("secret");
         std::fs::write(&secret, "a secret").unwrap();
         let jwt = open("HS256", Some(&secret), None).unwrap();
         let token = jwt.sign("u", 3).unwrap();
-        let said = String::from_utf8(BASE64.decode(token.split('.').nth(1).unwrap()).unwrap()).unwrap();
-        assert!(said.ends_with(r#","revision":3,"username":"u"}"#) && !said.contains('.'), "{said}");
-        let text =
+        let payload = String::from_utf8(BASE64.decode(token.split('.').nth(1).unwrap()).unwrap()).unwrap();
+        assert!(payload.ends_with(r#","revision":3,"username":"u"}"#) && !payload.contains('.'), "{payload}");
+        let signing_input =
             [r#"{"alg":"HS256"}"#, r#"{"username":"u","revision":3.0}"#].map(|part| BASE64.encode(part)).join(".");
-        let signature = BASE64.encode(jwt.signature(text.as_bytes()).unwrap());
-        assert_eq!(jwt.find(&format!("{text}.{signature}")).unwrap().revision, 3);
+        let signature = BASE64.encode(jwt.signature(signing_input.as_bytes()).unwrap());
+        assert_eq!(jwt.validate(&format!("{signing_input}.{signature}")).unwrap().revision, 3);
     }
 
     fn fixture(name: &str) -> PathBuf {
@@ -447,18 +447,18 @@ mod tests {
     }
 
     #[test]
-    fn a_public_key_may_be_pkcs1_or_a_certificate_and_empty_files_are_ignored() {
+    fn public_key_formats_are_accepted_and_empty_files_ignored() {
         let empty = tempfile::NamedTempFile::new().unwrap();
         let private = fixture("rsa-6144.key");
         let token = open("RS256", Some(&private), Some(empty.path())).unwrap().sign("u", 1).unwrap();
         for public in ["rsa-6144.pkcs1.pub", "rsa-6144.crt"].map(fixture) {
             open("RS256", Some(&private), Some(&public)).unwrap();
-            assert!(open("RS256", Some(empty.path()), Some(&public)).unwrap().find(&token).is_some());
+            assert!(open("RS256", Some(empty.path()), Some(&public)).unwrap().validate(&token).is_some());
         }
     }
 
     #[test]
-    fn an_empty_hmac_secret_is_rejected() {
+    fn empty_hmac_secret_is_rejected() {
         let empty = tempfile::NamedTempFile::new().unwrap();
         assert!(matches!(open("HS256", Some(empty.path()), None), Err(Error::Missing(_))));
     }
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_sign_is_refused() {
+    fn invalid_options_are_rejected() {
         let missing = Path::new("/nowhere");
         assert!(matches!(open("none", None, None), Err(Error::Method(_))));
         assert!(matches!(open("HS256", None, None), Err(Error::Missing(_))));

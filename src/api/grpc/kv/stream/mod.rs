@@ -16,7 +16,7 @@ use tonic::Status;
 use super::{Error, INLINE_STEPS};
 use crate::base::blocking::{Pool, PoolError};
 use crate::proto::{Record, etcdserverpb as pb};
-use crate::state::{self, Budget, Store, View};
+use crate::state::{self, ReadBudget, Store, View};
 use pb::range_request::{SortOrder, SortTarget};
 
 /// A message's records, in bytes; a single larger record still makes one message.
@@ -36,25 +36,25 @@ pub struct RangeStream {
 
 enum State {
     /// Between two messages.
-    Here(Box<Walk>),
+    Idle(Box<Cursor>),
     /// A helper thread reads the next one.
-    Away(Reading),
-    Ended,
+    Offloaded(PendingRead),
+    Done,
 }
 
 /// A walk that comes back with its next message.
-type Reading = Pin<Box<dyn Future<Output = Result<(Box<Walk>, Message), PoolError>> + Send>>;
+type PendingRead = Pin<Box<dyn Future<Output = Result<(Box<Cursor>, NextMessage), PoolError>> + Send>>;
 
 /// What a message is, `None` behind the last.
-type Message = Result<Option<pb::RangeResponse>, state::Error>;
+type NextMessage = Result<Option<pb::RangeResponse>, state::Error>;
 
 /// How far a stream has come.
-struct Walk {
+struct Cursor {
     store: Arc<Store>,
     /// `key` or `range_end` moves behind what was sent; `revision` is the one that is read, whatever happens.
     request: pb::RangeRequest,
     /// Keys still to be sent.
-    left: usize,
+    remaining_keys: usize,
     /// Keys of the next message at most, of a descending stream.
     descend_keys: usize,
     /// The last message without its records; `None` once it is sent.
@@ -67,100 +67,101 @@ impl RangeStream {
     pub(super) async fn start(
         store: &Arc<Store>,
         reads: &Pool,
-        permit: impl Fn(&Store, &pb::RangeRequest) -> Result<(), state::Error> + Send + 'static,
+        authorize: impl Fn(&Store, &pb::RangeRequest) -> Result<(), state::Error> + Send + 'static,
         header: impl Fn(i64) -> pb::ResponseHeader + Send + 'static,
         request: pb::RangeRequest,
     ) -> Result<Self, Error> {
-        let budget = Budget::new(INLINE_STEPS);
-        let walk = Walk::start(store.clone(), &permit, &header, request.clone(), Some(&budget));
-        let walk = if budget.is_spent() {
+        let budget = ReadBudget::new(INLINE_STEPS);
+        let cursor = Cursor::start(store.clone(), &authorize, &header, request.clone(), Some(&budget));
+        let cursor = if budget.is_exhausted() {
             let store = store.clone();
-            reads.run(move || Walk::start(store, &permit, &header, request, None)).await?
+            reads.run(move || Cursor::start(store, &authorize, &header, request, None)).await?
         } else {
-            walk
+            cursor
         };
-        Ok(Self { reads: reads.clone(), state: State::Here(Box::new(walk?)) })
+        Ok(Self { reads: reads.clone(), state: State::Idle(Box::new(cursor?)) })
     }
 }
 
-impl Walk {
+impl Cursor {
     fn start(
         store: Arc<Store>,
-        permit: &impl Fn(&Store, &pb::RangeRequest) -> Result<(), state::Error>,
+        authorize: &impl Fn(&Store, &pb::RangeRequest) -> Result<(), state::Error>,
         header: &impl Fn(i64) -> pb::ResponseHeader,
         mut request: pb::RangeRequest,
-        budget: Option<&Budget>,
+        budget: Option<&ReadBudget>,
     ) -> Result<Self, state::Error> {
         let view = store.view();
         // Behind the view, so that nothing is shown that was written after a permission was taken.
-        permit(&store, &request)?;
+        authorize(&store, &request)?;
         if request.revision <= 0 {
             request.revision = view.revision();
         }
         // Also says whether the revision can be read at all.
         let count = read(&view, &pb::RangeRequest { count_only: true, ..request.clone() }, budget)?.count;
-        let wanted = if request.limit > 0 { count.min(request.limit) } else { count };
-        let left = if request.count_only { 0 } else { usize::try_from(wanted).expect("a count is not negative") };
-        let more = !request.count_only && wanted < count;
+        let limited_count = if request.limit > 0 { count.min(request.limit) } else { count };
+        let remaining_keys =
+            if request.count_only { 0 } else { usize::try_from(limited_count).expect("a count is not negative") };
+        let more = !request.count_only && limited_count < count;
         let last = pb::RangeResponse { header: Some(header(view.revision())), kvs: Vec::new(), more, count };
-        Ok(Self { store, request, left, descend_keys: DESCEND_KEYS_FIRST, last: Some(last) })
+        Ok(Self { store, request, remaining_keys, descend_keys: DESCEND_KEYS_FIRST, last: Some(last) })
     }
 
     /// The next message. When the budget is spent it is worth nothing, and the walk stands where it stood.
-    fn message(&mut self, budget: Option<&Budget>) -> Message {
+    fn next_message(&mut self, budget: Option<&ReadBudget>) -> NextMessage {
         if self.last.is_none() {
             return Ok(None);
         }
-        let kvs = if self.left == 0 { Vec::new() } else { self.read(budget)? };
-        if budget.is_some_and(Budget::is_spent) {
+        let kvs = if self.remaining_keys == 0 { Vec::new() } else { self.read_chunk(budget)? };
+        if budget.is_some_and(ReadBudget::is_exhausted) {
             return Ok(None);
         }
-        self.left -= kvs.len();
-        if self.left > 0 {
+        self.remaining_keys -= kvs.len();
+        if self.remaining_keys > 0 {
             return Ok(Some(pb::RangeResponse { kvs, ..Default::default() }));
         }
         Ok(self.last.take().map(|last| pb::RangeResponse { kvs, ..last }))
     }
 
     /// Reads the next records, at least one, and moves the request's bounds behind them.
-    fn read(&mut self, budget: Option<&Budget>) -> Result<Vec<Record>, state::Error> {
+    fn read_chunk(&mut self, budget: Option<&ReadBudget>) -> Result<Vec<Record>, state::Error> {
         let view = self.store.view();
         let records = match (self.request.sort_order(), self.request.sort_target()) {
-            (SortOrder::Descend, _) => self.descending(&view, budget),
-            (SortOrder::Ascend, _) | (SortOrder::None, SortTarget::Key) => self.ascending(&view, budget),
+            (SortOrder::Descend, _) => self.read_descending(&view, budget),
+            (SortOrder::Ascend, _) | (SortOrder::None, SortTarget::Key) => self.read_ascending(&view, budget),
             // etcd takes a target without an order, which sorts what was limited: only all of it at once can.
             (SortOrder::None, SortTarget::Version | SortTarget::Create | SortTarget::Mod | SortTarget::Value) => {
-                read(&view, &self.request, budget).map(|answer| answer.kvs)
+                read(&view, &self.request, budget).map(|response| response.kvs)
             }
         }?;
         assert!(
-            (1..=self.left).contains(&records.len()) || budget.is_some_and(Budget::is_spent),
+            (1..=self.remaining_keys).contains(&records.len()) || budget.is_some_and(ReadBudget::is_exhausted),
             "a revision has the {} keys that were counted in it, read {}",
-            self.left,
+            self.remaining_keys,
             records.len()
         );
         Ok(records)
     }
 
-    fn ascending(&mut self, view: &View, budget: Option<&Budget>) -> Result<Vec<Record>, state::Error> {
-        let keys_max = self.left.min(MESSAGE_KEYS_MAX);
+    fn read_ascending(&mut self, view: &View, budget: Option<&ReadBudget>) -> Result<Vec<Record>, state::Error> {
+        let keys_max = self.remaining_keys.min(MESSAGE_KEYS_MAX);
         let page = view.page(&self.request, keys_max, MESSAGE_BYTES, budget)?;
-        if let Some(next) = page.next.filter(|_| !budget.is_some_and(Budget::is_spent)) {
+        if let Some(next) = page.next.filter(|_| !budget.is_some_and(ReadBudget::is_exhausted)) {
             self.request.key = next;
         }
         Ok(page.records)
     }
 
-    fn descending(&mut self, view: &View, budget: Option<&Budget>) -> Result<Vec<Record>, state::Error> {
-        let keys_max = self.left.min(self.descend_keys);
+    fn read_descending(&mut self, view: &View, budget: Option<&ReadBudget>) -> Result<Vec<Record>, state::Error> {
+        let keys_max = self.remaining_keys.min(self.descend_keys);
         let limit = i64::try_from(keys_max).expect("a message's keys are few");
         let records = read(view, &pb::RangeRequest { limit, ..self.request.clone() }, budget)?.kvs;
-        if budget.is_some_and(Budget::is_spent) {
+        if budget.is_some_and(ReadBudget::is_exhausted) {
             return Ok(records);
         }
         let bytes: usize = records.iter().map(|record| record.size()).sum();
-        let fitting = keys_max * MESSAGE_BYTES / bytes.max(1);
-        self.descend_keys = fitting.clamp(1, MESSAGE_KEYS_MAX.min(keys_max * DESCEND_GROWTH_MAX));
+        let estimated_keys = keys_max * MESSAGE_BYTES / bytes.max(1);
+        self.descend_keys = estimated_keys.clamp(1, MESSAGE_KEYS_MAX.min(keys_max * DESCEND_GROWTH_MAX));
         if let Some(last) = records.last() {
             self.request.range_end = Bytes::copy_from_slice(last.key());
         }
@@ -168,8 +169,12 @@ impl Walk {
     }
 }
 
-fn read(view: &View, request: &pb::RangeRequest, budget: Option<&Budget>) -> Result<pb::RangeResponse, state::Error> {
-    budget.map_or_else(|| view.range(request), |budget| view.range_within(request, budget))
+fn read(
+    view: &View,
+    request: &pb::RangeRequest,
+    budget: Option<&ReadBudget>,
+) -> Result<pb::RangeResponse, state::Error> {
+    budget.map_or_else(|| view.range(request), |budget| view.range_with_budget(request, budget))
 }
 
 impl Stream for RangeStream {
@@ -178,40 +183,40 @@ impl Stream for RangeStream {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         let message = loop {
-            match std::mem::replace(&mut this.state, State::Ended) {
-                State::Here(mut walk) => {
-                    let budget = Budget::new(INLINE_STEPS);
-                    let message = walk.message(Some(&budget));
-                    if !budget.is_spent() {
-                        this.state = State::Here(walk);
+            match std::mem::replace(&mut this.state, State::Done) {
+                State::Idle(mut cursor) => {
+                    let budget = ReadBudget::new(INLINE_STEPS);
+                    let message = cursor.next_message(Some(&budget));
+                    if !budget.is_exhausted() {
+                        this.state = State::Idle(cursor);
                         break message.map_err(Error::from);
                     }
                     let reads = this.reads.clone();
-                    let work = async move {
+                    let pending = async move {
                         let read = move || {
-                            let message = walk.message(None);
-                            (walk, message)
+                            let message = cursor.next_message(None);
+                            (cursor, message)
                         };
-                        reads.run_for_reader(read).await
+                        reads.run_in_task(read).await
                     };
-                    this.state = State::Away(Box::pin(work));
+                    this.state = State::Offloaded(Box::pin(pending));
                 }
-                State::Away(mut work) => match work.as_mut().poll(cx) {
-                    Poll::Ready(Ok((walk, message))) => {
-                        this.state = State::Here(walk);
+                State::Offloaded(mut pending) => match pending.as_mut().poll(cx) {
+                    Poll::Ready(Ok((cursor, message))) => {
+                        this.state = State::Idle(cursor);
                         break message.map_err(Error::from);
                     }
-                    Poll::Ready(Err(refused)) => break Err(refused.into()),
+                    Poll::Ready(Err(error)) => break Err(error.into()),
                     Poll::Pending => {
-                        this.state = State::Away(work);
+                        this.state = State::Offloaded(pending);
                         return Poll::Pending;
                     }
                 },
-                State::Ended => return Poll::Ready(None),
+                State::Done => return Poll::Ready(None),
             }
         };
         if message.is_err() {
-            this.state = State::Ended;
+            this.state = State::Done;
         }
         let wrap = |response| pb::RangeStreamResponse { range_response: Some(response) };
         Poll::Ready(message.map_err(Status::from).transpose().map(|message| message.map(wrap)))

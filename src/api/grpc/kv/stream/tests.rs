@@ -27,7 +27,7 @@ fn compact(store: &Store, revision: i64) {
     store.apply(&Command::Compact(pb::CompactionRequest { revision, physical: false })).0.response.unwrap();
 }
 
-fn ask() -> pb::RangeRequest {
+fn full_range() -> pb::RangeRequest {
     pb::RangeRequest { key: "key".into(), range_end: "kez".into(), ..Default::default() }
 }
 
@@ -52,27 +52,27 @@ fn join(messages: Vec<pb::RangeResponse>) -> pb::RangeResponse {
 }
 
 #[tokio::test]
-async fn joined_messages_are_what_range_answers() {
+async fn merged_messages_equal_the_range_response() {
     let store = store(3000, 500);
     let header = Some(pb::ResponseHeader { revision: 3001, ..Default::default() });
     let requests = [
-        ask(),
-        pb::RangeRequest { limit: 2500, ..ask() },
-        pb::RangeRequest { limit: 3000, ..ask() },
-        pb::RangeRequest { limit: -1, ..ask() },
-        pb::RangeRequest { revision: 2000, ..ask() },
-        pb::RangeRequest { revision: 2000, limit: 1500, ..ask() },
-        pb::RangeRequest { keys_only: true, ..ask() },
-        pb::RangeRequest { count_only: true, limit: 3, ..ask() },
-        pb::RangeRequest { range_end: "\0".into(), ..ask() },
-        pb::RangeRequest { range_end: Bytes::new(), ..ask() },
-        pb::RangeRequest { key: "key-0007".into(), range_end: Bytes::new(), ..ask() },
-        pb::RangeRequest { key: "x".into(), range_end: "y".into(), ..ask() },
-        pb::RangeRequest { sort_order: SortOrder::Ascend.into(), ..ask() },
-        pb::RangeRequest { sort_order: SortOrder::Descend.into(), ..ask() },
-        pb::RangeRequest { sort_order: SortOrder::Descend.into(), limit: 1501, revision: 2000, ..ask() },
-        pb::RangeRequest { sort_order: SortOrder::Descend.into(), range_end: "\0".into(), ..ask() },
-        pb::RangeRequest { sort_target: SortTarget::Mod.into(), limit: 20, ..ask() },
+        full_range(),
+        pb::RangeRequest { limit: 2500, ..full_range() },
+        pb::RangeRequest { limit: 3000, ..full_range() },
+        pb::RangeRequest { limit: -1, ..full_range() },
+        pb::RangeRequest { revision: 2000, ..full_range() },
+        pb::RangeRequest { revision: 2000, limit: 1500, ..full_range() },
+        pb::RangeRequest { keys_only: true, ..full_range() },
+        pb::RangeRequest { count_only: true, limit: 3, ..full_range() },
+        pb::RangeRequest { range_end: "\0".into(), ..full_range() },
+        pb::RangeRequest { range_end: Bytes::new(), ..full_range() },
+        pb::RangeRequest { key: "key-0007".into(), range_end: Bytes::new(), ..full_range() },
+        pb::RangeRequest { key: "x".into(), range_end: "y".into(), ..full_range() },
+        pb::RangeRequest { sort_order: SortOrder::Ascend.into(), ..full_range() },
+        pb::RangeRequest { sort_order: SortOrder::Descend.into(), ..full_range() },
+        pb::RangeRequest { sort_order: SortOrder::Descend.into(), limit: 1501, revision: 2000, ..full_range() },
+        pb::RangeRequest { sort_order: SortOrder::Descend.into(), range_end: "\0".into(), ..full_range() },
+        pb::RangeRequest { sort_target: SortTarget::Mod.into(), limit: 20, ..full_range() },
     ];
     for request in requests {
         let expected = pb::RangeResponse { header, ..store.view().range(&request).unwrap() };
@@ -82,20 +82,20 @@ async fn joined_messages_are_what_range_answers() {
 }
 
 #[tokio::test]
-async fn messages_are_cut_by_bytes() {
-    let few_large = collect(stream(&store(10, 400_000), ask()).await.unwrap()).await;
+async fn messages_are_split_by_size() {
+    let few_large = collect(stream(&store(10, 400_000), full_range()).await.unwrap()).await;
     assert!(few_large.len() >= 5, "{}", few_large.len());
-    let many_small = collect(stream(&store(3000, 500), ask()).await.unwrap()).await;
+    let many_small = collect(stream(&store(3000, 500), full_range()).await.unwrap()).await;
     assert_eq!(many_small.len(), 3);
-    let back = pb::RangeRequest { sort_order: SortOrder::Descend.into(), ..ask() };
-    let many_small_back = collect(stream(&store(3000, 500), back).await.unwrap()).await;
-    assert!(many_small_back.len() <= 8, "{}", many_small_back.len());
+    let descending = pb::RangeRequest { sort_order: SortOrder::Descend.into(), ..full_range() };
+    let many_small_descending = collect(stream(&store(3000, 500), descending).await.unwrap()).await;
+    assert!(many_small_descending.len() <= 8, "{}", many_small_descending.len());
 }
 
 #[tokio::test]
-async fn a_stream_stays_at_its_revision_while_the_store_goes_on() {
+async fn stream_ignores_concurrent_writes() {
     let store = store(3000, 500);
-    let mut stream = stream(&store, ask()).await.unwrap();
+    let mut stream = stream(&store, full_range()).await.unwrap();
     let first = stream.next().await.unwrap().unwrap().range_response.unwrap();
     put(&store, "key-2999", "changed");
     put(&store, "key-2999-new", "added");
@@ -108,9 +108,9 @@ async fn a_stream_stays_at_its_revision_while_the_store_goes_on() {
 }
 
 #[tokio::test]
-async fn a_compaction_that_overtakes_a_stream_ends_it() {
+async fn compaction_past_the_revision_fails_the_stream() {
     let store = store(3000, 500);
-    let mut stream = stream(&store, ask()).await.unwrap();
+    let mut stream = stream(&store, full_range()).await.unwrap();
     stream.next().await.unwrap().unwrap();
     put(&store, "a", "b");
     compact(&store, 3002);
@@ -120,23 +120,23 @@ async fn a_compaction_that_overtakes_a_stream_ends_it() {
 }
 
 #[tokio::test]
-async fn a_revision_that_cannot_be_read_is_refused_at_once() {
+async fn unreadable_revision_is_rejected_before_streaming() {
     let store = store(10, 1);
     compact(&store, 5);
-    let at = async |revision| stream(&store, pb::RangeRequest { revision, ..ask() }).await.err();
+    let at = async |revision| stream(&store, pb::RangeRequest { revision, ..full_range() }).await.err();
     assert_eq!(at(4).await, Some(state::Error::Compacted.into()));
     assert_eq!(at(5).await, None);
     assert_eq!(at(12).await, Some(state::Error::FutureRevision.into()));
 }
 
 #[tokio::test]
-async fn what_lies_behind_many_removed_keys_is_found_by_a_helper() {
+async fn offloaded_read_skips_many_tombstones() {
     let store = store(30_000, 1);
     let delete = pb::DeleteRangeRequest { key: "key-1".into(), range_end: "key-29999".into(), ..Default::default() };
     // Keys that are removed later stay in the index; at their revision they exist.
     let before = store.revision();
     store.apply(&Command::DeleteRange(delete)).0.response.unwrap();
-    for request in [ask(), pb::RangeRequest { revision: before, ..ask() }] {
+    for request in [full_range(), pb::RangeRequest { revision: before, ..full_range() }] {
         let expected = store.view().range(&request).unwrap();
         let joined = join(collect(stream(&store, request).await.unwrap()).await);
         assert!(joined.kvs == expected.kvs && joined.count == expected.count);

@@ -23,92 +23,92 @@ use tokio::time::{Instant, timeout_at};
 use tokio_stream::Stream;
 use tonic::Status;
 
-use self::spool::{PART_BYTES, Part, Position};
+use self::spool::{CHUNK_BYTES, Chunk, Position};
 use super::Error;
-use crate::api::grpc::limits::slow_client::{Lent, PATIENCE};
-use crate::base::blocking::{self, Begin, Pool, PoolError, Together};
+use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
+use crate::base::blocking::{self, Pool, PoolError, SingleFlight, StartGuard};
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::storage::fs::File;
 
 /// Copies on the disk, one of which may be being made.
-const COPIES_MAX: usize = 3;
+const EXPORTS_MAX: usize = 3;
 /// Clients that are sent a copy at the same time; more are refused.
 const READERS_MAX: usize = 256;
 /// From a copy that nobody has read to its end to the next one: clients that break off cost one in this time.
-const UNREAD_PAUSE: Duration = Duration::from_secs(20);
+const ABORT_COOLDOWN: Duration = Duration::from_secs(20);
 
 /// How long clients are waited for; tests have less.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
-    unread_pause: Duration,
-    stalled_after: Duration,
+pub struct Timeouts {
+    abort_cooldown: Duration,
+    stall_timeout: Duration,
 }
 
-impl Default for Patience {
+impl Default for Timeouts {
     fn default() -> Self {
-        Self { unread_pause: UNREAD_PAUSE, stalled_after: PATIENCE }
+        Self { abort_cooldown: ABORT_COOLDOWN, stall_timeout: SLOW_CLIENT_TIMEOUT }
     }
 }
 
 /// A copy of the data: etcd's database, without the checksum at its end. Clients read it while it is written.
-pub struct Copy {
+pub struct SnapshotExport {
     /// How long the database is.
     pub bytes: u64,
     /// Empty, for what they do not take at once. Its disk space is free again when it is closed.
     pub file: Arc<dyn File>,
     /// Writes it; called on a thread that may block.
-    pub fill: Fill,
+    pub fill: FillFn,
 }
 
 /// Writes a copy to a stream, from its start to its end. The text of an error is for the client.
-pub type Fill = Box<dyn FnOnce(Box<dyn Write + Send>) -> Result<(), String> + Send>;
+pub type FillFn = Box<dyn FnOnce(Box<dyn Write + Send>) -> Result<(), String> + Send>;
 
 /// Begins a [`struct@Copy`]; called on a thread that may block. The text of an error is for the client.
-pub type SnapshotSource = Arc<dyn Fn() -> Result<Copy, String> + Send + Sync>;
+pub type SnapshotSource = Arc<dyn Fn() -> Result<SnapshotExport, String> + Send + Sync>;
 
 /// The stream of a copy's blobs.
-pub type Blobs = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
+pub type ChunkStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
 /// Copies for clients.
-pub struct Copies {
+pub struct SnapshotExporter {
     source: SnapshotSource,
-    patience: Patience,
-    next: Together<Result<Share, Error>>,
-    maker: Pool,
-    room: Arc<Semaphore>,
+    timeouts: Timeouts,
+    next_export: SingleFlight<Result<ExportCursor, Error>>,
+    write_pool: Pool,
+    export_slots: Arc<Semaphore>,
     /// Held by whoever waits for room, too.
-    waiting: Arc<()>,
-    readers: Arc<Semaphore>,
-    reads: Pool,
+    waiters: Arc<()>,
+    reader_slots: Arc<Semaphore>,
+    read_pool: Pool,
     /// When the next copy may be begun, unless somebody reads the last one to its end before.
     not_before: watch::Sender<Option<Instant>>,
 }
 
 /// A copy that is there, or comes.
-struct SharedCopy {
+struct SharedExport {
     bytes: u64,
     /// How much of it is there, or why there is no more.
-    written: watch::Receiver<Result<Written, String>>,
+    written: watch::Receiver<Result<Progress, String>>,
     /// There until this is dropped.
     file: Option<Arc<dyn File>>,
     /// As in [`Copies`].
     not_before: watch::Sender<Option<Instant>>,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// A copy, and where one reader is in it.
-type Share = (Arc<SharedCopy>, Position);
+type ExportCursor = (Arc<SharedExport>, Position);
 
 /// The beginning of a copy.
 #[derive(Default)]
-struct Written {
+struct Progress {
     bytes: u64,
     /// SHA-256 of all of it, when it is whole.
     checksum: Option<Bytes>,
 }
 
-impl Drop for SharedCopy {
+impl Drop for SharedExport {
     fn drop(&mut self) {
         // Closing it frees its blocks, which takes long for a large one.
         blocking::drop_later(self.file.take());
@@ -117,24 +117,24 @@ impl Drop for SharedCopy {
 
 /// One client's way through a copy.
 struct Reader {
-    reads: Pool,
-    copy: Lent<Share>,
-    at: u64,
-    _place: OwnedSemaphorePermit,
+    read_pool: Pool,
+    export: Reclaimable<ExportCursor>,
+    offset: u64,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Copies {
+impl SnapshotExporter {
     /// Copies that `source` makes.
-    pub fn new(source: SnapshotSource, patience: Patience) -> Self {
+    pub fn new(source: SnapshotSource, timeouts: Timeouts) -> Self {
         Self {
             source,
-            patience,
-            next: Together::default(),
-            maker: Pool::new(1, COPIES_MAX),
-            room: Arc::new(Semaphore::new(COPIES_MAX)),
-            waiting: Arc::default(),
-            readers: Arc::new(Semaphore::new(READERS_MAX)),
-            reads: Pool::new(2, READERS_MAX),
+            timeouts,
+            next_export: SingleFlight::default(),
+            write_pool: Pool::new(1, EXPORTS_MAX),
+            export_slots: Arc::new(Semaphore::new(EXPORTS_MAX)),
+            waiters: Arc::default(),
+            reader_slots: Arc::new(Semaphore::new(READERS_MAX)),
+            read_pool: Pool::new(2, READERS_MAX),
             not_before: watch::Sender::new(None),
         }
     }
@@ -143,14 +143,19 @@ impl Copies {
     ///
     /// # Errors
     /// [`Error::Raft`] with too many requests.
-    pub fn send(self: &Arc<Self>) -> Result<Blobs, Error> {
-        let place = self.readers.clone().try_acquire_owned().map_err(|_| Error::from(PoolError::Full))?;
-        let own = planted(Mutant::CopyForEach).then(|| Arc::new(Self::new(self.source.clone(), self.patience)));
-        let (copy, reads, patience, waiting) =
-            (own.as_ref().unwrap_or(self).copy(), self.reads.clone(), self.patience, Arc::downgrade(&self.waiting));
-        let start =
-            async move { Ok::<_, Error>(Reader::new(copy.await?, reads, place, patience.stalled_after, waiting)) };
-        let blobs = stream::try_unfold(Step::Start(Box::pin(start)), |step| async {
+    pub fn send(self: &Arc<Self>) -> Result<ChunkStream, Error> {
+        let permit = self.reader_slots.clone().try_acquire_owned().map_err(|_| Error::from(PoolError::Full))?;
+        let unshared = planted(Mutant::CopyForEach).then(|| Arc::new(Self::new(self.source.clone(), self.timeouts)));
+        let (export, read_pool, timeouts, waiters) = (
+            unshared.as_ref().unwrap_or(self).join_next_export(),
+            self.read_pool.clone(),
+            self.timeouts,
+            Arc::downgrade(&self.waiters),
+        );
+        let start = async move {
+            Ok::<_, Error>(Reader::new(export.await?, read_pool, permit, timeouts.stall_timeout, waiters))
+        };
+        let chunks = stream::try_unfold(Step::Start(Box::pin(start)), |step| async {
             let next = async {
                 let mut reader = match step {
                     Step::Start(start) => start.await?,
@@ -163,49 +168,55 @@ impl Copies {
                 Status::from(error)
             })
         });
-        Ok(Box::pin(blobs))
+        Ok(Box::pin(chunks))
     }
 
     /// The next copy to be made.
-    fn copy(self: &Arc<Self>) -> impl Future<Output = Result<Share, Error>> + Send + use<> {
-        let copies = self.clone();
-        self.next.join(|begin| async move { copies.make(begin).await })
+    fn join_next_export(self: &Arc<Self>) -> impl Future<Output = Result<ExportCursor, Error>> + Send + use<> {
+        let exporter = self.clone();
+        self.next_export.join(|begin| async move { exporter.start_export(begin).await })
     }
 
-    async fn make(&self, begin: Begin<Result<Share, Error>>) -> Result<Share, Error> {
-        let waits = self.waiting.clone();
-        let room = self.room.clone().acquire_owned().await.map_err(|_| Error::from(PoolError::Ended))?;
-        drop(waits);
+    async fn start_export(&self, begin: StartGuard<Result<ExportCursor, Error>>) -> Result<ExportCursor, Error> {
+        let waiter = self.waiters.clone();
+        let permit =
+            self.export_slots.clone().acquire_owned().await.map_err(|_| Error::from(PoolError::ShuttingDown))?;
+        drop(waiter);
         let mut last = self.not_before.subscribe();
         let not_before = *last.borrow();
         if let Some(not_before) = not_before {
-            let is_read = last.wait_for(Option::is_none);
+            let fully_read = last.wait_for(Option::is_none);
             // Either way it is time.
-            drop(timeout_at(not_before, is_read).await);
+            drop(timeout_at(not_before, fully_read).await);
         }
-        let (source, not_before, pause) = (self.source.clone(), self.not_before.clone(), self.patience.unread_pause);
-        let (progress, written) = watch::channel(Ok(Written::default()));
+        let (source, not_before, cooldown) =
+            (self.source.clone(), self.not_before.clone(), self.timeouts.abort_cooldown);
+        let (progress, written) = watch::channel(Ok(Progress::default()));
         let make = move || {
-            begin.now();
-            let Copy { bytes, file, fill } = source().map_err(Error::Snapshot)?;
-            not_before.send_replace(Some(Instant::now() + pause));
-            let parts = spool::begin(file.clone());
-            Ok::<_, Error>((SharedCopy { bytes, written, file: Some(file), not_before, _room: room }, fill, parts))
+            begin.mark_started();
+            let SnapshotExport { bytes, file, fill } = source().map_err(Error::Snapshot)?;
+            not_before.send_replace(Some(Instant::now() + cooldown));
+            let spool = spool::create(file.clone());
+            Ok::<_, Error>((
+                SharedExport { bytes, written, file: Some(file), not_before, _permit: permit },
+                fill,
+                spool,
+            ))
         };
-        let (copy, fill, (parts, start)) = self.maker.run(make).await??;
-        let maker = self.maker.clone();
+        let (export, fill, (spool, start)) = self.write_pool.run(make).await??;
+        let write_pool = self.write_pool.clone();
         // It ends by itself when nobody holds the copy any more.
-        tokio::spawn(async move { maker.run(move || write(fill, parts, progress)).await });
-        Ok((Arc::new(copy), start))
+        tokio::spawn(async move { write_pool.run(move || write_export(fill, spool, progress)).await });
+        Ok((Arc::new(export), start))
     }
 }
 
-impl SharedCopy {
+impl SharedExport {
     /// Waits until so much of it is there as is wanted; gives its checksum, if that is known.
-    async fn wait(&self, is_enough: impl Fn(&Written) -> bool) -> Result<Option<Bytes>, Error> {
+    async fn wait(&self, is_enough: impl Fn(&Progress) -> bool) -> Result<Option<Bytes>, Error> {
         let mut written = self.written.clone();
-        let found = written.wait_for(|written| written.as_ref().map_or(true, &is_enough)).await;
-        match found.as_deref() {
+        let result = written.wait_for(|written| written.as_ref().map_or(true, &is_enough)).await;
+        match result.as_deref() {
             Ok(Ok(written)) => Ok(written.checksum.clone()),
             Ok(Err(reason)) => Err(Error::Snapshot(reason.clone())),
             Err(_) => Err(Error::Snapshot("it was not written to its end".into())),
@@ -214,37 +225,37 @@ impl SharedCopy {
 }
 
 /// Writes a copy, and tells whoever reads it how far it is.
-fn write(fill: Fill, parts: spool::Writer, progress: watch::Sender<Result<Written, String>>) {
-    let out = Arc::new(Mutex::new(Out { parts, hash: Context::new(&SHA256), progress }));
-    let filled = fill(Box::new(ToReaders(out.clone())));
-    let Out { parts, hash, progress } = &mut *out.lock();
-    let ended = filled.and_then(|()| parts.end_part().map_err(|error| error.to_string()));
+fn write_export(fill: FillFn, spool: spool::Writer, progress: watch::Sender<Result<Progress, String>>) {
+    let sink = Arc::new(Mutex::new(Sink { spool, hash: Context::new(&SHA256), progress }));
+    let filled = fill(Box::new(SharedSink(sink.clone())));
+    let Sink { spool, hash, progress } = &mut *sink.lock();
+    let result = filled.and_then(|()| spool.finish_chunk().map_err(|error| error.to_string()));
     let checksum = Some(Bytes::copy_from_slice(hash.clone().finish().as_ref()));
-    drop(progress.send_replace(ended.map(|()| Written { bytes: parts.bytes(), checksum })));
+    drop(progress.send_replace(result.map(|()| Progress { bytes: spool.bytes(), checksum })));
 }
 
 /// Where a copy is written.
-struct Out {
-    parts: spool::Writer,
+struct Sink {
+    spool: spool::Writer,
     hash: Context,
-    progress: watch::Sender<Result<Written, String>>,
+    progress: watch::Sender<Result<Progress, String>>,
 }
 
 /// Locked by the one who writes, and when he is done.
-struct ToReaders(Arc<Mutex<Out>>);
+struct SharedSink(Arc<Mutex<Sink>>);
 
-impl Write for ToReaders {
+impl Write for SharedSink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let Out { parts, hash, progress } = &mut *self.0.lock();
-        let (before, taken) = (parts.bytes(), parts.add(bytes)?);
-        hash.update(&bytes[..taken]);
-        if parts.bytes() > before {
+        let Sink { spool, hash, progress } = &mut *self.0.lock();
+        let (before, accepted) = (spool.bytes(), spool.append(bytes)?);
+        hash.update(&bytes[..accepted]);
+        if spool.bytes() > before {
             // It fails when nobody reads any more.
             progress
-                .send(Ok(Written { bytes: parts.bytes(), checksum: None }))
+                .send(Ok(Progress { bytes: spool.bytes(), checksum: None }))
                 .map_err(|_| io::ErrorKind::BrokenPipe)?;
         }
-        Ok(taken)
+        Ok(accepted)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -258,36 +269,42 @@ enum Step {
 }
 
 impl Reader {
-    fn new(copy: Share, reads: Pool, place: OwnedSemaphorePermit, stalled_after: Duration, waiting: Weak<()>) -> Self {
-        let copy = Lent::new(copy, stalled_after, move || waiting.strong_count() > 1);
-        Self { reads, copy, at: 0, _place: place }
+    fn new(
+        export: ExportCursor,
+        read_pool: Pool,
+        permit: OwnedSemaphorePermit,
+        stall_timeout: Duration,
+        waiters: Weak<()>,
+    ) -> Self {
+        let export = Reclaimable::new(export, stall_timeout, move || waiters.strong_count() > 1);
+        Self { read_pool, export, offset: 0, _permit: permit }
     }
 
     /// The next blob; behind the last the checksum, and then nothing.
     async fn next(&mut self) -> Result<Option<pb::SnapshotResponse>, Error> {
-        let taken_back = || Error::Snapshot("it was not read for too long".into());
-        let copy = self.copy.take(|(copy, _)| (copy.clone(), PART_BYTES as u64)).ok_or_else(taken_back)?;
-        let (at, bytes) = (self.at, copy.bytes);
-        if at > bytes {
+        let stalled = || Error::Snapshot("it was not read for too long".into());
+        let export = self.export.consume(|(export, _)| (export.clone(), CHUNK_BYTES as u64)).ok_or_else(stalled)?;
+        let (offset, bytes) = (self.offset, export.bytes);
+        if offset > bytes {
             return Ok(None);
         }
-        if at == bytes {
-            self.at += 1;
-            let checksum = copy.wait(|written| written.checksum.is_some()).await?;
+        if offset == bytes {
+            self.offset += 1;
+            let checksum = export.wait(|written| written.checksum.is_some()).await?;
             // Somebody has it all: the next copy need not wait.
-            copy.not_before.send_replace(None);
+            export.not_before.send_replace(None);
             return Ok(checksum.map(|checksum| response(0, checksum)));
         }
-        let end = bytes.min(at + PART_BYTES as u64);
-        copy.wait(|written| written.bytes >= end).await?;
-        let blob = match self.copy.take(|(_, position)| (position.advance(end), 0)).ok_or_else(taken_back)? {
-            Part::Held(blob) => blob,
-            Part::Filed(part) => {
-                let read = move || part.read(copy.file.as_deref().expect("it is there until the copy is dropped"));
-                self.reads.run_for_reader(read).await?.map_err(|error| Error::Snapshot(error.to_string()))?
+        let end = bytes.min(offset + CHUNK_BYTES as u64);
+        export.wait(|written| written.bytes >= end).await?;
+        let blob = match self.export.consume(|(_, position)| (position.advance(end), 0)).ok_or_else(stalled)? {
+            Chunk::Memory(blob) => blob,
+            Chunk::Spilled(chunk) => {
+                let read = move || chunk.read(export.file.as_deref().expect("it is there until the copy is dropped"));
+                self.read_pool.run_in_task(read).await?.map_err(|error| Error::Snapshot(error.to_string()))?
             }
         };
-        self.at = end;
+        self.offset = end;
         Ok(Some(response(bytes - end, blob)))
     }
 }
@@ -306,91 +323,91 @@ mod tests {
     use tokio_stream::StreamExt;
 
     use super::*;
-    use crate::storage::fs::{Disk, Open, SimDisk};
+    use crate::storage::fs::{Disk, OpenMode, SimDisk};
 
     /// Copies of `content` that say they had `bytes`, and how many were made.
-    fn copies(bytes: u64, content: Vec<u8>, patience: Patience) -> (Arc<Copies>, Arc<AtomicU64>) {
-        let made = Arc::new(AtomicU64::new(0));
-        let count = made.clone();
+    fn exporter(bytes: u64, content: Vec<u8>, timeouts: Timeouts) -> (Arc<SnapshotExporter>, Arc<AtomicU64>) {
+        let export_count = Arc::new(AtomicU64::new(0));
+        let count = export_count.clone();
         let source: SnapshotSource = Arc::new(move || {
             count.fetch_add(1, Ordering::Relaxed);
-            let file = SimDisk::new().open(Path::new("/copy"), Open::Create).unwrap();
+            let file = SimDisk::new().open(Path::new("/copy"), OpenMode::Create).unwrap();
             let content = content.clone();
-            let fill: Fill = Box::new(move |mut to| {
-                content.chunks(50_000).try_for_each(|part| to.write_all(part)).map_err(|error| error.to_string())
+            let fill: FillFn = Box::new(move |mut to| {
+                content.chunks(50_000).try_for_each(|chunk| to.write_all(chunk)).map_err(|error| error.to_string())
             });
-            Ok(Copy { bytes, file, fill })
+            Ok(SnapshotExport { bytes, file, fill })
         });
-        (Arc::new(Copies::new(source, patience)), made)
+        (Arc::new(SnapshotExporter::new(source, timeouts)), export_count)
     }
 
     #[tokio::test]
-    async fn a_copy_comes_in_blobs_and_ends_with_its_checksum() {
+    async fn snapshot_is_chunked_and_ends_with_its_checksum() {
         let content: Vec<u8> = (0..200_000_u32).map(|i| i as u8).collect();
-        let (copies, _) = copies(200_000, content.clone(), Patience::default());
-        let messages: Vec<_> = copies.send().unwrap().map(Result::unwrap).collect().await;
+        let (exporter, _) = exporter(200_000, content.clone(), Timeouts::default());
+        let messages: Vec<_> = exporter.send().unwrap().map(Result::unwrap).collect().await;
         let shape: Vec<_> = messages.iter().map(|message| (message.blob.len(), message.remaining_bytes)).collect();
         assert_eq!(shape, [(131_072, 68_928), (68_928, 0), (32, 0)]);
-        let (checksum, blobs) = messages.split_last().unwrap();
-        assert_eq!(blobs.iter().flat_map(|message| message.blob.to_vec()).collect::<Vec<_>>(), content);
+        let (checksum, chunks) = messages.split_last().unwrap();
+        assert_eq!(chunks.iter().flat_map(|message| message.blob.to_vec()).collect::<Vec<_>>(), content);
         assert_eq!(checksum.blob, ring::digest::digest(&SHA256, &content).as_ref());
         assert!(messages.iter().all(|message| message.header.is_none()));
     }
 
     #[tokio::test]
-    async fn a_copy_that_breaks_off_is_an_error_and_not_a_shorter_file() {
-        let (copies, _) = copies(1_000_000, vec![0; 200_000], Patience::default());
-        let messages: Vec<_> = copies.send().unwrap().collect().await;
+    async fn truncated_export_is_an_error() {
+        let (exporter, _) = exporter(1_000_000, vec![0; 200_000], Timeouts::default());
+        let messages: Vec<_> = exporter.send().unwrap().collect().await;
         assert_eq!(messages.len(), 2);
         assert_eq!(messages[1].as_ref().unwrap_err().code(), tonic::Code::Internal);
     }
 
     #[tokio::test]
-    async fn sixty_clients_that_break_off_cost_one_copy_and_then_a_pause() {
-        let patience = Patience { unread_pause: Duration::from_secs(3600), ..Patience::default() };
-        let (copies, made) = copies(1_000_000, vec![0; 1_000_000], patience);
-        let mut open: Vec<_> = (0..30).map(|_| copies.send().unwrap()).collect();
-        for blobs in &mut open {
-            blobs.next().await.unwrap().unwrap();
+    async fn aborting_clients_cause_one_export_per_cooldown() {
+        let timeouts = Timeouts { abort_cooldown: Duration::from_secs(3600), ..Timeouts::default() };
+        let (exporter, export_count) = exporter(1_000_000, vec![0; 1_000_000], timeouts);
+        let mut open: Vec<_> = (0..30).map(|_| exporter.send().unwrap()).collect();
+        for chunks in &mut open {
+            chunks.next().await.unwrap().unwrap();
         }
         drop(open);
         for _ in 0..30 {
-            let mut blobs = copies.send().unwrap();
-            assert!(tokio::time::timeout(Duration::from_millis(1), blobs.next()).await.is_err());
+            let mut chunks = exporter.send().unwrap();
+            assert!(tokio::time::timeout(Duration::from_millis(1), chunks.next()).await.is_err());
         }
-        assert_eq!(made.load(Ordering::Relaxed), 1);
+        assert_eq!(export_count.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test]
-    async fn once_a_copy_is_read_to_its_end_nobody_waits() {
-        let patience = Patience { unread_pause: Duration::from_millis(10), ..Patience::default() };
-        let (copies, made) = copies(1_000_000, vec![0; 1_000_000], patience);
-        let mut aborted = copies.send().unwrap();
+    async fn complete_download_clears_the_cooldown() {
+        let timeouts = Timeouts { abort_cooldown: Duration::from_millis(10), ..Timeouts::default() };
+        let (exporter, export_count) = exporter(1_000_000, vec![0; 1_000_000], timeouts);
+        let mut aborted = exporter.send().unwrap();
         aborted.next().await.unwrap().unwrap();
         drop(aborted);
-        assert!(copies.send().unwrap().all(|blob| blob.is_ok()).await, "who waits gets one");
-        assert_eq!(*copies.not_before.borrow(), None);
-        assert!(copies.send().unwrap().all(|blob| blob.is_ok()).await);
-        assert_eq!(made.load(Ordering::Relaxed), 3, "each has the state as it was when it asked");
+        assert!(exporter.send().unwrap().all(|blob| blob.is_ok()).await, "who waits gets one");
+        assert_eq!(*exporter.not_before.borrow(), None);
+        assert!(exporter.send().unwrap().all(|blob| blob.is_ok()).await);
+        assert_eq!(export_count.load(Ordering::Relaxed), 3, "each has the state as it was when it asked");
     }
 
     #[tokio::test]
-    async fn a_client_that_does_not_read_is_let_go_and_the_disk_is_free_again() {
-        let patience = Patience { stalled_after: Duration::from_millis(10), ..Patience::default() };
-        let (copies, _) = copies(1_000_000, vec![0; 1_000_000], patience);
-        let mut blobs = copies.send().unwrap();
-        blobs.next().await.unwrap().unwrap();
-        while copies.room.available_permits() < COPIES_MAX {
+    async fn stalled_client_releases_its_export() {
+        let timeouts = Timeouts { stall_timeout: Duration::from_millis(10), ..Timeouts::default() };
+        let (exporter, _) = exporter(1_000_000, vec![0; 1_000_000], timeouts);
+        let mut chunks = exporter.send().unwrap();
+        chunks.next().await.unwrap().unwrap();
+        while exporter.export_slots.available_permits() < EXPORTS_MAX {
             sleep(Duration::from_millis(5)).await;
         }
-        let rest: Vec<_> = blobs.collect().await;
+        let rest: Vec<_> = chunks.collect().await;
         assert!(rest.last().unwrap().is_err());
     }
 
     #[tokio::test]
-    async fn more_clients_than_there_are_places_for_are_refused() {
-        let (copies, _) = copies(0, Vec::new(), Patience::default());
-        let _open: Vec<_> = (0..READERS_MAX).map(|_| copies.send().unwrap()).collect();
-        assert!(copies.send().is_err());
+    async fn readers_over_the_limit_are_rejected() {
+        let (exporter, _) = exporter(0, Vec::new(), Timeouts::default());
+        let _open: Vec<_> = (0..READERS_MAX).map(|_| exporter.send().unwrap()).collect();
+        assert!(exporter.send().is_err());
     }
 }

@@ -25,34 +25,34 @@ Usage:
 
 /// Runs the command.
 pub fn run(given: &Given) -> Result<String, CommandError> {
-    let (depot, catalogue) = open(given)?;
-    let compared = compare(&*depot, &catalogue).map_err(CommandError::Failed)?;
+    let (backup_store, catalog) = open(given)?;
+    let comparison = compare(&*backup_store, &catalog).map_err(CommandError::Failed)?;
     let (disk, file): (Arc<dyn Disk>, _) = (Arc::new(SimDisk::new()), Path::new("/snapshot.db"));
-    let rewound = backup::write_snapshot_on(super::from(given)?, None, &given.encryption(), &disk, file)
+    let restored = backup::write_snapshot_on(super::location(given)?, None, &given.encryption(), &disk, file)
         .map_err(CommandError::Failed)?;
-    let expected = rewound.past.store().hash_kv(0).map_err(CommandError::failed)?;
-    let found = rewound.to_string();
+    let expected = restored.state.store().hash_kv(0).map_err(CommandError::failed)?;
+    let restore_point = restored.to_string();
     // The member will need the memory.
-    drop(rewound);
+    drop(restored);
     // No port: what was encrypted is not for whoever else is on this machine.
     let config = Config { listen_client_urls: Vec::new(), ..Config::for_test() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CommandError::failed)?;
     let (hash, keys) = runtime.block_on(async {
         let server = Server::start_on_snapshot(config, disk, file).await.map_err(CommandError::failed)?;
         let store = server.node().store();
-        let seen = (store.hash_kv(0).map_err(CommandError::failed)?, store.sizes().keys);
+        let actual = (store.hash_kv(0).map_err(CommandError::failed)?, store.sizes().keys);
         server.shutdown().await;
-        Ok((seen.0, seen.1))
+        Ok((actual.0, actual.1))
     })?;
     if hash != expected {
         return Err(CommandError::Failed(format!(
-            "found {found}, but the member that started on it has {hash:?}, not {expected:?}"
+            "found {restore_point}, but the member that started on it has {hash:?}, not {expected:?}"
         )));
     }
     let mut text =
-        format!("Found {found}\nA member started on it: {keys} keys, hash {}, as in the backup\n", hash.hash);
-    if let Some(compared) = compared {
-        text += &format!("{} and the log behind it lead to {}\n", compared.from.name, compared.to.name);
+        format!("Found {restore_point}\nA member started on it: {keys} keys, hash {}, as in the backup\n", hash.hash);
+    if let Some(comparison) = comparison {
+        text += &format!("{} and the log behind it lead to {}\n", comparison.from.name, comparison.to.name);
     }
     Ok(text)
 }

@@ -10,13 +10,13 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use kelson::config::go_parse::byte_size;
-use kelson::internal::backup::catalog::{Catalogue, Timeline};
-use kelson::internal::backup::store::Depot;
+use kelson::internal::backup::catalog::{Catalog, Timeline};
+use kelson::internal::backup::store::BackupStore;
 use kelson::internal::backup::verify::{Report, verify};
 use kelson::internal::backup::{self, timestamp};
 
-use crate::cmd::snapshot::plaintext::{self, Writing};
-use crate::cmd::snapshot::{Command, CommandError, RESTORE, run_one_of};
+use crate::cmd::snapshot::plaintext::{self, OutputMode};
+use crate::cmd::snapshot::{Command, CommandError, RESTORE, dispatch};
 use crate::flags::{self, Flag, Given};
 
 const HELP: &str =
@@ -55,7 +55,7 @@ const COMMANDS: [Command; 5] = [
         name: "list",
         help: "Says which points in time can be had.\n\nUsage:\n  kelson backup list --from PLACE\n",
         flags: &[FROM, flags::KEY_FILE, flags::KMS],
-        run: |given| Ok(list(&open(given)?.1)),
+        run: |given| Ok(format_catalog(&open(given)?.1)),
     },
     Command {
         name: "verify",
@@ -63,8 +63,8 @@ const COMMANDS: [Command; 5] = [
                verify --from PLACE\n",
         flags: &[FROM, flags::KEY_FILE, flags::KMS],
         run: |given| {
-            let (depot, catalogue) = open(given)?;
-            judge(&verify(&*depot, &catalogue))
+            let (store, catalog) = open(given)?;
+            summarize_report(&verify(&*store, &catalog))
         },
     },
     Command { name: "drill", help: drill::HELP, flags: &[FROM, flags::KEY_FILE, flags::KMS], run: drill::run },
@@ -81,18 +81,18 @@ const COMMANDS: [Command; 5] = [
 
 /// Runs the command that the arguments after `backup` name.
 pub fn run(args: Vec<OsString>) -> ExitCode {
-    run_one_of("backup", HELP, &COMMANDS, args)
+    dispatch("backup", HELP, &COMMANDS, args)
 }
 
-fn from(given: &Given) -> Result<&str, CommandError> {
+fn location(given: &Given) -> Result<&str, CommandError> {
     given.value("from").ok_or_else(|| CommandError::Usage("where are the backups? --from says it".to_owned()))
 }
 
-fn open(given: &Given) -> Result<(std::sync::Arc<dyn Depot>, Catalogue), CommandError> {
-    if let Some(more) = given.positional.first() {
-        return Err(CommandError::Usage(format!("what is {more}?")));
+fn open(given: &Given) -> Result<(std::sync::Arc<dyn BackupStore>, Catalog), CommandError> {
+    if let Some(extra) = given.positional.first() {
+        return Err(CommandError::Usage(format!("what is {extra}?")));
     }
-    backup::open(from(given)?, &given.encryption()).map_err(CommandError::Failed)
+    backup::open(location(given)?, &given.encryption()).map_err(CommandError::Failed)
 }
 
 fn save(given: &Given) -> Result<String, CommandError> {
@@ -101,23 +101,23 @@ fn save(given: &Given) -> Result<String, CommandError> {
         return Err(CommandError::Failed(format!("{file} is there already: choose another name, or move it away")));
     }
     // Without keys no encrypted backup is read, so that what nobody has spoken of was in clear before.
-    let (from, at, writing) = (from(given)?, given.value("at"), Writing::new(given)?);
-    let rewound = backup::write_snapshot_on(from, at, &given.encryption(), &writing.disk(), Path::new(file))
+    let (from, at, output) = (location(given)?, given.value("at"), OutputMode::new(given)?);
+    let restored = backup::write_snapshot_on(from, at, &given.encryption(), &output.disk(), Path::new(file))
         .map_err(CommandError::Failed)?;
-    Ok(format!("Found {rewound}\nSnapshot saved at {file}\n{}", writing.remark()))
+    Ok(format!("Found {restored}\nSnapshot saved at {file}\n{}", output.notice()))
 }
 
-fn list(catalogue: &Catalogue) -> String {
-    if catalogue.timelines.is_empty() {
+fn format_catalog(catalog: &Catalog) -> String {
+    if catalog.timelines.is_empty() {
         return "there are no backups\n".to_owned();
     }
-    catalogue.timelines.iter().map(describe).collect()
+    catalog.timelines.iter().map(format_timeline).collect()
 }
 
-fn describe(timeline: &Timeline) -> String {
+fn format_timeline(timeline: &Timeline) -> String {
     let mut text = format!("{}\n", timeline.name);
-    let mut line = |what: &str, time: u64, revision: i64, bytes: u64| {
-        writeln!(text, "  {what:<10} {}  revision {revision:<10} {}", timestamp::format(time), byte_size(bytes))
+    let mut line = |label: &str, time: u64, revision: i64, bytes: u64| {
+        writeln!(text, "  {label:<10} {}  revision {revision:<10} {}", timestamp::format(time), byte_size(bytes))
             .expect("a text takes what is written to it");
     };
     for base in &timeline.bases {
@@ -130,10 +130,10 @@ fn describe(timeline: &Timeline) -> String {
     text
 }
 
-fn judge(report: &Report) -> Result<String, CommandError> {
-    let read = format!("{} objects read, {}", report.objects, byte_size(report.bytes));
+fn summarize_report(report: &Report) -> Result<String, CommandError> {
+    let summary = format!("{} objects read, {}", report.objects, byte_size(report.bytes));
     match &report.findings[..] {
-        [] => Ok(format!("{read}: all are good, and nothing is missing between them\n")),
-        findings => Err(CommandError::Failed(format!("{read}; wrong is:\n{}", findings.join("\n")))),
+        [] => Ok(format!("{summary}: all are good, and nothing is missing between them\n")),
+        findings => Err(CommandError::Failed(format!("{summary}; wrong is:\n{}", findings.join("\n")))),
     }
 }

@@ -19,14 +19,14 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kelson::config::Url;
 use kelson::internal::api::http::Ui;
-use kelson::testing::{Cluster, Started};
+use kelson::testing::{Cluster, RestartedMembers};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::writer::Tally;
+use super::writer::WriteStats;
 
 /// Connections at one time; a test has one or two.
 const CONNECTIONS_MAX: usize = 64;
@@ -34,15 +34,15 @@ const CONNECTIONS_MAX: usize = 64;
 const BODY_BYTES_MAX: usize = 4 << 10;
 /// Until members answer that were started again, or one leads. Only a cluster that cannot come to that takes so long, and takes
 /// other faults meanwhile.
-const PATIENCE: Duration = Duration::from_secs(30);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
 const PATHS: &str = "GET /state and /leader; POST /kill, /stop, /restart, /pause and /resume with a member's number or a list, /skew \
                      with {\"member\":0,\"seconds\":60}, /partition with groups as [[0],[1,2]], /cut with [from,to], /heal";
 
 /// Where the faults are asked for.
-pub struct Control(TcpListener);
+pub struct ControlServer(TcpListener);
 
-impl Control {
+impl ControlServer {
     /// Takes a free port.
     pub async fn listen() -> io::Result<Self> {
         TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map(Self)
@@ -55,50 +55,51 @@ impl Control {
 
     /// Lets the cluster have what is asked for, until a member fails by itself; returns why. The state tells what came of
     /// writes, if there is a tally of them.
-    pub async fn serve(self, cluster: &mut Cluster, tally: Option<&Tally>) -> String {
-        let (asks, mut asked) = mpsc::channel(CONNECTIONS_MAX);
-        let mut accepting = JoinSet::new();
-        let own = self.url().unwrap_or_default();
-        let ports = cluster.endpoints().into_iter().chain([own.clone()]).filter_map(|url| port_of(&url)).collect();
-        accepting.spawn(accept(self.0, Arc::new(Site { ports, ui: Ui::new(Some(&own)) }), asks));
+    pub async fn serve(self, cluster: &mut Cluster, stats: Option<&WriteStats>) -> String {
+        let (actions, mut receiver) = mpsc::channel(CONNECTIONS_MAX);
+        let mut accept_task = JoinSet::new();
+        let control_url = self.url().unwrap_or_default();
+        let ports =
+            cluster.endpoints().into_iter().chain([control_url.clone()]).filter_map(|url| port_of(&url)).collect();
+        accept_task.spawn(accept(self.0, Arc::new(Site { ports, ui: Ui::new(Some(&control_url)) }), actions));
         // They wait for a leader, which may take another fault, or the end of one.
-        let mut electors: Vec<Answer> = Vec::new();
+        let mut leader_waiters: Vec<Responder> = Vec::new();
         let mut restarts: Vec<Restart> = Vec::new();
         let state = |cluster: &Cluster, restarts: &[Restart]| {
-            let mut state = json!({ "members": members(cluster, restarts) });
-            if let Some(tally) = tally {
-                state["writes"] = tally.shown();
+            let mut state = json!({ "members": member_states(cluster, restarts) });
+            if let Some(stats) = stats {
+                state["writes"] = stats.to_json();
             }
             state
         };
         loop {
             tokio::select! {
-                leader = elected(cluster), if !electors.is_empty() => {
-                    electors.drain(..).for_each(|answer| tell(answer, leader.clone()));
+                leader = wait_for_leader(cluster), if !leader_waiters.is_empty() => {
+                    leader_waiters.drain(..).for_each(|responder| respond(responder, leader.clone()));
                 }
-                (ended, started) = first_of(&mut restarts) => {
-                    let Restart { answer, .. } = restarts.swap_remove(ended);
-                    let done = started.map(|started| cluster.end_restart(started));
-                    tell(answer, done.map(|()| state(cluster, &restarts)));
+                (index, started) = next_finished(&mut restarts) => {
+                    let Restart { responder, .. } = restarts.swap_remove(index);
+                    let result = started.map(|started| cluster.end_restart(started));
+                    respond(responder, result.map(|()| state(cluster, &restarts)));
                 }
-                Some((ask, answer)) = asked.recv() => match ask {
-                    Ask::Leader => electors.push(answer),
-                    ask => {
-                        let members = ask.members();
-                        if ask.ends() {
-                            for ended in restarts.extract_if(.., |restart| restart.members.iter().any(|one| members.contains(one))) {
-                                tell(ended.answer, Err(conflict("the member was killed before it answered".to_owned())));
+                Some((action, responder)) = receiver.recv() => match action {
+                    Action::Leader => leader_waiters.push(responder),
+                    action => {
+                        let members = action.members();
+                        if action.cancels_restart() {
+                            for cancelled in restarts.extract_if(.., |restart| restart.members.iter().any(|number| members.contains(number))) {
+                                respond(cancelled.responder, Err(conflict("the member was killed before it answered".to_owned())));
                             }
                         }
-                        match ask.befall(cluster, &restarts).await {
-                            Ok(None) => tell(answer, Ok(state(cluster, &restarts))),
-                            Ok(Some(starting)) => restarts.push(Restart { members, starting, answer }),
-                            Err(refusal) => tell(answer, Err(refusal)),
+                        match action.apply(cluster, &restarts).await {
+                            Ok(None) => respond(responder, Ok(state(cluster, &restarts))),
+                            Ok(Some(starting)) => restarts.push(Restart { members, starting, responder }),
+                            Err(error) => respond(responder, Err(error)),
                         }
                     }
                 },
                 (number, reason) = cluster.first_failed() => {
-                    if !cluster.let_go(number).await {
+                    if !cluster.stop_if_removed(number).await {
                         return reason;
                     }
                 }
@@ -107,47 +108,47 @@ impl Control {
     }
 }
 
-type Answer = oneshot::Sender<Result<Value, HttpError>>;
+type Responder = oneshot::Sender<Result<Value, HttpError>>;
 
-fn tell(answer: Answer, done: Result<Value, HttpError>) {
-    if answer.send(done).is_err() {
+fn respond(responder: Responder, result: Result<Value, HttpError>) {
+    if responder.send(result).is_err() {
         tracing::debug!("whoever asked for a fault has gone meanwhile");
     }
 }
 
-type Starting = Pin<Box<dyn Future<Output = Result<Started, HttpError>>>>;
+type StartFuture = Pin<Box<dyn Future<Output = Result<RestartedMembers, HttpError>>>>;
 
 /// Members that are being started, and who waits for them.
 struct Restart {
     members: Vec<usize>,
-    starting: Starting,
-    answer: Answer,
+    starting: StartFuture,
+    responder: Responder,
 }
 
 /// The first restart that comes to an end, if there is any.
-async fn first_of(restarts: &mut [Restart]) -> (usize, Result<Started, HttpError>) {
+async fn next_finished(restarts: &mut [Restart]) -> (usize, Result<RestartedMembers, HttpError>) {
     if restarts.is_empty() {
         return std::future::pending().await;
     }
-    let (started, at, _) = select_all(restarts.iter_mut().map(|restart| &mut restart.starting)).await;
-    (at, started)
+    let (started, index, _) = select_all(restarts.iter_mut().map(|restart| &mut restart.starting)).await;
+    (index, started)
 }
 
 /// What is asked, and where the answer goes.
-type Asked = (Ask, Answer);
+type PendingAction = (Action, Responder);
 
 #[derive(Clone, Debug, PartialEq)]
 struct HttpError(StatusCode, String);
 
 impl HttpError {
-    fn of_request(text: impl Into<String>) -> Self {
+    fn bad_request(text: impl Into<String>) -> Self {
         Self(StatusCode::BAD_REQUEST, text.into())
     }
 }
 
 /// A request that was understood.
 #[derive(Debug, PartialEq)]
-enum Ask {
+enum Action {
     State,
     Leader,
     Kill(Vec<usize>),
@@ -163,7 +164,7 @@ enum Ask {
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Numbers {
+enum MemberNumbers {
     One(usize),
     Several(Vec<usize>),
 }
@@ -174,8 +175,8 @@ struct Skew {
     seconds: f64,
 }
 
-impl Ask {
-    fn read(method: &Method, path: &str, body: &[u8]) -> Result<Self, HttpError> {
+impl Action {
+    fn parse(method: &Method, path: &str, body: &[u8]) -> Result<Self, HttpError> {
         let unknown = || HttpError(StatusCode::NOT_FOUND, format!("no {method} {path}; there are {PATHS}"));
         if method == Method::GET {
             return match path {
@@ -185,10 +186,10 @@ impl Ask {
             };
         }
         let numbers = || {
-            let numbers = parse(body, "a member's number, or a list of them as [0,1]")?;
+            let numbers = parse_body(body, "a member's number, or a list of them as [0,1]")?;
             Ok(match numbers {
-                Numbers::One(number) => vec![number],
-                Numbers::Several(numbers) => numbers,
+                MemberNumbers::One(number) => vec![number],
+                MemberNumbers::Several(numbers) => numbers,
             })
         };
         match path {
@@ -200,12 +201,13 @@ impl Ask {
             "/resume" => numbers().map(Self::Resume),
             "/skew" => {
                 let shape = "{\"member\":0,\"seconds\":60}, with seconds that are not negative";
-                let Skew { member, seconds } = parse(body, shape)?;
-                let by = Duration::try_from_secs_f64(seconds).map_err(|_| HttpError::of_request(expected(shape)))?;
-                Ok(Self::Skew(member, by))
+                let Skew { member, seconds } = parse_body(body, shape)?;
+                let offset = Duration::try_from_secs_f64(seconds)
+                    .map_err(|_| HttpError::bad_request(invalid_body_message(shape)))?;
+                Ok(Self::Skew(member, offset))
             }
-            "/partition" => parse(body, "groups of members' numbers, as [[0],[1,2]]").map(Self::Partition),
-            "/cut" => parse(body, "the numbers of two members, as [0,1]").map(|(from, to)| Self::Cut(from, to)),
+            "/partition" => parse_body(body, "groups of members' numbers, as [[0],[1,2]]").map(Self::Partition),
+            "/cut" => parse_body(body, "the numbers of two members, as [0,1]").map(|(from, to)| Self::Cut(from, to)),
             "/heal" => Ok(Self::Heal),
             _ => Err(unknown()),
         }
@@ -227,15 +229,15 @@ impl Ask {
     }
 
     /// Whether members that are being started are not to be any more.
-    fn ends(&self) -> bool {
+    fn cancels_restart(&self) -> bool {
         matches!(self, Self::Kill(_) | Self::Stop(_) | Self::Restart(_))
     }
 
     /// Does what is asked, or gives what there is to wait for.
-    async fn befall(self, cluster: &mut Cluster, restarts: &[Restart]) -> Result<Option<Starting>, HttpError> {
+    async fn apply(self, cluster: &mut Cluster, restarts: &[Restart]) -> Result<Option<StartFuture>, HttpError> {
         let last = cluster.size() - 1;
         if let Some(number) = self.members().into_iter().find(|number| *number > last) {
-            return Err(HttpError::of_request(format!("there is no member {number}; the last one is {last}")));
+            return Err(HttpError::bad_request(format!("there is no member {number}; the last one is {last}")));
         }
         match self {
             Self::State | Self::Leader => {}
@@ -260,7 +262,7 @@ impl Ask {
                 }
             }
             Self::Resume(numbers) => numbers.into_iter().for_each(|number| cluster.resume(number)),
-            Self::Skew(number, by) => cluster.skew(number, by),
+            Self::Skew(number, offset) => cluster.skew(number, offset),
             Self::Partition(groups) => {
                 let groups: Vec<&[usize]> = groups.iter().map(Vec::as_slice).collect();
                 cluster.partition(&groups);
@@ -272,44 +274,44 @@ impl Ask {
     }
 }
 
-fn parse<'a, T: Deserialize<'a>>(body: &'a [u8], shape: &str) -> Result<T, HttpError> {
-    serde_json::from_slice(body).map_err(|_| HttpError::of_request(expected(shape)))
+fn parse_body<'a, T: Deserialize<'a>>(body: &'a [u8], shape: &str) -> Result<T, HttpError> {
+    serde_json::from_slice(body).map_err(|_| HttpError::bad_request(invalid_body_message(shape)))
 }
 
-fn expected(shape: &str) -> String {
+fn invalid_body_message(shape: &str) -> String {
     format!("the body must be {shape}")
 }
 
 /// The leader's number, once there is one.
-async fn elected(cluster: &Cluster) -> Result<Value, HttpError> {
-    let none = format!("nobody leads after {PATIENCE:?}: more than half of the members must reach each other");
-    let leader = tokio::time::timeout(PATIENCE, cluster.leader()).await;
-    leader.map(Value::from).map_err(|_| HttpError(StatusCode::SERVICE_UNAVAILABLE, none))
+async fn wait_for_leader(cluster: &Cluster) -> Result<Value, HttpError> {
+    let message = format!("nobody leads after {QUORUM_TIMEOUT:?}: more than half of the members must reach each other");
+    let leader = tokio::time::timeout(QUORUM_TIMEOUT, cluster.leader()).await;
+    leader.map(Value::from).map_err(|_| HttpError(StatusCode::SERVICE_UNAVAILABLE, message))
 }
 
 fn conflict(text: String) -> HttpError {
     HttpError(StatusCode::CONFLICT, text)
 }
 
-async fn restart(cluster: &mut Cluster, numbers: &[usize], restarts: &[Restart]) -> Result<Starting, HttpError> {
+async fn restart(cluster: &mut Cluster, numbers: &[usize], restarts: &[Restart]) -> Result<StartFuture, HttpError> {
     let size = cluster.endpoints().len();
-    let serving = |number: &usize| {
+    let will_serve = |number: &usize| {
         let member = cluster.member(*number);
         numbers.contains(number) || is_starting(*number, restarts) || member.is_running() && !member.is_paused()
     };
-    let running = (0..cluster.size()).filter(serving).count();
+    let running = (0..cluster.size()).filter(will_serve).count();
     if running <= size / 2 {
         return Err(conflict(format!(
             "only {running} of {size} members would run, and a member answers when more than half do: restart several at \
              once, as in [0,1,2]"
         )));
     }
-    let starting = tokio::time::timeout(PATIENCE, cluster.begin_restart(numbers).await);
+    let starting = tokio::time::timeout(QUORUM_TIMEOUT, cluster.begin_restart(numbers).await);
     Ok(Box::pin(async {
         match starting.await {
             Ok(started) => started.map_err(|error| HttpError(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())),
             Err(_) => Err(conflict(format!(
-                "no answer after {PATIENCE:?}: do more than half of the members reach each other?"
+                "no answer after {QUORUM_TIMEOUT:?}: do more than half of the members reach each other?"
             ))),
         }
     }))
@@ -319,7 +321,7 @@ fn is_starting(number: usize, restarts: &[Restart]) -> bool {
     restarts.iter().any(|restart| restart.members.contains(&number))
 }
 
-fn members(cluster: &Cluster, restarts: &[Restart]) -> Vec<Value> {
+fn member_states(cluster: &Cluster, restarts: &[Restart]) -> Vec<Value> {
     let members = (0..cluster.size()).map(|number| {
         let member = cluster.member(number);
         let state = match (member.is_running(), member.is_paused()) {
@@ -356,21 +358,21 @@ fn port_of(url: &str) -> Option<u16> {
 
 impl Site {
     /// Whether a page is one of ours. Whatever site a developer has open could kill members otherwise.
-    fn is_ours(&self, origin: &HeaderValue) -> bool {
+    fn is_trusted_origin(&self, origin: &HeaderValue) -> bool {
         let Some(url) = origin.to_str().ok().and_then(|origin| Url::parse(origin).ok()) else { return false };
         ["127.0.0.1", "localhost", "::1"].contains(&url.host())
             && url.port().is_some_and(|port| self.ports.contains(&port))
     }
 }
 
-async fn accept(listener: TcpListener, site: Arc<Site>, asks: mpsc::Sender<Asked>) {
+async fn accept(listener: TcpListener, site: Arc<Site>, actions: mpsc::Sender<PendingAction>) {
     let mut connections = JoinSet::new();
     loop {
         if connections.len() >= CONNECTIONS_MAX {
             connections.join_next().await;
         }
         match listener.accept().await {
-            Ok((stream, _)) => drop(connections.spawn(converse(stream, site.clone(), asks.clone()))),
+            Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, site.clone(), actions.clone()))),
             Err(error) => {
                 tracing::warn!(%error, "a connection for faults was not accepted");
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -380,22 +382,22 @@ async fn accept(listener: TcpListener, site: Arc<Site>, asks: mpsc::Sender<Asked
     }
 }
 
-async fn converse(stream: TcpStream, site: Arc<Site>, asks: mpsc::Sender<Asked>) {
+async fn serve_connection(stream: TcpStream, site: Arc<Site>, actions: mpsc::Sender<PendingAction>) {
     let service = service_fn(|request: Request<Incoming>| {
-        let (site, asks) = (site.clone(), asks.clone());
+        let (site, actions) = (site.clone(), actions.clone());
         async move {
-            if let Some(file) = file_of(&request, &site.ui) {
+            if let Some(file) = static_file(&request, &site.ui) {
                 return Ok(file);
             }
             let origin = request.headers().get(ORIGIN).cloned();
-            let (code, body) = match answer(request, &site, &asks).await {
-                Ok(done) => (StatusCode::OK, done),
+            let (code, body) = match handle_request(request, &site, &actions).await {
+                Ok(result) => (StatusCode::OK, result),
                 Err(HttpError(code, text)) => (code, json!({ "error": text })),
             };
             let mut response = Response::new(Full::new(Bytes::from(format!("{body}\n"))));
             *response.status_mut() = code;
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-            if let Some(origin) = origin.filter(|origin| site.is_ours(origin)) {
+            if let Some(origin) = origin.filter(|origin| site.is_trusted_origin(origin)) {
                 response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
             }
             Ok::<_, Infallible>(response)
@@ -410,27 +412,31 @@ async fn converse(stream: TcpStream, site: Arc<Site>, asks: mpsc::Sender<Asked>)
 }
 
 /// A file of the page, for browsers; other clients get the state where it is.
-fn file_of(request: &Request<Incoming>, ui: &Ui) -> Option<Response<Full<Bytes>>> {
+fn static_file(request: &Request<Incoming>, ui: &Ui) -> Option<Response<Full<Bytes>>> {
     let accepted = request.headers().get(ACCEPT).and_then(|accepted| accepted.to_str().ok());
     match request.uri().path() {
         _ if request.method() != Method::GET => None,
-        "/" => accepted.filter(|accepted| accepted.contains("text/html")).and_then(|_| ui.file("/ui")),
-        path => ui.file(path),
+        "/" => accepted.filter(|accepted| accepted.contains("text/html")).and_then(|_| ui.asset("/ui")),
+        path => ui.asset(path),
     }
 }
 
-async fn answer(request: Request<Incoming>, site: &Site, asks: &mpsc::Sender<Asked>) -> Result<Value, HttpError> {
-    if request.headers().get(ORIGIN).is_some_and(|origin| !site.is_ours(origin)) {
+async fn handle_request(
+    request: Request<Incoming>,
+    site: &Site,
+    actions: &mpsc::Sender<PendingAction>,
+) -> Result<Value, HttpError> {
+    if request.headers().get(ORIGIN).is_some_and(|origin| !site.is_trusted_origin(origin)) {
         return Err(HttpError(StatusCode::FORBIDDEN, "not for pages of others".to_owned()));
     }
-    let (head, body) = request.into_parts();
+    let (parts, body) = request.into_parts();
     let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| HttpError::of_request(format!("the request cannot be read: {error}")))?.to_bytes();
-    let ask = Ask::read(&head.method, head.uri.path(), &body)?;
-    let (answer, answered) = oneshot::channel();
-    let ended = || HttpError(StatusCode::SERVICE_UNAVAILABLE, "the members end".to_owned());
-    asks.send((ask, answer)).await.map_err(|_| ended())?;
-    answered.await.map_err(|_| ended())?
+    let body = body.map_err(|error| HttpError::bad_request(format!("the request cannot be read: {error}")))?.to_bytes();
+    let action = Action::parse(&parts.method, parts.uri.path(), &body)?;
+    let (responder, receiver) = oneshot::channel();
+    let shutting_down = || HttpError(StatusCode::SERVICE_UNAVAILABLE, "the members end".to_owned());
+    actions.send((action, responder)).await.map_err(|_| shutting_down())?;
+    receiver.await.map_err(|_| shutting_down())?
 }
 
 #[cfg(test)]
@@ -438,26 +444,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_pages_of_this_cluster_may_ask() {
+    fn only_cluster_origins_are_trusted() {
         let site = Site { ports: vec![7000, 7001], ui: Ui::new(None) };
-        let is_ours = |origin: &'static str| site.is_ours(&HeaderValue::from_static(origin));
-        assert!(is_ours("http://127.0.0.1:7000") && is_ours("http://localhost:7001") && is_ours("http://[::1]:7000"));
+        let is_trusted_origin = |origin: &'static str| site.is_trusted_origin(&HeaderValue::from_static(origin));
+        assert!(
+            is_trusted_origin("http://127.0.0.1:7000")
+                && is_trusted_origin("http://localhost:7001")
+                && is_trusted_origin("http://[::1]:7000")
+        );
         for origin in ["http://127.0.0.1:7002", "http://example.com:7000", "http://localhost", "null", ""] {
-            assert!(!is_ours(origin), "{origin}");
+            assert!(!is_trusted_origin(origin), "{origin}");
         }
     }
 
     #[test]
-    fn a_request_is_a_fault_or_says_what_would_be_one() {
-        let post = |path, body: &str| Ask::read(&Method::POST, path, body.as_bytes());
-        assert_eq!(post("/kill", "1"), Ok(Ask::Kill(vec![1])));
-        assert_eq!(post("/restart", "[0,2]\n"), Ok(Ask::Restart(vec![0, 2])));
-        assert_eq!(post("/partition", "[[0],[1,2]]"), Ok(Ask::Partition(vec![vec![0], vec![1, 2]])));
-        assert_eq!(post("/cut", "[0,1]"), Ok(Ask::Cut(0, 1)));
-        assert_eq!(post("/heal", ""), Ok(Ask::Heal));
+    fn requests_parse_or_fail_with_expected_format() {
+        let post = |path, body: &str| Action::parse(&Method::POST, path, body.as_bytes());
+        assert_eq!(post("/kill", "1"), Ok(Action::Kill(vec![1])));
+        assert_eq!(post("/restart", "[0,2]\n"), Ok(Action::Restart(vec![0, 2])));
+        assert_eq!(post("/partition", "[[0],[1,2]]"), Ok(Action::Partition(vec![vec![0], vec![1, 2]])));
+        assert_eq!(post("/cut", "[0,1]"), Ok(Action::Cut(0, 1)));
+        assert_eq!(post("/heal", ""), Ok(Action::Heal));
         let minute = Duration::from_secs(60);
-        assert_eq!(post("/skew", r#"{"member":1,"seconds":60}"#), Ok(Ask::Skew(1, minute)));
-        for (path, body, way_out) in [
+        assert_eq!(post("/skew", r#"{"member":1,"seconds":60}"#), Ok(Action::Skew(1, minute)));
+        for (path, body, expected_hint) in [
             ("/kill", "", "a member's number"),
             ("/kill", "-1", "a member's number"),
             ("/skew", r#"{"member":1,"seconds":-1}"#, "not negative"),
@@ -465,7 +475,7 @@ mod tests {
             ("/nothing", "", "POST /kill"),
         ] {
             let Err(HttpError(_, text)) = post(path, body) else { panic!("{path} takes {body}") };
-            assert!(text.contains(way_out), "{text}");
+            assert!(text.contains(expected_hint), "{text}");
         }
     }
 }

@@ -9,21 +9,21 @@ use std::io::ErrorKind;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use control::Control;
+use control::ControlServer;
 use kelson::Config;
 use kelson::config::{self, LogLevel, Parsed, suggest};
 use kelson::testing::{self, Cluster};
 use tokio::task::JoinSet;
-use writer::Tally;
+use writer::WriteStats;
 
 use crate::process::{parent_watch, signals};
-use crate::{block_on, complain, end_of, init_log, print, tell_of_removal, write_out};
+use crate::{block_on, init_log, log_removal, print, print_error, report_config_error_for, write_stdout};
 
 /// As many members as a cluster for use has at most.
 const MEMBERS_MAX: usize = 7;
 
 /// With `--ui`: as many as bear the loss of one.
-const SHOWN_MEMBERS: usize = 3;
+const DEMO_MEMBERS: usize = 3;
 
 /// What stands before the name of a flag that there is not.
 const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
@@ -46,7 +46,7 @@ The other flags are those of a member, as kelson server --help has them.
 ";
 
 /// Flags that a cluster decides for its members.
-const OF_CLUSTERS: [&str; 7] = [
+const PER_MEMBER_FLAGS: [&str; 7] = [
     "name",
     "wal-dir",
     "advertise-client-urls",
@@ -60,63 +60,63 @@ const OF_CLUSTERS: [&str; 7] = [
 /// environment is not read, and when the parent ends, so do the members. Standard output gets one line, for programs: where
 /// they listen, and where faults are asked for.
 pub fn run(mut args: Vec<OsString>) -> ExitCode {
-    let is_shown = take_ui(&mut args);
-    let size = match take_members(&mut args, if is_shown { SHOWN_MEMBERS } else { 1 }) {
+    let is_demo = take_ui(&mut args);
+    let size = match take_members(&mut args, if is_demo { DEMO_MEMBERS } else { 1 }) {
         Ok(size) => size,
-        Err(error) => return end_with(&error),
+        Err(error) => return report_error(&error),
     };
-    let is_told = advertise(&mut args);
+    let is_inserted = insert_advertise_flag(&mut args);
     let (config, mut given) = match Config::from_args(args, []) {
         Ok(Parsed::Run { config, given, .. }) => (config, given),
         Ok(Parsed::Help) => return print(HELP),
         Ok(Parsed::Print(text)) => return print(&text),
-        Err(error) => return end_with(&error),
+        Err(error) => return report_error(&error),
     };
-    if is_told {
+    if is_inserted {
         given.remove("advertise-client-urls");
     }
-    let config = match for_trial(*config, &given, size) {
+    let config = match apply_dev_defaults(*config, &given, size) {
         Ok(config) => config,
-        Err(error) => return end_with(&error),
+        Err(error) => return report_error(&error),
     };
     if let Err(error) = init_log(&config.log) {
-        return complain(&error.to_string());
+        return print_error(&error.to_string());
     }
     block_on(async {
-        let (told, orphaned) = (signals::asked(), parent_watch::ended());
-        let asked = async {
+        let (signal, parent_exit) = (signals::shutdown_requested(), parent_watch::exited());
+        let shutdown_signal = async {
             tokio::select! {
-                reason = told => reason,
-                () = orphaned => "the parent ended",
+                reason = signal => reason,
+                () = parent_exit => "the parent ended",
             }
         };
-        serve(config, size, is_shown, given.contains("cors"), asked).await
+        serve(config, size, is_demo, given.contains("cors"), shutdown_signal).await
     })
 }
 
 /// Says what is wrong with the arguments. The server's flags know nothing of those that are taken out before.
-fn end_with(error: &config::Error) -> ExitCode {
+fn report_error(error: &config::Error) -> ExitCode {
     if let config::Error::Usage(text) = error
         && let Some(name) = text.strip_prefix(UNKNOWN_FLAG).filter(|name| !name.contains(' '))
     {
-        return end_of(
+        return report_config_error_for(
             "kelson dev",
-            &config::Error::Usage(format!("{text}{}", suggest::meant(name, ["members", "ui"]))),
+            &config::Error::Usage(format!("{text}{}", suggest::did_you_mean(name, ["members", "ui"]))),
         );
     }
-    end_of("kelson dev", error)
+    report_config_error_for("kelson dev", error)
 }
 
 /// Runs members until `asked` says why to stop, or until one fails; where somebody is to look at them, there are writes to see.
 async fn serve(
     mut config: Config,
     size: usize,
-    is_shown: bool,
+    is_demo: bool,
     has_cors_flag: bool,
-    asked: impl Future<Output = &'static str>,
+    shutdown_signal: impl Future<Output = &'static str>,
 ) -> Result<(), String> {
-    tokio::pin!(asked);
-    let listening = Control::listen().await.and_then(|control| Ok((control.url()?, control)));
+    tokio::pin!(shutdown_signal);
+    let listening = ControlServer::listen().await.and_then(|control| Ok((control.url()?, control)));
     let (url, control) = listening.map_err(|error| format!("no port for faults: {error}"))?;
     config.control_url = Some(url.clone());
     if !has_cors_flag {
@@ -130,33 +130,33 @@ async fn serve(
         Some(directory) => builder.members(size).directory(directory),
         None => builder.members(size),
     };
-    let mut cluster = match signals::unless(&mut asked, builder.start()).await {
+    let mut cluster = match signals::start_or_exit(&mut shutdown_signal, builder.start()).await {
         Err(testing::Error::Member { error: kelson::Error::Removed(reason), .. }) => {
-            tell_of_removal(&reason);
+            log_removal(&reason);
             return Ok(());
         }
         started => started.map_err(|error| error.to_string())?,
     };
-    if !say(&cluster.endpoints(), &url) {
+    if !print_endpoints(&cluster.endpoints(), &url) {
         // Its parent may have ended before this process could know which that was.
         tracing::warn!("nobody is left to hear where the members listen");
         return Ok(());
     }
-    let tally = is_shown.then(Arc::<Tally>::default);
-    let mut writing = JoinSet::new();
-    if let Some(tally) = &tally {
-        writing.spawn(writer::write(cluster.client(), tally.clone()));
-        complain(&format!("Open {url} in a browser, and break the cluster. Control-C ends it."));
+    let stats = is_demo.then(Arc::<WriteStats>::default);
+    let mut writer_task = JoinSet::new();
+    if let Some(stats) = &stats {
+        writer_task.spawn(writer::run(cluster.client(), stats.clone()));
+        print_error(&format!("Open {url} in a browser, and break the cluster. Control-C ends it."));
     }
     tokio::select! {
-        reason = &mut asked => {
+        reason = &mut shutdown_signal => {
             tracing::info!(reason, "stopping");
-            signals::in_time(cluster.shutdown(), std::future::ready(())).await;
+            signals::finish_or_exit(cluster.shutdown(), std::future::ready(())).await;
             Ok(())
         }
-        reason = control.serve(&mut cluster, tally.as_deref()) => {
+        reason = control.serve(&mut cluster, stats.as_deref()) => {
             if size == 1 && cluster.member(0).server().was_removed() {
-                tell_of_removal(&reason);
+                log_removal(&reason);
                 std::process::exit(0);
             }
             Err(reason)
@@ -165,14 +165,14 @@ async fn serve(
 }
 
 /// One line on standard output, for programs; `false` if whoever was to read it has gone.
-fn say(endpoints: &[String], control: &str) -> bool {
+fn print_endpoints(endpoints: &[String], control: &str) -> bool {
     let line = serde_json::json!({
         "endpoint": endpoints.first(),
         "endpoints": endpoints,
         "control": control,
         "pid": std::process::id(),
     });
-    match write_out(&format!("{line}\n")) {
+    match write_stdout(&format!("{line}\n")) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => false,
         Err(error) => {
             tracing::warn!(%error, "where the members listen cannot be told");
@@ -184,28 +184,30 @@ fn say(endpoints: &[String], control: &str) -> bool {
 
 /// Takes `--ui` out of the arguments.
 fn take_ui(args: &mut Vec<OsString>) -> bool {
-    let before = args.len();
+    let original_len = args.len();
     args.retain(|arg| arg != "--ui");
-    args.len() < before
+    args.len() < original_len
 }
 
 /// Takes `--members N` or `--members=N` out of the arguments; the other flags are the server's.
-fn take_members(args: &mut Vec<OsString>, unless_given: usize) -> Result<usize, config::Error> {
-    let mut size = unless_given;
-    let mut at = 0;
-    while at < args.len() {
-        let text = args[at].to_string_lossy().into_owned();
+fn take_members(args: &mut Vec<OsString>, default_size: usize) -> Result<usize, config::Error> {
+    let mut size = default_size;
+    let mut index = 0;
+    while index < args.len() {
+        let text = args[index].to_string_lossy().into_owned();
         let flag = text.strip_prefix("--").or_else(|| text.strip_prefix('-')).unwrap_or_default();
         let value = match flag.split_once('=') {
             Some(("members", value)) => value.to_owned(),
-            None if flag == "members" && at + 1 < args.len() => args.remove(at + 1).to_string_lossy().into_owned(),
+            None if flag == "members" && index + 1 < args.len() => {
+                args.remove(index + 1).to_string_lossy().into_owned()
+            }
             None if flag == "members" => String::new(),
             Some(_) | None => {
-                at += 1;
+                index += 1;
                 continue;
             }
         };
-        args.remove(at);
+        args.remove(index);
         size = value.parse().ok().filter(|size| (1..=MEMBERS_MAX).contains(size)).ok_or_else(|| {
             config::Error::Usage(format!("--members takes a number from 1 to {MEMBERS_MAX}, not {value:?}"))
         })?;
@@ -215,42 +217,42 @@ fn take_members(args: &mut Vec<OsString>, unless_given: usize) -> Result<usize, 
 
 /// Lets clients be told to connect where the members listen, unless the arguments name another place; `true` if it did. A server
 /// insists on both flags, for it may listen on 0.0.0.0.
-fn advertise(args: &mut Vec<OsString>) -> bool {
+fn insert_advertise_flag(args: &mut Vec<OsString>) -> bool {
     let is_given = |name: &str| {
         args.iter().filter_map(|arg| arg.to_str()).any(|arg| {
             let flag = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).unwrap_or_default();
             flag.split('=').next() == Some(name)
         })
     };
-    let is_told = is_given("listen-client-urls") && !is_given("advertise-client-urls");
-    if is_told {
+    let is_inserted = is_given("listen-client-urls") && !is_given("advertise-client-urls");
+    if is_inserted {
         // Given without a value it keeps its default, for which a trial's members take where they listen.
         args.insert(0, "--advertise-client-urls=".into());
     }
-    is_told
+    is_inserted
 }
 
 /// Turns a configuration into one for `kelson dev`.
-fn for_trial(mut config: Config, given: &BTreeSet<&str>, size: usize) -> Result<Config, config::Error> {
-    if let Some(flag) = OF_CLUSTERS.iter().find(|flag| size > 1 && given.contains(*flag)) {
+fn apply_dev_defaults(mut config: Config, given: &BTreeSet<&str>, size: usize) -> Result<Config, config::Error> {
+    if let Some(flag) = PER_MEMBER_FLAGS.iter().find(|flag| size > 1 && given.contains(*flag)) {
         let text =
             format!("kelson dev --members decides --{flag} itself: leave it out, or run kelson dev for each member");
         return Err(config::Error::Usage(text));
     }
-    let is_kept = given.contains("data-dir");
-    if given.contains("wal-dir") && !is_kept {
+    let is_persistent = given.contains("data-dir");
+    if given.contains("wal-dir") && !is_persistent {
         let text = "kelson dev keeps nothing without --data-dir, so --wal-dir has no meaning: give both or none";
         return Err(config::Error::Usage(text.into()));
     }
-    let test = Config::for_test();
-    if !is_kept {
+    let test_defaults = Config::for_test();
+    if !is_persistent {
         config.data_dir = None;
     }
     if !given.contains("listen-peer-urls") {
-        config.listen_peer_urls = test.listen_peer_urls;
+        config.listen_peer_urls = test_defaults.listen_peer_urls;
     }
     if !given.contains("listen-client-urls") {
-        config.listen_client_urls = test.listen_client_urls;
+        config.listen_client_urls = test_defaults.listen_client_urls;
     }
     if !given.contains("enable-ui") {
         config.enable_ui = true;
@@ -260,7 +262,7 @@ fn for_trial(mut config: Config, given: &BTreeSet<&str>, size: usize) -> Result<
     }
     if size > 1 && config.io_threads == 0 {
         // The members share the machine.
-        config.io_threads = test.io_threads;
+        config.io_threads = test_defaults.io_threads;
     }
     Ok(config)
 }
@@ -270,27 +272,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dev_member_keeps_nothing_unless_told_and_takes_given_ports() {
+    fn explicit_flags_override_dev_defaults() {
         let config = Config::default();
-        let dev = for_trial(config.clone(), &BTreeSet::new(), 1).unwrap();
+        let dev = apply_dev_defaults(config.clone(), &BTreeSet::new(), 1).unwrap();
         assert_eq!((dev.data_dir, dev.listen_client_urls[0].to_string()), (None, "http://127.0.0.1:0".into()));
         assert!(dev.listen_peer_urls.is_empty() && dev.enable_ui);
-        let dev = for_trial(config.clone(), &BTreeSet::from(["listen-client-urls"]), 3).unwrap();
+        let dev = apply_dev_defaults(config.clone(), &BTreeSet::from(["listen-client-urls"]), 3).unwrap();
         assert_eq!(dev.listen_client_urls, config.listen_client_urls);
-        let dev = for_trial(config.clone(), &BTreeSet::from(["enable-ui", "data-dir", "listen-peer-urls"]), 1).unwrap();
+        let dev = apply_dev_defaults(config.clone(), &BTreeSet::from(["enable-ui", "data-dir", "listen-peer-urls"]), 1)
+            .unwrap();
         assert!(!dev.enable_ui);
         assert_eq!((dev.data_dir, dev.listen_peer_urls), (config.data_dir.clone(), config.listen_peer_urls.clone()));
-        assert!(for_trial(config.clone(), &BTreeSet::from(["name"]), 3).is_err());
-        assert!(for_trial(config, &BTreeSet::from(["wal-dir"]), 1).is_err());
+        assert!(apply_dev_defaults(config.clone(), &BTreeSet::from(["name"]), 3).is_err());
+        assert!(apply_dev_defaults(config, &BTreeSet::from(["wal-dir"]), 1).is_err());
     }
 
     #[test]
-    fn a_given_port_is_advertised_without_being_told() {
+    fn advertise_flag_is_optional() {
         let read = |args: &[&str]| {
             let mut args: Vec<OsString> = args.iter().map(OsString::from).collect();
-            let is_told = advertise(&mut args);
+            let is_inserted = insert_advertise_flag(&mut args);
             match Config::from_args(args, []).unwrap() {
-                Parsed::Run { config, .. } => (is_told, config.advertise_client_urls[0].to_string()),
+                Parsed::Run { config, .. } => (is_inserted, config.advertise_client_urls[0].to_string()),
                 Parsed::Help | Parsed::Print(_) => panic!("no configuration"),
             }
         };

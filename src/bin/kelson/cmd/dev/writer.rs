@@ -8,15 +8,15 @@ use std::time::Duration;
 use kelson::client::{Client, Error};
 
 /// Between two writes.
-const INTERVAL: Duration = Duration::from_millis(10);
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 /// So many acknowledged writes wait to be read again: three seconds' worth at most, so that faults fall in between.
-const UNREAD_MAX: usize = 300;
+const UNVERIFIED_MAX: usize = 300;
 /// An election takes less.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What has come of the writes so far.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct WriteStats {
     /// Writes that a member said were done.
     pub acknowledged: AtomicU64,
     /// Those of them that were not there any more. Of any store that keeps its word this is 0.
@@ -25,9 +25,9 @@ pub struct Tally {
     pub unknown: AtomicU64,
 }
 
-impl Tally {
+impl WriteStats {
     /// As the control shows it.
-    pub fn shown(&self) -> serde_json::Value {
+    pub fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "acknowledged": self.acknowledged.load(Relaxed),
             "lost": self.lost.load(Relaxed),
@@ -37,28 +37,28 @@ impl Tally {
 }
 
 /// Writes under `demo/`, each time another key, and deletes what it has found again.
-pub async fn write(client: Client, tally: Arc<Tally>) {
-    let client = client.patience(PATIENCE);
-    let mut unread = VecDeque::new();
+pub async fn run(client: Client, stats: Arc<WriteStats>) {
+    let client = client.with_timeout(REQUEST_TIMEOUT);
+    let mut unverified = VecDeque::new();
     for number in 1_u64.. {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(WRITE_INTERVAL).await;
         let key = format!("demo/{number}");
         match client.put(key.clone(), number.to_string()).await {
             Ok(_) => {
-                tally.acknowledged.fetch_add(1, Relaxed);
-                unread.push_back(key);
+                stats.acknowledged.fetch_add(1, Relaxed);
+                unverified.push_back(key);
             }
             Err(Error::NobodyRuns) => {}
-            Err(_) => drop(tally.unknown.fetch_add(1, Relaxed)),
+            Err(_) => drop(stats.unknown.fetch_add(1, Relaxed)),
         }
-        if unread.len() > UNREAD_MAX
-            && let Some(key) = unread.pop_front()
+        if unverified.len() > UNVERIFIED_MAX
+            && let Some(key) = unverified.pop_front()
         {
             match client.get(key.clone()).await {
                 // If it is not deleted now, it stays, and takes a few bytes.
                 Ok(Some(_)) => drop(client.delete(key).await),
-                Ok(None) => drop(tally.lost.fetch_add(1, Relaxed)),
-                Err(_) => unread.push_front(key),
+                Ok(None) => drop(stats.lost.fetch_add(1, Relaxed)),
+                Err(_) => unverified.push_front(key),
             }
         }
     }
@@ -71,18 +71,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_acknowledged_write_that_is_gone_is_counted() {
+    async fn missing_acknowledged_write_is_counted_as_lost() {
         let cluster = Cluster::start(1).await.unwrap();
-        let (tally, client) = (Arc::<Tally>::default(), cluster.client());
-        let writing = tokio::spawn(write(cluster.client(), tally.clone()));
+        let (stats, client) = (Arc::<WriteStats>::default(), cluster.client());
+        let writer = tokio::spawn(run(cluster.client(), stats.clone()));
         let mut watch = client.watch("demo/7").await.unwrap();
         watch.next().await.unwrap();
         client.delete("demo/7").await.unwrap();
-        while tally.lost.load(Relaxed) == 0 {
-            assert!(tally.acknowledged.load(Relaxed) < 1000, "{tally:?}");
-            tokio::time::sleep(INTERVAL).await;
+        while stats.lost.load(Relaxed) == 0 {
+            assert!(stats.acknowledged.load(Relaxed) < 1000, "{stats:?}");
+            tokio::time::sleep(WRITE_INTERVAL).await;
         }
-        writing.abort();
-        assert_eq!((tally.lost.load(Relaxed), tally.unknown.load(Relaxed)), (1, 0));
+        writer.abort();
+        assert_eq!((stats.lost.load(Relaxed), stats.unknown.load(Relaxed)), (1, 0));
     }
 }

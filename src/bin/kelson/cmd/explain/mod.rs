@@ -15,12 +15,12 @@ use kelson::internal::base::clock::Clock;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::args::{Command, ExitError, Given, duration, exit, print, text};
-use crate::client::cluster_status::{Cluster, Observer, require_status};
+use crate::args::{Command, ExitError, Matches, duration, exit, print, text};
+use crate::client::cluster_status::{Cluster, Poller, require_status};
 use crate::cmd::top;
 use crate::etcdctl::json::message;
 use crate::printable::printable;
-use diagnosis::{Finding, MemberReport, diagnose, has_backups};
+use diagnosis::{Finding, MemberReport, diagnose, may_have_backups};
 
 /// `explain`.
 pub const EXPLAIN: Command = Command {
@@ -44,47 +44,53 @@ are users, settings and warnings are for root only.",
         ),
         duration("time", "2s", "how long to look at the cluster"),
     ],
-    run: Some(|given| Box::pin(explain(given))),
+    run: Some(|matches| Box::pin(explain(matches))),
     ..Command::EMPTY
 };
 
 /// How long one member may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Newest warnings that are shown of each member.
 const WARNINGS_SHOWN: usize = 5;
 /// Of a longer one the beginning.
-const WARNING_LETTERS: usize = 300;
+const WARNING_CHARS_MAX: usize = 300;
 
-async fn explain(given: Given) -> Result<(), ExitError> {
-    let mut observer = Observer::new(&given, PATIENCE).await?;
-    let (before, now) = match observer.look().await {
+async fn explain(matches: Matches) -> Result<(), ExitError> {
+    let mut poller = Poller::new(&matches, MEMBER_TIMEOUT).await?;
+    let (previous, current) = match poller.poll().await {
         // A second look is for what members do meanwhile.
-        first if is_silent(&first) => (Vec::new(), first),
+        first if is_unreachable(&first) => (Vec::new(), first),
         first => {
-            sleep(given.duration("time")).await;
-            (first, observer.look().await)
+            sleep(matches.duration("time")).await;
+            (first, poller.poll().await)
         }
     };
-    let endpoints = now.iter().flat_map(|cluster| &cluster.members).filter(|seen| seen.vitals.is_ok());
-    let observer = &observer;
-    let pages = endpoints.map(|seen| async move { (seen.endpoint.clone(), pages(observer, &seen.endpoint).await) });
-    let pages: BTreeMap<_, _> = join_all(pages).await.into_iter().collect();
+    let endpoints = current.iter().flat_map(|cluster| &cluster.members).filter(|entry| entry.sample.is_ok());
+    let poller = &poller;
+    let reports =
+        endpoints.map(|entry| async move { (entry.endpoint.clone(), fetch_report(poller, &entry.endpoint).await) });
+    let reports: BTreeMap<_, _> = join_all(reports).await.into_iter().collect();
     let mut findings = Vec::new();
     let mut text = String::new();
-    for cluster in &now {
-        let found = diagnose(cluster, &before, &pages);
-        text += &format!("{}\n{}\n{}", top::describe(cluster, &before), list(&found), warnings(cluster, &pages));
-        findings.extend(found);
+    for cluster in &current {
+        let cluster_findings = diagnose(cluster, &previous, &reports);
+        text += &format!(
+            "{}\n{}\n{}",
+            top::render_cluster(cluster, &previous),
+            format_findings(&cluster_findings),
+            format_warnings(cluster, &reports)
+        );
+        findings.extend(cluster_findings);
     }
     print(text.trim_end().to_owned() + "\n")?;
-    match given.text("bundle") {
+    match matches.text("bundle") {
         "" => {}
         path => {
-            write_bundle(path, &now, &pages, &findings)?;
+            write_bundle(path, &current, &reports, &findings)?;
             print(format!("All that was read is in {path}\n"))?;
         }
     }
-    require_status(&now)?;
+    require_status(&current)?;
     match findings.iter().any(|finding| finding.is_problem) {
         true => Err(ExitError::silent(exit::ERROR)),
         false => Ok(()),
@@ -92,28 +98,28 @@ async fn explain(given: Given) -> Result<(), ExitError> {
 }
 
 /// Whether nobody answers.
-fn is_silent(clusters: &[Cluster]) -> bool {
-    clusters.iter().all(|cluster| cluster.vitals().next().is_none())
+fn is_unreachable(clusters: &[Cluster]) -> bool {
+    clusters.iter().all(|cluster| cluster.samples().next().is_none())
 }
 
 /// The pages of one member; etcd has some of them.
-async fn pages(observer: &Observer, endpoint: &str) -> MemberReport {
-    let page = async |path: &str| {
-        let page = observer.client(endpoint)?.page(path).await.ok()?;
-        Some((page.status(), String::from_utf8_lossy(page.body()).into_owned()))
+async fn fetch_report(poller: &Poller, endpoint: &str) -> MemberReport {
+    let get = async |path: &str| {
+        let response = poller.client(endpoint)?.http_get(path).await.ok()?;
+        Some((response.status(), String::from_utf8_lossy(response.body()).into_owned()))
     };
-    let json = |page: Option<(http::StatusCode, String)>| {
-        let (_, text) = page.filter(|(status, _)| status.is_success())?;
+    let json = |response: Option<(http::StatusCode, String)>| {
+        let (_, text) = response.filter(|(status, _)| status.is_success())?;
         serde_json::from_str::<Value>(&text).ok()
     };
-    let report = json(page("/debug/report").await).unwrap_or_default();
+    let report = json(get("/debug/report").await).unwrap_or_default();
     // Where there are none the member would only log that it was asked.
-    let backup = if has_backups(&report) { page("/readyz/backup?verbose").await } else { None };
+    let backup = if may_have_backups(&report) { get("/readyz/backup?verbose").await } else { None };
     let backup = backup.filter(|(status, _)| *status != http::StatusCode::NOT_FOUND).map(|(_, text)| text);
     MemberReport { report, backup }
 }
 
-fn list(findings: &[Finding]) -> String {
+fn format_findings(findings: &[Finding]) -> String {
     let [problems, hints] = [true, false].map(|is_problem| {
         let lines = findings.iter().filter(|finding| finding.is_problem == is_problem);
         lines.map(|finding| format!("  {finding}\n")).collect::<Vec<_>>()
@@ -131,16 +137,16 @@ fn list(findings: &[Finding]) -> String {
 }
 
 /// The newest lines of the members' logs. Members in one process have one log, which is shown once.
-fn warnings(cluster: &Cluster, pages: &BTreeMap<String, MemberReport>) -> String {
+fn format_warnings(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>) -> String {
     let mut logs: Vec<(Vec<String>, &[Value])> = Vec::new();
-    for seen in &cluster.members {
-        let lines = pages.get(&seen.endpoint).and_then(|pages| pages.report["warnings"].as_array());
+    for entry in &cluster.members {
+        let lines = reports.get(&entry.endpoint).and_then(|member| member.report["warnings"].as_array());
         let Some(lines) = lines.filter(|lines| !lines.is_empty()) else { continue };
         // A line has its time to the microsecond. The log may have grown from one member's answer to another's.
         let is_same = |other: &[Value]| other.contains(&lines[0]) || lines.contains(&other[0]);
         match logs.iter_mut().find(|(_, other)| is_same(other)) {
-            Some((names, _)) => names.push(seen.name()),
-            None => logs.push((vec![seen.name()], lines)),
+            Some((names, _)) => names.push(entry.name()),
+            None => logs.push((vec![entry.name()], lines)),
         }
     }
     let mut text = String::new();
@@ -148,41 +154,41 @@ fn warnings(cluster: &Cluster, pages: &BTreeMap<String, MemberReport>) -> String
         names.sort();
         text += &format!("Recent warnings of {}:\n", names.join(", "));
         for line in lines[lines.len().saturating_sub(WARNINGS_SHOWN)..].iter().filter_map(Value::as_str) {
-            text += &format!("  {}\n", printable(&in_words(line), WARNING_LETTERS));
+            text += &format!("  {}\n", printable(&format_log_line(line), WARNING_CHARS_MAX));
         }
     }
     text
 }
 
 /// A line of the log for people: when, what, and of what.
-fn in_words(line: &str) -> String {
+fn format_log_line(line: &str) -> String {
     let Ok(Value::Object(fields)) = serde_json::from_str::<Value>(line) else { return line.to_owned() };
     let text = |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or_default();
     let others = fields.iter().filter(|(name, _)| !["ts", "msg", "level", "caller"].contains(&name.as_str()));
     let others: Vec<_> = others.map(|(name, value)| format!("{name}={value}")).collect();
-    let about = if others.is_empty() { String::new() } else { format!(": {}", others.join(", ")) };
-    format!("{} {}{about}", text("ts"), text("msg"))
+    let details = if others.is_empty() { String::new() } else { format!(": {}", others.join(", ")) };
+    format!("{} {}{details}", text("ts"), text("msg"))
 }
 
 fn write_bundle(
     path: &str,
     clusters: &[Cluster],
-    pages: &BTreeMap<String, MemberReport>,
+    reports: &BTreeMap<String, MemberReport>,
     findings: &[Finding],
 ) -> Result<(), ExitError> {
-    let members = clusters.iter().flat_map(|cluster| cluster.members.iter().map(move |seen| (cluster.id, seen)));
-    let members = members.map(|(cluster, seen)| {
-        let status = seen.vitals.as_ref().ok().map(|vitals| message("etcdserverpb.StatusResponse", &vitals.status));
-        let pages = pages.get(&seen.endpoint);
+    let members = clusters.iter().flat_map(|cluster| cluster.members.iter().map(move |entry| (cluster.id, entry)));
+    let members = members.map(|(cluster, entry)| {
+        let status = entry.sample.as_ref().ok().map(|sample| message("etcdserverpb.StatusResponse", &sample.status));
+        let member_report = reports.get(&entry.endpoint);
         json!({
             "cluster": format!("{cluster:x}"),
-            "name": seen.name(),
-            "endpoint": seen.endpoint,
-            "error": seen.vitals.as_ref().err(),
+            "name": entry.name(),
+            "endpoint": entry.endpoint,
+            "error": entry.sample.as_ref().err(),
             "status": status.and_then(|status| serde_json::from_str::<Value>(&status).ok()),
-            "metrics": seen.vitals.as_ref().ok().and_then(|vitals| vitals.metrics.as_ref().ok()).map(ToString::to_string),
-            "backup": pages.and_then(|pages| pages.backup.as_ref()),
-            "report": pages.map(|pages| &pages.report),
+            "metrics": entry.sample.as_ref().ok().and_then(|sample| sample.metrics.as_ref().ok()).map(ToString::to_string),
+            "backup": member_report.and_then(|member| member.backup.as_ref()),
+            "report": member_report.map(|member| &member.report),
         })
     });
     let bundle = json!({
@@ -208,9 +214,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_the_log_is_read_by_people() {
+    fn json_log_line_is_formatted_as_text() {
         let line = r#"{"level":"warn","ts":"now","caller":"raft","msg":"lost leader 1 at term 2"}"#;
-        assert_eq!(in_words(line), "now lost leader 1 at term 2");
-        assert_eq!(in_words(r#"{"ts":"now","msg":"slow","took":3}"#), "now slow: took=3");
+        assert_eq!(format_log_line(line), "now lost leader 1 at term 2");
+        assert_eq!(format_log_line(r#"{"ts":"now","msg":"slow","took":3}"#), "now slow: took=3");
     }
 }

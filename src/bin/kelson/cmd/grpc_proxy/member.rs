@@ -30,7 +30,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// grpc-go's lower limit. Members disconnect clients that ping too often.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-const SILENT: &str = "the member behind the proxy stopped responding";
+const UNRESPONSIVE_MESSAGE: &str = "the member behind the proxy stopped responding";
 
 /// The `--dial-keepalive-*` flags.
 #[derive(Clone, Copy, Default)]
@@ -109,7 +109,7 @@ impl Member {
         let mut aborted = Box::pin(connection.aborted.clone().cancelled_owned());
         let response = tokio::select! {
             response = connection.channel.clone().oneshot(request) => response?,
-            () = &mut aborted => return Err(SILENT.into()),
+            () = &mut aborted => return Err(UNRESPONSIVE_MESSAGE.into()),
         };
         Ok(response.map(|body| Body::new(AbortableBody { body: Some(body), aborted })))
     }
@@ -150,8 +150,8 @@ impl Member {
     }
 
     /// Fetches an HTTP endpoint of the member.
-    pub async fn page(&self, path: &str) -> Result<Bytes, StdError> {
-        let response = dial::page(self.remote.dial().await?, &self.remote, path, Request::builder()).await?;
+    pub async fn http_get(&self, path: &str) -> Result<Bytes, StdError> {
+        let response = dial::http_get(self.remote.dial().await?, &self.remote, path, Request::builder()).await?;
         Ok(response.into_body())
     }
 }
@@ -174,7 +174,7 @@ impl http_body::Body for AbortableBody {
             Poll::Ready(frame) => return Poll::Ready(frame),
             Poll::Pending => {
                 ready!(self.aborted.as_mut().poll(cx));
-                Status::unavailable(SILENT)
+                Status::unavailable(UNRESPONSIVE_MESSAGE)
             }
         };
         self.body = None;

@@ -28,7 +28,7 @@ use kelson::internal::api::http::key_names;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::metrics::{Metrics, Prefixes};
 use kelson::internal::raft::transport::Io;
-use kelson::internal::tls::{Transports, Visitor, name_shown};
+use kelson::internal::tls::{HandshakeInfo, Transports, leaf_common_name};
 use kelson::proto::etcdserverpb as pb;
 use member::Keepalive;
 use namespace::Namespace;
@@ -38,7 +38,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use upstream::Upstream;
 
-use crate::client::session::innermost;
+use crate::client::session::root_cause;
 use crate::flags::{Flag, Given};
 
 /// Before the flags.
@@ -52,7 +52,7 @@ By HTTP it answers /metrics and /health for the cluster, /proxy/metrics and /pro
 ";
 
 const NO_EFFECT: &str = "Accepted without effect.";
-const REFUSED: &str = "Refused: this proxy only passes calls on.";
+const UNSUPPORTED: &str = "Refused: this proxy only passes calls on.";
 
 /// Its flags, which are etcd's.
 pub const FLAGS: &[Flag] = &[
@@ -104,13 +104,13 @@ pub const FLAGS: &[Flag] = &[
     Flag::switch("enable-pprof", NO_EFFECT),
     Flag::switch("experimental-enable-grpc-logging", NO_EFFECT),
     Flag::switch("permit-without-stream", NO_EFFECT),
-    Flag::text("discovery-srv", "DOMAIN", REFUSED),
-    Flag::text("discovery-srv-name", "NAME", REFUSED),
-    Flag::text("experimental-leasing-prefix", "PREFIX", REFUSED),
-    Flag::switch("experimental-serializable-ordering", REFUSED),
-    Flag::switch("insecure-discovery", REFUSED),
-    Flag::text("resolver-prefix", "PREFIX", REFUSED),
-    Flag::text("resolver-ttl", "SECONDS", REFUSED),
+    Flag::text("discovery-srv", "DOMAIN", UNSUPPORTED),
+    Flag::text("discovery-srv-name", "NAME", UNSUPPORTED),
+    Flag::text("experimental-leasing-prefix", "PREFIX", UNSUPPORTED),
+    Flag::switch("experimental-serializable-ordering", UNSUPPORTED),
+    Flag::switch("insecure-discovery", UNSUPPORTED),
+    Flag::text("resolver-prefix", "PREFIX", UNSUPPORTED),
+    Flag::text("resolver-ttl", "SECONDS", UNSUPPORTED),
 ];
 
 /// How messages are compressed, and how they may be.
@@ -142,14 +142,14 @@ struct Scope {
 
 /// Runs until it is stopped.
 pub fn run(given: &Given) -> Result<ExitCode, String> {
-    if let Some(refused) = FLAGS.iter().find(|flag| flag.help == REFUSED && given.value(flag.name).is_some()) {
-        return Err(format!("--{} is refused: this proxy only passes calls on", refused.name));
+    if let Some(unsupported) = FLAGS.iter().find(|flag| flag.help == UNSUPPORTED && given.value(flag.name).is_some()) {
+        return Err(format!("--{} is refused: this proxy only passes calls on", unsupported.name));
     }
     let level = if given.is_on("debug")? { LogLevel::Debug } else { LogLevel::Info };
     crate::init_log(&Log { level, ..Config::default().log }).map_err(|error| error.to_string())?;
-    let config = config(given)?;
+    let config = build_config(given)?;
     let endpoints = given.value("endpoints").unwrap_or("127.0.0.1:2379").to_owned();
-    let pages = given.value("metrics-addr").filter(|url| !url.is_empty()).map(Url::parse).transpose()?;
+    let metrics_url = given.value("metrics-addr").filter(|url| !url.is_empty()).map(Url::parse).transpose()?;
     let sync_interval = parse_duration(given.value("endpoints-auto-sync-interval").unwrap_or("0"))
         .map_err(|error| format!("invalid value for --endpoints-auto-sync-interval: {error}"))?;
     let namespace = Namespace::new(given.value("namespace").unwrap_or_default());
@@ -158,7 +158,7 @@ pub fn run(given: &Given) -> Result<ExitCode, String> {
     Ok(crate::block_on(async move {
         let upstream = Upstream::new(&config, &endpoints, Keepalive { time, timeout })?;
         let proxy = Proxy { upstream, advertisement, namespace, metrics: Metrics::new(&config) };
-        serve(config, Arc::new(proxy), pages, sync_interval).await
+        serve(config, Arc::new(proxy), metrics_url, sync_interval).await
     }))
 }
 
@@ -173,7 +173,7 @@ fn keepalive_flag(given: &Given, name: &str) -> Option<Duration> {
 }
 
 /// The proxy's settings, as a member would have them.
-fn config(given: &Given) -> Result<Config, String> {
+fn build_config(given: &Given) -> Result<Config, String> {
     for [certificate, key] in [["cert", "key"], ["cert-file", "key-file"]] {
         let [certificate, key] = [certificate, key].map(|name| given.value(name).unwrap_or_default());
         if certificate.is_empty() != key.is_empty() {
@@ -181,7 +181,7 @@ fn config(given: &Given) -> Result<Config, String> {
         }
     }
     if let Some(cert) = given.value("cert").filter(|path| !path.is_empty()) {
-        demand_nameless(cert)?;
+        require_empty_common_name(cert)?;
     }
     let path = |name: &str| given.value(name).filter(|path| !path.is_empty()).map(Into::into);
     let client_tls = TlsConfig {
@@ -197,9 +197,9 @@ fn config(given: &Given) -> Result<Config, String> {
         version.map_err(|error| format!("--{name}: {error}"))
     };
     let suites = given.value("listen-cipher-suites").unwrap_or_default().split(',').filter(|suite| !suite.is_empty());
-    let (cipher_suites, missing) = tls::parse_suites(&suites.map(str::to_owned).collect::<Vec<_>>())?;
-    if let Some(missing) = missing {
-        tracing::warn!("{missing}");
+    let (cipher_suites, warning) = tls::parse_suites(&suites.map(str::to_owned).collect::<Vec<_>>())?;
+    if let Some(warning) = warning {
+        tracing::warn!("{warning}");
     }
     let scheme = if client_tls.has_certificate() { "https" } else { "http" };
     let address = given.value("listen-addr").unwrap_or("127.0.0.1:23790");
@@ -224,22 +224,27 @@ fn config(given: &Given) -> Result<Config, String> {
 
 /// Refuses a certificate with a common name, in etcd's words: members may take that for a user, and so everybody who comes
 /// through here for him.
-fn demand_nameless(cert: &str) -> Result<(), String> {
+fn require_empty_common_name(cert: &str) -> Result<(), String> {
     let pem = std::fs::read(cert).map_err(|error| format!("open {cert}: {error}"))?;
-    match name_shown(&pem) {
+    match leaf_common_name(&pem) {
         Ok(name) if name.is_empty() => Ok(()),
         Ok(name) => Err(format!("cert has non empty Common Name ({name}): {cert}")),
         Err(reason) => Err(format!("--cert: {cert} {reason}")),
     }
 }
 
-async fn serve(config: Config, proxy: Arc<Proxy>, pages: Option<Url>, sync_interval: Duration) -> Result<(), String> {
+async fn serve(
+    config: Config,
+    proxy: Arc<Proxy>,
+    metrics_url: Option<Url>,
+    sync_interval: Duration,
+) -> Result<(), String> {
     let scope = Scope { has_grpc: true, has_key_names: proxy.namespace.is_empty() };
     let transports = Transports::open(&config, &Clock::system()).map_err(|error| error.to_string())?;
     let url = &config.listen_client_urls[0];
     let listener = listen(url).await?;
     tracing::info!(address = %url, "listening for gRPC proxy client requests");
-    if let Some(url) = pages {
+    if let Some(url) = metrics_url {
         let (listener, proxy) = (listen(&url).await?, proxy.clone());
         tracing::info!(address = %url, "gRPC proxy listening for metrics");
         let tls = transports.client.clone().filter(|_| url.is_tls());
@@ -250,12 +255,12 @@ async fn serve(config: Config, proxy: Arc<Proxy>, pages: Option<Url>, sync_inter
         tokio::spawn(proxy.accept(listener, tls, Scope { has_grpc: false, has_key_names }));
     }
     tracing::info!(address = %url, "started gRPC proxy");
-    crate::tell_manager("READY=1");
+    crate::notify_service_manager("READY=1");
     tokio::select! {
         () = proxy.clone().accept(listener, transports.client, scope) => Err("the listener ended".into()),
         never = proxy.upstream.monitor() => match never {},
-        () = proxy.upstream.follow(&config, sync_interval), if !sync_interval.is_zero() => Err("the members were lost".into()),
-        signal = crate::process::signals::asked() => {
+        () = proxy.upstream.auto_sync(&config, sync_interval), if !sync_interval.is_zero() => Err("the members were lost".into()),
+        signal = crate::process::signals::shutdown_requested() => {
             tracing::info!(signal, "received signal; shutting down");
             tracing::info!(address = %url, "stop listening gRPC proxy client requests");
             Ok(())
@@ -280,7 +285,7 @@ impl Proxy {
         loop {
             match listener.accept().await {
                 Ok((stream, address)) => {
-                    drop(tokio::spawn(self.clone().connected(stream, address, tls.clone(), scope)))
+                    drop(tokio::spawn(self.clone().serve_connection(stream, address, tls.clone(), scope)))
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accept failed");
@@ -290,7 +295,7 @@ impl Proxy {
         }
     }
 
-    async fn connected(
+    async fn serve_connection(
         self: Arc<Self>,
         stream: TcpStream,
         address: SocketAddr,
@@ -307,7 +312,7 @@ impl Proxy {
         let stream: Box<dyn Io> = match tls {
             None => Box::new(stream),
             Some(tls) => {
-                let mut visitor = Visitor { address: Some(address), ..Visitor::default() };
+                let mut visitor = HandshakeInfo { address: Some(address), ..HandshakeInfo::default() };
                 match tls.accept(stream, &mut visitor).await {
                     Ok(stream) => Box::new(stream),
                     Err(error) => {
@@ -318,7 +323,7 @@ impl Proxy {
         };
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             let proxy = self.clone();
-            async move { Ok::<_, Infallible>(proxy.answer(request, scope, local).await) }
+            async move { Ok::<_, Infallible>(proxy.handle_request(request, scope, local).await) }
         });
         let server = auto::Builder::new(TokioExecutor::new());
         if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
@@ -326,9 +331,11 @@ impl Proxy {
         }
     }
 
-    async fn answer(&self, request: Request<Incoming>, scope: Scope, local: SocketAddr) -> Response<Body> {
-        let kind = request.headers().get(header::CONTENT_TYPE);
-        if scope.has_grpc && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+    async fn handle_request(&self, request: Request<Incoming>, scope: Scope, local: SocketAddr) -> Response<Body> {
+        let content_type = request.headers().get(header::CONTENT_TYPE);
+        if scope.has_grpc
+            && content_type.is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
+        {
             if let Some(method) = self.metrics.grpc.method(request.uri().path()) {
                 method.started.inc();
             }
@@ -336,66 +343,66 @@ impl Proxy {
                 && !request.headers().contains_key(crate::client::dial::REAL_MEMBERS);
             return match self.advertisement.as_ref().filter(|_| lists_itself) {
                 Some(advertisement) => advertisement.member_list(request, local).await,
-                None => self.relay(request).await,
+                None => self.forward(request).await,
             };
         }
         match request.uri().path() {
             "/metrics" => {
-                let page = tokio::time::timeout(METRICS_TIMEOUT, self.upstream.member().0.page("/metrics")).await;
-                let reason = match page {
-                    Ok(Ok(page)) if scope.has_key_names => return text(StatusCode::OK, page),
-                    Ok(Ok(page)) => return text(StatusCode::OK, without_key_names(&page)),
-                    Ok(Err(error)) => innermost(&*error),
+                let result = tokio::time::timeout(METRICS_TIMEOUT, self.upstream.member().0.http_get("/metrics")).await;
+                let reason = match result {
+                    Ok(Ok(body)) if scope.has_key_names => return text_response(StatusCode::OK, body),
+                    Ok(Ok(body)) => return text_response(StatusCode::OK, without_key_names(&body)),
+                    Ok(Err(error)) => root_cause(&*error),
                     Err(_) => format!("no answer after {METRICS_TIMEOUT:?}"),
                 };
                 tracing::warn!(error = reason, "a member does not give its metrics");
-                text(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error\n")
+                text_response(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error\n")
             }
-            "/proxy/metrics" => text(StatusCode::OK, self.metrics.render()),
+            "/proxy/metrics" => text_response(StatusCode::OK, self.metrics.render()),
             "/health" | "/proxy/health" => {
-                let (status, health, reason) = match self.trouble().await {
+                let (status, health, reason) = match self.health_error().await {
                     None => (StatusCode::OK, "true", String::new()),
                     Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, "false", reason),
                 };
                 let reason = serde_json::Value::from(reason);
-                text(status, format!(r#"{{"health":"{health}","reason":{reason}}}"#))
+                text_response(status, format!(r#"{{"health":"{health}","reason":{reason}}}"#))
             }
-            _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+            _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
     }
 
     /// Passes a call on. What a member says is passed back; where none can be reached the next call goes to another.
-    async fn relay(&self, request: Request<Incoming>) -> Response<Body> {
-        let renames = self.namespace.renames(request.uri().path());
-        let (mut head, body) = request.into_parts();
+    async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
+        let rewriters = self.namespace.rewriters(request.uri().path());
+        let (mut parts, body) = request.into_parts();
         let mut body = Body::new(body);
         // Why it cannot be passed on, which is no fault of the member's.
-        let refusal = Arc::<OnceLock<Status>>::default();
-        if let Some((there, _)) = renames {
-            if let Some(compression) = head.headers.get(ENCODING).filter(|encoding| *encoding != "identity") {
-                let refusal = format!("grpc: Decompressor is not installed for grpc-encoding {compression:?}");
-                return Status::unimplemented(refusal).into_http();
+        let request_error = Arc::<OnceLock<Status>>::default();
+        if let Some((rewrite_request, _)) = rewriters {
+            if let Some(compression) = parts.headers.get(ENCODING).filter(|encoding| *encoding != "identity") {
+                let message = format!("grpc: Decompressor is not installed for grpc-encoding {compression:?}");
+                return Status::unimplemented(message).into_http();
             }
             // What comes back is read here, too.
-            head.headers.remove(ACCEPTED_ENCODINGS);
-            let renamed = self.namespace.renamed(&mut head.headers, body, there, MESSAGE_BYTES_MAX);
-            let noted = refusal.clone();
-            let note = move |reason: Status| noted.get_or_init(|| reason).clone();
-            body = Body::new(http_body_util::BodyExt::map_err(renamed, note));
+            parts.headers.remove(ACCEPTED_ENCODINGS);
+            let rewritten = self.namespace.rewrite_body(&mut parts.headers, body, rewrite_request, MESSAGE_BYTES_MAX);
+            let error_slot = request_error.clone();
+            let record_error = move |reason: Status| error_slot.get_or_init(|| reason).clone();
+            body = Body::new(http_body_util::BodyExt::map_err(rewritten, record_error));
         }
         let (member, current) = self.upstream.member();
-        match member.call(Request::from_parts(head, body)).await {
-            Ok(response) => match renames {
+        match member.call(Request::from_parts(parts, body)).await {
+            Ok(response) => match rewriters {
                 None => response,
-                Some((_, back)) => {
-                    let (mut head, body) = response.into_parts();
-                    let body = self.namespace.renamed(&mut head.headers, body, back, usize::MAX);
-                    Response::from_parts(head, body)
+                Some((_, rewrite_response)) => {
+                    let (mut parts, body) = response.into_parts();
+                    let body = self.namespace.rewrite_body(&mut parts.headers, body, rewrite_response, usize::MAX);
+                    Response::from_parts(parts, body)
                 }
             },
             Err(error) => {
-                if let Some(refusal) = refusal.get() {
-                    return refusal.clone().into_http();
+                if let Some(status) = request_error.get() {
+                    return status.clone().into_http();
                 }
                 // Somebody else may have gone on already.
                 let moved = self.upstream.fail_over(current);
@@ -406,7 +413,7 @@ impl Proxy {
     }
 
     /// Why the cluster does not answer, as etcd's proxy looks for it.
-    async fn trouble(&self) -> Option<String> {
+    async fn health_error(&self) -> Option<String> {
         let mut client = KvClient::new(self.upstream.member().0.channel());
         let request = pb::RangeRequest { key: "a".into(), ..pb::RangeRequest::default() };
         match tokio::time::timeout(HEALTH_TIMEOUT, client.range(request)).await {
@@ -419,15 +426,15 @@ impl Proxy {
 }
 
 /// Removes the series that are labeled with key prefixes from a member's metrics.
-fn without_key_names(page: &[u8]) -> String {
-    String::from_utf8_lossy(page).split_inclusive('\n').filter(|line| !line.contains(Prefixes::FAMILY)).collect()
+fn without_key_names(body: &[u8]) -> String {
+    String::from_utf8_lossy(body).split_inclusive('\n').filter(|line| !line.contains(Prefixes::FAMILY)).collect()
 }
 
-fn text(status: StatusCode, page: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::new(http_body_util::Full::new(page.into())));
+fn text_response(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::new(http_body_util::Full::new(body.into())));
     *response.status_mut() = status;
-    let kind = HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response
 }
 
@@ -436,26 +443,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_gets_the_name_of_the_proxys_certificate() {
+    fn client_certificate_with_common_name_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let cert = dir.path().join("cert").display().to_string();
         let pair = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new(Vec::<String>::new()).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, "root");
-        let config = |pem: String| {
+        let config_error = |pem: String| {
             std::fs::write(&cert, pem).unwrap();
-            config(&Given::of([("cert", cert.clone()), ("key", "key".to_owned())])).err()
+            build_config(&Given::of([("cert", cert.clone()), ("key", "key".to_owned())])).err()
         };
-        let refusal = format!("cert has non empty Common Name (root): {cert}");
-        assert_eq!(config(params.self_signed(&pair).unwrap().pem()), Some(refusal));
+        let message = format!("cert has non empty Common Name (root): {cert}");
+        assert_eq!(config_error(params.self_signed(&pair).unwrap().pem()), Some(message));
         params.distinguished_name = rcgen::DistinguishedName::new();
-        assert_eq!(config(params.self_signed(&pair).unwrap().pem()), None);
-        assert!(config(pair.serialize_pem()).is_some_and(|refusal| refusal.contains("holds no certificate")));
+        assert_eq!(config_error(params.self_signed(&pair).unwrap().pem()), None);
+        assert!(config_error(pair.serialize_pem()).is_some_and(|message| message.contains("holds no certificate")));
     }
 
     /// etcd does not speak HTTP/1 where HTTP/2 was agreed upon.
     #[tokio::test]
-    async fn metrics_come_over_tls_by_http_2() {
+    async fn metrics_are_fetched_with_http2_over_tls() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let client_tls = TlsConfig { auto_tls: true, ..TlsConfig::default() };
@@ -463,9 +470,9 @@ mod tests {
         let acceptor = Transports::open(&etcd, &Clock::system()).unwrap().client.unwrap();
         tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
-            let stream = acceptor.accept(stream, &mut Visitor::default()).await.unwrap();
+            let stream = acceptor.accept(stream, &mut HandshakeInfo::default()).await.unwrap();
             let service = hyper::service::service_fn(|_: Request<Incoming>| async {
-                Ok::<_, Infallible>(text(StatusCode::OK, "etcd_server_has_leader 1\n"))
+                Ok::<_, Infallible>(text_response(StatusCode::OK, "etcd_server_has_leader 1\n"))
             });
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             server.serve_connection(TokioIo::new(stream), service).await
@@ -473,6 +480,6 @@ mod tests {
         let discovery = Discovery { insecure_skip_tls_verify: true, ..Discovery::default() };
         let config = Config { discovery, ..Config::default() };
         let (member, _) = Upstream::new(&config, &url, Keepalive::default()).unwrap().member();
-        assert_eq!(member.page("/metrics").await.unwrap(), "etcd_server_has_leader 1\n");
+        assert_eq!(member.http_get("/metrics").await.unwrap(), "etcd_server_has_leader 1\n");
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use kelson::Config;
-use kelson::internal::logging::list;
+use kelson::internal::logging::field_list;
 use kelson::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use serde_json::json;
@@ -54,7 +54,7 @@ impl Upstream {
     pub fn fail_over(&self, current: usize) -> bool {
         let members = self.members.load();
         let mut positions = (1..=members.len()).map(|step| current.wrapping_add(step));
-        let next = positions.find(|at| members[at % members.len()].is_ready()).unwrap_or(current.wrapping_add(1));
+        let next = positions.find(|index| members[index % members.len()].is_ready()).unwrap_or(current.wrapping_add(1));
         self.current.compare_exchange(current, next, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 
@@ -88,14 +88,14 @@ impl Upstream {
     }
 
     /// Asks the cluster for its members again and again, for ever, as etcd's client does.
-    pub async fn follow(&self, config: &Config, interval: Duration) {
+    pub async fn auto_sync(&self, config: &Config, interval: Duration) {
         loop {
             tokio::time::sleep(interval).await;
             let (member, current) = self.member();
             let mut cluster = ClusterClient::new(member.channel());
-            let asked = cluster.member_list(pb::MemberListRequest { linearizable: true });
-            let error = match tokio::time::timeout(SYNC_TIMEOUT, asked).await {
-                Ok(Ok(answer)) => match self.take_over(config, &member, &answer.into_inner().members) {
+            let call = cluster.member_list(pb::MemberListRequest { linearizable: true });
+            let error = match tokio::time::timeout(SYNC_TIMEOUT, call).await {
+                Ok(Ok(response)) => match self.update_members(config, &member, &response.into_inner().members) {
                     Ok(()) => continue,
                     Err(error) => error,
                 },
@@ -108,7 +108,7 @@ impl Upstream {
     }
 
     /// Has calls go to the cluster's members as it lists them; to `current` before all others, if it is one still.
-    fn take_over(&self, config: &Config, current: &Arc<Member>, listed: &[pb::Member]) -> Result<(), String> {
+    fn update_members(&self, config: &Config, current: &Arc<Member>, listed: &[pb::Member]) -> Result<(), String> {
         let known = self.members.load_full();
         let mut members = Vec::new();
         let voters = listed.iter().filter(|member| !member.name.is_empty() && !member.is_learner);
@@ -126,7 +126,7 @@ impl Upstream {
         }
         members.sort_by_key(|member| !Arc::ptr_eq(member, current));
         let urls: Vec<_> = members.iter().map(|member| member.remote.url.to_string()).collect();
-        tracing::info!(fields = list(&[("endpoints", json!(urls))]), "the cluster's endpoints have changed");
+        tracing::info!(fields = field_list(&[("endpoints", json!(urls))]), "the cluster's endpoints have changed");
         self.members.store(Arc::new(members));
         self.current.store(0, Ordering::Relaxed);
         Ok(())

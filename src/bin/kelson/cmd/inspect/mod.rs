@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use kelson::config::go_parse::byte_size;
 use kelson::internal::base::escape;
-use kelson::internal::offline::inspect::{Inspection, inspect, usage};
+use kelson::internal::offline::inspect::{Inspection, inspect, usage_by_prefix};
 
 use crate::flags::{self, Flag, Given};
 
@@ -41,45 +41,46 @@ const LINES_MAX: usize = 30;
 
 /// Runs the command.
 pub fn run(args: Vec<OsString>) -> ExitCode {
-    if running::is_meant(&args) {
+    if running::has_endpoints(&args) {
         return running::run(args);
     }
-    let looked = Given::parse(args, FLAGS).and_then(|given| match given {
+    let result = Given::parse(args, FLAGS).and_then(|matches| match matches {
         None => Ok(format!("{HELP}\nFlags:\n{}", flags::describe(FLAGS))),
-        Some(given) => look(&given),
+        Some(matches) => inspect_dir(&matches),
     });
-    match looked {
+    match result {
         Ok(text) => crate::print(&text),
-        Err(reason) => crate::complain(&format!("error: {reason}\nsee: kelson inspect --help")),
+        Err(reason) => crate::print_error(&format!("error: {reason}\nsee: kelson inspect --help")),
     }
 }
 
-fn look(given: &Given) -> Result<String, String> {
-    let dir = given.file()?;
-    let depth = given.value("depth").unwrap_or("2");
+fn inspect_dir(matches: &Given) -> Result<String, String> {
+    let dir = matches.file()?;
+    let depth = matches.value("depth").unwrap_or("2");
     let depth = depth.parse().map_err(|_| format!("--depth is a number, not \"{depth}\""))?;
-    let found = inspect(Path::new(dir), given.value("wal-dir").map(Path::new), &given.encryption())?;
-    let prefix = given.value("prefix").unwrap_or_default();
+    let inspection = inspect(Path::new(dir), matches.value("wal-dir").map(Path::new), &matches.encryption())?;
+    let prefix = matches.value("prefix").unwrap_or_default();
     let mut out = String::new();
-    describe(&mut out, &found, prefix.as_bytes(), depth).map_err(|error| error.to_string())?;
+    write_report(&mut out, &inspection, prefix.as_bytes(), depth).map_err(|error| error.to_string())?;
     Ok(out)
 }
 
-fn describe(out: &mut String, found: &Inspection, prefix: &[u8], depth: usize) -> std::fmt::Result {
-    let Inspection { is_etcds, ids, places, term, log_bytes, members, store } = found;
-    let whose = if *is_etcds { "etcd" } else { "kelson" };
+fn write_report(out: &mut String, inspection: &Inspection, prefix: &[u8], depth: usize) -> std::fmt::Result {
+    let Inspection { is_etcd: is_etcds, ids, positions: places, term, wal_bytes: log_bytes, members, store } =
+        inspection;
+    let product = if *is_etcds { "etcd" } else { "kelson" };
     match ids {
-        Some((member, cluster)) => writeln!(out, "{whose} member {member:x} of cluster {cluster:x}")?,
-        None => writeln!(out, "{whose} member")?,
+        Some((member, cluster)) => writeln!(out, "{product} member {member:x} of cluster {cluster:x}")?,
+        None => writeln!(out, "{product} member")?,
     }
-    let places: Vec<_> = places.iter().map(|(what, index)| format!("{what} {index}")).collect();
-    writeln!(out, "entries    {}; term {term}; {} in the log", places.join(", "), byte_size(*log_bytes))?;
+    let indexes: Vec<_> = places.iter().map(|(label, index)| format!("{label} {index}")).collect();
+    writeln!(out, "entries    {}; term {term}; {} in the log", indexes.join(", "), byte_size(*log_bytes))?;
     let (sizes, hash) = (store.sizes(), store.hash_kv(0));
     let hash = hash.map_or_else(|error| error.to_string(), |hash| hash.hash.to_string());
     writeln!(out, "revision   {}, compacted at {}, hash {hash}", store.revision(), store.compact_revision())?;
     let (live, history) = (byte_size(sizes.live_bytes), byte_size(sizes.history_bytes));
     writeln!(out, "keys       {}: {live}, and {history} of history", sizes.keys)?;
-    let memory = store.footprint();
+    let memory = store.memory_usage();
     let (index, leases) = (byte_size(memory.index_bytes), byte_size(memory.lease_bytes));
     writeln!(out, "memory     a member needs {index} for the index of them, and {leases} for leases")?;
     let auth = store.auth().load();
@@ -96,17 +97,17 @@ fn describe(out: &mut String, found: &Inspection, prefix: &[u8], depth: usize) -
     }
     let leases = store.leases();
     writeln!(out, "leases     {}", leases.len())?;
-    list(out, leases.iter().map(|&(id, ttl)| format!("{id:016x}  {ttl} s, {} keys", store.lease_key_count(id))))?;
+    write_list(out, leases.iter().map(|&(id, ttl)| format!("{id:016x}  {ttl} s, {} keys", store.lease_key_count(id))))?;
     writeln!(out, "keys by what they begin with")?;
-    list(
+    write_list(
         out,
-        usage(&store.view(), prefix, depth).into_iter().map(|usage| {
+        usage_by_prefix(&store.view(), prefix, depth).into_iter().map(|usage| {
             format!("{:>10}  {:>8}  {}*", usage.keys, byte_size(usage.bytes), escape::name(&usage.prefix))
         }),
     )
 }
 
-fn list(out: &mut String, mut lines: impl Iterator<Item = String>) -> std::fmt::Result {
+fn write_list(out: &mut String, mut lines: impl Iterator<Item = String>) -> std::fmt::Result {
     lines.by_ref().take(LINES_MAX).try_for_each(|line| writeln!(out, "  {line}"))?;
     match lines.count() {
         0 => Ok(()),

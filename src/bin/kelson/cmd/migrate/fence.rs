@@ -8,10 +8,10 @@ use tonic::Status;
 use crate::client::session::{Session, Source};
 
 /// Revisions that may be missing when the source is fenced: who is written to all the time is never quite reached.
-pub const BEHIND_MAX: i64 = 10_000;
+pub const LAG_REVISIONS_MAX: i64 = 10_000;
 
 /// Why there is no fence.
-pub enum Refusal {
+pub enum AuthError {
     /// The source does not answer, or not so.
     Source(String),
     /// Trying again would not help.
@@ -20,49 +20,50 @@ pub enum Refusal {
 
 /// Makes a user who may do everything, and then lets in nobody else: whatever was not written by then is refused. What an earlier
 /// fence has left there serves again; `false` when that still stands, which is so if `had_users` at the time of the snapshot.
-pub async fn raise(
+pub async fn enable(
     source: &Source,
     session: &Session,
     (name, password): (&str, &str),
-    had_users: bool,
-) -> Result<bool, Refusal> {
-    let is_there = expect_alone(source, session, name).await?;
-    let refused = |status: Status| Refusal::Source(source.refusal(&status));
+    had_auth: bool,
+) -> Result<bool, AuthError> {
+    let user_exists = require_sole_user(source, session, name).await?;
+    let source_error = |status: Status| AuthError::Source(source.describe_error(&status));
     let mut auth = AuthClient::new(session.channel.clone());
-    if had_users {
+    if had_auth {
         return Ok(false);
     }
-    if !is_there {
+    if !user_exists {
         let user = pb::AuthUserAddRequest { name: name.into(), password: password.into(), ..Default::default() };
-        auth.user_add(session.ask(user)).await.map_err(refused)?;
+        auth.user_add(session.request(user)).await.map_err(source_error)?;
     } else {
         let (name, password) = (name.into(), password.into());
         let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-        auth.user_change_password(session.ask(change)).await.map_err(refused)?;
+        auth.user_change_password(session.request(change)).await.map_err(source_error)?;
     }
-    if let Err(status) = auth.role_add(session.ask(pb::AuthRoleAddRequest { name: ROOT.into() })).await
+    if let Err(status) = auth.role_add(session.request(pb::AuthRoleAddRequest { name: ROOT.into() })).await
         && !status.message().contains("already exists")
     {
-        return Err(refused(status));
+        return Err(source_error(status));
     }
     let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: ROOT.into() };
-    auth.user_grant_role(session.ask(grant)).await.map_err(refused)?;
-    auth.auth_enable(session.ask(pb::AuthEnableRequest {})).await.map_err(refused)?;
+    auth.user_grant_role(session.request(grant)).await.map_err(source_error)?;
+    auth.auth_enable(session.request(pb::AuthEnableRequest {})).await.map_err(source_error)?;
     Ok(true)
 }
 
 /// Refuses a source where a fence would let in others than this user; says whether he is there.
-pub async fn expect_alone(source: &Source, session: &Session, name: &str) -> Result<bool, Refusal> {
+pub async fn require_sole_user(source: &Source, session: &Session, name: &str) -> Result<bool, AuthError> {
     if name != ROOT {
-        return Err(Refusal::Fatal(
+        return Err(AuthError::Fatal(
             "--fence needs the user root: etcd turns authentication on for no other".to_owned(),
         ));
     }
-    let refused = |status: Status| Refusal::Source(source.refusal(&status));
+    let source_error = |status: Status| AuthError::Source(source.describe_error(&status));
     let mut auth = AuthClient::new(session.channel.clone());
-    let users = auth.user_list(session.ask(pb::AuthUserListRequest {})).await.map_err(refused)?.into_inner().users;
+    let users =
+        auth.user_list(session.request(pb::AuthUserListRequest {})).await.map_err(source_error)?.into_inner().users;
     if let Some(other) = users.iter().find(|user| *user != name) {
-        return Err(Refusal::Fatal(format!(
+        return Err(AuthError::Fatal(format!(
             "--fence is for a cluster without users, and {} has the user {other}, who would be let in: stop the clients \
              instead, and leave out --fence",
             source.endpoint
@@ -72,7 +73,7 @@ pub async fn expect_alone(source: &Source, session: &Session, name: &str) -> Res
 }
 
 /// What the user is told of it at the end.
-pub fn way_back(source: &Source, name: &str) -> String {
+pub fn removal_hint(source: &Source, name: &str) -> String {
     let endpoint = &source.endpoint;
     format!(
         "The old cluster lets in nobody but {name}. To take that back: etcdctl --endpoints {endpoint} --user {name} auth disable\n"

@@ -12,18 +12,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 /// A client that takes longer keeps the others waiting.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// Opens the port that a URL names.
 pub async fn listen(url: &str) -> Result<TcpListener, String> {
-    let wrong = |reason: &dyn std::fmt::Display| format!("--listen-metrics-urls {url}: {reason}");
-    let address = Url::parse(url).map_err(|error| wrong(&error))?;
+    let flag_error = |reason: &dyn std::fmt::Display| format!("--listen-metrics-urls {url}: {reason}");
+    let address = Url::parse(url).map_err(|error| flag_error(&error))?;
     if !url.starts_with("http://") {
-        return Err(wrong(&"it is one address that begins with http://"));
+        return Err(flag_error(&"it is one address that begins with http://"));
     }
     let bound = TcpListener::bind((address.host(), address.port().unwrap_or(0))).await;
-    bound.map_err(|error| wrong(&error))
+    bound.map_err(|error| flag_error(&error))
 }
 
 /// Answers everybody with the file.
@@ -31,27 +31,27 @@ pub async fn serve(listener: TcpListener, file: PathBuf) {
     loop {
         let Ok((client, _)) = listener.accept().await else {
             // There are too many open files, say.
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(CLIENT_TIMEOUT).await;
             continue;
         };
         // Who has gone meanwhile is nobody's concern.
-        drop(tokio::time::timeout(PATIENCE, answer(client, &file)).await);
+        drop(tokio::time::timeout(CLIENT_TIMEOUT, respond(client, &file)).await);
     }
 }
 
-async fn answer(mut client: TcpStream, file: &Path) -> io::Result<()> {
+async fn respond(mut client: TcpStream, file: &Path) -> io::Result<()> {
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") && request.len() < REQUEST_BYTES_MAX {
         if client.read_buf(&mut request).await? == 0 {
             return Ok(());
         }
     }
-    let (status, page) = match std::fs::read_to_string(file) {
-        Ok(page) => ("200 OK", page),
+    let (status, body) = match std::fs::read_to_string(file) {
+        Ok(body) => ("200 OK", body),
         Err(_) => ("503 Service Unavailable", "the cluster has not answered yet\n".to_owned()),
     };
-    let head =
-        format!("HTTP/1.0 {status}\r\ncontent-type: text/plain; version=0.0.4\r\ncontent-length: {}", page.len());
-    client.write_all(format!("{head}\r\n\r\n{page}").as_bytes()).await?;
+    let headers =
+        format!("HTTP/1.0 {status}\r\ncontent-type: text/plain; version=0.0.4\r\ncontent-length: {}", body.len());
+    client.write_all(format!("{headers}\r\n\r\n{body}").as_bytes()).await?;
     client.shutdown().await
 }

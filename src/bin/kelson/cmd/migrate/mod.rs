@@ -19,7 +19,7 @@ use futures_util::future::try_join_all;
 use futures_util::{FutureExt, StreamExt, stream};
 use kelson::internal::backup::timestamp;
 use kelson::internal::base::clock::Clock;
-use kelson::internal::offline::standby::{Heard, Standby};
+use kelson::internal::offline::standby::{SourceProgress, Standby};
 use kelson::internal::state::Store;
 use kelson::internal::state::auth::{Auth, ROOT};
 use kelson::proto::{etcdserverpb as pb, mvccpb};
@@ -66,7 +66,7 @@ Examples:
   kelson migrate --from http://10.0.0.1:2379 --to http://10.0.0.9:2379
 ";
 
-const OWN: &[Flag] = &[
+const MIGRATE_FLAGS: &[Flag] = &[
     Flag::text("from", "URLS", "Members of the cluster to follow; when one does not answer, the next one is asked."),
     Flag::text("to", "URL", "In place of a directory: a member of the running cluster that is to follow."),
     Flag::text("data-dir", "DIR", "The directory to make, or to go on with. Default: the name and \".etcd\""),
@@ -92,73 +92,73 @@ const OWN: &[Flag] = &[
 ];
 
 const FENCE_NEEDS_USER: &str = "--fence needs --user NAME:PASSWORD for the way back";
-const ENVIRONMENT: &str = "ETCDCTL";
+const ENV_PREFIX: &str = "ETCDCTL";
 /// Before the source is asked again after it has not answered.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often it is written down how far both are.
-const NOTE_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_FILE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often it is asked how far it is.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// And for its leases, and how often the user is told.
-const TELL_INTERVAL: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// How often hashes are compared, and the history that the source has compacted goes. For the source a hash is much work.
 const HASH_INTERVAL: Duration = Duration::from_secs(600);
 /// Bytes of keys and values after which what the watch has told is written down, whatever more has come.
-const BYTES_AT_ONCE: usize = 4 << 20;
+const BATCH_BYTES_MAX: usize = 4 << 20;
 /// When these have to be compared one by one.
-const KEYS_AT_ONCE: i64 = 1000;
+const RANGE_PAGE_KEYS: i64 = 1000;
 /// Leases that are asked for, renewed or made together.
-const LEASES_AT_ONCE: usize = 1000;
+const LEASE_BATCH_MAX: usize = 1000;
 /// Of a lease that is over, whose keys are about to go.
-const TTL_OF_THE_DEAD: i64 = 60;
+const EXPIRED_LEASE_TTL_SECONDS: i64 = 60;
 /// For whoever is asked about a revision.
-const NEWEST: i64 = 0;
+const LATEST_REVISION: i64 = 0;
 
 /// Runs the command.
 pub fn run(args: Vec<OsString>) -> ExitCode {
-    let flags = [OWN, &session::FLAGS[1..]].concat();
-    let migrated = Given::parse(args, &flags).and_then(|given| match given {
+    let flags = [MIGRATE_FLAGS, &session::FLAGS[1..]].concat();
+    let result = Given::parse(args, &flags).and_then(|matches| match matches {
         None => Ok(format!("{HELP}\nFlags:\n{}", flags::describe(&flags))),
-        Some(given) => migrate(&given.or_environment(ENVIRONMENT, &flags, std::env::vars_os())?),
+        Some(matches) => migrate(&matches.or_environment(ENV_PREFIX, &flags, std::env::vars_os())?),
     });
-    match migrated {
+    match result {
         Ok(text) => crate::print(&text),
-        Err(reason) => crate::complain(&format!("error: {reason}\nsee: kelson migrate --help")),
+        Err(reason) => crate::print_error(&format!("error: {reason}\nsee: kelson migrate --help")),
     }
 }
 
-fn migrate(given: &Given) -> Result<String, String> {
-    if let [unknown, ..] = &given.positional[..] {
+fn migrate(matches: &Given) -> Result<String, String> {
+    if let [unknown, ..] = &matches.positional[..] {
         return Err(format!("what is {unknown}?"));
     }
-    let (is_last, is_standby) = (given.is_on("finish")?, given.is_on("standby")?);
-    let (is_fencing, is_alone) = (given.is_on("fence")?, given.is_on("without-source")?);
-    if !is_last && (is_fencing || is_alone) {
+    let (should_finish, is_standby) = (matches.is_on("finish")?, matches.is_on("standby")?);
+    let (is_fencing, without_source) = (matches.is_on("fence")?, matches.is_on("without-source")?);
+    if !should_finish && (is_fencing || without_source) {
         return Err("--fence and --without-source belong to --finish".to_owned());
     }
-    if is_last && is_standby {
+    if should_finish && is_standby {
         return Err("--standby goes on, and --finish ends: give one of them".to_owned());
     }
-    let copies_passwords = given.is_on("copy-passwords")?;
-    if copies_passwords && !(is_last && given.value("to").is_some()) {
+    let copies_passwords = matches.is_on("copy-passwords")?;
+    if copies_passwords && !(should_finish && matches.value("to").is_some()) {
         return Err("--copy-passwords needs --to and --finish".to_owned());
     }
-    if let Some(to) = given.value("to") {
-        if is_alone || is_standby || given.value("data-dir").is_some() {
+    if let Some(to) = matches.value("to") {
+        if without_source || is_standby || matches.value("data-dir").is_some() {
             let reason = "--to takes the place of --data-dir, and goes without --without-source and --standby";
             return Err(reason.to_owned());
         }
-        let from = given.value("from").ok_or("--from URL says which cluster to follow")?;
-        let (from, to) = (Source::new(given, from)?, Source::new(given, to)?);
+        let from = matches.value("from").ok_or("--from URL says which cluster to follow")?;
+        let (from, to) = (Source::new(matches, from)?, Source::new(matches, to)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
         let fence = is_fencing.then(|| from.credentials().ok_or(FENCE_NEEDS_USER)).transpose()?;
-        return runtime.block_on(replay::follow(&from, &to, is_last, fence, copies_passwords));
+        return runtime.block_on(replay::follow(&from, &to, should_finish, fence, copies_passwords));
     }
-    let config = crate::cmd::snapshot::config(given)?;
+    let config = crate::cmd::snapshot::config(matches)?;
     let dir = config.data_dir.clone().unwrap_or_default();
-    let sources = match (given.value("from"), is_alone) {
-        (Some(from), false) => Source::each(given, from)?,
+    let sources = match (matches.value("from"), without_source) {
+        (Some(from), false) => Source::for_endpoints(matches, from)?,
         (None, true) => Vec::new(),
         (None, false) => return Err("--from URL says which cluster to follow".to_owned()),
         (Some(_), true) => return Err("--without-source asks nobody: leave out --from".to_owned()),
@@ -169,11 +169,11 @@ fn migrate(given: &Given) -> Result<String, String> {
     };
     let standby = Standby::open(&config).map_err(|error| error.to_string())?;
     let Some(source) = sources.first() else {
-        let lost = lost_with_source(&standby);
-        return Ok(end(standby, &dir, "nobody was asked for more")? + &lost);
+        let lost = describe_lost_writes(&standby);
+        return Ok(finish(standby, &dir, "nobody was asked for more")? + &lost);
     };
-    let runtime = beside().map_err(|error| format!("cannot start the runtime: {error}"))?;
-    if let Some(url) = given.value("listen-metrics-urls") {
+    let runtime = spawn_io_runtime().map_err(|error| format!("cannot start the runtime: {error}"))?;
+    if let Some(url) = matches.value("listen-metrics-urls") {
         let listener = runtime.block_on(metrics::listen(url))?;
         drop(runtime.spawn(metrics::serve(listener, standby.progress_path())));
     }
@@ -182,28 +182,28 @@ fn migrate(given: &Given) -> Result<String, String> {
         sources: &sources,
         source,
         standby,
-        is_last,
+        should_finish,
         is_standby,
         fence,
         has_fenced: false,
-        has_followed: false,
-        is_there: false,
-        told: None,
-        complained: None,
-        noted: None,
-        hashed: None,
+        has_started: false,
+        has_caught_up: false,
+        reported_at: None,
+        warned_at: None,
+        progress_saved_at: None,
+        hashed_at: None,
         clock,
     };
     let hash = runtime.block_on(migration.run())?;
-    let end = end(migration.standby, &dir, &format!("hash {hash}, as there"))?;
+    let summary = finish(migration.standby, &dir, &format!("hash {hash}, as there"))?;
     Ok(match migration.fence {
-        None => end,
-        Some((name, _)) => end + &fence::way_back(migration.source, name),
+        None => summary,
+        Some((name, _)) => summary + &fence::removal_hint(migration.source, name),
     })
 }
 
 /// A runtime on a thread of its own, so that connections go on while this one writes and hashes.
-fn beside() -> io::Result<tokio::runtime::Handle> {
+fn spawn_io_runtime() -> io::Result<tokio::runtime::Handle> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
     let run = move || runtime.block_on(std::future::pending::<()>());
@@ -211,18 +211,19 @@ fn beside() -> io::Result<tokio::runtime::Handle> {
     Ok(handle)
 }
 
-fn end(standby: Standby, dir: &Path, how: &str) -> Result<String, String> {
+fn finish(standby: Standby, dir: &Path, detail: &str) -> Result<String, String> {
     let revision = standby.finish().map_err(|error| error.to_string())?;
-    Ok(format!("Everything up to revision {revision} is in {} ({how}): start kelson there\n", dir.display()))
+    Ok(format!("Everything up to revision {revision} is in {} ({detail}): start kelson there\n", dir.display()))
 }
 
 /// What the source had, and what nobody has any more once it is lost.
-fn lost_with_source(standby: &Standby) -> String {
-    let Some(heard) = standby.heard() else { return String::new() };
-    let (next, time) = (standby.state().map_or(0, Store::revision) + 1, timestamp::format(heard.unix_seconds * 1000));
+fn describe_lost_writes(standby: &Standby) -> String {
+    let Some(last_contact) = standby.load_progress() else { return String::new() };
+    let (next, time) =
+        (standby.state().map_or(0, Store::revision) + 1, timestamp::format(last_contact.unix_seconds * 1000));
     let after = format!("whatever the old cluster wrote after {time}, when it was last heard from");
-    match heard.revision >= next {
-        true => format!("LOST: revisions {next} to {}, and {after}\n", heard.revision),
+    match last_contact.revision >= next {
+        true => format!("LOST: revisions {next} to {}, and {after}\n", last_contact.revision),
         false => format!("Lost is {after}\n"),
     }
 }
@@ -232,96 +233,97 @@ struct Migration<'a> {
     /// The one of them that is asked.
     source: &'a Source,
     standby: Standby,
-    is_last: bool,
+    should_finish: bool,
     /// Whether to wait for a source that has never answered.
     is_standby: bool,
     /// Whom the old cluster is to let in at the end.
     fence: Option<(&'a str, &'a str)>,
     /// Whether that was seen to; older etcds do not say whether they ask for users.
     has_fenced: bool,
-    has_followed: bool,
+    has_started: bool,
     /// Whether the user was told that everything is here.
-    is_there: bool,
+    has_caught_up: bool,
     /// When the user was last told how it goes.
-    told: Option<Duration>,
+    reported_at: Option<Duration>,
     /// When he was last told that the source does not answer, since it did.
-    complained: Option<Duration>,
+    warned_at: Option<Duration>,
     /// When it was last written down how far both are.
-    noted: Option<Duration>,
+    progress_saved_at: Option<Duration>,
     /// When hashes were last compared.
-    hashed: Option<Duration>,
+    hashed_at: Option<Duration>,
     clock: Clock,
 }
 
 /// Why following ended.
-enum Break {
+enum Interruption {
     /// The source does not answer, or not so.
     Source(String),
     /// What is here does not lead on to what the source has.
-    Anew(String),
+    NeedsSnapshot(String),
     /// It lets in only who logs in now.
     Fenced,
     /// Trying again would not help.
     Fatal(String),
 }
 
-impl From<kelson::Error> for Break {
+impl From<kelson::Error> for Interruption {
     fn from(error: kelson::Error) -> Self {
         Self::Fatal(error.to_string())
     }
 }
 
-impl From<fence::Refusal> for Break {
-    fn from(refusal: fence::Refusal) -> Self {
-        match refusal {
-            fence::Refusal::Source(reason) => Self::Source(reason),
-            fence::Refusal::Fatal(reason) => Self::Fatal(reason),
+impl From<fence::AuthError> for Interruption {
+    fn from(error: fence::AuthError) -> Self {
+        match error {
+            fence::AuthError::Source(reason) => Self::Source(reason),
+            fence::AuthError::Fatal(reason) => Self::Fatal(reason),
         }
     }
 }
 
 /// How far the source is.
-struct Place {
-    cluster: u64,
+struct Position {
+    cluster_id: u64,
     revision: i64,
 }
 
 impl Migration<'_> {
     /// Follows until everything is here, if that is asked for, else for ever; gives the hash of it.
     async fn run(&mut self) -> Result<u32, String> {
-        let mut is_anew = self.standby.state().is_none();
+        let mut needs_snapshot = self.standby.state().is_none();
         loop {
-            match self.follow(is_anew).await {
+            match self.follow(needs_snapshot).await {
                 Ok(hash) => return Ok(hash),
-                Err(Break::Fatal(reason)) => return Err(reason),
-                Err(Break::Source(reason)) => {
+                Err(Interruption::Fatal(reason)) => return Err(reason),
+                Err(Interruption::Source(reason)) => {
                     // It may be gone for good, and what it sent last be all there is.
                     self.standby.commit().map_err(|error| error.to_string())?;
-                    let was_last = self.turn_to_next();
+                    let was_last = self.rotate_source();
                     // Whoever begins wants to know at once what is wrong.
-                    if was_last && !self.has_followed && !self.is_standby {
+                    if was_last && !self.has_started && !self.is_standby {
                         return Err(reason);
                     }
-                    if self.is_due(self.complained, TELL_INTERVAL) {
-                        self.complained = Some(self.clock.now());
-                        tell(&format!("{reason}; trying again"));
+                    if self.is_due(self.warned_at, REPORT_INTERVAL) {
+                        self.warned_at = Some(self.clock.now());
+                        report(&format!("{reason}; trying again"));
                     }
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                    is_anew = self.standby.state().is_none();
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    needs_snapshot = self.standby.state().is_none();
                 }
-                Err(Break::Anew(reason)) => {
-                    tell(&format!("{reason}: beginning with a new snapshot"));
-                    is_anew = true;
+                Err(Interruption::NeedsSnapshot(reason)) => {
+                    report(&format!("{reason}: beginning with a new snapshot"));
+                    needs_snapshot = true;
                 }
-                Err(Break::Fenced) => is_anew = false,
+                Err(Interruption::Fenced) => needs_snapshot = false,
             }
         }
     }
 
     /// Asks the next member from now on; whether that is the first again.
-    fn turn_to_next(&mut self) -> bool {
-        let at = self.sources.iter().position(|source| std::ptr::eq(source, self.source)).map_or(0, |at| at + 1);
-        let next = self.sources.get(at);
+    fn rotate_source(&mut self) -> bool {
+        let index =
+            self.sources.iter().position(|source| std::ptr::eq(source, self.source)).map_or(0, |index| index + 1);
+        let next = self.sources.get(index);
         self.source = next.unwrap_or(&self.sources[0]);
         next.is_none()
     }
@@ -330,29 +332,33 @@ impl Migration<'_> {
         last.is_none_or(|last| self.clock.now() >= last + interval)
     }
 
-    async fn follow(&mut self, is_anew: bool) -> Result<u32, Break> {
-        let session = self.source.log_in().await.map_err(Break::Source)?;
-        let place = self.place(&session).await?;
-        if let Some(followed) = self.standby.source().filter(|followed| *followed != place.cluster) {
-            return Err(Break::Fatal(format!(
-                "{} belongs to cluster {:x}, and the directory follows cluster {followed:x}: choose a new --data-dir",
-                self.source.endpoint, place.cluster
+    async fn follow(&mut self, needs_snapshot: bool) -> Result<u32, Interruption> {
+        let session = self.source.log_in().await.map_err(Interruption::Source)?;
+        let position = self.fetch_position(&session).await?;
+        if let Some(expected_id) = self.standby.source().filter(|expected_id| *expected_id != position.cluster_id) {
+            return Err(Interruption::Fatal(format!(
+                "{} belongs to cluster {:x}, and the directory follows cluster {expected_id:x}: choose a new --data-dir",
+                self.source.endpoint, position.cluster_id
             )));
         }
-        if is_anew {
-            self.source.save(&*self.standby.image_disk(), &self.standby.image_path()).await.map_err(Break::Source)?;
-            self.standby.begin(place.cluster)?;
+        if needs_snapshot {
+            self.source
+                .save(&*self.standby.snapshot_disk(), &self.standby.snapshot_path())
+                .await
+                .map_err(Interruption::Source)?;
+            self.standby.install_snapshot(position.cluster_id)?;
         }
         // From what is here already, which a source that was set back meanwhile does not have.
-        let watched = watch(&session, self.revision()).await;
-        let (mut watch, _open) = watched.map_err(|status| Break::Source(self.source.refusal(&status)))?;
-        (self.has_followed, self.complained) = (true, None);
-        let mut look = tokio::time::interval(LOOK_INTERVAL);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let result = watch_all(&session, self.revision()).await;
+        let (mut watch, _watch_guard) =
+            result.map_err(|status| Interruption::Source(self.source.describe_error(&status)))?;
+        (self.has_started, self.warned_at) = (true, None);
+        let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
+        poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                answer = watch.next() => self.take(answer, &mut watch, &session).await?,
-                _ = look.tick() => if let Some(hash) = self.look(&session).await? {
+                response = watch.next() => self.apply_watch_responses(response, &mut watch, &session).await?,
+                _ = poll_timer.tick() => if let Some(hash) = self.poll_source(&session).await? {
                     return Ok(hash);
                 },
             }
@@ -360,49 +366,52 @@ impl Migration<'_> {
     }
 
     /// Writes down what the watch has told, and what more has come meanwhile.
-    async fn take(
+    async fn apply_watch_responses(
         &mut self,
         first: Option<Result<pb::WatchResponse, Status>>,
         watch: &mut Streaming<pb::WatchResponse>,
         session: &Session,
-    ) -> Result<(), Break> {
-        let (mut next, mut taken) = (Some(first), 0);
-        while let Some(answer) = next {
-            let Some(answer) = answer else { return Err(self.lost("its watch has ended")) };
-            let answer = answer.map_err(|status| Break::Source(self.source.refusal(&status)))?;
-            if answer.canceled && answer.compact_revision > 0 {
-                let (here, there) = (self.revision(), answer.compact_revision);
-                return Err(Break::Anew(format!("what follows revision {here} is compacted there, up to {there}")));
+    ) -> Result<(), Interruption> {
+        let (mut next, mut batch_bytes) = (Some(first), 0);
+        while let Some(response) = next {
+            let Some(response) = response else { return Err(self.source_error("its watch has ended")) };
+            let response = response.map_err(|status| Interruption::Source(self.source.describe_error(&status)))?;
+            if response.canceled && response.compact_revision > 0 {
+                let (local, remote) = (self.revision(), response.compact_revision);
+                return Err(Interruption::NeedsSnapshot(format!(
+                    "what follows revision {local} is compacted there, up to {remote}"
+                )));
             }
-            if answer.canceled {
-                return Err(self.lost(&answer.cancel_reason));
+            if response.canceled {
+                return Err(self.source_error(&response.cancel_reason));
             }
-            let mut known = answer.events;
-            let here = self.revision();
-            let is_known = |event: &mvccpb::Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision() <= here);
+            let mut known = response.events;
+            let local = self.revision();
+            let is_known = |event: &mvccpb::Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision() <= local);
             let events = known.split_off(known.partition_point(is_known));
-            self.recognize(&known)?;
+            self.verify_overlap(&known)?;
             for id in self.standby.missing_leases(&events) {
-                let ttl = self.ttl(session, id).await?.unwrap_or(TTL_OF_THE_DEAD);
+                let ttl = self.granted_ttl(session, id).await?.unwrap_or(EXPIRED_LEASE_TTL_SECONDS);
                 self.standby.grant(id, ttl)?;
             }
-            taken += events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.as_bytes().len()).sum::<usize>();
-            self.standby.write(events)?;
-            next = if taken < BYTES_AT_ONCE { watch.next().now_or_never() } else { None };
+            batch_bytes +=
+                events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.as_bytes().len()).sum::<usize>();
+            self.standby.apply_events(events)?;
+            next = if batch_bytes < BATCH_BYTES_MAX { watch.next().now_or_never() } else { None };
         }
         Ok(self.standby.commit()?)
     }
 
     /// Compares what the source says has happened at a revision that is here already.
-    fn recognize(&self, events: &[mvccpb::Event]) -> Result<(), Break> {
+    fn verify_overlap(&self, events: &[mvccpb::Event]) -> Result<(), Interruption> {
         let Some(view) = self.standby.state().map(Store::view) else { return Ok(()) };
-        for (event, there) in events.iter().filter_map(|event| Some((event, event.kv.as_ref()?))) {
-            let (key, revision) = (bytes::Bytes::copy_from_slice(there.key()), there.mod_revision());
-            let here = view.range(&pb::RangeRequest { key, revision, ..Default::default() });
-            let here = here.map_err(|error| Break::Fatal(error.to_string()))?.kvs;
+        for (event, remote) in events.iter().filter_map(|event| Some((event, event.kv.as_ref()?))) {
+            let (key, revision) = (bytes::Bytes::copy_from_slice(remote.key()), remote.mod_revision());
+            let local = view.range(&pb::RangeRequest { key, revision, ..Default::default() });
+            let local = local.map_err(|error| Interruption::Fatal(error.to_string()))?.kvs;
             let is_put = event.r#type() == mvccpb::event::EventType::Put;
-            if here.first() != Some(there).filter(|_| is_put) {
-                return Err(Break::Fatal(format!(
+            if local.first() != Some(remote).filter(|_| is_put) {
+                return Err(Interruption::Fatal(format!(
                     "{} has something else at revision {revision} than is here: it was restored from a backup; choose a new --data-dir",
                     self.source.endpoint
                 )));
@@ -413,118 +422,122 @@ impl Migration<'_> {
 
     /// What no watch tells: leases, users, how far the source is, and whether both have the same. The hash of everything if
     /// that is the end.
-    async fn look(&mut self, session: &Session) -> Result<Option<u32>, Break> {
-        let there = self.place(session).await?.revision;
-        let is_fenced = self.look_at_users(session).await? || self.has_fenced;
-        let (is_to_tell, is_to_hash) = (self.is_due(self.told, TELL_INTERVAL), self.is_due(self.hashed, HASH_INTERVAL));
-        let behind = there - self.revision();
-        if behind < 0 {
-            let (here, endpoint) = (self.revision(), &self.source.endpoint);
-            return Err(Break::Fatal(format!(
-                "{endpoint} is at revision {there}, and revision {here} is here: it is another cluster, or was restored; choose \
+    async fn poll_source(&mut self, session: &Session) -> Result<Option<u32>, Interruption> {
+        let remote = self.fetch_position(session).await?.revision;
+        let is_fenced = self.check_auth(session).await? || self.has_fenced;
+        let (should_report, should_hash) =
+            (self.is_due(self.reported_at, REPORT_INTERVAL), self.is_due(self.hashed_at, HASH_INTERVAL));
+        let lag = remote - self.revision();
+        if lag < 0 {
+            let (local, endpoint) = (self.revision(), &self.source.endpoint);
+            return Err(Interruption::Fatal(format!(
+                "{endpoint} is at revision {remote}, and revision {local} is here: it is another cluster, or was restored; choose \
                  a new --data-dir"
             )));
         }
-        if self.is_due(self.noted, NOTE_INTERVAL) {
-            self.noted = Some(self.clock.now());
-            let heard = Heard { revision: there, unix_seconds: self.clock.unix_millis() / 1000 };
+        if self.is_due(self.progress_saved_at, PROGRESS_FILE_INTERVAL) {
+            self.progress_saved_at = Some(self.clock.now());
+            let last_contact = SourceProgress { revision: remote, unix_seconds: self.clock.unix_millis() / 1000 };
             self.standby
-                .note(heard)
-                .map_err(|error| Break::Fatal(format!("cannot write to the directory: {error}")))?;
+                .save_progress(last_contact)
+                .map_err(|error| Interruption::Fatal(format!("cannot write to the directory: {error}")))?;
         }
-        let is_to_tell = is_to_tell || behind == 0 && !self.is_there;
-        if is_to_tell {
-            self.is_there |= behind == 0;
-            self.told = Some(self.clock.now());
-            tell(&format!("revision {}, {behind} behind {}", self.revision(), self.source.endpoint));
-            self.look_at_leases(session, false).await?;
+        let should_report = should_report || lag == 0 && !self.has_caught_up;
+        if should_report {
+            self.has_caught_up |= lag == 0;
+            self.reported_at = Some(self.clock.now());
+            report(&format!("revision {}, {lag} behind {}", self.revision(), self.source.endpoint));
+            self.sync_leases(session, false).await?;
         }
-        if !self.is_last {
-            if is_to_hash {
-                self.look_at_leases(session, true).await?;
-                self.compare(session, self.revision()).await?;
-                self.hashed = Some(self.clock.now());
+        if !self.should_finish {
+            if should_hash {
+                self.sync_leases(session, true).await?;
+                self.compare_hashes(session, self.revision()).await?;
+                self.hashed_at = Some(self.clock.now());
             }
             return Ok(None);
         }
-        if let Some(user @ (name, _)) = self.fence.filter(|_| !is_fenced && behind <= fence::BEHIND_MAX) {
-            let had_users = self.standby.state().is_some_and(|store| store.auth().load().is_enabled());
-            self.has_fenced = fence::raise(self.source, session, user, had_users).await?;
+        if let Some(user @ (name, _)) = self.fence.filter(|_| !is_fenced && lag <= fence::LAG_REVISIONS_MAX) {
+            let had_auth = self.standby.state().is_some_and(|store| store.auth().load().is_enabled());
+            self.has_fenced = fence::enable(self.source, session, user, had_auth).await?;
             if self.has_fenced {
-                return Err(Break::Fenced);
+                return Err(Interruption::Fenced);
             }
             // Whoever writes there may do so as this user, and is waited for.
             self.fence = None;
-            tell(&format!("{} lets in nobody but {name} already, and so will the new member", self.source.endpoint));
+            report(&format!("{} lets in nobody but {name} already, and so will the new member", self.source.endpoint));
         }
-        if behind > 0 {
+        if lag > 0 {
             return Ok(None);
         }
-        self.look_at_leases(session, true).await?;
-        let Some(hash) = self.compare(session, NEWEST).await? else { return Ok(None) };
+        self.sync_leases(session, true).await?;
+        let Some(hash) = self.compare_hashes(session, LATEST_REVISION).await? else { return Ok(None) };
         // Behind a fence only leases run out, as they do here.
-        if is_fenced || self.place(session).await?.revision == self.revision() {
+        if is_fenced || self.fetch_position(session).await?.revision == self.revision() {
             return Ok(Some(hash));
         }
-        if is_to_tell {
-            tell("somebody still writes there: stop the clients, or add --fence");
+        if should_report {
+            report("somebody still writes there: stop the clients, or add --fence");
         }
         Ok(None)
     }
 
     /// Whether the source is fenced. Users and roles are in no watch, and passwords in no answer.
-    async fn look_at_users(&self, session: &Session) -> Result<bool, Break> {
-        let asked = AuthClient::new(session.channel.clone()).auth_status(session.ask(pb::AuthStatusRequest {})).await;
-        let there = match asked {
+    async fn check_auth(&self, session: &Session) -> Result<bool, Interruption> {
+        let result =
+            AuthClient::new(session.channel.clone()).auth_status(session.request(pb::AuthStatusRequest {})).await;
+        let remote = match result {
             // etcd 3.4 does not say.
             Err(status) if status.code() == Code::Unimplemented => None,
-            asked => Some(self.answered(asked)?),
+            result => Some(self.check_response(result)?),
         };
         let Some(store) = self.standby.state() else { return Ok(false) };
-        let here = store.auth().load();
-        let is_enabled = match &there {
-            Some(there) => Some(there.enabled),
+        let local = store.auth().load();
+        let is_enabled = match &remote {
+            Some(remote) => Some(remote.enabled),
             // Where users do not count, their names and passwords open nothing.
             None => self.source.credentials().map(|_| session.token.is_some()),
         };
-        if let Some((name, _)) = self.fence.filter(|_| is_enabled == Some(true) && !here.is_enabled()) {
+        if let Some((name, _)) = self.fence.filter(|_| is_enabled == Some(true) && !local.is_enabled()) {
             // Somebody else may have made users since the snapshot.
-            fence::expect_alone(self.source, session, name).await?;
+            fence::require_sole_user(self.source, session, name).await?;
             return Ok(true);
         }
-        let is_same = match there {
-            Some(there) => there.auth_revision == here.revision(),
-            None if self.is_last || self.is_due(self.told, TELL_INTERVAL) => self.has_users(session, &here).await?,
+        let is_same = match remote {
+            Some(remote) => remote.auth_revision == local.revision(),
+            None if self.should_finish || self.is_due(self.reported_at, REPORT_INTERVAL) => {
+                self.auth_matches(session, &local).await?
+            }
             None => true,
         };
-        match is_same && is_enabled.is_none_or(|is_enabled| is_enabled == here.is_enabled()) {
+        match is_same && is_enabled.is_none_or(|is_enabled| is_enabled == local.is_enabled()) {
             true => Ok(false),
-            false => Err(Break::Anew("users or roles have changed there".to_owned())),
+            false => Err(Interruption::NeedsSnapshot("users or roles have changed there".to_owned())),
         }
     }
 
     /// Whether the users and roles of the source are these, but for passwords: for one that does not number their changes.
-    async fn has_users(&self, session: &Session, here: &Auth) -> Result<bool, Break> {
+    async fn auth_matches(&self, session: &Session, local: &Auth) -> Result<bool, Interruption> {
         let mut client = AuthClient::new(session.channel.clone());
-        let mut users = self.answered(client.user_list(session.ask(pb::AuthUserListRequest {})).await)?.users;
-        let mut roles = self.answered(client.role_list(session.ask(pb::AuthRoleListRequest {})).await)?.roles;
+        let mut users = self.check_response(client.user_list(session.request(pb::AuthUserListRequest {})).await)?.users;
+        let mut roles = self.check_response(client.role_list(session.request(pb::AuthRoleListRequest {})).await)?.roles;
         users.sort();
         roles.sort();
-        if !here.users().eq(&users) || !here.roles().eq(&roles) {
+        if !local.users().eq(&users) || !local.roles().eq(&roles) {
             return Ok(false);
         }
         for name in users {
-            let ask = session.ask(pb::AuthUserGetRequest { name: name.clone() });
-            let mut roles = self.answered(client.user_get(ask).await)?.roles;
+            let request = session.request(pb::AuthUserGetRequest { name: name.clone() });
+            let mut roles = self.check_response(client.user_get(request).await)?.roles;
             roles.sort();
-            if here.user(&name).is_none_or(|user| user.roles() != roles) {
+            if local.user(&name).is_none_or(|user| user.roles() != roles) {
                 return Ok(false);
             }
         }
         // That of root permits everything, whatever it was given.
         for role in roles.into_iter().filter(|role| role != ROOT) {
-            let ask = session.ask(pb::AuthRoleGetRequest { role: role.clone() });
-            if here.role(&role) != Some(self.answered(client.role_get(ask).await)?.perm) {
+            let request = session.request(pb::AuthRoleGetRequest { role: role.clone() });
+            if local.role(&role) != Some(self.check_response(client.role_get(request).await)?.perm) {
                 return Ok(false);
             }
         }
@@ -533,92 +546,95 @@ impl Migration<'_> {
 
     /// Grants and revokes what was granted and revoked there. One that was revoked may be there again under the same id, for another time:
     /// of those that are here already that is asked if `all` are to be compared.
-    async fn look_at_leases(&mut self, session: &Session, all: bool) -> Result<(), Break> {
+    async fn sync_leases(&mut self, session: &Session, recheck_all: bool) -> Result<(), Interruption> {
         let mut client = LeaseClient::new(session.channel.clone());
-        let asked = client.lease_leases(session.ask(pb::LeaseLeasesRequest {})).await;
-        let there: BTreeSet<i64> = self.answered(asked)?.leases.iter().map(|lease| lease.id).collect();
-        let is_here = |id: i64| self.standby.state().is_some_and(|store| store.lease_ttl(id).is_some());
-        let unknown: Vec<i64> = there.iter().copied().filter(|&id| all || !is_here(id)).collect();
+        let result = client.lease_leases(session.request(pb::LeaseLeasesRequest {})).await;
+        let remote: BTreeSet<i64> = self.check_response(result)?.leases.iter().map(|lease| lease.id).collect();
+        let exists_locally = |id: i64| self.standby.state().is_some_and(|store| store.lease_ttl(id).is_some());
+        let unknown: Vec<i64> = remote.iter().copied().filter(|&id| recheck_all || !exists_locally(id)).collect();
         let mut ttls = BTreeMap::new();
-        for ids in unknown.chunks(LEASES_AT_ONCE) {
-            let found = try_join_all(ids.iter().map(|&id| self.ttl(session, id))).await?;
-            ttls.extend(ids.iter().zip(found).filter_map(|(&id, ttl)| Some((id, ttl?))));
+        for ids in unknown.chunks(LEASE_BATCH_MAX) {
+            let granted_ttls = try_join_all(ids.iter().map(|&id| self.granted_ttl(session, id))).await?;
+            ttls.extend(ids.iter().zip(granted_ttls).filter_map(|(&id, ttl)| Some((id, ttl?))));
         }
-        self.standby.grant_as_there(&ttls)?;
-        self.standby.keep_leases(&there)?;
+        self.standby.sync_lease_ttls(&ttls)?;
+        self.standby.retain_leases(&remote)?;
         Ok(self.standby.commit()?)
     }
 
     /// Compares everything that there was at a revision with the source, and drops what is compacted there; `None` if that
     /// cannot be compared now.
-    async fn compare(&mut self, session: &Session, revision: i64) -> Result<Option<u32>, Break> {
+    async fn compare_hashes(&mut self, session: &Session, revision: i64) -> Result<Option<u32>, Interruption> {
         let mut client = MaintenanceClient::new(session.channel.clone());
-        let there = match client.hash_kv(session.ask(pb::HashKvRequest { revision })).await {
+        let remote = match client.hash_kv(session.request(pb::HashKvRequest { revision })).await {
             // What that means the watch tells.
             Err(status) if status.message().contains("revision has been compacted") => return Ok(None),
-            answer => self.answered(answer)?,
+            response => self.check_response(response)?,
         };
         // Older ones answer for the newest without saying which that is.
-        let newest = there.header.as_ref().map_or(0, |header| header.revision);
-        let hashed = [revision, there.hash_revision, newest].into_iter().find(|&revision| revision != NEWEST);
-        let is_newest = revision == NEWEST;
-        let revision = hashed.unwrap_or_default();
+        let latest = remote.header.as_ref().map_or(0, |header| header.revision);
+        let hashed_revision =
+            [revision, remote.hash_revision, latest].into_iter().find(|&revision| revision != LATEST_REVISION);
+        let is_latest = revision == LATEST_REVISION;
+        let revision = hashed_revision.unwrap_or_default();
         // Of a revision at which it was compacted since, etcd gives a hash from before; and somebody may have written.
-        if revision != self.revision() || !is_newest && there.compact_revision == revision {
+        if revision != self.revision() || !is_latest && remote.compact_revision == revision {
             return Ok(None);
         }
-        let here = self.standby.hash(there.compact_revision, revision)?;
+        let local = self.standby.compact_and_hash(remote.compact_revision, revision)?;
         self.standby.commit()?;
-        if (here.hash, here.compact_revision) == (there.hash, there.compact_revision) {
-            return Ok(Some(here.hash));
+        if (local.hash, local.compact_revision) == (remote.hash, remote.compact_revision) {
+            return Ok(Some(local.hash));
         }
         // What etcd answers was made before it compacted.
-        if here.compact_revision == revision && there.compact_revision < revision {
+        if local.compact_revision == revision && remote.compact_revision < revision {
             self.compare_keys(session, revision).await?;
-            return Ok(Some(here.hash));
+            return Ok(Some(local.hash));
         }
-        Err(Break::Fatal(format!(
+        Err(Interruption::Fatal(format!(
             "at revision {revision} the hash there is {} (compacted at {}), here it is {} (compacted at {}): begin anew with an \
              empty --data-dir",
-            there.hash, there.compact_revision, here.hash, here.compact_revision
+            remote.hash, remote.compact_revision, local.hash, local.compact_revision
         )))
     }
 
     /// Compares every key. Of a revision at which everything is compacted there is no more than that.
-    async fn compare_keys(&self, session: &Session, revision: i64) -> Result<(), Break> {
+    async fn compare_keys(&self, session: &Session, revision: i64) -> Result<(), Interruption> {
         let Some(view) = self.standby.state().map(Store::view) else { return Ok(()) };
         let mut client = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let all = || bytes::Bytes::from_static(&[0]);
         let mut range =
-            pb::RangeRequest { key: all(), range_end: all(), revision, limit: KEYS_AT_ONCE, ..Default::default() };
+            pb::RangeRequest { key: all(), range_end: all(), revision, limit: RANGE_PAGE_KEYS, ..Default::default() };
         loop {
-            let there = self.answered(client.range(session.ask(range.clone())).await)?;
-            let here = view.range(&range).map_err(|error| Break::Fatal(error.to_string()))?;
-            if (&there.kvs, there.more) != (&here.kvs, here.more) {
+            let remote = self.check_response(client.range(session.request(range.clone())).await)?;
+            let local = view.range(&range).map_err(|error| Interruption::Fatal(error.to_string()))?;
+            if (&remote.kvs, remote.more) != (&local.kvs, local.more) {
                 let from = kelson::internal::base::escape::name(&range.key);
-                return Err(Break::Fatal(format!(
+                return Err(Interruption::Fatal(format!(
                     "at revision {revision} the keys from {from} on differ: begin anew with an empty --data-dir"
                 )));
             }
-            let Some(last) = there.kvs.last().filter(|_| there.more) else { return Ok(()) };
+            let Some(last) = remote.kvs.last().filter(|_| remote.more) else { return Ok(()) };
             range.key = [last.key(), &[0]].concat().into();
         }
     }
 
-    async fn place(&self, session: &Session) -> Result<Place, Break> {
-        place(session).await.map_err(|status| Break::Source(self.source.refusal(&status)))
+    async fn fetch_position(&self, session: &Session) -> Result<Position, Interruption> {
+        fetch_position(session).await.map_err(|status| Interruption::Source(self.source.describe_error(&status)))
     }
 
-    async fn ttl(&self, session: &Session, id: i64) -> Result<Option<i64>, Break> {
-        ttl(session, id).await.map_err(|status| Break::Source(self.source.refusal(&status)))
+    async fn granted_ttl(&self, session: &Session, id: i64) -> Result<Option<i64>, Interruption> {
+        granted_ttl(session, id).await.map_err(|status| Interruption::Source(self.source.describe_error(&status)))
     }
 
-    fn answered<T>(&self, answer: Result<tonic::Response<T>, Status>) -> Result<T, Break> {
-        answer.map(tonic::Response::into_inner).map_err(|status| Break::Source(self.source.refusal(&status)))
+    fn check_response<T>(&self, response: Result<tonic::Response<T>, Status>) -> Result<T, Interruption> {
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| Interruption::Source(self.source.describe_error(&status)))
     }
 
-    fn lost(&self, reason: &str) -> Break {
-        Break::Source(format!("{}: {reason}", self.source.endpoint))
+    fn source_error(&self, reason: &str) -> Interruption {
+        Interruption::Source(format!("{}: {reason}", self.source.endpoint))
     }
 
     fn revision(&self) -> i64 {
@@ -628,38 +644,38 @@ impl Migration<'_> {
 
 /// Everything from a revision on, until the second of these is dropped: requests that never end would keep a connection that
 /// nobody uses.
-async fn watch(
+async fn watch_all(
     session: &Session,
     start_revision: i64,
 ) -> Result<(Streaming<pb::WatchResponse>, oneshot::Sender<Infallible>), Status> {
     let all = || bytes::Bytes::from_static(&[0]);
     let create = pb::WatchCreateRequest { key: all(), range_end: all(), start_revision, ..Default::default() };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let (open, ended) = oneshot::channel();
-    let no_more = ended.into_stream().filter_map(|_: Result<Infallible, _>| std::future::ready(None));
-    let requests = stream::iter([create]).chain(no_more);
+    let (guard, guard_dropped) = oneshot::channel();
+    let keep_open = guard_dropped.into_stream().filter_map(|_: Result<Infallible, _>| std::future::ready(None));
+    let requests = stream::iter([create]).chain(keep_open);
     let mut client = WatchClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-    Ok((client.watch(session.ask(requests)).await?.into_inner(), open))
+    Ok((client.watch(session.request(requests)).await?.into_inner(), guard))
 }
 
-async fn place(session: &Session) -> Result<Place, Status> {
-    let any = pb::RangeRequest { key: bytes::Bytes::from_static(&[0]), ..Default::default() };
-    let header = KvClient::new(session.channel.clone()).range(session.ask(any)).await?.into_inner().header;
-    Ok(header.map_or(Place { cluster: 0, revision: 0 }, |header| Place {
-        cluster: header.cluster_id,
+async fn fetch_position(session: &Session) -> Result<Position, Status> {
+    let probe = pb::RangeRequest { key: bytes::Bytes::from_static(&[0]), ..Default::default() };
+    let header = KvClient::new(session.channel.clone()).range(session.request(probe)).await?.into_inner().header;
+    Ok(header.map_or(Position { cluster_id: 0, revision: 0 }, |header| Position {
+        cluster_id: header.cluster_id,
         revision: header.revision,
     }))
 }
 
 /// For how long a lease was granted, if it is there.
-async fn ttl(session: &Session, id: i64) -> Result<Option<i64>, Status> {
-    let ask: Request<_> = session.ask(pb::LeaseTimeToLiveRequest { id, keys: false });
-    let lease = LeaseClient::new(session.channel.clone()).lease_time_to_live(ask).await?.into_inner();
+async fn granted_ttl(session: &Session, id: i64) -> Result<Option<i64>, Status> {
+    let request: Request<_> = session.request(pb::LeaseTimeToLiveRequest { id, keys: false });
+    let lease = LeaseClient::new(session.channel.clone()).lease_time_to_live(request).await?.into_inner();
     Ok(Some(lease.granted_ttl).filter(|&ttl| ttl > 0))
 }
 
 /// Says how it goes; if nobody listens any more, it goes all the same.
-fn tell(text: &str) {
+fn report(text: &str) {
     match writeln!(io::stderr(), "{text}") {
         Ok(()) | Err(_) => {}
     }

@@ -25,8 +25,8 @@ use kelson::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use tonic::{Code, Status};
 
-use super::fence::Refusal;
-use super::tell;
+use super::fence::AuthError;
+use super::report;
 use crate::client::session::{Session, Source};
 
 /// The most differences that one message lists.
@@ -58,7 +58,7 @@ pub async fn compare(
     to: Side<'_>,
     is_fenced: bool,
     copies_passwords: bool,
-) -> Result<Option<String>, Refusal> {
+) -> Result<Option<String>, AuthError> {
     let (mut source, mut target) = (Accounts::read(from).await?, Accounts::read(to).await?);
     let mut differences = Vec::new();
     if is_fenced {
@@ -66,34 +66,34 @@ pub async fn compare(
             accounts.users.remove(ROOT);
             accounts.roles.remove(ROOT);
         }
-    } else if let (Some(at_source), Some(at_target)) = (source.authenticates(from), target.authenticates(to))
+    } else if let (Some(at_source), Some(at_target)) = (source.auth_enabled(from), target.auth_enabled(to))
         && at_source != at_target
     {
         let side = if at_source { "source" } else { "target" };
         differences.push(format!("authentication is enabled only on the {side}"));
     }
-    differences.extend(describe("user", "roles", &source.users, &target.users));
-    differences.extend(describe("role", "permissions", &source.roles, &target.roles));
+    differences.extend(diff_entries("user", "roles", &source.users, &target.users));
+    differences.extend(diff_entries("role", "permissions", &source.roles, &target.roles));
     if !differences.is_empty() {
         return Ok(Some(format!(
             "{}. Make the same changes on the target, and run --finish again",
-            list(&differences)
+            format_differences(&differences)
         )));
     }
     if source.users.is_empty() {
         return Ok(None);
     }
 
-    let wanted = passwords(from.0).await?;
-    let mut names = other_passwords(&wanted, &passwords(to.0).await?, from.0.credentials());
+    let wanted = fetch_passwords(from.0).await?;
+    let mut names = mismatched_passwords(&wanted, &fetch_passwords(to.0).await?, from.0.credentials());
     // etcd 3.4 ignores the hash in a request, and would set an empty password.
     let can_copy = target.is_enabled.is_some();
     if !names.is_empty() && copies_passwords && can_copy {
         for name in &names {
             set_password(to.0, name, &wanted[name]).await?;
-            tell(&format!("copied the password hash of user {} to {}", escape::name(name), to.0.endpoint));
+            report(&format!("copied the password hash of user {} to {}", escape::name(name), to.0.endpoint));
         }
-        names = other_passwords(&wanted, &passwords(to.0).await?, from.0.credentials());
+        names = mismatched_passwords(&wanted, &fetch_passwords(to.0).await?, from.0.credentials());
     }
     let next_step = match (can_copy, copies_passwords) {
         (false, _) => "etcd 3.4 cannot be given a hash: restore the target from a new snapshot",
@@ -108,27 +108,27 @@ pub async fn compare(
     };
     let differences: Vec<_> =
         names.iter().map(escape::name).map(|name| format!("user {name} has a different password hash")).collect();
-    Ok((!differences.is_empty()).then(|| format!("{}. {next_step}", list(&differences))))
+    Ok((!differences.is_empty()).then(|| format!("{}. {next_step}", format_differences(&differences))))
 }
 
 impl Accounts {
-    async fn read((source, session): Side<'_>) -> Result<Self, Refusal> {
-        let failed = |status: Status| Refusal::Source(source.refusal(&status));
+    async fn read((source, session): Side<'_>) -> Result<Self, AuthError> {
+        let failed = |status: Status| AuthError::Source(source.describe_error(&status));
         let mut client = AuthClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-        let is_enabled = match client.auth_status(session.ask(pb::AuthStatusRequest {})).await {
+        let is_enabled = match client.auth_status(session.request(pb::AuthStatusRequest {})).await {
             Err(status) if status.code() == Code::Unimplemented => None,
             response => Some(response.map_err(failed)?.into_inner().enabled),
         };
         let mut accounts = Self { is_enabled, users: BTreeMap::new(), roles: BTreeMap::new() };
-        let listed = client.user_list(session.ask(pb::AuthUserListRequest {})).await.map_err(failed)?;
+        let listed = client.user_list(session.request(pb::AuthUserListRequest {})).await.map_err(failed)?;
         for name in listed.into_inner().users {
-            let request = session.ask(pb::AuthUserGetRequest { name: name.clone() });
+            let request = session.request(pb::AuthUserGetRequest { name: name.clone() });
             let roles = client.user_get(request).await.map_err(failed)?.into_inner().roles;
             accounts.users.insert(name, roles.into_iter().collect());
         }
-        let listed = client.role_list(session.ask(pb::AuthRoleListRequest {})).await.map_err(failed)?;
+        let listed = client.role_list(session.request(pb::AuthRoleListRequest {})).await.map_err(failed)?;
         for role in listed.into_inner().roles {
-            let request = session.ask(pb::AuthRoleGetRequest { role: role.clone() });
+            let request = session.request(pb::AuthRoleGetRequest { role: role.clone() });
             let granted = client.role_get(request).await.map_err(failed)?.into_inner().perm;
             // The root role permits everything, and etcd's releases report that in different ways.
             let granted = granted.into_iter().filter(|_| role != ROOT);
@@ -139,12 +139,12 @@ impl Accounts {
     }
 
     /// Whether authentication is enabled. etcd 3.4 shows it only by issuing a token at a login.
-    fn authenticates(&self, (source, session): Side<'_>) -> Option<bool> {
+    fn auth_enabled(&self, (source, session): Side<'_>) -> Option<bool> {
         self.is_enabled.or(source.credentials().map(|_| session.token.is_some()))
     }
 }
 
-fn describe<T: PartialEq>(
+fn diff_entries<T: PartialEq>(
     kind: &str,
     content: &str,
     source: &BTreeMap<String, T>,
@@ -161,7 +161,7 @@ fn describe<T: PartialEq>(
     names.into_iter().filter_map(difference).collect()
 }
 
-fn list(differences: &[String]) -> String {
+fn format_differences(differences: &[String]) -> String {
     let (listed, rest) = differences.split_at(differences.len().min(LISTED_MAX));
     let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
     listed.join("; ") + &more
@@ -169,7 +169,7 @@ fn list(differences: &[String]) -> String {
 
 /// The users whose password on the target is not known to be the source's. `login` is the one user
 /// whose password is known, and so can be checked against both hashes.
-fn other_passwords(source: &Passwords, target: &Passwords, login: Option<(&str, &str)>) -> Vec<String> {
+fn mismatched_passwords(source: &Passwords, target: &Passwords, login: Option<(&str, &str)>) -> Vec<String> {
     let is_login = |name: &str, hash: &Bytes| {
         let (Some((user, password)), Ok(hash)) = (login, std::str::from_utf8(hash)) else { return false };
         user == name && bcrypt::verify(password, hash).is_ok_and(|matches| matches)
@@ -181,7 +181,7 @@ fn other_passwords(source: &Passwords, target: &Passwords, login: Option<(&str, 
 }
 
 /// Reads the password hashes on another thread, so that disk I/O does not delay the renewal of leases.
-async fn passwords(source: &Source) -> Result<Passwords, Refusal> {
+async fn fetch_passwords(source: &Source) -> Result<Passwords, AuthError> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let owned = source.clone();
     let read = move || drop(sender.send(read_passwords(&owned).map_err(|error| error.to_string())));
@@ -190,7 +190,7 @@ async fn passwords(source: &Source) -> Result<Passwords, Refusal> {
         Err(error) => Err(error.to_string()),
     };
     read.map_err(|error| {
-        Refusal::Fatal(format!(
+        AuthError::Fatal(format!(
             "cannot read the password hashes of {} from a snapshot, which needs free space in {} (TMPDIR): {error}",
             source.endpoint,
             std::env::temp_dir().display()
@@ -210,7 +210,7 @@ fn read_passwords(source: &Source) -> Result<Passwords, Box<dyn std::error::Erro
 /// Encrypts with a random key that is not kept, because the cluster's data may be encrypted at rest.
 fn ephemeral_disk() -> Result<Arc<dyn Disk>, Box<dyn std::error::Error>> {
     let (reader, mut writer) = std::io::pipe()?;
-    writer.write_all(BASE64_STANDARD.encode(encryption::draw::<32>()).as_bytes())?;
+    writer.write_all(BASE64_STANDARD.encode(encryption::random_bytes::<32>()).as_bytes())?;
     drop(writer);
     Ok(encrypted::disk_for(&Encryption { key_file: Some(path_of(&reader)), ..Encryption::default() })?)
 }
@@ -219,11 +219,11 @@ fn path_of(file: &impl AsRawFd) -> PathBuf {
     format!("/dev/fd/{}", file.as_raw_fd()).into()
 }
 
-async fn set_password(target: &Source, name: &str, hash: &[u8]) -> Result<(), Refusal> {
+async fn set_password(target: &Source, name: &str, hash: &[u8]) -> Result<(), AuthError> {
     // A change of users makes earlier JWT tokens invalid.
-    let session = target.log_in().await.map_err(Refusal::Source)?;
+    let session = target.log_in().await.map_err(AuthError::Source)?;
     let (name, hashed_password) = (name.to_owned(), BASE64_STANDARD.encode(hash));
     let request = pb::AuthUserChangePasswordRequest { name, password: String::new(), hashed_password };
-    let response = AuthClient::new(session.channel.clone()).user_change_password(session.ask(request)).await;
-    response.map(drop).map_err(|status| Refusal::Source(target.refusal(&status)))
+    let response = AuthClient::new(session.channel.clone()).user_change_password(session.request(request)).await;
+    response.map(drop).map_err(|status| AuthError::Source(target.describe_error(&status)))
 }

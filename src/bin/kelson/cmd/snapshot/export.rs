@@ -5,15 +5,15 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use kelson::internal::offline::export::{Exported, export};
+use kelson::internal::offline::export::{ExportSummary, export};
 use kelson::restore::Source;
 use parking_lot::Mutex;
 
 use super::flags::{self, Flag, Given};
-use super::{Command, CommandError, run_one_of};
+use super::{Command, CommandError, dispatch};
 use crate::client::session::Progress;
 
-const KINDS: &str = "Writes kelson's data as something else takes it.
+const GROUP_HELP: &str = "Writes kelson's data as something else takes it.
 
 Usage:
   kelson export etcd-data-dir SOURCE --data-dir DIR   Make an etcd member's directory from a file or a stopped member.
@@ -62,22 +62,22 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// Runs the command that the arguments after `export` name.
-pub fn run_kind(args: Vec<OsString>) -> ExitCode {
-    run_one_of("export", KINDS, &[Command { name: "etcd-data-dir", help: HELP, flags: FLAGS, run }], args)
+pub fn run_group(args: Vec<OsString>) -> ExitCode {
+    dispatch("export", GROUP_HELP, &[Command { name: "etcd-data-dir", help: HELP, flags: FLAGS, run }], args)
 }
 
 /// Runs the command.
-pub fn run(given: &Given) -> Result<String, CommandError> {
-    let file = given.file().map_err(CommandError::Usage)?.into();
-    let skip_hash_check = given.is_on("skip-hash-check").map_err(CommandError::Usage)?;
+pub fn run(matches: &Given) -> Result<String, CommandError> {
+    let file = matches.file().map_err(CommandError::Usage)?.into();
+    let skip_hash_check = matches.is_on("skip-hash-check").map_err(CommandError::Usage)?;
     let from = Source { file, skip_hash_check, ..Source::default() };
-    let config = super::restore::config(given).map_err(CommandError::Usage)?;
+    let config = super::restore::config(matches).map_err(CommandError::Usage)?;
     let progress = Mutex::new(Progress::new());
-    progress.lock().say(&format!("reading {}", from.file.display()));
-    let note = Arc::new(move |bytes, of| progress.lock().note(bytes, of));
-    let from_wal_dir = given.value("from-wal-dir").map(Path::new);
-    let exported = export(&config, &from, from_wal_dir, note).map_err(CommandError::Failed)?;
-    let Exported { data_dir, revision, keys, leases, users } = exported;
+    progress.lock().set_message(&format!("reading {}", from.file.display()));
+    let on_progress = Arc::new(move |bytes, total| progress.lock().update(bytes, total));
+    let from_wal_dir = matches.value("from-wal-dir").map(Path::new);
+    let exported = export(&config, &from, from_wal_dir, on_progress).map_err(CommandError::Failed)?;
+    let ExportSummary { data_dir, revision, keys, leases, users } = exported;
     let dir = data_dir.display();
     Ok(format!("Exported into {dir} for etcd: revision {revision}, {keys} keys, {leases} leases, {users} users\n"))
 }

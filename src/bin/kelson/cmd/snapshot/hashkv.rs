@@ -36,16 +36,16 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// Runs the command.
-pub fn run(given: &Given) -> Result<String, CommandError> {
-    let file = given.file().map_err(CommandError::Usage)?;
-    let revision = given.value("rev").unwrap_or("0");
+pub fn run(matches: &Given) -> Result<String, CommandError> {
+    let file = matches.file().map_err(CommandError::Usage)?;
+    let revision = matches.value("rev").unwrap_or("0");
     let revision =
         revision.parse().map_err(|_| CommandError::Usage(format!("--rev is a revision, not \"{revision}\"")))?;
-    let format = given.value("write-out").unwrap_or("simple");
-    output::write(format, &[]).map_err(CommandError::Usage)?;
-    super::status::refuse_frozen(file).map_err(CommandError::Failed)?;
-    let disk = disk_for(&given.encryption()).map_err(CommandError::failed)?;
-    output::write(format, &items(disk, Path::new(file), revision).map_err(CommandError::Failed)?)
+    let format = matches.value("write-out").unwrap_or("simple");
+    output::render(format, &[]).map_err(CommandError::Usage)?;
+    super::status::reject_stale_db(file).map_err(CommandError::Failed)?;
+    let disk = disk_for(&matches.encryption()).map_err(CommandError::failed)?;
+    output::render(format, &items(disk, Path::new(file), revision).map_err(CommandError::Failed)?)
         .map_err(CommandError::Usage)
 }
 
@@ -60,10 +60,10 @@ pub fn items(disk: Arc<dyn Disk>, path: &Path, revision: i64) -> Result<[Item; 3
     // What a compaction has left is looked for in a pass of its own.
     let passes = if meta.scheduled_compact.or(meta.finished_compact).is_some() { 2 } else { 1 };
     let (bytes, progress) = (file.used_bytes(), Mutex::new(Progress::new()));
-    let note = Arc::new(move |read, of| progress.lock().note(read / passes, of / passes));
-    let hash = open(&*progress::on(disk, bytes.saturating_mul(passes), note))?.hash_kv(revision);
+    let on_progress = Arc::new(move |read, total| progress.lock().update(read / passes, total / passes));
+    let hash = open(&*progress::wrap(disk, bytes.saturating_mul(passes), on_progress))?.hash_kv(revision);
     let HashKv { hash, revision, compact_revision } = hash.map_err(|error| error.to_string())?;
-    let item = |names, value: i64| Item { names, shown: value.to_string(), value: value.into() };
+    let item = |names, value: i64| Item { names, display: value.to_string(), value: value.into() };
     Ok([
         item(["HASH", "Hash", "hash"], hash.into()),
         item(["HASH REVISION", "Hash revision", "hashRevision"], revision),

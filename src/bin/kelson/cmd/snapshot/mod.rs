@@ -58,17 +58,17 @@ pub struct Command {
 
 impl Command {
     /// Runs it on the arguments behind its name; `before` is what stood before that.
-    pub fn start(&self, before: &str, args: Vec<OsString>) -> ExitCode {
+    pub fn execute(&self, parent: &str, args: Vec<OsString>) -> ExitCode {
         let Self { name, help, flags, run } = self;
         let outcome = match Given::parse(args, flags) {
             Ok(None) => return crate::print(&format!("{help}\nFlags:\n{}", flags::describe(flags))),
-            Ok(Some(given)) => run(&given),
+            Ok(Some(matches)) => run(&matches),
             Err(reason) => Err(CommandError::Usage(reason)),
         };
         match outcome {
             Ok(text) => crate::print(&text),
-            Err(CommandError::Usage(reason)) => usage(&format!("{reason}\nsee: {before} {name} --help")),
-            Err(CommandError::Failed(reason)) => crate::complain(&format!("error: {reason}")),
+            Err(CommandError::Usage(reason)) => usage_error(&format!("{reason}\nsee: {parent} {name} --help")),
+            Err(CommandError::Failed(reason)) => crate::print_error(&format!("error: {reason}")),
         }
     }
 }
@@ -101,26 +101,29 @@ impl CommandError {
 
 /// Runs the command that the arguments after `snapshot` name.
 pub fn run(args: Vec<OsString>) -> ExitCode {
-    run_one_of("snapshot", HELP, &COMMANDS, args)
+    dispatch("snapshot", HELP, &COMMANDS, args)
 }
 
 /// Runs the command of a group that the arguments name.
-pub fn run_one_of(group: &str, all: &str, commands: &[Command], mut args: Vec<OsString>) -> ExitCode {
+pub fn dispatch(group: &str, group_help: &str, commands: &[Command], mut args: Vec<OsString>) -> ExitCode {
     if args.is_empty() {
-        return usage(&format!("which command?\n\n{all}"));
+        return usage_error(&format!("which command?\n\n{group_help}"));
     }
     let name = args.remove(0);
     if ["help", "--help", "-h"].iter().any(|help| name == *help) {
-        return crate::print(all);
+        return crate::print(group_help);
     }
     let Some(command) = commands.iter().find(|command| name == *command.name) else {
-        let meant = suggest::meant(&name.to_string_lossy(), commands.iter().map(|command| command.name));
-        return usage(&format!("unknown command: {group} {}{meant}\nsee: kelson {group} --help", name.display()));
+        let suggestion = suggest::did_you_mean(&name.to_string_lossy(), commands.iter().map(|command| command.name));
+        return usage_error(&format!(
+            "unknown command: {group} {}{suggestion}\nsee: kelson {group} --help",
+            name.display()
+        ));
     };
-    command.start(&format!("kelson {group}"), args)
+    command.execute(&format!("kelson {group}"), args)
 }
 
-fn usage(text: &str) -> ExitCode {
-    crate::complain(text.trim_end());
+fn usage_error(text: &str) -> ExitCode {
+    crate::print_error(text.trim_end());
     ExitCode::from(EXIT_USAGE)
 }

@@ -17,15 +17,15 @@ pub struct Item {
     /// Its name above a table, among the fields, and in JSON.
     pub names: [&'static str; 3],
     /// As people read it.
-    pub shown: String,
+    pub display: String,
     /// As programs do.
     pub value: Value,
 }
 
 /// The items in a format, if there is such a one.
-pub fn write(format: &str, items: &[Item]) -> Result<String, String> {
+pub fn render(format: &str, items: &[Item]) -> Result<String, String> {
     match format {
-        "simple" => Ok(items.iter().map(|item| item.shown.as_str()).collect::<Vec<_>>().join(", ") + "\n"),
+        "simple" => Ok(items.iter().map(|item| item.display.as_str()).collect::<Vec<_>>().join(", ") + "\n"),
         "table" => Ok(table(items)),
         "json" => {
             let items = items.iter().map(|item| format!("\"{}\":{}", item.names[2], item.value));
@@ -41,5 +41,5 @@ pub fn write(format: &str, items: &[Item]) -> Result<String, String> {
 
 fn table(items: &[Item]) -> String {
     let titles: Vec<_> = items.iter().map(|item| item.names[0]).collect();
-    crate::table::table(&titles, &[items.iter().map(|item| item.shown.clone()).collect()])
+    crate::table::table(&titles, &[items.iter().map(|item| item.display.clone()).collect()])
 }

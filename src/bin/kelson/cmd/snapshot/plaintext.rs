@@ -15,25 +15,25 @@ pub const FLAG: Flag =
     Flag::switch("in-clear", "Write the file in clear, as etcd's tools need it, also of data that is encrypted.");
 
 /// How the flags have a file written.
-pub enum Writing {
+pub enum OutputMode {
     /// With the first of the keys, on this disk.
     Encrypted(Arc<dyn Disk>),
     /// In clear, as it was asked for.
-    Clear,
+    Plaintext,
     /// In clear, for no flag says anything.
-    Unsaid,
+    Unspecified,
 }
 
-impl Writing {
+impl OutputMode {
     /// By [`FLAG`] and the flags for keys. Blocks.
-    pub fn new(given: &Given) -> Result<Self, CommandError> {
-        if given.is_on(FLAG.name).map_err(CommandError::Usage)? {
-            return Ok(Self::Clear);
+    pub fn new(matches: &Given) -> Result<Self, CommandError> {
+        if matches.is_on(FLAG.name).map_err(CommandError::Usage)? {
+            return Ok(Self::Plaintext);
         }
-        match Cipher::for_files(&given.encryption()).map_err(CommandError::failed)? {
-            None => Ok(Self::Unsaid),
+        match Cipher::for_files(&matches.encryption()).map_err(CommandError::failed)? {
+            None => Ok(Self::Unspecified),
             Some(cipher) if cipher.current().is_some() => {
-                Ok(Self::Encrypted(encrypted::on(Arc::new(RealDisk), Some(&cipher))))
+                Ok(Self::Encrypted(encrypted::wrap(Arc::new(RealDisk), Some(&cipher))))
             }
             Some(_) => Err(CommandError::Failed(
                 "the first of the keys is \"none\", so that the file would be in clear: say --in-clear if it may be"
@@ -46,15 +46,15 @@ impl Writing {
     pub fn disk(&self) -> Arc<dyn Disk> {
         match self {
             Self::Encrypted(disk) => disk.clone(),
-            Self::Clear | Self::Unsaid => Arc::new(RealDisk),
+            Self::Plaintext | Self::Unspecified => Arc::new(RealDisk),
         }
     }
 
     /// What is said of the file, as a line of its own if it is anything.
-    pub fn remark(&self) -> &'static str {
+    pub fn notice(&self) -> &'static str {
         match self {
             Self::Encrypted(_) => "It is encrypted: kelson reads it with the same keys, etcd's tools do not\n",
-            Self::Clear | Self::Unsaid => "",
+            Self::Plaintext | Self::Unspecified => "",
         }
     }
 }

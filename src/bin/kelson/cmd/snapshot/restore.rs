@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use kelson::Config;
 use kelson::config::Parsed;
 use kelson::internal::backup;
-use kelson::internal::storage::data_dir::SCRATCH_PREFIX;
+use kelson::internal::storage::data_dir::TEMP_DIR_PREFIX;
 use kelson::restore::{self, Restored, Source};
 
 use super::CommandError;
@@ -107,37 +107,38 @@ const SERVER_FLAGS: [&str; 8] = [
 ];
 
 /// Runs the command.
-pub fn run(given: &Given) -> Result<String, CommandError> {
-    memory_tuning::start_large();
-    let mut source = source(given).map_err(CommandError::Usage)?;
-    let config = config(given).map_err(CommandError::Usage)?;
-    let Some(from) = given.value("from") else {
-        return Ok(describe(&restore(&config, &source)?));
+pub fn run(matches: &Given) -> Result<String, CommandError> {
+    memory_tuning::tune_for_throughput();
+    let mut source = parse_source(matches).map_err(CommandError::Usage)?;
+    let config = config(matches).map_err(CommandError::Usage)?;
+    let Some(from) = matches.value("from") else {
+        return Ok(format_summary(&restore(&config, &source)?));
     };
     restore::check(&config).map_err(CommandError::failed)?;
     // On the disk of the new directory, which must have room for as much anyway. Above a mount point
     // the user may not be allowed to write.
     let data_dir = config.data_dir.as_deref().unwrap_or(Path::new("."));
-    let beside = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
-    let scratch = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(beside);
-    let scratch =
-        scratch.map_err(|error| CommandError::Failed(format!("cannot write in {}: {error}", beside.display())))?;
-    source.file = scratch.path().join("snapshot.db");
-    let rewound = backup::write_snapshot(from, given.value("at"), &config.encryption, &source.file)
+    let temp_parent = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+    let temp_dir = tempfile::Builder::new().prefix(TEMP_DIR_PREFIX).tempdir_in(temp_parent);
+    let temp_dir = temp_dir
+        .map_err(|error| CommandError::Failed(format!("cannot write in {}: {error}", temp_parent.display())))?;
+    source.file = temp_dir.path().join("snapshot.db");
+    let restore_point = backup::write_snapshot(from, matches.value("at"), &config.encryption, &source.file)
         .map_err(CommandError::Failed)?;
     let restored = restore(&config, &source)?;
-    Ok(format!("Found {rewound}\n{}", describe(&restored)))
+    Ok(format!("Found {restore_point}\n{}", format_summary(&restored)))
 }
 
 fn restore(config: &Config, source: &Source) -> Result<Restored, CommandError> {
     let progress = RefCell::new(Progress::new());
-    let note = |bytes, of| progress.borrow_mut().note(bytes, of);
-    restore::restore_noting(config, source, &note).map_err(CommandError::failed)
+    let on_progress = |bytes, total| progress.borrow_mut().update(bytes, total);
+    restore::restore_with_progress(config, source, &on_progress).map_err(CommandError::failed)
 }
 
 /// The member that the flags describe.
-pub fn config(given: &Given) -> Result<Config, String> {
-    let args = SERVER_FLAGS.iter().filter_map(|name| Some(OsString::from(format!("--{name}={}", given.value(name)?))));
+pub fn config(matches: &Given) -> Result<Config, String> {
+    let args =
+        SERVER_FLAGS.iter().filter_map(|name| Some(OsString::from(format!("--{name}={}", matches.value(name)?))));
     // As etcdutl: what is in the environment is meant for the server.
     match Config::from_args(args, []) {
         Ok(Parsed::Run { mut config, .. }) => {
@@ -149,24 +150,24 @@ pub fn config(given: &Given) -> Result<Config, String> {
     }
 }
 
-fn source(given: &Given) -> Result<Source, String> {
-    let bump_revision = match given.value(BUMP) {
+fn parse_source(matches: &Given) -> Result<Source, String> {
+    let bump_revision = match matches.value(BUMP) {
         None => 0,
         Some(number) => number.parse().map_err(|_| format!("--{BUMP} is a number of revisions, not \"{number}\""))?,
     };
-    if (bump_revision > 0) != given.is_on(MARK)? {
+    if (bump_revision > 0) != matches.is_on(MARK)? {
         return Err(format!("--{BUMP} and --{MARK} go together: give both or neither"));
     }
-    let file = match (given.value("from"), given.value("at"), &given.positional[..]) {
+    let file = match (matches.value("from"), matches.value("at"), &matches.positional[..]) {
         (Some(_), _, []) => PathBuf::new(),
         (Some(_), _, [file, ..]) => return Err(format!("restore from --from or from {file}: give one of them")),
         (None, Some(_), _) => return Err("--at is for backups: give --from as well".to_owned()),
-        (None, None, _) => given.file()?.into(),
+        (None, None, _) => matches.file()?.into(),
     };
-    Ok(Source { file, skip_hash_check: given.is_on("skip-hash-check")?, bump_revision })
+    Ok(Source { file, skip_hash_check: matches.is_on("skip-hash-check")?, bump_revision })
 }
 
-fn describe(restored: &Restored) -> String {
+fn format_summary(restored: &Restored) -> String {
     let Restored { data_dir, revision, compact_revision, keys, leases, alarms, users, roles } = restored;
     format!(
         "Restored into {}: revision {revision}, compacted at {compact_revision}, {keys} keys, {leases} leases, {alarms} \
@@ -180,11 +181,11 @@ mod tests {
     use super::*;
 
     fn source_of(args: &[&str]) -> Result<Source, String> {
-        source(&Given::parse(args.iter().map(OsString::from).collect(), FLAGS).unwrap().unwrap())
+        parse_source(&Given::parse(args.iter().map(OsString::from).collect(), FLAGS).unwrap().unwrap())
     }
 
     #[test]
-    fn a_raised_revision_and_its_compaction_mark_go_together() {
+    fn bump_revision_and_mark_compacted_require_each_other() {
         assert_eq!(source_of(&["f", "--bump-revision", "5", "--mark-compacted"]).unwrap().bump_revision, 5);
         assert_eq!(source_of(&["f", "--bump-revision=0"]).unwrap().bump_revision, 0);
         for args in [&["f", "--bump-revision=5"][..], &["f", "--mark-compacted"]] {
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_comes_from_a_file_or_from_backups() {
+    fn source_is_either_file_or_backups() {
         assert_eq!(source_of(&["--from", "d", "--at=5"]).unwrap().file, PathBuf::new());
         assert!(source_of(&["f", "--from", "d"]).unwrap_err().contains("give one of them"));
         assert!(source_of(&["f", "--at", "5"]).unwrap_err().contains("--from"));

@@ -9,7 +9,7 @@ use kelson::internal::storage::fs::{Disk, parent_of};
 
 use super::CommandError;
 use super::flags::{self, Flag, Given};
-use super::plaintext::{self, Writing};
+use super::plaintext::{self, OutputMode};
 use crate::client::session::{self, Source};
 
 /// Before the flags.
@@ -36,45 +36,45 @@ Examples:
 
 /// Its flags.
 pub const FLAGS: &[Flag] = &{
-    const OWN: [Flag; 3] = [flags::KEY_FILE, flags::KMS, plaintext::FLAG];
-    let mut all = [plaintext::FLAG; session::FLAGS.len() + OWN.len()];
+    const ENCRYPTION_FLAGS: [Flag; 3] = [flags::KEY_FILE, flags::KMS, plaintext::FLAG];
+    let mut all = [plaintext::FLAG; session::FLAGS.len() + ENCRYPTION_FLAGS.len()];
     let (first, last) = all.split_at_mut(session::FLAGS.len());
     first.copy_from_slice(session::FLAGS);
-    last.copy_from_slice(&OWN);
+    last.copy_from_slice(&ENCRYPTION_FLAGS);
     all
 };
 
 /// Begins the names of etcdctl's variables.
-const ENVIRONMENT: &str = "ETCDCTL";
+const ENV_PREFIX: &str = "ETCDCTL";
 const ENDPOINT_DEFAULT: &str = "127.0.0.1:2379";
 const PART_SUFFIX: &str = ".part";
 
 /// Runs the command.
-pub fn run(given: &Given) -> Result<String, CommandError> {
-    let given = given.clone().or_environment(ENVIRONMENT, session::FLAGS, std::env::vars_os());
-    let given = given.map_err(CommandError::Usage)?;
-    let file = given.file().map_err(CommandError::Usage)?;
+pub fn run(matches: &Given) -> Result<String, CommandError> {
+    let matches = matches.clone().or_environment(ENV_PREFIX, session::FLAGS, std::env::vars_os());
+    let matches = matches.map_err(CommandError::Usage)?;
+    let file = matches.file().map_err(CommandError::Usage)?;
     let mut source =
-        Source::new(&given, given.value("endpoints").unwrap_or(ENDPOINT_DEFAULT)).map_err(CommandError::Usage)?;
-    let writing = Writing::new(&given)?;
-    match writing {
-        Writing::Unsaid => source.unless_encrypted = true,
+        Source::new(&matches, matches.value("endpoints").unwrap_or(ENDPOINT_DEFAULT)).map_err(CommandError::Usage)?;
+    let mode = OutputMode::new(&matches)?;
+    match mode {
+        OutputMode::Unspecified => source.unless_encrypted = true,
         // Nothing is read with them here, so whoever names keys expects them to be used.
-        Writing::Clear if given.encryption() != Encryption::default() => {
+        OutputMode::Plaintext if matches.encryption() != Encryption::default() => {
             return Err(CommandError::Usage("--in-clear or keys to encrypt with: give one of them".to_owned()));
         }
-        Writing::Clear | Writing::Encrypted(_) => {}
+        OutputMode::Plaintext | OutputMode::Encrypted(_) => {}
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CommandError::Failed(format!("cannot start the runtime: {error}")))?;
-    let said = runtime.block_on(save(&source, &*writing.disk(), file)).map_err(CommandError::Failed)?;
-    Ok(said + writing.remark())
+    let summary = runtime.block_on(save(&source, &*mode.disk(), file)).map_err(CommandError::Failed)?;
+    Ok(summary + mode.notice())
 }
 
 /// Takes the snapshot into a file of `disk`, which is this machine's, that appears when it is whole; returns what to say of it.
 pub async fn save(source: &Source, disk: &dyn Disk, file: &str) -> Result<String, String> {
     let part = PathBuf::from(format!("{file}{PART_SUFFIX}"));
-    match save_by_way_of(source, disk, &part, Path::new(file)).await {
+    match download_and_rename(source, disk, &part, Path::new(file)).await {
         // etcd says which only since 3.6.
         Ok(version) if version.is_empty() => Ok(format!("Snapshot saved at {file}\n")),
         Ok(version) => Ok(format!("Snapshot saved at {file}\nServer version {version}\n")),
@@ -91,7 +91,7 @@ pub async fn save(source: &Source, disk: &dyn Disk, file: &str) -> Result<String
 }
 
 /// Takes the snapshot into `part` and gives it its name; returns the version of the data.
-async fn save_by_way_of(source: &Source, disk: &dyn Disk, part: &Path, file: &Path) -> Result<String, String> {
+async fn download_and_rename(source: &Source, disk: &dyn Disk, part: &Path, file: &Path) -> Result<String, String> {
     let version = source.save(disk, part).await?;
     fs::rename(part, file).map_err(|error| format!("cannot name {}: {error}", file.display()))?;
     let dir = parent_of(file);

@@ -53,22 +53,22 @@ struct Status {
 }
 
 /// Runs the command.
-pub fn run(given: &Given) -> Result<String, CommandError> {
-    let file = given.file().map_err(CommandError::Usage)?;
-    let format = given.value("write-out").unwrap_or("simple");
-    output::write(format, &[]).map_err(CommandError::Usage)?;
-    refuse_frozen(file).map_err(CommandError::Failed)?;
-    let disk = disk_for(&given.encryption()).map_err(CommandError::failed)?;
-    let skips_hash = given.is_on("skip-hash-check").map_err(CommandError::Usage)?;
+pub fn run(matches: &Given) -> Result<String, CommandError> {
+    let file = matches.file().map_err(CommandError::Usage)?;
+    let format = matches.value("write-out").unwrap_or("simple");
+    output::render(format, &[]).map_err(CommandError::Usage)?;
+    reject_stale_db(file).map_err(CommandError::Failed)?;
+    let disk = disk_for(&matches.encryption()).map_err(CommandError::failed)?;
+    let skips_hash = matches.is_on("skip-hash-check").map_err(CommandError::Usage)?;
     let status = read(&*disk, Path::new(file), skips_hash).map_err(CommandError::failed)?;
-    output::write(format, &status.items()).map_err(CommandError::Usage)
+    output::render(format, &status.items()).map_err(CommandError::Usage)
 }
 
 /// Refuses the `member/snap/db` of a kelson member, which does not hold the member's data.
 ///
 /// # Errors
 /// The way to a current backup.
-pub fn refuse_frozen(file: &str) -> Result<(), String> {
+pub fn reject_stale_db(file: &str) -> Result<(), String> {
     frozen_database_note(&kelson::internal::storage::fs::RealDisk, Path::new(file)).map_or(Ok(()), Err)
 }
 
@@ -83,7 +83,7 @@ pub fn items(disk: &dyn Disk, path: &Path) -> Result<[Item; 5], Error> {
 impl Status {
     fn items(&self) -> [Item; 5] {
         let Self { hash, revision, total_key, total_size, version } = self;
-        let item = |names, shown: String, value: serde_json::Value| Item { names, shown, value };
+        let item = |names, display: String, value: serde_json::Value| Item { names, display, value };
         [
             item(["HASH", "Hash", "hash"], format!("{hash:x}"), (*hash).into()),
             item(["REVISION", "Revision", "revision"], revision.to_string(), (*revision).into()),
@@ -97,33 +97,33 @@ impl Status {
 fn read(disk: &dyn Disk, path: &Path, skips_hash: bool) -> Result<Status, Error> {
     let file = SnapshotReader::open_on(disk, path)?;
     if skips_hash || !file.has_hash() {
-        return look(&file, path);
+        return scan(&file, path);
     }
-    let (whole, status) = file.while_verifying(disk, || look(&file, path))?;
-    whole?;
+    let (verified, status) = file.while_verifying(disk, || scan(&file, path))?;
+    verified?;
     status
 }
 
-fn look(file: &SnapshotReader, path: &Path) -> Result<Status, Error> {
+fn scan(file: &SnapshotReader, path: &Path) -> Result<Status, Error> {
     let mut status =
         Status { total_size: file.used_bytes(), version: file.meta()?.storage_version, ..Status::default() };
-    let (mut keys, mut progress, mut looked_at) = (LiveKeys::default(), Progress::new(), 0);
+    let (mut keys, mut progress, mut scanned_bytes) = (LiveKeys::default(), Progress::new(), 0);
     for name in file.buckets()? {
         status.hash = crc32c::crc32c_append(status.hash, &name);
-        let is_key = name == Bucket::Key.name().as_bytes();
+        let is_key_bucket = name == Bucket::Key.name().as_bytes();
         let Some(mut entries) = file.bucket_named(&name)? else { continue };
         while let Some((key, value)) = entries.advance()? {
             status.hash = crc32c::crc32c_append(crc32c::crc32c_append(status.hash, key), value);
-            looked_at += (key.len() + value.len()) as u64;
-            progress.note(looked_at, status.total_size);
-            if !is_key {
+            scanned_bytes += (key.len() + value.len()) as u64;
+            progress.update(scanned_bytes, status.total_size);
+            if !is_key_bucket {
                 continue;
             }
-            let bad = || Error::Corrupt { path: path.to_owned(), reason: format!("key/{}", key.escape_ascii()) };
-            let revision = RevisionKey::decode(key).ok_or_else(bad)?;
-            let fields = Fields::parse(value).map_err(|_| bad())?;
+            let corrupt = || Error::Corrupt { path: path.to_owned(), reason: format!("key/{}", key.escape_ascii()) };
+            let revision = RevisionKey::decode(key).ok_or_else(corrupt)?;
+            let fields = Fields::parse(value).map_err(|_| corrupt())?;
             status.revision = revision.main;
-            keys.note(&value[fields.key], revision.tombstone, false);
+            keys.add(&value[fields.key], revision.tombstone, false);
         }
     }
     status.total_key = keys.finish().keys;
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_framed_as_etcdutls() {
+    fn table_matches_etcdutl() {
         let status = Status { hash: 0xb039281c, revision: 2, total_key: 1, total_size: 57344, version: "3.7.0".into() };
         let expected = "\
 ┌──────────┬──────────┬────────────┬────────────┬─────────┐
@@ -144,6 +144,6 @@ mod tests {
 │ b039281c │        2 │          1 │      57 kB │   3.7.0 │
 └──────────┴──────────┴────────────┴────────────┴─────────┘
 ";
-        assert_eq!(output::write("table", &status.items()).unwrap(), expected);
+        assert_eq!(output::render("table", &status.items()).unwrap(), expected);
     }
 }
