@@ -25,7 +25,7 @@ const INNER_ERRORS: [&str; 17] = [
     "entries before … are purged",
     "fatal: …",
     "hash: …",
-    "logging was set up before",
+    "logging is already initialized",
     "no Raft group …",
     "blocking.rs",
     "client.rs",

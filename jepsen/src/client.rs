@@ -51,10 +51,10 @@ pub enum Error {
     #[error("cannot connect: {0}")]
     Connect(#[from] tonic::transport::Error),
     /// No answer in time.
-    #[error("no answer within {0:?}")]
+    #[error("timed out after {0:?}")]
     Deadline(Duration),
     /// An answer that etcd's contract does not allow.
-    #[error("unexpected answer: {0}")]
+    #[error("unexpected response: {0}")]
     Contract(String),
 }
 
@@ -233,7 +233,11 @@ impl Client {
             };
             let answer = self.within(async { self.kv().range(request).await }).await?.into_inner();
             let Some(last) = answer.kvs.last() else {
-                return if answer.more { Err(Error::Contract("an empty page with more".into())) } else { Ok(all) };
+                return if answer.more {
+                    Err(Error::Contract("an empty page with `more` set".into()))
+                } else {
+                    Ok(all)
+                };
             };
             let mut next = last.key.to_vec();
             next.push(0);
@@ -273,7 +277,7 @@ impl Client {
         let (sender, receiver) = tokio::sync::mpsc::channel(1);
         // The sender stays until the end: a closed request stream could end the watch.
         if sender.try_send(request).is_err() {
-            return Err(Error::Contract("a fresh channel was full".into()));
+            return Err(Error::Contract("the new watch request queue is full".into()));
         }
         let mut watch = WatchClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);

@@ -119,10 +119,10 @@ impl Cluster {
             std::fs::File::open(dir.path())?.sync_all()?;
             bodies.push(Mutex::new(Body { server: None, fs, dir, joins: false, may_end: false }));
         }
-        let place = Place::new(options.members).context("making the cluster's network")?;
+        let place = Place::new(options.members).context("cannot set up the cluster network")?;
         let Options { mut template, dir: run_dir, clocks, is_poor, has_users, .. } = options;
         let addresses: Vec<_> = (0..options.members).map(|member| place.addresses(member)).collect();
-        let make = || tls::make(&run_dir.join(tls::DIRECTORY), &addresses).context("making certificates");
+        let make = || tls::make(&run_dir.join(tls::DIRECTORY), &addresses).context("cannot generate TLS certificates");
         let (tls, mut credentials) = template.tls.then(make).transpose()?.unzip();
         if has_users {
             credentials = Some(credentials.unwrap_or_default().of_user(ROOT));
@@ -261,13 +261,16 @@ impl Cluster {
         for member in 0..self.size() {
             while !self.answers(member).await {
                 if let Some((member, status, log)) = self.ended().into_iter().next() {
-                    return Err(ServerFailed::by_log(format!("member {member} ended ({status}): {log}"), &log));
+                    return Err(ServerFailed::by_log(
+                        format!("member {member} exited during startup ({status}): {log}"),
+                        &log,
+                    ));
                 }
                 if started.elapsed() > limit {
                     let log = self.tail(member);
-                    let text = format!("member {member} does not answer within {limit:?}: {log}");
+                    let text = format!("member {member} did not become available within {limit:?}: {log}");
                     // On an idle machine it might have.
-                    anyhow::ensure!(pulse.end().is_empty(), "this machine was too busy: {text}");
+                    anyhow::ensure!(pulse.end().is_empty(), "the test machine was overloaded: {text}");
                     return Err(ServerFailed::by_log(text, &log));
                 }
             }
@@ -327,7 +330,7 @@ impl Cluster {
         self.kill(member)?;
         match &mut self.body(member).lock().fs {
             Some(fs) => fs.power_cut(keep, seed),
-            None => Err(io::Error::other("this member is not on chaosfs")),
+            None => Err(io::Error::other("cannot cut power: the member is not on chaosfs")),
         }
     }
 

@@ -24,50 +24,51 @@ pub fn run() -> Verdict {
         Ability {
             name: "root",
             there: root(),
-            without: "no mounts, no namespaces: `kill` and `faults --only torn-tail …` still work",
-            install: "run it as root",
+            without: "mounts and namespaces are unavailable; `kill` and `faults --only torn-tail …` still work",
+            install: "run jepsen as root",
         },
         Ability {
             name: "fuse",
             there: fuse(),
-            without: "no `power-cut`, no device faults; `kill` on a real directory",
+            without: "`power-cut` and disk faults are unavailable; `kill` still works on a real directory",
             install: "modprobe fuse; in a container: --device /dev/fuse --cap-add SYS_ADMIN",
         },
         Ability {
             name: "setpriv",
             there: file("/usr/bin/setpriv"),
-            without: "servers outlive a harness that is killed with -9",
+            without: "servers keep running if the harness is killed with SIGKILL",
             install: "apt-get install util-linux",
         },
         Ability {
             name: "network namespaces",
             there: namespaces(),
-            without: "members on 127.0.0.0/8 behind proxies that hold bytes back: no lost packets",
-            install: "apt-get install iproute2 nftables util-linux, and be root",
+            without: "members run on 127.0.0.0/8 behind proxies, which delay traffic but cannot drop packets",
+            install: "apt-get install iproute2 nftables util-linux, and run as root",
         },
         Ability {
             name: "netem",
             there: netem(),
-            without: "`slow` is little bandwidth (tc tbf), `loss` is nft's; no duplicates, no reordering",
-            install: "apt-get install iproute2; modprobe sch_netem, where the kernel has it",
+            without: "`slow` only limits bandwidth (tc tbf), without duplication or reordering; `loss` still works \
+                 through nftables",
+            install: "apt-get install iproute2; modprobe sch_netem, if the kernel provides it",
         },
         Ability {
             name: "cgroup",
             there: cgroup(),
-            without: "no memory limits, CPU quotas or slow real disks",
+            without: "memory limits, CPU quotas and I/O throttling are unavailable",
             install: "mount -t cgroup2 none /sys/fs/cgroup",
         },
         Ability {
             name: "faketime",
             there: faketime(),
-            without: "no `clock`; it moves dynamically linked servers only, not etcd",
+            without: "the `clock` fault is unavailable (it affects only dynamically linked servers, so not etcd)",
             install: "apt-get install libfaketime",
         },
         Ability {
             name: "etcd",
             there: binary_of("etcd").map(|path| path.display().to_string()).map_err(|error| error.to_string()),
-            without: "no `--target etcd`, nothing to compare with",
-            install: "as said",
+            without: "`--target etcd` and comparisons with etcd are unavailable",
+            install: "see the error above",
         },
     ];
     for ability in &abilities {
@@ -75,8 +76,8 @@ pub fn run() -> Verdict {
             Ok(detail) => println!("yes  {:<20} {detail}", ability.name),
             Err(why) => {
                 println!("no   {:<20} {why}", ability.name);
-                println!("     {:<20} without it: {}", "", ability.without);
-                println!("     {:<20} to have it: {}", "", ability.install);
+                println!("     {:<20} impact: {}", "", ability.without);
+                println!("     {:<20} fix: {}", "", ability.install);
             }
         }
     }
@@ -90,7 +91,7 @@ fn root() -> Result<String, String> {
 }
 
 fn file(path: &str) -> Result<String, String> {
-    if Path::new(path).exists() { Ok(path.into()) } else { Err(format!("no {path}")) }
+    if Path::new(path).exists() { Ok(path.into()) } else { Err(format!("{path} not found")) }
 }
 
 /// Mounts, writes, cuts the power and looks.
@@ -104,7 +105,7 @@ fn fuse() -> Result<String, String> {
     let speed = synchronous_writes_per_second(dir.path()).map_err(text)?;
     let gone = !dir.path().join("file").exists();
     if gone && cut.pages_lost == 1 {
-        Ok(format!("mounted, cut, forgot one page; {speed} synchronous writes/s"))
+        Ok(format!("a test power cut lost its unsynced page as expected; {speed} synchronous writes/s"))
     } else {
         Err(format!("{cut:?}"))
     }
@@ -139,7 +140,9 @@ fn tool(name: &str, arguments: &[&str]) -> Result<String, String> {
         Ok(output) if output.status.success() => {
             Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or(name).to_owned())
         }
-        Ok(output) => Err(String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("it failed").to_owned()),
+        Ok(output) => {
+            Err(String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("the command failed").to_owned())
+        }
         Err(error) => Err(format!("{name}: {error}")),
     }
 }
@@ -153,7 +156,7 @@ pub fn namespaces() -> Result<String, String> {
     let script = "ip link add jepsen-try type bridge && setpriv --version && nsenter --version && \
                   nft 'add table bridge try; add chain bridge try pre { type filter hook prerouting priority 0; }; \
                   add rule bridge try pre numgen random mod 100 < 5 counter drop'";
-    tool("unshare", &["--net", "sh", "-c", script]).map(|_| "a bridge, and nft drops packets on it".into())
+    tool("unshare", &["--net", "sh", "-c", script]).map(|_| "bridge and nftables packet filtering work".into())
 }
 
 fn netem() -> Result<String, String> {
@@ -175,5 +178,9 @@ pub fn faketime() -> Result<String, String> {
         "/usr/lib/aarch64-linux-gnu/faketime/libfaketime.so.1",
         "/usr/lib/faketime/libfaketime.so.1",
     ];
-    PLACES.into_iter().find(|path| Path::new(path).exists()).map(Into::into).ok_or_else(|| "no libfaketime".into())
+    PLACES
+        .into_iter()
+        .find(|path| Path::new(path).exists())
+        .map(Into::into)
+        .ok_or_else(|| "libfaketime not found".into())
 }

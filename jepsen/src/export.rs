@@ -29,7 +29,10 @@ pub fn edn(history: &History) -> anyhow::Result<String> {
         Some(Kind::Append) => lists(&history.ops),
         Some(Kind::Wr | Kind::Wide) => history.ops.iter().filter_map(blind).collect(),
         Some(Kind::Set) => sets(&history.ops),
-        _ => anyhow::bail!("{}: Jepsen's checkers have no model of it", history.plan.workload),
+        _ => anyhow::bail!(
+            "cannot export workload `{}` as EDN; supported workloads: register, reads, append, wr, wide, set",
+            history.plan.workload
+        ),
     };
     let ops: HashMap<u64, &Op> = history.ops.iter().map(|op| (op.id, op)).collect();
     let mut moments: Vec<(u64, bool, &Told, &Op)> = Vec::new();

@@ -245,46 +245,47 @@ Exit code: 0 when every sequence passed, 1 after a violation, 2 when only the ha
 
 const PROVE_EXAMPLES: &str = "\
 Examples:
-  jepsen prove                                          Every mutant, and the same build with none
-  jepsen prove --only no-log-sync,vote                  Some of them
+  jepsen prove                             # every mutant, and the same build without any
+  jepsen prove --only no-log-sync,vote     # selected cases
   jepsen prove --bad --etcd PATH --etcd-3-5-0 PATH --etcd-3-5-1 PATH
   jepsen prove --good --etcd ~/.cache/kelson-peers/etcd
   jepsen prove --list
 
-Exit code: 0 when every bad target was found and every good one is valid, else 1; 2 when only the harness failed, or faults
-had no effect.";
+Exit code: 0 if every known-bad target was detected and every known-good target is valid;
+2 if the only problems were harness failures or ineffective faults; 1 otherwise.";
 
 const REPORT_EXAMPLES: &str = "Examples:
   jepsen report runs/endurance-1
   jepsen report runs/endurance-1 runs/endurance-2 --html report.html
-  jepsen report runs/kelson runs/etcd --json    # side by side, where both ran the same plans";
+  jepsen report runs/kelson runs/etcd --json    # compare targets on the plans that both ran";
 
 const SUITE_EXAMPLES: &str = "Examples:
   jepsen suite smoke --binary target/debug/kelson --each 20s
   jepsen suite smoke --only 3,lease
   jepsen suite nightly --target etcd
   jepsen suite endurance --time 90m --members 3,5 --seed 7 --out runs/endurance-7
-  jepsen suite endurance --time 8h --out runs/endurance-7      # goes on behind what is there
+  jepsen suite endurance --time 8h --out runs/endurance-7      # resume after the stored runs
 
-Exit code: 0 valid, 1 when a run is invalid, 2 when a run proves nothing or the list's criteria are not met.";
+Exit code: 0 if all runs are valid; 1 if a run is invalid; 2 if a run is inconclusive or the
+suite's coverage criteria are not met.";
 
 const SIEGE_EXAMPLES: &str = "\
-Attacks: read-txns, write-txns, compares, lists, unread-lists, settings, metrics, unread-metrics, snapshots, unread-statuses,
-connections, peers-port, strangers, unfinished, unread-watches
+Attacks: read-txns, write-txns, compares, lists, unread-lists, settings, metrics, unread-metrics,
+snapshots, unread-statuses, connections, peers-port, strangers, unfinished, unread-watches
 
 Examples:
   jepsen siege 127.0.0.1:2379 --pid $(pidof kelson)
   jepsen siege 127.0.0.1:2379 --only lists,metrics --together --time 30s
 
-Exit code: 0 when the term stayed and the innocent was served (p99 250 ms, maximum 1 s), else 1; 2 when an attack got no
-connection.";
+Exit code: 0 if the term did not change and the well-behaved client was served in time
+(p99 250 ms, maximum 1 s); 2 if an attack could not connect; 1 otherwise.";
 
 const SHRINK_EXAMPLES: &str = "Examples:
   jepsen shrink runs/endurance-1/0042-register-3
   jepsen shrink DIR --tries 5 --budget 20m --out runs/small
-  jepsen replay runs/small --times 10            # how often the smallest plan fails
+  jepsen replay runs/small --times 10            # measure how often the smallest plan fails
 
-Exit code: 0 when it failed again and was shrunk, 2 when it never failed again.";
+Exit code: 0 if the failure was reproduced and shrunk; 2 if it was never reproduced.";
 
 #[derive(Args)]
 struct OperatorArgs {
@@ -355,7 +356,11 @@ fn cluster_size(text: &str) -> Result<usize, String> {
 
 fn action(name: &str) -> Result<Action, String> {
     let names = || Action::ALL.iter().map(|action| action.name()).collect::<Vec<_>>().join(", ");
-    Action::ALL.iter().copied().find(|action| action.name() == name).ok_or_else(|| format!("one of {}", names()))
+    Action::ALL
+        .iter()
+        .copied()
+        .find(|action| action.name() == name)
+        .ok_or_else(|| format!("expected one of: {}", names()))
 }
 
 /// What only `suite endurance` takes.
@@ -469,7 +474,7 @@ impl RunArgs {
         };
         let all: Vec<String> = self.endpoints.iter().map(url).collect();
         let secured = all.iter().any(|endpoint| endpoint.starts_with("https://"));
-        anyhow::ensure!(!secured || self.cacert.is_some(), "endpoints with https:// need --cacert");
+        anyhow::ensure!(!secured || self.cacert.is_some(), "https:// endpoints require --cacert");
         Ok(all)
     }
 
@@ -485,11 +490,11 @@ impl RunArgs {
 /// The arguments of a stored run, with the schedule that it had.
 fn stored(dir: &std::path::Path) -> anyhow::Result<RunArgs> {
     let plan = History::read_plan(dir)?;
-    anyhow::ensure!(!plan.arguments.is_empty(), "{}: it does not say how it was run", dir.display());
+    anyhow::ensure!(!plan.arguments.is_empty(), "{}: plan.json does not record the run's arguments", dir.display());
     let workload = plan.workload;
     let words = std::iter::once("jepsen".to_owned()).chain(plan.arguments);
     let Command::Run { run: mut args } = Cli::try_parse_from(words)?.command else {
-        anyhow::bail!("{}: not a run of `jepsen run`", dir.display());
+        anyhow::bail!("{}: not created by `jepsen run`", dir.display());
     };
     // It may be one of all.
     args.workload = workload;
@@ -505,7 +510,9 @@ async fn shrink_run(
 ) -> anyhow::Result<Verdict> {
     let (args, checkers) = (stored(dir)?, shrink::checkers(dir)?);
     move_into_namespace()?;
-    let members = args.members.ok_or_else(|| anyhow::anyhow!("{}: no cluster of ours", dir.display()))?;
+    let members = args
+        .members
+        .ok_or_else(|| anyhow::anyhow!("{}: only runs started with --members can be shrunk", dir.display()))?;
     let entry = suite::Entry {
         workload: workload(&args.workload).map_err(anyhow::Error::msg)?,
         members,
@@ -516,7 +523,7 @@ async fn shrink_run(
         rate: args.rate,
         readers: args.readers,
         keys: args.keys,
-        schedule: Some(args.schedule()?.ok_or_else(|| anyhow::anyhow!("{}: no schedule.json", dir.display()))?),
+        schedule: Some(args.schedule()?.ok_or_else(|| anyhow::anyhow!("{}: schedule.json not found", dir.display()))?),
         // What it had is among its arguments.
         installs: false,
     };
@@ -528,7 +535,7 @@ async fn shrink_run(
 }
 
 fn variable(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
@@ -537,11 +544,11 @@ fn variable(text: &str) -> Result<(String, String), String> {
 fn move_into_namespace() -> anyhow::Result<()> {
     let possible = doctor::namespaces();
     if let Err(why) = &possible {
-        eprintln!("jepsen: {why}; proxies on 127.0.0.0/8 instead of namespaces");
+        eprintln!("jepsen: {why}; using proxies on 127.0.0.0/8 instead of network namespaces");
     }
     if !space::moved() && possible.is_ok() {
         // Returns only when it fails.
-        space::enter().map_err(|error| anyhow::anyhow!("no network namespace: {error}"))?;
+        space::enter().map_err(|error| anyhow::anyhow!("cannot create a network namespace: {error}"))?;
     }
     Ok(())
 }
@@ -550,7 +557,7 @@ fn move_into_namespace() -> anyhow::Result<()> {
 fn impossible(kinds: &[Nemesis], template: &Template) -> Vec<(Nemesis, String)> {
     let chaosfs = if kinds.iter().any(|kind| kind.needs_chaosfs()) { doctor::chaosfs() } else { Ok(()) };
     let lacks = |kind: Nemesis| match kind {
-        Nemesis::Clock if !template.loads_libraries() => Some("the server is linked statically".to_owned()),
+        Nemesis::Clock if !template.loads_libraries() => Some("the server is statically linked".to_owned()),
         Nemesis::Clock => doctor::faketime().err(),
         kind if kind.needs_chaosfs() => chaosfs.clone().err(),
         _ => None,
@@ -567,7 +574,7 @@ fn possible(template: &Template) -> Vec<Nemesis> {
     let kinds: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(|kind| listens || !kind.needs_clear_text()).collect();
     let lacking = impossible(&kinds, template);
     for (kind, why) in &lacking {
-        eprintln!("jepsen: {} is left out: {why} (see `jepsen doctor`)", kind.name());
+        eprintln!("jepsen: skipping nemesis {}: {why} (see `jepsen doctor`)", kind.name());
     }
     kinds.into_iter().filter(|kind| lacking.iter().all(|(lacks, _)| lacks != kind)).collect()
 }
@@ -584,7 +591,7 @@ async fn replay(dir: &std::path::Path, times: usize) -> anyhow::Result<Verdict> 
     }
     let count = |verdict| verdicts.iter().filter(|one| **one == verdict).count();
     let (valid, invalid) = (count(Verdict::Valid), count(Verdict::Invalid));
-    println!("{times} times: {valid} valid, {invalid} invalid, {} inconclusive", times - valid - invalid);
+    println!("replays: {times} ({valid} valid, {invalid} invalid, {} inconclusive)", times - valid - invalid);
     Ok(verdicts.into_iter().fold(Verdict::Valid, Verdict::worse))
 }
 
@@ -596,12 +603,13 @@ fn nemeses(names: &[String], seed: u64, template: &Template) -> anyhow::Result<V
         names => {
             let known = || Nemesis::ALL.map(Nemesis::name).join(", ");
             let of = |name: &String| {
-                Nemesis::of(name).ok_or_else(|| anyhow::anyhow!("{name}: one of all, swarm, {}", known()))
+                Nemesis::of(name)
+                    .ok_or_else(|| anyhow::anyhow!("unknown nemesis {name}; expected one of: all, swarm, {}", known()))
             };
             let kinds = names.iter().map(of).collect::<anyhow::Result<Vec<_>>>()?;
             // Asked for by name, it is not left out silently.
             if let Some((kind, why)) = impossible(&kinds, template).first() {
-                anyhow::bail!("{} cannot be had here: {why} (see `jepsen doctor`)", kind.name());
+                anyhow::bail!("nemesis {} is unavailable: {why} (see `jepsen doctor`)", kind.name());
             }
             Ok(kinds)
         }
@@ -610,17 +618,18 @@ fn nemeses(names: &[String], seed: u64, template: &Template) -> anyhow::Result<V
 
 fn workload(name: &str) -> Result<Kind, String> {
     let names = || Kind::ALL.map(Kind::name).join(", ");
-    Kind::of(name).ok_or_else(|| format!("one of all, {}", names()))
+    Kind::of(name).ok_or_else(|| format!("unknown workload; expected one of: all, {}", names()))
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let number: u64 = number.parse().map_err(|_| "a number and s, m or h".to_owned())?;
+    let number: u64 =
+        number.parse().map_err(|_| "expected a whole number followed by s, m or h, such as 90s".to_owned())?;
     match unit {
         "" | "s" => Ok(Duration::from_secs(number)),
         "m" => Ok(Duration::from_secs(60 * number)),
         "h" => Ok(Duration::from_secs(3600 * number)),
-        _ => Err("a number and s, m or h".into()),
+        _ => Err("expected a whole number followed by s, m or h, such as 90s".into()),
     }
 }
 
@@ -637,8 +646,14 @@ async fn run_workloads(args: RunArgs) -> anyhow::Result<Verdict> {
         "all" => Kind::ALL.to_vec(),
         name => vec![workload(name).map_err(anyhow::Error::msg)?],
     };
-    anyhow::ensure!(args.endpoints.is_empty() || kinds.len() == 1, "endpoints take one workload");
-    anyhow::ensure!(args.nemesis.is_empty() || args.members.is_some(), "faults need a cluster of ours: --members");
+    anyhow::ensure!(
+        args.endpoints.is_empty() || kinds.len() == 1,
+        "--endpoints requires a single workload; choose one with --workload"
+    );
+    anyhow::ensure!(
+        args.nemesis.is_empty() || args.members.is_some(),
+        "--nemesis requires --members: faults can only be injected into a cluster that the harness starts"
+    );
     if args.members.is_some() {
         move_into_namespace()?;
     }
@@ -690,7 +705,7 @@ async fn run_workloads(args: RunArgs) -> anyhow::Result<Verdict> {
 }
 
 fn export_run(dir: &std::path::Path, edn: bool, porcupine: bool) -> anyhow::Result<Verdict> {
-    anyhow::ensure!(edn || porcupine, "--edn, --porcupine, or both");
+    anyhow::ensure!(edn || porcupine, "missing output format: pass --edn, --porcupine or both");
     let (history, out) = (History::read(dir)?, RunDir::open(dir)?);
     if edn {
         std::fs::write(out.join("history.edn"), export::edn(&history)?)?;
@@ -714,7 +729,7 @@ const ENDURANCE_READERS: usize = 50;
 
 fn report(dirs: &[PathBuf], json: bool, html: Option<&std::path::Path>) -> anyhow::Result<Verdict> {
     let runs = campaign::read(dirs)?;
-    anyhow::ensure!(!runs.is_empty(), "no runs there");
+    anyhow::ensure!(!runs.is_empty(), "no runs found in the given directories");
     if let Some(path) = html {
         std::fs::write(path, overview::render(&runs))?;
     }
@@ -747,12 +762,12 @@ impl TargetArgs {
 
 fn attack(name: &str) -> Result<Attack, String> {
     let names = || Attack::ALL.map(Attack::name).join(", ");
-    Attack::of(name).ok_or_else(|| format!("one of {}", names()))
+    Attack::of(name).ok_or_else(|| format!("expected one of: {}", names()))
 }
 
 fn situation(name: &str) -> Result<Situation, String> {
     let names = || Situation::ALL.map(Situation::name).join(", ");
-    Situation::ALL.into_iter().find(|one| one.name() == name).ok_or_else(|| format!("one of {}", names()))
+    Situation::ALL.into_iter().find(|one| one.name() == name).ok_or_else(|| format!("expected one of: {}", names()))
 }
 
 #[derive(Args)]
@@ -868,9 +883,10 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
                 SuiteName::Smoke => suite::Suite::Smoke,
                 SuiteName::Nightly => suite::Suite::Nightly,
                 SuiteName::Endurance => {
-                    anyhow::ensure!(only.is_empty(), "endurance has no entries for --only");
+                    anyhow::ensure!(only.is_empty(), "--only does not apply to the endurance suite");
                     let EnduranceArgs { time, members, clients, rate } = endurance;
-                    let time = time.ok_or_else(|| anyhow::anyhow!("endurance needs --time"))?;
+                    let time =
+                        time.ok_or_else(|| anyhow::anyhow!("the endurance suite requires --time, such as --time 90m"))?;
                     let each = each.unwrap_or(ENDURANCE_EACH);
                     let readers = ENDURANCE_READERS;
                     return endurance::run(endurance::Options {

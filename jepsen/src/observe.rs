@@ -31,7 +31,10 @@ pub async fn observe(
             // Of the revision it is compacted to, only what is still alive can be read: begin behind it.
             Watched::Compacted(oldest) if oldest > seen.compacted => seen.compacted = oldest,
             Watched::Compacted(oldest) => {
-                return Err(Error::Contract(format!("{} is compacted although only {oldest} is", seen.compacted + 1)));
+                return Err(Error::Contract(format!(
+                    "a watch from revision {} failed as compacted, but the compaction revision is only {oldest}",
+                    seen.compacted + 1
+                )));
             }
         }
     }

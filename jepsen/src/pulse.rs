@@ -23,7 +23,7 @@ pub struct Pulse {
 impl Pulse {
     /// Looks from now on; seconds are counted from `started`.
     pub fn start(started: Instant) -> Self {
-        let allowed = sched_getaffinity(None).expect("one's own processors can be asked for");
+        let allowed = sched_getaffinity(None).expect("a process can read its own CPU affinity");
         let processors = (0..CpuSet::MAX_CPU).filter(|processor| allowed.is_set(*processor));
         let stop = Arc::new(AtomicBool::new(false));
         let mut threads = Vec::new();
@@ -38,7 +38,7 @@ impl Pulse {
     pub fn end(mut self) -> Vec<u64> {
         self.stop.store(true, Ordering::Relaxed);
         let threads = std::mem::take(&mut self.threads).into_iter();
-        let busy: BTreeSet<u64> = threads.flat_map(|thread| thread.join().expect("a pulse panicked")).collect();
+        let busy: BTreeSet<u64> = threads.flat_map(|thread| thread.join().expect("a stall probe panicked")).collect();
         busy.into_iter().collect()
     }
 }

@@ -110,7 +110,7 @@ mod tests {
         for needed in [vec![0], vec![31], vec![3, 17], vec![0, 1, 31], vec![5, 6, 7, 20, 30]] {
             let (left, asked) = shrink(32, |part| needed.iter().all(|one| part.contains(one)));
             assert_eq!(left, needed);
-            assert!(asked < 200, "{asked} questions for {needed:?}");
+            assert!(asked < 200, "{asked} oracle calls for {needed:?}");
         }
     }
 

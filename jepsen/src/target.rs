@@ -40,8 +40,8 @@ const ELF_HEAD_BYTES: u64 = 4096;
 const NOT_ITS_OWN: [&str; 4] = ["address already in use", "nsenter: ", "setpriv: ", "prlimit: "];
 
 /// How to get etcd, behind the place where it was looked for.
-const GET_ETCD: &str = "; unpack etcd-v3.7.3-linux-amd64.tar.gz from https://github.com/etcd-io/etcd/releases and put the file \
-                        `etcd` there, or name its directory in KELSON_PEERS";
+const GET_ETCD: &str = "; download etcd-v3.7.3-linux-amd64.tar.gz from https://github.com/etcd-io/etcd/releases and install `etcd` \
+     at that path, or set KELSON_PEERS to the directory that contains it";
 
 /// How to start the server.
 #[derive(Clone, Debug, Default, serde::Serialize)]
@@ -85,10 +85,10 @@ pub struct Launch {
 #[derive(Debug, thiserror::Error)]
 pub enum NotReady {
     /// It ended by itself.
-    #[error("ended by itself ({0})")]
+    #[error("exited during startup ({0})")]
     Ended(ExitStatus),
     /// It runs, but does not answer.
-    #[error("no answer within {0:?}: {1}")]
+    #[error("no response within {0:?}: {1}")]
     Silent(Duration, String),
 }
 
@@ -114,7 +114,7 @@ fn place_of(target: &str, home: &Path, peers: Option<PathBuf>) -> (PathBuf, &'st
         "etcd" => (peers.unwrap_or_else(|| home.join(".cache/kelson-peers")).join("etcd"), GET_ETCD),
         "kelson" => (
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/release/kelson"),
-            "; build it with `cargo build --release`, or name another one with --binary",
+            "; build it with `cargo build --release`, or pass --binary",
         ),
         path => match path.strip_prefix("~/") {
             Some(rest) => (home.join(rest), ""),
@@ -268,7 +268,7 @@ impl Server {
     /// Waits until it answers a linearizable read, without TLS.
     pub async fn ready(&mut self, limit: Duration) -> Result<Client, NotReady> {
         let started = Instant::now();
-        let mut last = String::from("not asked yet");
+        let mut last = String::from("no request was sent");
         while started.elapsed() < limit {
             if let Ok(Some(status)) = self.child.try_wait() {
                 return Err(NotReady::Ended(status));
@@ -321,7 +321,7 @@ impl Server {
                 return Ok(());
             }
             if started.elapsed() > KILL_MAX {
-                return Err(io::Error::other(format!("process {} does not die", self.child.id())));
+                return Err(io::Error::other(format!("process {} did not exit after SIGKILL", self.child.id())));
             }
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -354,7 +354,7 @@ impl Server {
             let lines: Vec<&str> = log.lines().collect();
             lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
         };
-        self.read_log().map(shorten).unwrap_or_else(|error| format!("(its log cannot be read: {error})"))
+        self.read_log().map(shorten).unwrap_or_else(|error| format!("(cannot read the server log: {error})"))
     }
 
     fn read_log(&self) -> io::Result<String> {

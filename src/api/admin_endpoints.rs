@@ -49,14 +49,16 @@ pub struct AdminEndpoints {
 /// Why somebody does not see a page.
 struct HttpError(StatusCode, &'static str);
 
-const ROOT_ONLY: HttpError = HttpError(StatusCode::FORBIDDEN, "this is for root only: send his token\n");
+const ROOT_ONLY: HttpError =
+    HttpError(StatusCode::FORBIDDEN, "this endpoint requires the root role: send a root user's token\n");
 const USERS_ONLY: HttpError =
-    HttpError(StatusCode::FORBIDDEN, "names of keys are for users only: send the token of one who may read them\n");
+    HttpError(StatusCode::FORBIDDEN, "this endpoint shows key names: send the token of a user who may read them\n");
 const WEAK_LISTENER: HttpError = HttpError(
     StatusCode::FORBIDDEN,
     "this endpoint shows key names: give --listen-client-http-urls the scheme and host of --listen-client-urls\n",
 );
-const BUSY: HttpError = HttpError(StatusCode::SERVICE_UNAVAILABLE, "too many ask for this at once: try again\n");
+const BUSY: HttpError =
+    HttpError(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent requests for this endpoint: try again\n");
 
 impl AdminEndpoints {
     /// The pages of a member.

@@ -203,7 +203,7 @@ impl Probe for NodeProbe {
 
     fn serializable_read(&self) -> CheckFuture<'_> {
         if self.is_check_pending.load(Ordering::Acquire) {
-            let reason = "etcdserver: the data is being compared with the other members'".to_owned();
+            let reason = "etcdserver: initial corruption check is in progress".to_owned();
             return Box::pin(std::future::ready(Err(reason)));
         }
         let view = self.node.store().view();

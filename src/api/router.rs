@@ -101,14 +101,14 @@ fn invalid_content_type(request: &Request<Incoming>) -> Response<Body> {
         .header(header::CONTENT_TYPE, "application/grpc")
         .header("grpc-status", "3")
         .header("grpc-message", text);
-    response.body(Body::empty()).expect("what a header held fits into another")
+    response.body(Body::empty()).expect("built from a valid header value")
 }
 
 /// The answer with the time, which HTTP asks of whoever has a clock.
 fn with_date(response: ResponseFuture) -> ResponseFuture {
     Box::pin(response.map(|mut response| {
         let now = UNIX_EPOCH + Duration::from_millis(Clock::system().unix_millis());
-        let date = HeaderValue::try_from(httpdate::fmt_http_date(now)).expect("a date has letters, digits and colons");
+        let date = HeaderValue::try_from(httpdate::fmt_http_date(now)).expect("an HTTP date is a valid header value");
         response.headers_mut().insert(header::DATE, date);
         response
     }))

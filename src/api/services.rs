@@ -857,7 +857,7 @@ fn reflection() -> Box<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync> {
     let service = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(crate::proto::DESCRIPTORS)
         .build_v1()
-        .expect("they were encoded by prost");
+        .expect("the embedded descriptors are valid");
     Box::new(move |request| serve(&service, request, None))
 }
 

@@ -262,7 +262,7 @@ impl Catalog {
             if timelines.last().is_none_or(|(_, last)| last.name != name) {
                 timelines.push((start_millis, Timeline { name: name.to_owned(), cluster_id, ..Timeline::default() }));
             }
-            let (_, timeline) = timelines.last_mut().expect("there is one by now");
+            let (_, timeline) = timelines.last_mut().expect("a timeline was just pushed");
             timeline.bases.extend(base);
             timeline.segments.extend(segment);
         }
@@ -299,18 +299,20 @@ impl Catalog {
     /// # Errors
     /// Why it cannot, and what can be had instead.
     pub fn plan(&self, target: RestorePoint) -> Result<RestorePlan, String> {
-        let Some(newest) = self.timelines.last() else { return Err("there is no backup".to_owned()) };
+        let Some(newest) = self.timelines.last() else { return Err("no backup found".to_owned()) };
         if let Some(other) = self.timelines.iter().find(|timeline| timeline.cluster_id != newest.cluster_id) {
             return Err(format!(
-                "there are backups of several clusters: add the name of a timeline to --from, such as /{} or /{}",
+                "found backups of several clusters: append a timeline name to --from, such as /{} or /{}",
                 newest.name, other.name
             ));
         }
         let Some(timeline) = self.timelines.iter().rfind(|timeline| timeline.covers(target)) else {
-            return Err(format!("that is not in the backup, which has {}", self.describe_coverage()));
+            return Err(format!("the restore point is not in the backup, which has {}", self.describe_coverage()));
         };
         if timeline.is_ambiguous(target) {
-            return Err("clocks disagree on what was there by then: name a revision in place of a time".to_owned());
+            return Err(
+                "the time is ambiguous because the leaders' clocks disagreed: pass a revision instead".to_owned()
+            );
         }
         let is_before = |base: &&BaseBackup| match target {
             RestorePoint::Newest => true,
@@ -331,10 +333,10 @@ impl Catalog {
         let spans = self.timelines.iter().filter_map(|timeline| {
             let first = timeline.bases.first()?;
             let (from, to) = (timestamp::format(first.unix_millis), timestamp::format(timeline.end_unix_millis()));
-            Some(format!("revisions {} to {}, of {from} to {to}", first.revision, timeline.revision()))
+            Some(format!("revisions {} to {}, from {from} to {to}", first.revision, timeline.revision()))
         });
         let spans: Vec<String> = spans.collect();
-        if spans.is_empty() { "no whole state yet".to_owned() } else { spans.join("; ") }
+        if spans.is_empty() { "no base backup yet".to_owned() } else { spans.join("; ") }
     }
 
     /// When the oldest of a cluster's newest `count` states was; 0 if there are fewer. As many as belong to the time for which they
@@ -570,8 +572,8 @@ mod tests {
         };
         assert_eq!(oldest(20, &first), [Some(10_000), Some(10_000)]);
         assert_eq!(oldest(20, &copy), [Some(10_000), Some(10_000)]);
-        assert_eq!(oldest(8, &copy), [Some(7000), Some(10_000)], "its last state stays, however old it is");
-        assert_eq!(oldest(4, &copy), [None, Some(10_000)], "it had ended, and was replaced");
+        assert_eq!(oldest(8, &copy), [Some(7000), Some(10_000)], "the last base is retained at any age");
+        assert_eq!(oldest(4, &copy), [None, Some(10_000)], "the first timeline is superseded");
     }
 
     #[test]

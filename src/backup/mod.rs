@@ -84,7 +84,7 @@ pub fn open(from: &str, encryption: &Encryption) -> Result<(Arc<dyn BackupStore>
             "."
         });
         if !dir.is_dir() {
-            return Err(format!("there is no directory {}: --from takes what --backup-dir was", dir.display()));
+            return Err(format!("directory {} does not exist: set --from to the member's --backup-dir", dir.display()));
         }
         Arc::new(DirectoryStore::new(dir, DiskReserve::Off))
     };
@@ -148,17 +148,15 @@ pub fn write_snapshot_on(
 fn parse_at(text: &str) -> Result<RestorePoint, String> {
     let revision = text.parse().ok().filter(|revision| *revision > 0).map(RestorePoint::Revision);
     revision.or_else(|| timestamp::parse(text).map(RestorePoint::Time)).ok_or_else(|| {
-        format!("--at is a revision such as 1234, or a time such as 2026-12-19T01:07:33Z, not \"{text}\"")
+        format!("--at must be a revision such as 1234 or a time such as 2026-12-19T01:07:33Z, not \"{text}\"")
     })
 }
 
 impl fmt::Display for RestoredState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (revision, time) = (self.state.store().revision(), timestamp::format(self.unix_millis));
-        write!(f, "revision {revision}, as it was at {time}, from {}", self.base.name)?;
-        self.corruptions
-            .iter()
-            .try_for_each(|corruption| write!(f, "\nwarning: passed over, as it is damaged: {corruption}"))
+        write!(f, "revision {revision}, as of {time}, from {}", self.base.name)?;
+        self.corruptions.iter().try_for_each(|corruption| write!(f, "\nwarning: skipped a corrupt file: {corruption}"))
     }
 }
 
@@ -201,7 +199,7 @@ impl BackupStatus {
         }
         let age_max_millis = u64::try_from(self.interval.as_millis()).unwrap_or(u64::MAX).saturating_mul(INTERVALS_MAX);
         let last = state.base_unix_millis.filter(|last| now_unix_millis.abs_diff(*last) > age_max_millis)?;
-        Some(format!("the last good one is of {}", timestamp::format(last)))
+        Some(format!("the last successful backup was at {}", timestamp::format(last)))
     }
 
     /// How old the last good one is, or what is wrong.
@@ -213,9 +211,11 @@ impl BackupStatus {
             return Err(problem);
         }
         match self.state.lock().base_unix_millis {
-            Some(last) => Ok(format!("the last good one is {} s old", now_unix_millis.saturating_sub(last) / 1000)),
-            None if is_leader => Err("there is no good one yet".to_owned()),
-            None => Ok("the leader keeps them".to_owned()),
+            Some(last) => {
+                Ok(format!("the last successful backup is {} s old", now_unix_millis.saturating_sub(last) / 1000))
+            }
+            None if is_leader => Err("no successful backup yet".to_owned()),
+            None => Ok("backups run on the leader".to_owned()),
         }
     }
 }
@@ -270,12 +270,12 @@ mod tests {
     #[test]
     fn status_reports_failed_and_overdue_backups() {
         let status = BackupStatus::new(Duration::from_secs(10));
-        assert_eq!(status.problem(u64::MAX), None, "it does not lead");
+        assert_eq!(status.problem(u64::MAX), None, "a follower reports no problem");
         status.set_base(Some(1_000));
         assert_eq!(status.problem(21_000), None);
         let old = status.problem(21_001).unwrap();
-        assert_eq!(old, "the last good one is of 1970-01-01T00:00:01.000Z");
-        assert_eq!(status.report(true, 21_000).as_deref(), Ok("the last good one is 20 s old"));
+        assert_eq!(old, "the last successful backup was at 1970-01-01T00:00:01.000Z");
+        assert_eq!(status.report(true, 21_000).as_deref(), Ok("the last successful backup is 20 s old"));
         assert_eq!(status.report(true, 21_001), Err(old));
         status.set_error(Some("disk full".to_owned()));
         assert_eq!(status.problem(1_000).as_deref(), Some("disk full"));

@@ -52,7 +52,7 @@ pub fn restore_to(store: &dyn BackupStore, catalog: &Catalog, target: RestorePoi
             Err(error) => corruptions.push(format!("{}: {error}", base.name)),
         }
     }
-    Err(replay_error.unwrap_or_else(|| format!("no state is whole from which to begin: {}", corruptions.join("; "))))
+    Err(replay_error.unwrap_or_else(|| format!("no intact base backup to restore from: {}", corruptions.join("; "))))
 }
 
 /// What [`compare`] found to be the same.
@@ -81,13 +81,13 @@ pub fn compare(store: &dyn BackupStore, catalog: &Catalog) -> Result<Option<Comp
     let (replayed_hash, stored_hash) = (hash(&replayed.state)?, hash(&stored)?);
     if replayed_hash != stored_hash {
         return Err(format!(
-            "{} leads to {replayed_hash:?}, but {} holds {stored_hash:?}",
+            "replay from {} yields {replayed_hash:?}, but {} holds {stored_hash:?}",
             replayed.base.name, to.name
         ));
     }
     if replayed.state.store().meta() != stored.store().meta() {
         return Err(format!(
-            "{} does not lead to the leases, alarms, users and roles in {}",
+            "replay from {} does not yield the leases, alarms, users and roles in {}",
             replayed.base.name, to.name
         ));
     }
@@ -98,7 +98,11 @@ fn open_base(store: &dyn BackupStore, base: &BaseBackup) -> io::Result<ReplaySta
     let file = store.fetch(&base.name)?;
     let state = ReplayState::open(&*store.disk(), &file.path)?;
     if (state.index(), state.store().revision()) != (base.index, base.revision) {
-        let reason = format!("it holds revision {}, entry {}", state.store().revision(), state.index());
+        let reason = format!(
+            "contents do not match the name: found revision {}, entry {}",
+            state.store().revision(),
+            state.index()
+        );
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     Ok(state)
@@ -131,8 +135,8 @@ impl RestoredState {
         let has_unapplied = segments.iter().any(|segment| segment.last > self.state.index());
         match target {
             _ if reached_target => Ok(()),
-            _ if has_unapplied => Err(self.describe_early_end("what follows is damaged")),
-            RestorePoint::Revision(_) | RestorePoint::Entry(_) => Err(self.describe_early_end("nothing follows")),
+            _ if has_unapplied => Err(self.describe_early_end("the next segment is corrupt")),
+            RestorePoint::Revision(_) | RestorePoint::Entry(_) => Err(self.describe_early_end("the backup ends there")),
             RestorePoint::Newest | RestorePoint::Time(_) => Ok(()),
         }
     }
@@ -149,7 +153,8 @@ impl RestoredState {
         let revision = self.state.store().revision();
         let corruptions: String = self.corruptions.iter().map(|corruptions| format!(" ({corruptions})")).collect();
         format!(
-            "{} leads only to revision {revision}, of {}: {reason}{corruptions}; --at {revision} gives that",
+            "replay from {} stops at revision {revision} ({}): {reason}{corruptions}; use --at {revision} to \
+             restore that revision",
             self.base.name,
             timestamp::format(self.unix_millis)
         )
@@ -187,7 +192,8 @@ impl RestoredState {
                     let replayed_revision = self.state.store().revision();
                     if revision != 0 && replayed_revision != revision {
                         return Err(format!(
-                            "entry {index} leads to revision {replayed_revision}, on the member it was {revision}"
+                            "replaying entry {index} yields revision {replayed_revision}, but the member recorded \
+                             revision {revision}"
                         ));
                     }
                     self.unix_millis = self.unix_millis.max(unix_millis.min(end_millis));

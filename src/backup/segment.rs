@@ -59,7 +59,7 @@ pub fn encode(records: &[Record]) -> Vec<u8> {
 fn put_record(out: &mut Vec<u8>, [kind, tag]: [u8; 2], index: u64, term: u64, payload: &[u8]) {
     let start = out.len();
     out.put_u32_le(0);
-    out.put_u32_le(u32::try_from(payload.len()).expect("an entry of the log is smaller"));
+    out.put_u32_le(u32::try_from(payload.len()).expect("a log entry is smaller than 4 GiB"));
     out.put_slice(&[kind, tag, 0, 0]);
     out.put_u64_le(index);
     out.put_u64_le(term);
@@ -75,26 +75,26 @@ fn put_record(out: &mut Vec<u8>, [kind, tag]: [u8; 2], index: u64, term: u64, pa
 pub fn decode(bytes: impl Into<Bytes>) -> Result<Vec<Record>, String> {
     let mut rest: Bytes = bytes.into();
     if rest.len() < HEADER_BYTES || rest[..8] != MAGIC[..] {
-        return Err("it is no segment of a backup".to_owned());
+        return Err("not a backup segment".to_owned());
     }
     rest.advance(8);
     let format = rest.get_u32_le();
     if format != FORMAT {
-        return Err(format!("it has format {format}, this version reads {FORMAT}: use a newer kelson"));
+        return Err(format!("segment has format {format}, but this version reads format {FORMAT}: use a newer kelson"));
     }
     let mut records = Vec::new();
     loop {
         let number = records.len() + 1;
         if rest.len() < RECORD_HEADER_BYTES {
-            return Err(format!("it is cut off in record {number}"));
+            return Err(format!("segment is truncated in record {number}"));
         }
         let (crc, length) = ((&rest[..]).get_u32_le(), (&rest[4..]).get_u32_le() as usize);
         if rest.len() - RECORD_HEADER_BYTES < length {
-            return Err(format!("it is cut off in record {number}, or that is damaged"));
+            return Err(format!("record {number} is truncated or has a corrupt length"));
         }
         let mut record = rest.split_to(RECORD_HEADER_BYTES + length);
         if crc32c::crc32c(&record[4..]) != crc {
-            return Err(format!("the checksum of record {number} does not match"));
+            return Err(format!("checksum mismatch in record {number}"));
         }
         record.advance(8);
         let (kind, tag) = (record.get_u8(), record.get_u8());
@@ -106,7 +106,7 @@ pub fn decode(bytes: impl Into<Bytes>) -> Result<Vec<Record>, String> {
                 Record::TimeMark(TimeMark { unix_millis: record.get_u64_le(), revision: record.get_i64_le(), index })
             }
             KIND_END if index == records.len() as u64 && rest.is_empty() => return Ok(records),
-            _ => return Err(format!("no sense can be made of record {number}")),
+            _ => return Err(format!("record {number} is malformed")),
         });
     }
 }
@@ -135,13 +135,13 @@ mod tests {
     fn every_truncation_and_bit_flip_is_detected() {
         let encoded = encode(&records());
         for end in 0..encoded.len() {
-            assert!(decode(encoded[..end].to_vec()).is_err(), "cut at {end}");
+            assert!(decode(encoded[..end].to_vec()).is_err(), "truncated at {end}");
         }
         for bit in 0..encoded.len() * 8 {
             let mut flipped = encoded.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             assert!(decode(flipped).is_err(), "bit {bit}");
         }
-        assert!(decode([encoded, vec![0]].concat()).is_err(), "something behind the end");
+        assert!(decode([encoded, vec![0]].concat()).is_err(), "trailing byte");
     }
 }

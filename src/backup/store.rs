@@ -18,7 +18,7 @@ const PARTIAL_SUFFIX: &str = ".part";
 pub(super) const FILE_OVERHEAD_BYTES: u64 = 1 << 20;
 
 /// What is wrong with a place that cannot be trusted.
-pub(super) const READ_BACK_MISMATCH: &str = "what was written is not what is read";
+pub(super) const READ_BACK_MISMATCH: &str = "the data read back differs from the data written";
 
 /// An object.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -285,7 +285,7 @@ impl BackupStore for DirectoryStore {
 fn remove_partial(path: &Path) {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(path = %path.display(), %error, "an unfinished backup stays");
+            tracing::warn!(path = %path.display(), %error, "backup: failed to remove a partial file");
         }
         Ok(()) | Err(_) => {}
     }

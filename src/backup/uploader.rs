@@ -215,14 +215,14 @@ impl Uploader {
 
     fn on_segment_success(&mut self) {
         if self.segment_backoff.record_success() {
-            tracing::info!("backup: entries are kept again");
+            tracing::info!("backup: log uploads have recovered");
         }
     }
 
     fn on_segment_failure(&mut self, error: &io::Error) {
         let now = self.now();
         if self.segment_backoff.record_failure(now) {
-            tracing::warn!(%error, "backup: entries cannot be kept now; it is tried again");
+            tracing::warn!(%error, "backup: failed to upload log entries; retrying");
         }
         self.context.node.meter().metrics.backup.failures.inc();
         self.status.set_error(Some(error.to_string()));
@@ -235,7 +235,7 @@ impl Uploader {
             match base.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
                 Ok(base) => {
                     if self.base_backoff.record_success() {
-                        tracing::info!("backup: the state is kept again");
+                        tracing::info!("backup: base backups have recovered");
                     }
                     tracing::info!(name = base.name, bytes = base.bytes, revision = base.revision, "backup written");
                     if let Some(progress) = &mut self.progress
@@ -247,7 +247,7 @@ impl Uploader {
                 Err(error) => {
                     let now = self.now();
                     if self.base_backoff.record_failure(now) {
-                        tracing::warn!(%error, "backup: the state cannot be kept now; it is tried again");
+                        tracing::warn!(%error, "backup: failed to write a base backup; retrying");
                     }
                     self.context.node.meter().metrics.backup.failures.inc();
                     self.status.set_error(Some(error.to_string()));
@@ -339,13 +339,17 @@ impl UploadContext {
                     }
                     Ok(false) => break,
                     Err(reason) => {
-                        tracing::warn!(name = last.name, reason, "backup: a segment cannot be read, and is kept anew")
+                        tracing::warn!(
+                            name = last.name,
+                            reason,
+                            "backup: unreadable segment; uploading its entries again"
+                        )
                     }
                 }
             }
         }
         let timeline = catalog.next_timeline_name(cluster_id, now.unix_millis);
-        tracing::info!(timeline, revision = now.revision, "backup: a new timeline begins");
+        tracing::info!(timeline, revision = now.revision, "backup: starting a new timeline");
         // With the last entry that has commands, by which the timeline is known again.
         let next_index = now.index.max(self.node.wal().first_index());
         Ok(Some(Progress {
@@ -381,7 +385,7 @@ impl UploadContext {
             && !self.store.exists(&base.name)?
         {
             // Somebody has emptied the place, or it is a disk that was mounted only now.
-            tracing::warn!(name = base.name, "backup: the last state is not there any more, and is kept anew");
+            tracing::warn!(name = base.name, "backup: the latest base backup is missing; writing a new one");
             progress.base = None;
         }
         let last = marks.last().map_or(0, |mark| mark.index);
@@ -392,7 +396,7 @@ impl UploadContext {
                     tracing::warn!(
                         from = progress.next_index,
                         to = first - 1,
-                        "backup: entries are gone that were not kept; the state is kept anew"
+                        "backup: log entries were purged before they were uploaded; writing a new base backup"
                     );
                     self.node.meter().metrics.backup.gaps.inc();
                     (progress.next_index, progress.contiguous_from, progress.base) = (first, first, None);
@@ -447,7 +451,7 @@ impl UploadContext {
         let name = BaseBackup::name(timeline, unix_millis, revision, index);
         self.store.commit(&name, file)?;
         if let Err(error) = self.remove_expired(timeline) {
-            tracing::warn!(%error, "backup: what is not needed any more stays; it is tried again after the next one");
+            tracing::warn!(%error, "backup: failed to remove expired objects; retrying after the next base backup");
         }
         Ok(BaseBackup { name, bytes, index, revision, unix_millis })
     }
@@ -510,7 +514,7 @@ mod tests {
         ];
         assert_eq!(records, expected);
         let (_, newest) = interleave_marks(vec![entry(3)], &marks, 20);
-        assert_eq!(newest, mark(3, 20, 400), "nobody has looked since");
+        assert_eq!(newest, mark(3, 20, 400), "no mark within the segment");
     }
 
     /// What had failed was removed, late, after it had been written anew under the same name.

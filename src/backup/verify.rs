@@ -67,19 +67,19 @@ fn check_segment(store: &dyn BackupStore, expected: &Segment) -> Result<(), Stri
     for record in records {
         if let Record::Entry(entry) = record {
             if entry.index != next {
-                return Err(format!("entry {} stands where {next} should", entry.index));
+                return Err(format!("found entry {}, expected entry {next}", entry.index));
             }
             next += 1;
         }
     }
-    if next == expected.last + 1 { Ok(()) } else { Err(format!("it ends before entry {next}")) }
+    if next == expected.last + 1 { Ok(()) } else { Err(format!("segment ends before entry {next}")) }
 }
 
 /// What lies between the first state and the last entry, and is not there.
 fn find_gaps(timeline: &Timeline) -> Vec<String> {
     let mut gaps = Vec::new();
     let Some(mut reached) = timeline.bases.first().map(|base| base.index) else {
-        return vec![format!("{}: there is no state from which to begin", timeline.name)];
+        return vec![format!("{}: no base backup to restore from", timeline.name)];
     };
     for segment in &timeline.segments {
         if segment.first > reached + 1 {
@@ -108,9 +108,9 @@ mod tests {
         let report = verify(&store, &catalog);
         assert_eq!((report.objects, report.findings.len()), (1, 2), "{report:?}");
         assert!(report.findings[0].starts_with(&name(3)), "{report:?}");
-        assert!(report.findings[1].contains("no state"), "{report:?}");
+        assert!(report.findings[1].contains("no base backup"), "{report:?}");
         store.remove(&name(3)).unwrap();
-        assert_eq!(verify(&store, &catalog).objects, 3, "a place that is away is no place without damage");
+        assert_eq!(verify(&store, &catalog).objects, 3, "an unavailable store must not pass");
     }
 
     #[test]
@@ -121,6 +121,6 @@ mod tests {
         let mut timeline = Timeline { name: "t".to_owned(), cluster_id: 1, bases: vec![base], segments };
         assert_eq!(find_gaps(&timeline), ["t: entries 9 to 9 are missing"]);
         timeline.bases.clear();
-        assert!(find_gaps(&timeline)[0].contains("no state"));
+        assert!(find_gaps(&timeline)[0].contains("no base backup"));
     }
 }

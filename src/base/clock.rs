@@ -28,7 +28,7 @@ struct SimulatedTime {
 
 impl Clock {
     /// The machine's clock.
-    #[expect(clippy::disallowed_methods, reason = "this is the module that may")]
+    #[expect(clippy::disallowed_methods, reason = "only this module may read the system time")]
     pub fn system() -> Self {
         Self(Arc::new(Inner {
             started: Instant::now(),
@@ -51,13 +51,13 @@ impl Clock {
     /// When the clock is the machine's.
     #[cfg(feature = "simulation")]
     pub fn set(&self, now: Duration, unix_millis: u64) {
-        let simulated = self.0.simulated.as_ref().expect("only a simulated clock is set");
+        let simulated = self.0.simulated.as_ref().expect("only a simulated clock can be set");
         simulated.nanos.store(now.as_nanos() as u64, Ordering::Relaxed);
         simulated.unix_millis.store(unix_millis, Ordering::Relaxed);
     }
 
     /// Time since this clock was made. Never goes back, unless a test skews it.
-    #[expect(clippy::disallowed_methods, reason = "this is the module that may")]
+    #[expect(clippy::disallowed_methods, reason = "only this module may read the system time")]
     pub fn now(&self) -> Duration {
         #[cfg(feature = "simulation")]
         if let Some(simulated) = &self.0.simulated {
@@ -85,7 +85,7 @@ impl Clock {
     }
 
     /// Wall clock at its full resolution: the time since 1970.
-    #[expect(clippy::disallowed_methods, reason = "this is the module that may")]
+    #[expect(clippy::disallowed_methods, reason = "only this module may read the system time")]
     pub fn unix_time(&self) -> Duration {
         #[cfg(feature = "simulation")]
         if let Some(simulated) = &self.0.simulated {

@@ -48,7 +48,7 @@ pub const AUDIT: MemoryBudget = MemoryBudget::new(32, 4 * MIB, 64 * MIB);
 
 impl MemoryBudget {
     const fn new(divisor: u64, bytes_min: u64, bytes_max: u64) -> Self {
-        assert!(bytes_min <= bytes_max, "a share has its least before its most");
+        assert!(bytes_min <= bytes_max, "a budget's minimum must not exceed its maximum");
         Self { divisor, bytes_min, bytes_max }
     }
 

@@ -235,7 +235,7 @@ pub fn trim(files_max: usize) {
 }
 
 /// Whether bytes can be read without waiting for a disk; not, where the system does not tell.
-#[expect(unsafe_code, reason = "only the system knows, and there is no safe way to ask it")]
+#[expect(unsafe_code, reason = "mincore has no safe wrapper")]
 pub fn is_resident(bytes: &[u8]) -> bool {
     if cfg!(feature = "simulation") {
         // Its files are on the heap, and the way for what is far would never be taken.
@@ -254,7 +254,7 @@ pub fn is_resident(bytes: &[u8]) -> bool {
 }
 
 /// Lets the system begin to read bytes of a mapped file that are not here, and does not wait for it.
-#[expect(unsafe_code, reason = "the only way to have several places read at once by one thread")]
+#[expect(unsafe_code, reason = "madvise is the only way for one thread to read several ranges concurrently")]
 pub fn prefetch(bytes: &[u8]) {
     let (start, len) = page_span(bytes);
     for offset in (0..len).step_by(PREFETCH_CHUNK_BYTES) {
@@ -270,7 +270,7 @@ pub fn prefetch(bytes: &[u8]) {
 }
 
 /// Gives back the memory of the whole pages in a buffer whose bytes nobody needs. They are zero afterwards, or as they were.
-#[expect(unsafe_code, reason = "memory is taken away")]
+#[expect(unsafe_code, reason = "MADV_DONTNEED discards memory contents")]
 pub fn discard(buffer: &mut [MaybeUninit<u8>]) {
     let padding = buffer.as_ptr().addr().next_multiple_of(page_size()) - buffer.as_ptr().addr();
     let Some(pages) = buffer.get_mut(padding..) else { return };

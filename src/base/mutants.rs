@@ -231,7 +231,7 @@ pub fn warning() -> Option<String> {
     cfg!(feature = "mutants").then(|| {
         let names: Vec<_> = Mutant::ALL.iter().filter(|mutant| planted(**mutant)).map(|mutant| mutant.name()).collect();
         let planted = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        format!("BUILT WITH BUGS TO PLANT, for tests only; planted: {planted}")
+        format!("BUILT WITH DELIBERATE BUGS, for tests only; planted: {planted}")
     })
 }
 

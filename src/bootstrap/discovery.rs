@@ -39,7 +39,7 @@ pub async fn discover_members(config: &mut Config) -> Result<(), Error> {
         if config.discovery.srv.is_empty() { discover_by_service(config).await } else { discover_by_srv(config).await };
     let members = discovered.map_err(Error::Discovery)?;
     if !members.contains_key(&config.name) {
-        let reason = format!("cannot find local etcd member {:?} in what was found", config.name);
+        let reason = format!("cannot find local etcd member {:?} among the discovered members", config.name);
         return Err(Error::Discovery(reason));
     }
     let text = members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
@@ -142,7 +142,10 @@ async fn discover_by_service(config: &mut Config) -> Result<Members, String> {
 fn parse_registrations<'a>(values: impl Iterator<Item = &'a str>) -> Result<Members, String> {
     let mut members = Members::new();
     for part in values.flat_map(|value| value.split(',')) {
-        let (name, url) = part.trim().split_once('=').ok_or_else(|| format!("discovery: no member: {part:?}"))?;
+        let (name, url) = part
+            .trim()
+            .split_once('=')
+            .ok_or_else(|| format!("discovery: invalid member {part:?}, expected name=URL"))?;
         members.entry(name.to_owned()).or_default().push(Url::parse(url)?);
     }
     Ok(members)
@@ -234,8 +237,8 @@ impl DiscoveryClient {
                 };
                 match tokio::time::timeout(self.request_timeout, attempt).await {
                     Ok(Ok(response)) => return response,
-                    Ok(Err(status)) => tracing::warn!(error = status.message(), "the discovery service refuses"),
-                    Err(_) => tracing::warn!(after = ?self.request_timeout, "the discovery service does not answer"),
+                    Ok(Err(status)) => tracing::warn!(error = status.message(), "discovery request failed"),
+                    Err(_) => tracing::warn!(after = ?self.request_timeout, "discovery request timed out"),
                 }
             }
             tracing::warn!(backoff = ?delay, "retry connecting to discovery service");
@@ -249,7 +252,7 @@ impl DiscoveryClient {
         let response =
             AuthClient::new(channel.clone()).authenticate(pb::AuthenticateRequest { name, password }).await?;
         let token = response.into_inner().token.parse();
-        token.map(Some).map_err(|_| Status::internal("a token that is no text"))
+        token.map(Some).map_err(|_| Status::internal("the auth token is not valid ASCII"))
     }
 }
 
@@ -279,6 +282,6 @@ mod tests {
             parse_registrations(["a=http://10.0.0.1:1,a=http://10.0.0.2:1", "b=http://10.0.0.3:1"].into_iter())
                 .unwrap();
         assert_eq!((members["a"].len(), members["b"].len()), (2, 1));
-        assert!(parse_registrations(["nobody"].into_iter()).is_err());
+        assert!(parse_registrations(["no-url"].into_iter()).is_err());
     }
 }

@@ -30,9 +30,9 @@ pub async fn apply_if_requested(
         data_dir.set_forced_new_cluster(false)?;
         return Ok(Some(storage));
     }
-    let warn_ignored = |reason: &str| tracing::warn!("--force-new-cluster changes nothing: {reason}");
+    let warn_ignored = |reason: &str| tracing::warn!("--force-new-cluster has no effect: {reason}");
     if data_dir.was_forced_new_cluster()? {
-        warn_ignored("it has had its effect, and has none again until a start without it");
+        warn_ignored("it was already applied; start once without the flag before using it again");
         return Ok(Some(storage));
     }
     if storage.applied_state.log_id.is_none() && storage.recovered.last.is_none() {
@@ -40,7 +40,7 @@ pub async fn apply_if_requested(
         return Ok(Some(storage));
     }
     let Some((own_id, cluster_id)) = identity::load_ids(data_dir)? else {
-        warn_ignored("the member is the only one of its cluster already");
+        warn_ignored("this is already a single-member cluster");
         return Ok(Some(storage));
     };
     let replayed = crate::base::blocking::spawn(move || {
@@ -77,9 +77,9 @@ async fn ensure_no_peer_is_running(
         return Ok(());
     };
     Err(Error::Recovery(format!(
-        "--force-new-cluster is for the last member, and member {id:x} runs at {}. If that one was started with the flag, it is the \
-         cluster now: add this one to it anew (etcdctl member add) and start it without data. Else stop it first, and do not start \
-         it again",
+        "cannot apply --force-new-cluster: member {id:x} is running at {}. If that member was started with the \
+         flag, it is the new cluster: add this member to it (etcdctl member add) and start with an empty data \
+         directory. Otherwise stop that member first, and do not restart it",
         info.peer_urls.join(",")
     )))
 }
@@ -93,10 +93,7 @@ fn remove_other_members(
 ) -> Result<(), Error> {
     let member_id = format!("{own_id:x}");
     if others.is_empty() {
-        tracing::warn!(
-            member_id,
-            "--force-new-cluster changes nothing: the member is the only one of its cluster already"
-        );
+        tracing::warn!(member_id, "--force-new-cluster has no effect: this is already a single-member cluster");
     } else {
         let peer_urls = identity::url_strings(&config.initial_advertise_peer_urls);
         let MemberStorage { wal, recovered, store, applied_state, snapshots, .. } = storage;
@@ -113,7 +110,7 @@ fn remove_other_members(
         tracing::warn!(
             member_id,
             removed,
-            "--force-new-cluster: the member is the only one of its cluster now; leave the flag out next time"
+            "--force-new-cluster: this is now a single-member cluster; remove the flag before the next start"
         );
     }
     match &storage.data_dir {

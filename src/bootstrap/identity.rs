@@ -91,8 +91,8 @@ pub async fn resolve(
         [only_id] => Identity::new(only_id, ids::cluster_id(&[only_id])),
         [_, _, ..] => {
             return Err(Error::Recovery(format!(
-                "the data is of a cluster of {} members and does not say which of them this is: restore this member \
-                 from a backup, or remove it from the cluster and add it anew",
+                "the data belongs to a cluster of {} members but has no member ID; restore this member from a \
+                 backup, or remove it from the cluster and add it again",
                 members.len()
             )));
         }
@@ -142,9 +142,9 @@ async fn bootstrap_new(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
         let is_known = |member: &pb::Member| member.id == identity.member_id && !member.name.is_empty();
         if response.cluster_id == identity.cluster_id && response.members.iter().any(is_known) {
             return Err(Error::Recovery(format!(
-                "member {:x} has already been bootstrapped: its cluster runs, but its data is not here. Check \
-                 --data-dir; if the data is lost, remove the member from the cluster (etcdctl member remove {:x}), add \
-                 it anew and start it with --initial-cluster-state=existing",
+                "member {:x} has already been bootstrapped: its cluster is running, but its data is missing. \
+                 Check --data-dir. If the data is lost, remove the member (etcdctl member remove {:x}), add it \
+                 again and start it with --initial-cluster-state=existing",
                 identity.member_id, identity.member_id
             )));
         }
@@ -173,19 +173,19 @@ async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
         for urls in other_peer_urls(config) {
             match fetch_members(dial.clone(), url_strings(urls), true, deadline).await {
                 Ok(response) if !response.confirmed => {
-                    reason = format!("{}: no leader confirms who the members are", url_strings(urls).join(","));
+                    reason = format!("{}: no leader confirmed the member list", url_strings(urls).join(","));
                 }
                 Ok(response) => match find(&response) {
                     JoinStatus::Added(id) => return Ok(Identity::new(id, response.cluster_id)),
                     JoinStatus::Started(id) => {
                         reason = format!(
-                            "member {id:x} has these peer URLs and has run before: if its data is lost, remove it from \
-                             the cluster (etcdctl member remove {id:x}) and add it anew"
+                            "member {id:x} has these peer URLs and has run before; if its data is lost, remove it \
+                             (etcdctl member remove {id:x}) and add it again"
                         );
                     }
                     JoinStatus::NotListed => {
                         reason = format!(
-                            "the cluster {:x} has no member with the peer URLs {}",
+                            "cluster {:x} has no member with the peer URLs {}",
                             response.cluster_id,
                             own_urls.iter().map(String::as_str).collect::<Vec<_>>().join(",")
                         );
@@ -197,10 +197,10 @@ async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
         tracing::info!(reason, "cannot join yet");
     }
     Err(Error::Recovery(format!(
-        "there is no data here, and --initial-cluster-state=existing cannot join: {reason}. Check --data-dir; to join, \
-         add this member first (etcdctl member add) with the URLs of --initial-advertise-peer-urls, and name it and the \
-         members that run with --initial-cluster; to have a backup back, `kelson snapshot restore`; for an empty cluster, \
-         --initial-cluster-state=new"
+        "the member has no data, and --initial-cluster-state=existing cannot join: {reason}. Check --data-dir. To \
+         join a cluster, first add this member (etcdctl member add) with its --initial-advertise-peer-urls, and \
+         list it and the running members in --initial-cluster. To restore a backup, run `kelson snapshot restore`. \
+         To create an empty cluster, use --initial-cluster-state=new"
     )))
 }
 
@@ -258,7 +258,7 @@ mod tests {
             let members = vec![member(1, "m0", "http://10.0.0.1:2380"), member(id, name, "http://10.0.0.4:2380")];
             MembersResponse { members, ..MembersResponse::default() }
         };
-        assert_eq!(join_status(&list(0xbec2, "m3"), &own_urls), JoinStatus::Started(0xbec2), "an old list");
+        assert_eq!(join_status(&list(0xbec2, "m3"), &own_urls), JoinStatus::Started(0xbec2), "stale member list");
         assert_eq!(join_status(&list(0x90d3, ""), &own_urls), JoinStatus::Added(0x90d3));
         assert_eq!(join_status(&list(0x90d3, ""), &["http://10.0.0.9:2380".to_owned()].into()), JoinStatus::NotListed);
     }

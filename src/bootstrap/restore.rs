@@ -70,21 +70,21 @@ pub struct Restored {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file cannot be read, or is not as it was written.
-    #[error("{0}; nothing was restored: take another snapshot, or another copy of this one")]
+    #[error("{0}; nothing was restored: take another snapshot, or use another copy of this one")]
     File(#[from] etcd_snapshot::Error),
     /// There is no such file.
-    #[error("there is no file {}", .0.display())]
+    #[error("file {} does not exist", .0.display())]
     NoFile(PathBuf),
     /// There is no hash to check.
     #[error(
-        "{} has no hash behind it, so it was cut short, or is a copy of an etcd member's db file: for a copy of \
-         member/snap/db, made while etcd was stopped, add --skip-hash-check; else take another snapshot",
+        "{} has no trailing hash, so it is truncated or a copy of an etcd member's db file. For a copy of \
+         member/snap/db made while etcd was stopped, add --skip-hash-check; otherwise take another snapshot",
         .0.display()
     )]
     NoHash(PathBuf),
     /// Its owner writes to it.
     #[error(
-        "{} is the database of an etcd that runs, and changes while it is read: stop that first, or take a snapshot of it with \
+        "{} is in use by a running etcd and may change while it is read; stop etcd first, or take a snapshot with \
          `etcdctl snapshot save`",
         .0.display()
     )]
@@ -98,7 +98,7 @@ pub enum Error {
         reason: String,
     },
     /// The revision cannot be raised so far.
-    #[error("--bump-revision {bump} leads from revision {revision} beyond the largest there is: give a smaller number")]
+    #[error("--bump-revision {bump} added to revision {revision} exceeds the maximum revision; use a smaller number")]
     Bump {
         /// As asked for.
         bump: u64,
@@ -106,7 +106,7 @@ pub enum Error {
         revision: i64,
     },
     /// There is something already.
-    #[error("{} is not empty: choose a new {flag}, or move away what is there", .dir.display())]
+    #[error("{} is not empty: choose a new {flag}, or move its contents elsewhere", .dir.display())]
     NotEmpty {
         /// Which flag named it.
         flag: &'static str,
@@ -120,7 +120,7 @@ pub enum Error {
     #[error(transparent)]
     DataDir(#[from] data_dir::Error),
     /// Making it failed midway.
-    #[error("{} could not be filled ({reason}): remove it before you try again", .dir.display())]
+    #[error("cannot finish writing {} ({reason}): remove it before you try again", .dir.display())]
     Incomplete {
         /// The directory.
         dir: PathBuf,
@@ -167,7 +167,7 @@ pub fn check(config: &Config) -> Result<(), Error> {
 /// The directory to be made.
 fn check_target_on<'a>(disk: &dyn Disk, config: &'a Config) -> Result<&'a PathBuf, Error> {
     let Some(data_dir) = &config.data_dir else {
-        return Err(Error::Config("a member in memory has no directory to restore into".to_owned()));
+        return Err(Error::Config("an in-memory member has no directory to restore into".to_owned()));
     };
     data_dir::check_paths(data_dir, config.wal_dir.as_deref())?;
     ensure_vacant(disk, "--data-dir", data_dir)?;
@@ -334,8 +334,7 @@ impl SnapshotHeader {
             downgrade: None,
         };
         if file_meta.term.max(file_meta.consistent_index) > INDEX_MAX {
-            let reason =
-                format!("entry {} of term {}, which no log comes to", file_meta.consistent_index, file_meta.term);
+            let reason = format!("entry {} of term {} is out of range", file_meta.consistent_index, file_meta.term);
             return Err(Error::Records { file: source.file.clone(), reason });
         }
         // Entry and term go on from those of the file: whoever watches them sees no step back.
@@ -371,7 +370,7 @@ fn build_store(
 fn last_revision(file: &SnapshotReader, path: &Path) -> Result<i64, Error> {
     let Some(key) = file.last_key(Bucket::Key)? else { return Ok(0) };
     let revision = RevisionKey::decode(&key).ok_or_else(|| {
-        let reason = format!("{} is no revision", key.escape_ascii());
+        let reason = format!("{} is not a valid revision", key.escape_ascii());
         Error::Records { file: path.to_owned(), reason }
     })?;
     Ok(revision.main)
@@ -417,7 +416,7 @@ pub(crate) fn write_wal_and_snapshot(
 ) -> Result<(), String> {
     let to_message = |error: &dyn std::fmt::Display| error.to_string();
     let (wal, _) = open_wal(dir, disk.clone()).map_err(|error| to_message(&error))?;
-    let applied = content.applied_state().log_id.ok_or("the state ends with no entry")?;
+    let applied = content.applied_state().log_id.ok_or("the state has no applied entry")?;
     log_store::start_log_after(&wal, member_id, applied, suffix.term).map_err(|error: io::Error| to_message(&error))?;
     log_store::append(&wal, suffix.entries).map_err(|error: io::Error| to_message(&error))?;
     // The log's thread ends before the directory is said to be whole.
@@ -517,11 +516,11 @@ mod tests {
                 let is_complete = opened.as_ref().is_ok_and(|dir| !dir.is_new());
                 assert!(
                     !exists || is_complete || opened.is_err(),
-                    "after {steps} steps, {kept_fraction} of the rest kept"
+                    "after {steps} steps, keeping {kept_fraction} of the unsynced data"
                 );
                 if let Some(dir) = opened.as_ref().ok().filter(|_| is_complete) {
                     let snapshots = Snapshots::open(Arc::new(disk.clone()), dir.snapshot_dir()).unwrap();
-                    assert!(snapshots.newest_applied_state().unwrap().is_some(), "it is whole, and empty");
+                    assert!(snapshots.newest_applied_state().unwrap().is_some(), "marked complete without a snapshot");
                 }
                 if result.is_ok() {
                     assert!(steps > 20 && is_complete);

@@ -49,7 +49,7 @@ pub async fn resync_state(
         let fetched = try_peers(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
         let (from, ()) = fetched
             .map_err(|cause| Error::Recovery(format!("{reason}; no other member has sent its state ({cause})")))?;
-        tracing::warn!(from, reason, "the state was damaged and is another member's now");
+        tracing::warn!(from, reason, "replaced the corrupt state with a snapshot from a peer");
         Ok(())
     };
     resync_responder::serve_during(config, transports, &fetcher, fetching).await
@@ -85,9 +85,7 @@ pub async fn resync_all(
 }
 
 fn no_quorum_error(reason: &str, cause: &str) -> Error {
-    Error::Recovery(format!(
-        "{reason}. --resync-from-peers needs more than half of the members of the cluster without this one: {cause}"
-    ))
+    Error::Recovery(format!("{reason}. --resync-from-peers needs a quorum without this member: {cause}"))
 }
 
 /// Puts what the others have in the place of log and state.
@@ -106,7 +104,7 @@ async fn replace_all(
     let fetched = try_peers(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
     let (from, ()) = fetched.map_err(to_error)?;
     let fetched = snapshots.finished().and_then(|snapshot| snapshot.meta.last_log_id);
-    let last = fetched.ok_or_else(|| Error::Recovery("a snapshot has come that ends with no entry".to_owned()))?;
+    let last = fetched.ok_or_else(|| Error::Recovery("the received snapshot has no applied entry".to_owned()))?;
     let cipher = data_dir.cipher().cloned();
     let options = WalOptions { preallocate: false, cipher, ..WalOptions::new(Clock::system()) };
     let (wal, _) = Wal::open(data_dir.disk().clone(), data_dir.wal_dir(), options)?;
@@ -122,7 +120,7 @@ async fn replace_all(
         reason,
         set_aside = %data_dir.wal_dir().join(&quarantine_name).display(),
         and = %data_dir.state_dir().join(&quarantine_name).display(),
-        "the data was damaged and is the other members' now; what was set aside may be removed"
+        "replaced the corrupt data with a copy from a peer; the quarantined files can be deleted"
     );
     Ok(())
 }
@@ -148,7 +146,7 @@ where
             }
         }
         if attempt == 0 {
-            tracing::error!(reason, why, "the data is damaged; the other members are asked for theirs");
+            tracing::error!(reason, why, "local data is corrupt; requesting a copy from the peers");
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -117,5 +117,5 @@ impl UnaryService<peer::ConfirmRequest> for ConfirmService {
 }
 
 fn resyncing_status() -> Status {
-    Status::unavailable("this member's data is damaged, and it is getting another one's")
+    Status::unavailable("this member's data is corrupt; it is resyncing from a peer")
 }

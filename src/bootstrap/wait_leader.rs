@@ -24,7 +24,7 @@ pub async fn log_missing_peers(node: &Node, config: &Config) -> Infallible {
         let missing = peers.iter().filter(|peer| peer.time_since_response().is_none_or(|silence| silence > INTERVAL));
         let missing: Vec<_> = missing.map(|peer| describe_peer(peer, node, config)).collect();
         let (missing, waited) = (missing.join(", "), format!("{waited:?}"));
-        tracing::warn!(missing, waited, "no leader yet; the members that are missing do not answer");
+        tracing::warn!(missing, waited, "no leader yet; waiting for unreachable members");
     }
 }
 

@@ -50,17 +50,17 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// No member runs that could be asked. Nothing was done.
-    #[error("no member runs that could be asked")]
+    #[error("no member is running")]
     NobodyRuns,
     /// A write may have been done or not.
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     Late(Duration),
     /// What the member says, or the way to it. A write may have been done all the same when the code is `Unavailable`, `Unknown`,
     /// `Cancelled` or `DeadlineExceeded`: a member that lost its leader meanwhile does not know.
     #[error("{}", .0.message())]
     Status(#[from] Status),
     /// The watch has ended, and why.
-    #[error("the watch has ended: {0}")]
+    #[error("watch cancelled: {0}")]
     WatchEnded(String),
 }
 
@@ -113,7 +113,7 @@ impl Client {
         let parsed = Endpoint::from_shared(endpoint.to_owned())
             .map_err(|error| Status::invalid_argument(format!("{endpoint}: {error}")))?;
         if parsed.uri().scheme().is_none() {
-            return Err(Status::invalid_argument(format!("{endpoint}: an endpoint begins with http://")).into());
+            return Err(Status::invalid_argument(format!("{endpoint}: an endpoint must start with http://")).into());
         }
         Ok(Self::with_route(Route::fixed(ChannelPool::new(parsed))))
     }
@@ -263,7 +263,7 @@ impl Client {
         let call = async {
             let mut responses = client.lease_keep_alive(requests).await?.into_inner();
             let response = responses.message().await?;
-            response.map(Response::new).ok_or_else(|| Status::unavailable("the member has ended the stream"))
+            response.map(Response::new).ok_or_else(|| Status::unavailable("the server closed the stream"))
         };
         Ok(self.await_response(call).await?.ttl > 0)
     }

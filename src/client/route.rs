@@ -66,6 +66,6 @@ impl Route {
     pub async fn changed_from(&self, pool: &Arc<ChannelPool>) {
         let mut receiver = self.0.subscribe();
         let is_different = |to: &Option<Arc<ChannelPool>>| to.as_ref().is_some_and(|to| !Arc::ptr_eq(to, pool));
-        drop(receiver.wait_for(is_different).await.expect("whoever points is held here"));
+        drop(receiver.wait_for(is_different).await.expect("the route holds the sender"));
     }
 }

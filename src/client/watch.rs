@@ -115,11 +115,11 @@ impl Watch {
     }
 
     fn handle_response(&mut self, response: Option<pb::WatchResponse>) -> Result<(), Error> {
-        let response = response.ok_or_else(|| Status::unavailable("the member has ended the stream"))?;
+        let response = response.ok_or_else(|| Status::unavailable("the server closed the stream"))?;
         if response.canceled {
             let reason = match response.compact_revision {
                 0 => response.cancel_reason,
-                compacted => format!("it began before revision {compacted}, to which the history was compacted"),
+                compacted => format!("the start revision is older than the compacted revision {compacted}"),
             };
             return Err(Error::WatchEnded(reason));
         }

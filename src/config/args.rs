@@ -122,7 +122,7 @@ struct RawFlag {
 fn split_args(args: impl IntoIterator<Item = OsString>) -> Result<Vec<RawFlag>, Error> {
     let mut raw_flags = Vec::new();
     let mut args = args.into_iter().map(|arg| {
-        arg.into_string().map_err(|arg| Error::Usage(format!("the argument {} is not UTF-8", arg.display())))
+        arg.into_string().map_err(|arg| Error::Usage(format!("argument {} is not valid UTF-8", arg.display())))
     });
     while let Some(arg) = args.next() {
         let arg = arg?;
@@ -186,12 +186,12 @@ fn parse_bool_flag(name: &str, value: Option<String>) -> Result<bool, Error> {
 fn set_from_args(builder: &mut ConfigBuilder, name: &str, value: Option<String>) -> Result<(), Error> {
     if let Some(gate) = gate_for_legacy_flag(name) {
         let on = parse_bool_flag(name, value)?;
-        builder.warn(format!("--{name} is the name of an older release; use --feature-gates={gate}={on}"));
+        builder.warn(format!("--{name} is deprecated; use --feature-gates={gate}={on}"));
         return builder.set_feature_gates(&format!("{gate}={on}")).map_err(Error::Usage);
     }
     let flag = find_flag(name)?;
     if name != flag.name {
-        builder.warn(format!("--{name} is the name of an older release; use --{}", flag.name));
+        builder.warn(format!("--{name} is deprecated; use --{}", flag.name));
     }
     builder.mark_given(flag.name);
     let value = value.unwrap_or_else(|| "true".into());
@@ -233,7 +233,7 @@ fn set_from_env(builder: &mut ConfigBuilder, env: &[(String, String)]) -> Result
         if !builder.mark_given(flag.name) {
             return Err(Error::Invalid(format!(
                 "conflicting environment variable {name} is shadowed by the command-line flag --{}: unset the \
-                 variable or leave the flag out",
+                 variable or remove the flag",
                 flag.name
             )));
         }

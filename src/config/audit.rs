@@ -79,7 +79,7 @@ impl AuditFilter {
                 Some(("user", user)) => filter.users.push(user.to_owned()),
                 Some(_) | None => {
                     return Err(format!(
-                        "\"{term}\" is none of writes, failures, method=NAME, prefix=KEY and user=NAME"
+                        "unknown filter \"{term}\": expected writes, failures, method=NAME, prefix=KEY or user=NAME"
                     ));
                 }
             }

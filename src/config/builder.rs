@@ -268,7 +268,7 @@ impl ConfigBuilder {
             _ => return Err(invalid(format!("token type {kind:?}: expected simple or jwt"))),
         };
         for name in options.into_keys().filter(|_| kind == "jwt") {
-            self.warn(format!("--auth-token has no option {name}"));
+            self.warn(format!("--auth-token: ignoring unknown option {name}"));
         }
         Ok(token)
     }
@@ -302,7 +302,7 @@ impl ConfigBuilder {
         self.config.bcrypt_cost = match parse_uint(text)? {
             cost @ 4..=31 => cost as u32,
             cost => {
-                self.warn(format!("--bcrypt-cost is 4 to 31, not {cost}; using 10"));
+                self.warn(format!("--bcrypt-cost must be between 4 and 31, not {cost}; using 10"));
                 10
             }
         };
@@ -370,7 +370,7 @@ impl ConfigBuilder {
             "basic" => MetricsLevel::Basic,
             "extensive" => MetricsLevel::Extensive,
             _ => {
-                self.warn(format!("--metrics is basic or extensive, not {text}; using basic"));
+                self.warn(format!("--metrics must be basic or extensive, not {text}; using basic"));
                 MetricsLevel::Basic
             }
         };
@@ -445,7 +445,7 @@ impl ConfigBuilder {
     /// How many of them.
     pub fn set_audit_sample(&mut self, text: &str) -> Result<(), String> {
         let sample = u32::try_from(parse_uint(text)?).ok().filter(|&sample| sample > 0);
-        self.config.audit_log.sample = sample.ok_or("it must be 1 or more")?;
+        self.config.audit_log.sample = sample.ok_or("expected 1 or more")?;
         Ok(())
     }
 
@@ -469,7 +469,8 @@ impl ConfigBuilder {
         if self.config.max_request_bytes > REQUEST_BYTES_LIMIT {
             self.config.max_request_bytes = REQUEST_BYTES_LIMIT;
             self.warn(format!(
-                "--max-request-bytes is taken for {REQUEST_BYTES_LIMIT}: members send each other no more"
+                "--max-request-bytes is capped at {REQUEST_BYTES_LIMIT}, the largest request that members can \
+                 replicate"
             ));
         }
         self.check_log_rotation()?;
@@ -506,8 +507,9 @@ impl ConfigBuilder {
             && parse_int(&self.compaction_retention).is_err()
         {
             self.warn(format!(
-                "--auto-compaction-retention={} is a time, and in revision mode {revisions} revisions, so that nothing is ever \
-                 compacted; give a number of revisions, or --auto-compaction-mode=periodic",
+                "--auto-compaction-retention={} is a duration, which revision mode reads as {revisions} \
+                 revisions, so nothing is ever compacted; specify a number of revisions, or \
+                 --auto-compaction-mode=periodic",
                 self.compaction_retention
             ));
         }
@@ -557,12 +559,12 @@ impl ConfigBuilder {
     fn check_backup(&self) -> Result<(), String> {
         let backup = &self.config.backup;
         if backup.dir.is_some() && !backup.url.is_empty() {
-            return Err("backups go to --backup-dir or to --backup-url: give one of them".into());
+            return Err("--backup-dir and --backup-url are mutually exclusive; set only one of them".into());
         }
         for (name, interval) in [("backup-interval", backup.interval), ("backup-log-interval", backup.log_interval)] {
             if interval.is_zero() {
                 return Err(format!(
-                    "--{name} must be longer than 0; without --backup-dir and --backup-url there are no backups"
+                    "--{name} must be greater than 0; to disable backups, omit --backup-dir and --backup-url"
                 ));
             }
         }
@@ -629,7 +631,7 @@ impl ConfigBuilder {
             return Err("both --discovery-token and --discovery-endpoints must be set".into());
         }
         if discovery.is_enabled() && discovery.cert_file.is_some() != discovery.key_file.is_some() {
-            return Err("--discovery-cert and --discovery-key go together".into());
+            return Err("--discovery-cert and --discovery-key must be set together".into());
         }
         Ok(())
     }
@@ -677,7 +679,11 @@ impl ConfigBuilder {
         let is_address = format!("http://{address}/")
             .parse::<http::Uri>()
             .is_ok_and(|url| url.port().is_some() && url.path() == "/");
-        if is_address { Ok(()) } else { Err(format!("--distributed-tracing-address={address} is no host:port")) }
+        if is_address {
+            Ok(())
+        } else {
+            Err(format!("invalid --distributed-tracing-address={address}: expected host:port"))
+        }
     }
 
     fn check_timing(&self) -> Result<(), String> {

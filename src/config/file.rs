@@ -309,7 +309,7 @@ mod tests {
             ("- a", "expected keys and values"),
             ("a: [", ""),
         ] {
-            let error = parse(text).err().unwrap_or_else(|| panic!("{text} was read"));
+            let error = parse(text).err().unwrap_or_else(|| panic!("{text} was accepted"));
             assert!(error.contains(part), "{text}: {error}");
         }
     }
@@ -356,6 +356,6 @@ mod tests {
             .unwrap()
             .build()
             .unwrap_err();
-        assert!(error.starts_with("--peer-cert-file=/c needs --peer-key-file too"), "{error}");
+        assert!(error.starts_with("--peer-cert-file=/c requires --peer-key-file"), "{error}");
     }
 }

@@ -13,12 +13,11 @@ pub struct Group {
 }
 
 const EXTENSIONS_TITLE: &str = "Kelson";
-const NO_PEER_TIMEOUTS: &str =
-    "a peer's connection is tried for life every two seconds, and every call has its own deadline";
-const NO_V2_DISCOVERY: &str = "discovery of version 2 is gone; use --discovery-endpoints";
-const NO_SELF_CALLS: &str = "the member never calls its own port";
-const NO_BBOLT: &str = "the store is not bbolt";
-const OBSOLETE: &str = "etcd dropped the flag as well";
+const NO_PEER_TIMEOUTS: &str = "peer connections are pinged every two seconds, and each request has its own deadline";
+const NO_V2_DISCOVERY: &str = "v2 discovery was removed; use --discovery-endpoints";
+const NO_SELF_CALLS: &str = "the member never connects to its own client port";
+const NO_BBOLT: &str = "kelson does not use bbolt";
+const OBSOLETE: &str = "the flag is also obsolete in etcd";
 
 /// All groups, in the order of `--help`.
 pub static GROUPS: &[Group] = &[
@@ -35,138 +34,146 @@ pub static GROUPS: &[Group] = &[
 ];
 
 const MEMBER: &[Flag] = &[
-    Flag::new("name", "default", Kind::Text(|b| &mut b.config.name), "The member's name, as in --initial-cluster."),
     Flag::new(
-        "data-dir",
-        "${name}.etcd",
-        Kind::Custom(ConfigBuilder::set_data_dir),
-        "Where the member keeps its files.",
+        "name",
+        "default",
+        Kind::Text(|b| &mut b.config.name),
+        "Name of this member, as listed in --initial-cluster.",
     ),
-    Flag::new(
-        "wal-dir",
-        "",
-        Kind::Custom(ConfigBuilder::set_wal_dir),
-        "Where the Raft log is, if on a disk of its own.",
-    ),
+    Flag::new("data-dir", "${name}.etcd", Kind::Custom(ConfigBuilder::set_data_dir), "Path to the data directory."),
+    Flag::new("wal-dir", "", Kind::Custom(ConfigBuilder::set_wal_dir), "Path to a dedicated WAL directory."),
     Flag::new(
         "snapshot-count",
         "10000",
         Kind::U64(|b| &mut b.config.snapshot_count),
-        "Applied log entries between two snapshots.",
+        "Number of applied Raft entries between snapshots.",
     ),
     Flag::new(
         "heartbeat-interval",
         "100",
         Kind::U64(|b| &mut b.config.heartbeat_interval_ms),
-        "Between two heartbeats of a leader, in milliseconds.",
+        "Interval between leader heartbeats, in milliseconds.",
     ),
     Flag::new(
         "election-timeout",
         "1000",
         Kind::U64(|b| &mut b.config.election_timeout_ms),
-        "Silence after which a follower stands for election, in milliseconds; at least five heartbeats.",
+        "Time without a heartbeat before a follower starts an election, in milliseconds. Must be at least five \
+         times --heartbeat-interval.",
     ),
     Flag::new(
         "initial-election-tick-advance",
         "true",
         Kind::Unused(Syntax::Bool),
-        "Stand for election sooner after a start.",
+        "Shorten the first election timeout after startup.",
     )
-    .ignored("a member that is alone elects itself at once, and others wait for the leader there may be"),
+    .ignored("a single member elects itself immediately, and members of a larger cluster wait for an existing leader"),
     Flag::new(
         "listen-peer-urls",
         "http://localhost:2380",
         Kind::Urls(|b| &mut b.config.listen_peer_urls),
-        "Where other members may connect, comma-separated.",
+        "Comma-separated URLs to listen on for peer traffic.",
     ),
     Flag::new(
         "listen-client-urls",
         "http://localhost:2379",
         Kind::Urls(|b| &mut b.config.listen_client_urls),
-        "Where clients may connect: gRPC, and HTTP too unless --listen-client-http-urls is given. IP addresses, \
-         localhost or unix:// paths.",
+        "Comma-separated URLs to listen on for client traffic. They serve gRPC, and also HTTP unless \
+         --listen-client-http-urls is set. Use IP addresses, localhost or unix:// paths.",
     ),
     Flag::new(
         "listen-client-http-urls",
         "",
         Kind::OptionalUrls(|b| &mut b.config.listen_client_http_urls),
-        "Where clients may connect with HTTP only; takes HTTP away from --listen-client-urls.",
+        "Comma-separated URLs to listen on for HTTP-only client traffic. If set, --listen-client-urls serves only \
+         gRPC.",
     ),
     Flag::new(
         "max-snapshots",
         "5",
         Kind::Custom(ConfigBuilder::set_max_snapshots),
-        "Snapshot files to keep; one verified snapshot is. Deprecated in etcd, too.",
+        "Number of snapshot files to keep. Deprecated, as in etcd; kelson keeps one verified snapshot.",
     ),
-    Flag::new("max-wals", "5", Kind::Unused(Syntax::Uint), "Log files to keep.")
-        .ignored("the log is kept as long as a snapshot or a follower needs it"),
-    Flag::new("memory-mlock", "false", Kind::Unused(Syntax::Bool), "Lock the process in memory.")
-        .ignored("memory is not locked; turn swap off instead"),
+    Flag::new("max-wals", "5", Kind::Unused(Syntax::Uint), "Number of WAL files to keep.")
+        .ignored("WAL files are kept as long as a snapshot or a follower needs them"),
+    Flag::new("memory-mlock", "false", Kind::Unused(Syntax::Bool), "Lock the process's pages in memory.")
+        .ignored("kelson does not lock memory; disable swap instead"),
     Flag::new(
         "quota-backend-bytes",
         "0",
         Kind::Custom(ConfigBuilder::set_quota),
-        "Most bytes that the store may take before writes are refused; 0 is 2 GiB, negative is no limit.",
+        "Store size in bytes above which writes are rejected. 0 means 2 GiB; a negative value disables the quota.",
     ),
-    Flag::new("backend-bbolt-freelist-type", "map", Kind::Unused(Syntax::Text), "bbolt's list of free pages.")
+    Flag::new("backend-bbolt-freelist-type", "map", Kind::Unused(Syntax::Text), "Type of bbolt's freelist.")
         .ignored(NO_BBOLT),
-    Flag::new("backend-batch-interval", "", Kind::Unused(Syntax::Duration), "Longest wait before a commit.")
+    Flag::new("backend-batch-interval", "", Kind::Unused(Syntax::Duration), "Maximum delay of a backend commit.")
         .ignored(NO_BBOLT),
-    Flag::new("backend-batch-limit", "0", Kind::Unused(Syntax::Int), "Most operations in a commit.").ignored(NO_BBOLT),
-    Flag::new("max-txn-ops", "128", Kind::Usize(|b| &mut b.config.max_txn_ops), "Most operations in one transaction."),
+    Flag::new("backend-batch-limit", "0", Kind::Unused(Syntax::Int), "Maximum operations per backend commit.")
+        .ignored(NO_BBOLT),
+    Flag::new(
+        "max-txn-ops",
+        "128",
+        Kind::Usize(|b| &mut b.config.max_txn_ops),
+        "Maximum number of operations in a transaction.",
+    ),
     Flag::new(
         "max-request-bytes",
         "1572864",
         Kind::Usize(|b| &mut b.config.max_request_bytes),
-        "Most bytes of one request.",
+        "Maximum size of a client request, in bytes.",
     ),
     Flag::new(
         "max-concurrent-streams",
         "4294967295",
         Kind::U32(|b| &mut b.config.max_concurrent_streams),
-        "Most open streams of one client connection.",
+        "Maximum number of concurrent streams per client connection.",
     ),
     Flag::new(
         "grpc-keepalive-min-time",
         "5s",
         Kind::Duration(|b| &mut b.config.grpc_keepalive_min_time),
-        "Least time between two pings of a client; one that pings more often is sent away.",
+        "Minimum interval between a client's pings. Clients that ping more often are disconnected.",
     ),
     Flag::new(
         "grpc-keepalive-interval",
         "2h",
         Kind::Duration(|b| &mut b.config.grpc_keepalive_interval),
-        "Between two pings of a silent client; 0 is never.",
+        "Interval at which the server pings idle client connections. 0 disables pings.",
     ),
     Flag::new(
         "grpc-keepalive-timeout",
         "20s",
         Kind::Duration(|b| &mut b.config.grpc_keepalive_timeout),
-        "How long a client may take to answer a ping; 0 is for ever.",
+        "Time to wait for a client's response to a ping. 0 means no timeout.",
     ),
     Flag::new(
         "socket-reuse-port",
         "false",
         Kind::Bool(|b| &mut b.config.socket_reuse_port),
-        "Listen with SO_REUSEPORT, so that two processes may share a port.",
+        "Set SO_REUSEPORT on listeners, so that several processes can share a port.",
     ),
     Flag::new(
         "socket-reuse-address",
         "false",
         Kind::Bool(|b| &mut b.config.socket_reuse_address),
-        "Listen with SO_REUSEADDR, so that a port in TIME_WAIT may be taken.",
+        "Set SO_REUSEADDR on listeners, so that a port in TIME_WAIT can be bound.",
     ),
     Flag::new(
         "enable-grpc-gateway",
         "true",
         Kind::Bool(|b| &mut b.config.enable_grpc_gateway),
-        "Serve the API as JSON too, by HTTP and WebSocket below /v3/.",
+        "Serve the JSON API under /v3/, over HTTP and WebSocket.",
     ),
-    Flag::new("raft-read-timeout", "5s", Kind::Unused(Syntax::Duration), "Longest silence of a peer's connection.")
+    Flag::new("raft-read-timeout", "5s", Kind::Unused(Syntax::Duration), "Read timeout of peer connections.")
         .ignored(NO_PEER_TIMEOUTS),
-    Flag::new("raft-write-timeout", "5s", Kind::Unused(Syntax::Duration), "Longest write to a peer's connection.")
+    Flag::new("raft-write-timeout", "5s", Kind::Unused(Syntax::Duration), "Write timeout of peer connections.")
         .ignored(NO_PEER_TIMEOUTS),
-    Flag::new("feature-gates", "", Kind::Custom(ConfigBuilder::set_feature_gates), "Switches, as gate=true|false,…:"),
+    Flag::new(
+        "feature-gates",
+        "",
+        Kind::Custom(ConfigBuilder::set_feature_gates),
+        "Comma-separated feature gates, each as NAME=true or NAME=false.",
+    ),
 ];
 
 const CLUSTERING: &[Flag] = &[
@@ -174,146 +181,165 @@ const CLUSTERING: &[Flag] = &[
         "initial-advertise-peer-urls",
         "http://localhost:2380",
         Kind::Urls(|b| &mut b.config.initial_advertise_peer_urls),
-        "What the other members connect to; the member's id comes from it.",
+        "Peer URLs to advertise to the other members. The member ID is derived from them.",
     ),
     Flag::new(
         "initial-cluster",
         "default=http://localhost:2380",
         Kind::Custom(ConfigBuilder::set_initial_cluster),
-        "The members at the first start, as name=url,…. Without it: --name at --initial-advertise-peer-urls. The same \
-         on every member; with --initial-cluster-state=existing the members there are, and this one.",
+        "Members of the initial cluster, as comma-separated name=url pairs. Must be the same on every member. \
+         With --initial-cluster-state=existing, list the current members and this one. Defaults to --name at \
+         --initial-advertise-peer-urls.",
     ),
     Flag::new(
         "initial-cluster-state",
         "new",
         Kind::Custom(ConfigBuilder::set_initial_cluster_state),
-        "'new' makes the cluster, 'existing' joins one. Without meaning once the data directory is there.",
+        "'new' bootstraps a cluster and 'existing' joins one. Ignored once the data directory is initialized.",
     ),
     Flag::new(
         "initial-cluster-token",
         "etcd-cluster",
         Kind::Text(|b| &mut b.config.initial_cluster_token),
-        "Enters the ids of cluster and members, so that clusters made alike do not mix.",
+        "Token that is hashed into the cluster and member IDs, to keep identically configured clusters apart.",
     ),
     Flag::new(
         "advertise-client-urls",
         "http://localhost:2379",
         Kind::Urls(|b| &mut b.config.advertise_client_urls),
-        "What clients are told to connect to. Needed when --listen-client-urls is given.",
+        "URLs to advertise to clients. Required if --listen-client-urls is set.",
     ),
-    Flag::new("discovery", "", Kind::Unused(Syntax::Text), "URL of discovery, version 2.").removed(NO_V2_DISCOVERY),
+    Flag::new("discovery", "", Kind::Unused(Syntax::Text), "URL for v2 discovery.").removed(NO_V2_DISCOVERY),
     Flag::new(
         "discovery-token",
         "",
         Kind::Text(|b| &mut b.config.discovery.token),
-        "Finds the members by another cluster, where each writes itself down below this name.",
+        "Token under which members register in the discovery cluster to find each other.",
     ),
     Flag::new(
         "discovery-endpoints",
         "",
         Kind::List(|b| &mut b.config.discovery.endpoints),
-        "Discovery: the other cluster's client addresses, comma-separated.",
+        "Comma-separated client endpoints of the discovery cluster.",
     ),
     Flag::new(
         "discovery-dial-timeout",
         "2s",
         Kind::Duration(|b| &mut b.config.discovery.dial_timeout),
-        "Discovery: longest wait to connect.",
+        "Timeout for connecting to the discovery cluster.",
     ),
     Flag::new(
         "discovery-request-timeout",
         "5s",
         Kind::Duration(|b| &mut b.config.discovery.request_timeout),
-        "Discovery: longest request.",
+        "Timeout for requests to the discovery cluster.",
     ),
     Flag::new(
         "discovery-keepalive-time",
         "2s",
         Kind::Duration(|b| &mut b.config.discovery.keepalive_time),
-        "Discovery: between two pings.",
+        "Interval between keepalive pings to the discovery cluster.",
     ),
     Flag::new(
         "discovery-keepalive-timeout",
         "6s",
         Kind::Duration(|b| &mut b.config.discovery.keepalive_timeout),
-        "Discovery: longest ping.",
+        "Timeout for keepalive pings to the discovery cluster.",
     ),
     Flag::new(
         "discovery-insecure-transport",
         "true",
         Kind::Bool(|b| &mut b.config.discovery.insecure_transport),
-        "Discovery: without TLS, unless an endpoint says https:// or has no scheme and TLS flags are set.",
+        "Connect to the discovery cluster without TLS. TLS is still used if an endpoint starts with https://, or \
+         if it has no scheme and discovery TLS flags are set.",
     ),
     Flag::new(
         "discovery-insecure-skip-tls-verify",
         "false",
         Kind::Bool(|b| &mut b.config.discovery.insecure_skip_tls_verify),
-        "Discovery: believe any certificate.",
+        "Skip verification of the discovery cluster's certificates.",
     ),
     Flag::new(
         "discovery-cert",
         "",
         Kind::Path(|b| &mut b.config.discovery.cert_file),
-        "Discovery: client certificate, PEM.",
+        "Client certificate (PEM) to present to the discovery cluster.",
     ),
-    Flag::new("discovery-key", "", Kind::Path(|b| &mut b.config.discovery.key_file), "Discovery: its key."),
+    Flag::new(
+        "discovery-key",
+        "",
+        Kind::Path(|b| &mut b.config.discovery.key_file),
+        "Private key for --discovery-cert.",
+    ),
     Flag::new(
         "discovery-cacert",
         "",
         Kind::Path(|b| &mut b.config.discovery.ca_file),
-        "Discovery: CAs of the other cluster's certificates.",
+        "CA certificates for verifying the discovery cluster.",
     ),
-    Flag::new("discovery-user", "", Kind::Text(|b| &mut b.config.discovery.user), "Discovery: user, or user:password."),
-    Flag::new("discovery-password", "", Kind::Text(|b| &mut b.config.discovery.password), "Discovery: password."),
+    Flag::new(
+        "discovery-user",
+        "",
+        Kind::Text(|b| &mut b.config.discovery.user),
+        "User for the discovery cluster, as NAME or NAME:PASSWORD.",
+    ),
+    Flag::new(
+        "discovery-password",
+        "",
+        Kind::Text(|b| &mut b.config.discovery.password),
+        "Password for --discovery-user.",
+    ),
     Flag::new(
         "discovery-fallback",
         "exit",
         Kind::Custom(ConfigBuilder::set_discovery_fallback),
-        "What a failed discovery does.",
+        "Action to take if v2 discovery fails.",
     )
     .ignored(NO_V2_DISCOVERY),
-    Flag::new("discovery-proxy", "", Kind::Unused(Syntax::Text), "HTTP proxy for discovery.").removed(NO_V2_DISCOVERY),
+    Flag::new("discovery-proxy", "", Kind::Unused(Syntax::Text), "HTTP proxy for v2 discovery.")
+        .removed(NO_V2_DISCOVERY),
     Flag::new(
         "discovery-srv",
         "",
         Kind::Text(|b| &mut b.config.discovery.srv),
-        "A domain whose SRV records name the members: _etcd-server-ssl._tcp and _etcd-server._tcp.",
+        "Domain whose DNS SRV records list the members. The records are _etcd-server-ssl._tcp and _etcd-server._tcp.",
     ),
     Flag::new(
         "discovery-srv-name",
         "",
         Kind::Text(|b| &mut b.config.discovery.srv_name),
-        "Suffix of the records' names, as in _etcd-server-NAME._tcp.",
+        "Suffix of the SRV service name for --discovery-srv, as in _etcd-server-NAME._tcp.",
     ),
     Flag::new(
         "strict-reconfig-check",
         "true",
         Kind::Bool(|b| &mut b.config.strict_reconfig_check),
-        "Refuse membership changes that would lose quorum.",
+        "Reject membership changes that would cause a loss of quorum.",
     ),
     Flag::new(
         "pre-vote",
         "true",
         Kind::Bool(|b| &mut b.config.pre_vote),
-        "Ask for votes before raising the term, so that a member that was cut off does not disturb.",
+        "Enable Raft pre-vote, so that a member that rejoins after a partition does not disrupt the leader.",
     ),
     Flag::new(
         "auto-compaction-retention",
         "0",
         Kind::Text(|b| &mut b.compaction_retention),
-        "What automatic compaction keeps: a duration (a bare number is hours) or a number of revisions. 0 is off.",
+        "History that auto-compaction retains: a duration in periodic mode (a bare number means hours), or a \
+         number of revisions in revision mode. 0 disables auto-compaction.",
     ),
     Flag::new(
         "auto-compaction-mode",
         "periodic",
         Kind::Text(|b| &mut b.compaction_mode),
-        "What the retention counts: 'periodic' time, 'revision' revisions.",
+        "Unit of --auto-compaction-retention: 'periodic' for a duration, 'revision' for a number of revisions.",
     ),
     Flag::new(
         "v2-deprecation",
         "write-only",
         Kind::Custom(ConfigBuilder::set_v2_deprecation),
-        "etcd's way out of version 2, of which there is no store here. Deprecated in etcd, too.",
+        "Deprecation stage of etcd's v2 store, which kelson does not have. Deprecated, as in etcd.",
     ),
 ];
 
@@ -322,124 +348,155 @@ const SECURITY: &[Flag] = &[
         "cert-file",
         "",
         Kind::Path(|b| &mut b.config.client_tls.cert_file),
-        "Certificate of https:// URLs for clients, PEM, with its intermediate ones behind it. Read anew for every \
-         connection, as all files here.",
+        "Server certificate (PEM) for https:// client URLs, followed by its intermediates. All TLS files are \
+         reloaded for each new connection.",
     ),
-    Flag::new("key-file", "", Kind::Path(|b| &mut b.config.client_tls.key_file), "Its key, PEM, not encrypted."),
+    Flag::new(
+        "key-file",
+        "",
+        Kind::Path(|b| &mut b.config.client_tls.key_file),
+        "Unencrypted private key (PEM) for --cert-file.",
+    ),
     Flag::new(
         "client-cert-auth",
         "false",
         Kind::Bool(|b| &mut b.config.client_tls.client_cert_auth),
-        "Demand a certificate of clients; needs --trusted-ca-file.",
+        "Require clients to present a certificate. Requires --trusted-ca-file.",
     ),
-    Flag::new("client-cert-file", "", Kind::Unused(Syntax::Text), "Certificate for calls to itself.")
+    Flag::new(
+        "client-cert-file",
+        "",
+        Kind::Unused(Syntax::Text),
+        "Certificate for the member's connections to itself.",
+    )
+    .ignored(NO_SELF_CALLS),
+    Flag::new("client-key-file", "", Kind::Unused(Syntax::Text), "Private key for --client-cert-file.")
         .ignored(NO_SELF_CALLS),
-    Flag::new("client-key-file", "", Kind::Unused(Syntax::Text), "Its key.").ignored(NO_SELF_CALLS),
     Flag::new(
         "client-crl-file",
         "",
         Kind::Path(|b| &mut b.config.client_tls.crl_file),
-        "Revoked certificates, DER or PEM: whoever has one of these serial numbers in its chain is refused.",
+        "Certificate revocation list (DER or PEM) for clients. A client is rejected if its chain contains a \
+         listed serial number.",
     ),
     Flag::new(
         "client-cert-allowed-hostname",
         "",
         Kind::List(|b| &mut b.config.client_tls.allowed_hostnames),
-        "Host names of which a client's certificate must carry one, comma-separated.",
+        "Comma-separated host names, one of which a client certificate must match.",
     ),
     Flag::new(
         "trusted-ca-file",
         "",
         Kind::Path(|b| &mut b.config.client_tls.trusted_ca_file),
-        "CAs of the clients' certificates, PEM. Given, clients must show one.",
+        "CA certificates (PEM) for verifying clients. If set, clients must present a certificate.",
     ),
     Flag::new(
         "auto-tls",
         "false",
         Kind::Bool(|b| &mut b.config.client_tls.auto_tls),
-        "Make a certificate for clients if none is given. It encrypts, and proves nothing.",
+        "Generate a self-signed certificate for client URLs unless --cert-file is set. Provides encryption but no \
+         authentication.",
     ),
     Flag::new(
         "peer-cert-file",
         "",
         Kind::Path(|b| &mut b.config.peer_tls.cert_file),
-        "Certificate of https:// URLs for peers; also shown to them when --peer-client-cert-file is not given.",
+        "Server certificate for https:// peer URLs. Also used for outgoing peer connections unless \
+         --peer-client-cert-file is set.",
     ),
-    Flag::new("peer-key-file", "", Kind::Path(|b| &mut b.config.peer_tls.key_file), "Its key."),
+    Flag::new(
+        "peer-key-file",
+        "",
+        Kind::Path(|b| &mut b.config.peer_tls.key_file),
+        "Private key for --peer-cert-file.",
+    ),
     Flag::new(
         "peer-client-cert-auth",
         "false",
         Kind::Bool(|b| &mut b.config.peer_tls.client_cert_auth),
-        "Demand a certificate of peers; needs --peer-trusted-ca-file.",
+        "Require peers to present a certificate. Requires --peer-trusted-ca-file.",
     ),
     Flag::new(
         "peer-client-cert-file",
         "",
         Kind::Path(|b| &mut b.config.peer_tls.client_cert_file),
-        "Certificate shown to the peers that this member connects to.",
+        "Client certificate for outgoing peer connections.",
     ),
-    Flag::new("peer-client-key-file", "", Kind::Path(|b| &mut b.config.peer_tls.client_key_file), "Its key."),
+    Flag::new(
+        "peer-client-key-file",
+        "",
+        Kind::Path(|b| &mut b.config.peer_tls.client_key_file),
+        "Private key for --peer-client-cert-file.",
+    ),
     Flag::new(
         "peer-trusted-ca-file",
         "",
         Kind::Path(|b| &mut b.config.peer_tls.trusted_ca_file),
-        "CAs of the peers' certificates, PEM. Given, peers must show one.",
+        "CA certificates (PEM) for verifying peers. If set, peers must present a certificate.",
     ),
     Flag::new(
         "peer-cert-allowed-cn",
         "",
         Kind::List(|b| &mut b.config.peer_tls.allowed_cns),
-        "Common names of which a peer's certificate must have one, comma-separated.",
+        "Comma-separated common names, one of which a peer certificate must have.",
     ),
     Flag::new(
         "peer-cert-allowed-hostname",
         "",
         Kind::List(|b| &mut b.config.peer_tls.allowed_hostnames),
-        "Host names of which a peer's certificate must carry one, comma-separated.",
+        "Comma-separated host names, one of which a peer certificate must match.",
     ),
     Flag::new(
         "peer-auto-tls",
         "false",
         Kind::Bool(|b| &mut b.config.peer_tls.auto_tls),
-        "Make a certificate for peers if none is given, and believe theirs. It encrypts, and proves nothing.",
+        "Generate a self-signed peer certificate and skip peer verification, unless --peer-cert-file is set. \
+         Provides encryption but no authentication.",
     ),
     Flag::new(
         "self-signed-cert-validity",
         "1",
         Kind::U32(|b| &mut b.config.self_signed_cert_validity_years),
-        "Years that a made certificate lasts.",
+        "Validity of the certificates generated by --auto-tls and --peer-auto-tls, in years.",
     ),
     Flag::new(
         "peer-crl-file",
         "",
         Kind::Path(|b| &mut b.config.peer_tls.crl_file),
-        "Revoked certificates, DER or PEM, of peers.",
+        "Certificate revocation list (DER or PEM) for peers.",
     ),
     Flag::new(
         "cipher-suites",
         "",
         Kind::List(|b| &mut b.cipher_suites),
-        "Cipher suites of TLS 1.2 that may be used, by IANA name, comma-separated; empty is all that there are. Those of \
-         TLS 1.3 are always on, and those without forward secrecy or with CBC left out of any list.",
+        "Comma-separated IANA names of the allowed TLS 1.2 cipher suites. Empty allows all supported suites. TLS \
+         1.3 suites are always enabled. CBC suites and suites without forward secrecy are never used, even if \
+         listed.",
     ),
     Flag::new(
         "cors",
         "*",
         Kind::Custom(ConfigBuilder::set_cors),
-        "Web origins that may use the HTTP API and WebSockets; empty or * is all.",
+        "Comma-separated web origins that may use the HTTP API and WebSockets. Empty or * allows all.",
     ),
     Flag::new(
         "host-whitelist",
         "*",
         Kind::List(|b| &mut b.config.host_whitelist),
-        "Host names that plain HTTP requests may name; empty or * is all.",
+        "Comma-separated host names allowed in the Host header of plaintext HTTP requests. Empty or * allows all.",
     ),
-    Flag::new("tls-min-version", "TLS1.2", Kind::Text(|b| &mut b.tls_min_version), "Oldest TLS version."),
+    Flag::new(
+        "tls-min-version",
+        "TLS1.2",
+        Kind::Text(|b| &mut b.tls_min_version),
+        "Minimum TLS version: TLS1.2 or TLS1.3.",
+    ),
     Flag::new(
         "tls-max-version",
         "",
         Kind::Text(|b| &mut b.tls_max_version),
-        "Newest TLS version: TLS1.2, TLS1.3, or empty for no limit.",
+        "Maximum TLS version: TLS1.2, TLS1.3, or empty for no limit.",
     ),
 ];
 
@@ -448,14 +505,20 @@ const AUTH: &[Flag] = &[
         "auth-token",
         "simple",
         Kind::Custom(ConfigBuilder::set_auth_token),
-        "Users' tokens: simple, or jwt,sign-method=RS256,priv-key=FILE (also pub-key, ttl).",
+        "Type of auth tokens: 'simple', or 'jwt,sign-method=RS256,priv-key=FILE'. JWT also accepts the options \
+         pub-key and ttl.",
     ),
-    Flag::new("bcrypt-cost", "10", Kind::Custom(ConfigBuilder::set_bcrypt_cost), "Cost of a password's hash: 4 to 31."),
+    Flag::new(
+        "bcrypt-cost",
+        "10",
+        Kind::Custom(ConfigBuilder::set_bcrypt_cost),
+        "bcrypt cost of password hashes, from 4 to 31.",
+    ),
     Flag::new(
         "auth-token-ttl",
         "300",
         Kind::Custom(ConfigBuilder::set_auth_token_ttl),
-        "Seconds that a simple token counts after its last use.",
+        "Time after its last use at which a simple token expires, in seconds.",
     ),
 ];
 
@@ -464,20 +527,20 @@ const MONITORING: &[Flag] = &[
         "enable-pprof",
         "false",
         Kind::Bool(|b| &mut b.config.enable_pprof),
-        "Serve a CPU profile for go tool pprof at /debug/pprof/profile. Those of Go's runtime there are not.",
+        "Serve a CPU profile for go tool pprof at /debug/pprof/profile. Go runtime profiles are not available.",
     ),
     Flag::new(
         "metrics",
         "basic",
         Kind::Custom(ConfigBuilder::set_metrics),
-        "'extensive' also measures how long every gRPC method takes.",
+        "Level of detail of metrics: 'basic', or 'extensive' to add the latency of each gRPC method.",
     ),
     Flag::new(
         "listen-metrics-urls",
         "",
         Kind::OptionalUrls(|b| &mut b.config.listen_metrics_urls),
-        "Where /metrics, /health, /livez and /readyz are served besides the clients' port. https:// URLs are as the \
-         clients'; http:// ones ask for no certificate.",
+        "Additional URLs that serve /metrics, /health, /livez and /readyz. https:// URLs use the client TLS \
+         settings; http:// URLs require no certificate.",
     ),
 ];
 
@@ -486,43 +549,44 @@ const LOGGING: &[Flag] = &[
         "logger",
         "zap",
         Kind::Custom(ConfigBuilder::set_logger),
-        "Only etcd's 'zap'; names the shape of the lines.",
+        "Logger whose output format is used. Only 'zap' is supported.",
     ),
     Flag::new(
         "log-outputs",
         "default",
         Kind::Custom(ConfigBuilder::set_log_outputs),
-        "'default' and 'stderr' are standard error; or 'stdout', or files, comma-separated.",
+        "Comma-separated log destinations: 'stderr', 'stdout' or file paths. 'default' means stderr.",
     ),
     Flag::new(
         "log-level",
         "info",
         Kind::Custom(ConfigBuilder::set_log_level),
-        "The least severe level that is written: debug, info, warn, error, panic or fatal.",
+        "Minimum log level: debug, info, warn, error, panic or fatal.",
     ),
     Flag::new(
         "log-format",
         "json",
         Kind::Custom(ConfigBuilder::set_log_format),
-        "'json' or 'console'. Not given, a terminal gets console.",
+        "Log format: 'json' or 'console'. If unset, 'console' is used on a terminal.",
     ),
     Flag::new(
         "enable-log-rotation",
         "false",
         Kind::Bool(|b| &mut b.enable_log_rotation),
-        "Put the log file aside when it has grown, and begin a new one.",
+        "Rotate the log file as configured by --log-rotation-config-json.",
     ),
     Flag::new(
         "log-rotation-config-json",
         r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#,
         Kind::Text(|b| &mut b.log_rotation),
-        "At how many megabytes, and for how many days and files those put aside are kept. Names use UTC; localtime has no effect.",
+        "Log rotation settings. maxsize is the file size in megabytes; maxage (days) and maxbackups limit the \
+         rotated files that are kept. File names use UTC; localtime has no effect.",
     ),
     Flag::new(
         "warning-unary-request-duration",
         "300ms",
         Kind::Duration(|b| &mut b.config.warning_unary_request_duration),
-        "A unary request that takes longer is logged.",
+        "Log a warning for unary requests that take longer than this.",
     ),
 ];
 
@@ -531,31 +595,31 @@ const TRACING: &[Flag] = &[
         "enable-distributed-tracing",
         "false",
         Kind::Bool(|b| &mut b.config.distributed_tracing.is_on),
-        "Send a trace of each call that is to be traced, by OpenTelemetry's protocol.",
+        "Export traces of sampled requests using the OpenTelemetry protocol (OTLP).",
     ),
     Flag::new(
         "distributed-tracing-address",
         "localhost:4317",
         Kind::Text(|b| &mut b.config.distributed_tracing.address),
-        "The collector: host and port, gRPC without TLS.",
+        "Address of the trace collector, as host:port. Uses gRPC without TLS.",
     ),
     Flag::new(
         "distributed-tracing-service-name",
         "etcd",
         Kind::Text(|b| &mut b.config.distributed_tracing.service_name),
-        "The service's name there; the same on every member.",
+        "Service name in traces. Use the same name on every member.",
     ),
     Flag::new(
         "distributed-tracing-instance-id",
         "",
         Kind::Text(|b| &mut b.config.distributed_tracing.instance_id),
-        "The member's name there.",
+        "Instance ID that identifies this member in traces.",
     ),
     Flag::new(
         "distributed-tracing-sampling-rate",
         "0",
         Kind::Custom(ConfigBuilder::set_sampling_rate),
-        "How many of a million calls are traced whose caller has not decided.",
+        "Number of requests to trace per million, among those without a sampling decision from the client.",
     ),
 ];
 
@@ -564,60 +628,72 @@ const FEATURES: &[Flag] = &[
         "corrupt-check-time",
         "0s",
         Kind::Duration(|b| &mut b.config.corrupt_check_time),
-        "Between two comparisons of all members' hashes by the leader; 0 is never.",
+        "Interval at which the leader compares the hashes of all members. 0 disables the check.",
     ),
     Flag::new(
         "compact-hash-check-time",
         "1m",
         Kind::Duration(|b| &mut b.config.compact_hash_check_time),
-        "Between two comparisons of hashes at compactions by the leader, with the gate CompactHashCheck.",
+        "Interval at which the leader compares the members' compaction hashes. Requires the CompactHashCheck \
+         feature gate.",
     ),
     Flag::new(
         "compaction-batch-limit",
         "1000",
         Kind::Custom(ConfigBuilder::set_compaction_batch_limit),
-        "Revisions that a compaction drops between two pauses. At the defaults there are no pauses: it goes in slices \
-         that are too short to be felt.",
+        "Number of revisions that compaction removes between pauses. If this flag and --compaction-sleep-interval \
+         have their defaults, compaction runs in short slices without pausing.",
     ),
     Flag::new(
         "peer-skip-client-san-verification",
         "false",
         Kind::Bool(|b| &mut b.config.peer_tls.skip_client_san_verification),
-        "Let a peer in from an address that its certificate does not name.",
+        "Accept peer connections from addresses that are not in the peer certificate's SANs.",
     ),
     Flag::new(
         "watch-progress-notify-interval",
         "10m",
         Kind::Duration(|b| &mut b.config.watch_progress_notify_interval),
-        "Between two progress notifications on an idle watch that asked for them.",
+        "Interval between progress notifications on idle watches that request them.",
     ),
     Flag::new(
         "warning-apply-duration",
         "100ms",
         Kind::Duration(|b| &mut b.config.warning_apply_duration),
-        "A request that takes longer to apply is logged.",
+        "Log a warning for requests that take longer than this to apply.",
     ),
     Flag::new(
         "bootstrap-defrag-threshold-megabytes",
         "0",
         Kind::U64(|b| &mut b.config.bootstrap_defrag_threshold_megabytes),
-        "Defragment at the start when it frees at least this much. There is never anything to free so: compaction gives \
-         space back by itself.",
+        "Defragment at startup if that frees at least this many megabytes. Has no effect in kelson, where \
+         compaction already reclaims the space.",
     ),
-    Flag::new("max-learners", "1", Kind::Custom(ConfigBuilder::set_max_learners), "Most learners in the cluster."),
+    Flag::new(
+        "max-learners",
+        "1",
+        Kind::Custom(ConfigBuilder::set_max_learners),
+        "Maximum number of learners in the cluster.",
+    ),
     Flag::new(
         "compaction-sleep-interval",
         "10ms",
         Kind::Duration(|b| &mut b.compaction_pauses.time),
-        "How long such a pause is.",
+        "Pause between compaction batches. See --compaction-batch-limit.",
     ),
-    Flag::new("downgrade-check-time", "5s", Kind::Unused(Syntax::Duration), "Between two checks for a downgrade.")
-        .ignored("there is no older release to go back to"),
+    Flag::new(
+        "downgrade-check-time",
+        "5s",
+        Kind::Unused(Syntax::Duration),
+        "Interval between downgrade status checks.",
+    )
+    .ignored("this interval is not configurable in kelson"),
     Flag::new(
         "snapshot-catchup-entries",
         "5000",
         Kind::U64(|b| &mut b.config.snapshot_catchup_entries),
-        "Log entries kept behind a snapshot for slow followers. A member that is alone and makes no backups keeps 2 MiB at most.",
+        "Number of Raft entries retained after a snapshot so that slow followers can catch up. A single member \
+         without backups retains at most 2 MiB.",
     ),
 ];
 
@@ -626,14 +702,14 @@ const UNSAFE: &[Flag] = &[
         "force-new-cluster",
         "false",
         Kind::Bool(|b| &mut b.config.force_new_cluster),
-        "Start as the only member of a new cluster, with the data that is there. Refused while another member runs, and without \
-         effect when it is given again, until a start without it.",
+        "Start a new single-member cluster from the existing data. Rejected while another member is running. Once \
+         applied, the flag has no effect until the member has been started without it.",
     ),
     Flag::new(
         "unsafe-no-fsync",
         "false",
         Kind::Bool(|b| &mut b.config.unsafe_no_fsync),
-        "Answer before the log is on disk: acknowledged writes are lost when the machine stops.",
+        "Acknowledge writes without syncing the WAL. Acknowledged writes can be lost if the machine crashes.",
     ),
 ];
 
@@ -642,163 +718,169 @@ const EXTENSIONS: &[Flag] = &[
         "migrate-from-etcd",
         "false",
         Kind::Bool(|b| &mut b.config.migrate_from_etcd),
-        "Where the data directory is an etcd member's, go on as that member, with all its data. etcd's data is kept, and \
-         the flag can stay set. What etcdutl snapshot restore has made is taken without.",
+        "If the data directory belongs to an etcd member, import its data and continue as that member. etcd's \
+         files are kept, and the flag can stay set. Not needed for a directory created by etcdutl snapshot \
+         restore.",
     ),
     Flag::extension(
         "resync-from-peers",
         "false",
         Kind::Bool(|b| &mut b.config.resync_from_peers),
-        "Where this member's data is damaged, set it aside, get everything from the other members that --initial-cluster names, \
-         and go on as the same member. It takes more than half of the members without this one, and changes nothing where the \
-         data is whole.",
+        "If this member's data is corrupt, quarantine it and resync from the other members in --initial-cluster. \
+         The member keeps its identity. Requires a quorum without this member. Has no effect on intact data.",
     ),
     Flag::extension(
         "io-threads",
         "0",
         Kind::Usize(|b| &mut b.config.io_threads),
-        "Threads that serve connections; 0 is one for each two cores.",
+        "Number of threads that serve connections. 0 means one per two cores.",
     ),
     Flag::extension(
         "snapshot-log-bytes",
         "0",
         Kind::U64(|b| &mut b.config.snapshot_log_bytes),
-        "Log bytes between two snapshots, and kept behind one; 0 is as many as the store has, and at least 64 MiB.",
+        "Bytes of Raft log between snapshots, and retained after a snapshot. 0 means the size of the store, but \
+         at least 64 MiB.",
     ),
     Flag::extension(
         "enable-ui",
         "false",
         Kind::Bool(|b| &mut b.config.enable_ui),
-        "Serve a status page for browsers at /ui, where /metrics is. It shows what whoever looks at it may read. On in kelson \
-         dev.",
+        "Serve a status page at /ui on the listeners that serve /metrics. The page shows only data that the \
+         viewer may read. Enabled by default in kelson dev.",
     ),
     Flag::extension(
         "max-connections",
         "10000",
         Kind::Usize(|b| &mut b.config.max_connections),
-        "Most connections of clients at once; more are turned away. Fewer where the system allows few open files (ulimit \
-         -n).",
+        "Maximum number of concurrent client connections. Further connections are rejected. A low open file limit \
+         (ulimit -n) reduces the maximum.",
     ),
     Flag::extension(
         "calls-per-address",
         "0",
         Kind::U32(|b| &mut b.config.rate_limits.by_address),
-        "Calls that the clients at one address may begin in a second, all together; 0 is no limit.",
+        "Maximum requests per second from all clients at one address. 0 means no limit.",
     ),
     Flag::extension(
         "calls-per-user",
         "0",
         Kind::U32(|b| &mut b.config.rate_limits.by_user),
-        "Calls that one user who has logged in may begin in a second; 0 is no limit.",
+        "Maximum requests per second from one authenticated user. 0 means no limit.",
     ),
     Flag::extension(
         "audit-log",
         "",
         Kind::Path(|b| &mut b.config.audit_log.path),
-        "Write down each call of the API, a JSON object a line: who called, from where, what for, and how it ended. Of values \
-         there are only length and hash (by which short ones can be guessed), of passwords nothing. A file, or '-' for standard \
-         output.",
+        "File for the audit log, or '-' for stdout. Each API request is logged as a line of JSON with its user, \
+         source address, operation and result. Values appear only as a length and a hash, from which short values \
+         can be guessed. Passwords are never logged.",
     ),
     Flag::extension(
         "audit-log-filter",
         "",
         Kind::Custom(ConfigBuilder::set_audit_filter),
-        "Audit log: only these calls, comma-separated: 'writes', 'failures', method=Put (or Auth, for all of a service), \
-         prefix=/registry/secrets/, user=alice. Of several methods, prefixes or users one is enough.",
+        "Comma-separated conditions that a request must meet to be audited: 'writes', 'failures', method=Put (or \
+         a service, such as Auth), prefix=/registry/secrets/, user=alice. If several methods, prefixes or users \
+         are listed, any of them matches.",
     ),
     Flag::extension(
         "audit-log-sample",
         "1",
         Kind::Custom(ConfigBuilder::set_audit_sample),
-        "Audit log: one of so many calls that go well. Those that fail are all there.",
+        "Audit only one in this many successful requests. Sampling never drops failed requests.",
     ),
     Flag::extension(
         "audit-log-maxsize",
         "100",
         Kind::U64(|b| &mut b.config.audit_log.size_megabytes),
-        "Audit log: megabytes after which the file is put aside.",
+        "Size at which the audit log is rotated, in megabytes.",
     ),
     Flag::extension(
         "audit-log-maxbackup",
         "10",
         Kind::Usize(|b| &mut b.config.audit_log.files),
-        "Audit log: how many files put aside are kept; 0 is all.",
+        "Number of rotated audit log files to keep. 0 keeps all.",
     ),
     Flag::extension(
         "disk-reserve-bytes",
         "0",
         Kind::Custom(ConfigBuilder::set_disk_reserve),
-        "When the disk has less left, writes are refused (alarm NOSPACE) until there is room again; 0 is 64 MiB, or an \
-         eighth of a smaller file system, negative is no reserve.",
+        "Free disk space in bytes below which writes are rejected (NOSPACE alarm) until space is freed. 0 means \
+         64 MiB or an eighth of the file system, whichever is less. A negative value disables the reserve.",
     ),
     Flag::extension(
         "memory-limit",
         "0",
         Kind::Custom(ConfigBuilder::set_memory_limit),
-        "Memory that the process may have, as 2GiB, 500MiB or bytes. When an eighth of it is left, writes are refused (alarm \
-         NOSPACE) until there is more again; 0 is the limit of its container, or the machine's memory.",
+        "Memory limit of the process, in bytes or with a unit, such as 500MiB or 2GiB. When only an eighth \
+         remains, writes are rejected (NOSPACE alarm) until memory is freed. 0 means the container's limit or the \
+         machine's memory.",
     ),
     Flag::extension(
         "hot-bytes",
         "0",
         Kind::Custom(ConfigBuilder::set_hot_bytes),
-        "With more records than this a member reads them as if they came from the disk, and compares each with its \
-         checksum every time; it keeps a sixteenth of it as newest history, 8 MiB at most. 0 is two thirds of the memory. \
-         Below 32MiB files get small, which is for tests.",
+        "Total size of records that is assumed to fit in memory. Above it, the member treats reads as disk reads \
+         and verifies each record's checksum every time. A sixteenth of this size, up to 8 MiB, is kept as recent \
+         history. 0 means two thirds of the memory limit. Values below 32MiB produce small files and are meant for \
+         tests.",
     ),
     Flag::extension(
         "unread-answer-bytes",
         "0",
         Kind::Usize(|b| &mut b.config.unread_answer_bytes),
-        "Bytes of answers that clients may leave unread, all together, before long reads wait, and of requests that they may \
-         leave unfinished; 0 is an eighth of the memory.",
+        "Total bytes of responses that clients may leave unread before large reads have to wait. The same limit \
+         applies to partly received requests. 0 means an eighth of the memory limit.",
     ),
     Flag::extension(
         "encryption-key-file",
         "",
         Kind::Path(|b| &mut b.config.encryption.key_file),
-        "Encrypt everything that is written to a disk (AES-256-GCM), also for a member that has data: a file of keys, each 32 \
-         bytes in base64 (`openssl rand -base64 32`) on a line. The first is for what is new, the others for what is old; \
-         `none` in the first place turns encryption off.",
+        "Key file for encryption at rest (AES-256-GCM). Can be added to a member that already has data. Each line \
+         holds a 32-byte key in base64 (`openssl rand -base64 32`). The first key encrypts new data, and the \
+         others decrypt older data. `none` on the first line turns encryption off.",
     ),
     Flag::extension(
         "encryption-kms",
         "",
         Kind::Text(|b| &mut b.config.encryption.kms),
-        "The same with a key that a KMS keeps: the socket of a plugin for Kubernetes' API servers (KMS v2), such as \
+        "Socket of a Kubernetes KMS v2 plugin that holds the key for encryption at rest, such as \
          unix:///run/kms.sock.",
     ),
     Flag::extension(
         "backup-dir",
         "",
         Kind::Path(|b| &mut b.config.backup.dir),
-        "Where the leader keeps backups: snapshots in etcd's format, and what is written between them, from which \
-         `kelson restore` makes any point in time. Give all members the same directory, on a disk of its own.",
+        "Directory in which the leader stores backups. They consist of snapshots in etcd's format and the writes \
+         between them, from which `kelson restore` can restore any point in time. Use the same directory on all \
+         members, on a separate disk.",
     ),
     Flag::extension(
         "backup-url",
         "",
         Kind::Text(|b| &mut b.config.backup.url),
-        "The same in an object store: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Credentials \
-         come from the environment, such as AWS_ACCESS_KEY_ID; the manual's page on object stores lists the variables.",
+        "Object store in which the leader stores backups, instead of --backup-dir: s3://BUCKET/PREFIX, \
+         gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Credentials come from environment variables such as \
+         AWS_ACCESS_KEY_ID; the manual's page on object stores lists them.",
     ),
     Flag::extension(
         "backup-interval",
         "6h",
         Kind::Duration(|b| &mut b.config.backup.interval),
-        "Backups: between two snapshots.",
+        "Interval between backup snapshots.",
     ),
     Flag::extension(
         "backup-log-interval",
         "5s",
         Kind::Duration(|b| &mut b.config.backup.log_interval),
-        "Backups: how long a write may wait until it is kept.",
+        "Maximum delay before a write is backed up.",
     ),
     Flag::extension(
         "backup-retention",
         "168h",
         Kind::Duration(|b| &mut b.config.backup.retention),
-        "Backups: how far back every point in time can be had.",
+        "Period for which backups allow point-in-time restore.",
     ),
 ];
 
@@ -806,7 +888,7 @@ const EXTENSIONS: &[Flag] = &[
 pub static FILE_ONLY: &[Flag] = &[
     Flag::new("client-cert-allowed-cn", "", Kind::List(|b| &mut b.config.client_tls.allowed_cns), ""),
     Flag::new("skip-client-san-verification", "false", Kind::Unused(Syntax::Bool), "")
-        .ignored("a client may connect from anywhere, in etcd too"),
+        .ignored("as in etcd, a client's address is never checked against its certificate"),
 ];
 
 /// Flags of older releases: accepted, and no part of `--help`.

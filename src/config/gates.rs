@@ -23,7 +23,7 @@ pub struct Gate {
 
 /// How far etcd trusts a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the variants are self-explanatory")]
 pub enum Stage {
     Alpha,
     Beta,
@@ -41,24 +41,32 @@ impl Stage {
 
 /// All gates, by name.
 pub static GATES: [Gate; 13] = [
-    alpha(ALL_ALPHA, "", "as each gate of the stage"),
-    Gate { default: false, ..beta(ALL_BETA, "", "as each gate of the stage") },
+    alpha(ALL_ALPHA, "", "only sets the other alpha gates"),
+    Gate { default: false, ..beta(ALL_BETA, "", "only sets the other beta gates") },
     // Of the release after 3.7, as the other one below.
-    alpha("AutoPromoteLearners", "", "a learner is promoted by whoever added it"),
-    supported(alpha("CompactHashCheck", "compact-hash-check-enabled", "the leader compares hashes at compactions")),
-    beta("FastLeaseKeepAlive", "", "keep-alives never wait for the log"),
-    supported(alpha("InitialCorruptCheck", "initial-corrupt-check", "no start with data that is not the others'")),
-    alpha("LeaseCheckpoint", "enable-lease-checkpoint", "not done"),
-    alpha("LeaseCheckpointPersist", "enable-lease-checkpoint-persist", "not done"),
-    alpha("NonBlockingDefrag", "", "a defragmentation stops nobody here, whatever this says"),
-    alpha("PriorityRequest", "", "not done"),
+    alpha("AutoPromoteLearners", "", "learners must be promoted explicitly"),
+    supported(alpha(
+        "CompactHashCheck",
+        "compact-hash-check-enabled",
+        "the leader compares the members' compaction hashes",
+    )),
+    beta("FastLeaseKeepAlive", "", "keep-alives never wait for the Raft log"),
+    supported(alpha(
+        "InitialCorruptCheck",
+        "initial-corrupt-check",
+        "a member refuses to start if its data differs from its peers'",
+    )),
+    alpha("LeaseCheckpoint", "enable-lease-checkpoint", "not implemented"),
+    alpha("LeaseCheckpointPersist", "enable-lease-checkpoint-persist", "not implemented"),
+    alpha("NonBlockingDefrag", "", "defragmentation never blocks requests in kelson"),
+    alpha("PriorityRequest", "", "not implemented"),
     supported(alpha(
         "SetMemberLocalAddr",
         "set-member-localaddr",
-        "connections to peers leave from the first address that is advertised to them",
+        "outgoing peer connections use the first advertised peer address as their source",
     )),
-    alpha("StopGRPCServiceOnDefrag", "stop-grpc-service-on-defrag", "a defragmentation stops nobody here"),
-    beta("TxnModeWriteWithSharedBuffer", "txn-mode-write-with-shared-buffer", "etcd's inner workings"),
+    alpha("StopGRPCServiceOnDefrag", "stop-grpc-service-on-defrag", "defragmentation never blocks requests in kelson"),
+    beta("TxnModeWriteWithSharedBuffer", "txn-mode-write-with-shared-buffer", "specific to etcd's backend"),
 ];
 
 const ALL_ALPHA: &str = "AllAlpha";

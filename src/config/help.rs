@@ -12,44 +12,45 @@ const WIDTH: usize = 100;
 /// What stands before the flags.
 const USAGE: &str = "Usage:
   kelson [server] [flags]    Run a member.
-  kelson dev                 Run a member or a cluster in memory, for tests and trials: see kelson dev --help.
-  kelson dev --ui            Run three members, with a page on which they can be killed, paused and cut off.
-  kelson check-config        Say whether a member would start with the flags behind it, and start none.
-  kelson gateway start       Pass connections on to a cluster's members: see kelson gateway --help.
-  kelson grpc-proxy start    Pass gRPC calls on to them: see kelson grpc-proxy --help.
-  kelson snapshot COMMAND    Save, look at and restore snapshots: see kelson snapshot --help.
-  kelson backup COMMAND      Look at backups, and try them: see kelson backup --help.
-  kelson restore --at WHEN   Make a data directory of any revision or time in backups: see kelson restore --help.
+  kelson dev                 Run an in-memory member or cluster for development and tests.
+  kelson dev --ui            Run three members, with a web page to kill, pause and partition them.
+  kelson check-config        Validate server flags without starting a member.
+  kelson gateway start       Run a TCP proxy in front of a cluster.
+  kelson grpc-proxy start    Run a gRPC proxy in front of a cluster.
+  kelson snapshot COMMAND    Save, inspect and restore snapshots.
+  kelson backup COMMAND      List, verify and test backups.
+  kelson restore --at WHEN   Restore a data directory from backups, at a revision or time.
   kelson export etcd-data-dir
-                             Make one for etcd, to go back: see kelson export etcd-data-dir --help.
-  kelson migrate --from URL  Move a running etcd into a data directory: see kelson migrate --help.
-  kelson verify DIRECTORY    Compare a member's data with its checksums, or members: see kelson verify --help.
-  kelson recover DIRECTORY   Make a new one of what can still be read of it, alone: see kelson recover --help.
-  kelson inspect DIRECTORY   Say what is in a data directory, kelson's or etcd's: see kelson inspect --help.
-  kelson explain             Say what is wrong with a cluster, and the way out: see kelson explain --help.
-  kelson top                 Show clusters live, as they are: see kelson top --help.
-  kelson ctl COMMAND         etcdctl: keys, watches, leases, members, users: see kelson ctl --help.
-  kelson utl COMMAND         etcdutl: snapshot files and data directories: see kelson utl --help.
-  kelson version             The version, and of which commit it is.
-  etcd [flags]               The same program under the name etcd. Called etcdctl or etcdutl, it is these.
+                             Create an etcd data directory, to migrate back to etcd.
+  kelson migrate --from URL  Migrate a running etcd cluster into a data directory.
+  kelson verify DIRECTORY    Verify a member's checksums, or compare members.
+  kelson recover DIRECTORY   Salvage a corrupt data directory into a new single-member cluster.
+  kelson inspect DIRECTORY   Summarize a kelson or etcd data directory.
+  kelson explain             Diagnose cluster problems and suggest fixes.
+  kelson top                 Show live cluster status.
+  kelson ctl COMMAND         Manage keys, watches, leases, members and users, like etcdctl.
+  kelson utl COMMAND         Work on snapshot files and data directories, like etcdutl.
+  kelson version             Print the version and commit.
+  etcd [flags]               Invoked as etcd, etcdctl or etcdutl, the binary acts as that tool.
 
-  --help, -h                 All flags with their defaults.
-  --version                  The version, in etcd's form.
-  --config-file FILE         Read everything from a YAML or JSON file; flags and environment are then ignored.
-                             Keys are the flags' names, durations are whole nanoseconds.
+  --help, -h                 List all flags and defaults. For a command: kelson COMMAND --help.
+  --version                  Print the version in etcd's format.
+  --config-file FILE         Read settings from a YAML or JSON file, ignoring flags and environment.
+                             Keys are flag names, and durations are integer nanoseconds.
 
-Every flag is also an environment variable: --listen-client-urls is ETCD_LISTEN_CLIENT_URLS, and one that
-etcd does not have begins with KELSON_, such as KELSON_ENABLE_UI. Giving both is an error.
+Every flag has an environment variable, such as ETCD_LISTEN_CLIENT_URLS for --listen-client-urls.
+Flags specific to kelson use the prefix KELSON_, as in KELSON_ENABLE_UI. Setting both a flag and its
+variable is an error.
 
 Examples:
-  kelson                                                Clients on 127.0.0.1:2379, data in ./default.etcd
+  kelson                                                Serve on 127.0.0.1:2379 from ./default.etcd
   kelson --data-dir /var/lib/kelson --listen-client-urls http://10.0.0.1:2379 \\
          --advertise-client-urls http://10.0.0.1:2379
   ETCD_NAME=a ETCD_AUTO_COMPACTION_RETENTION=8 kelson   Keep eight hours of history
 ";
 
 /// What stands before the flags of one command.
-const SERVER_USAGE: &str = "Runs a member: one that is alone, or one of a cluster.
+const SERVER_USAGE: &str = "Runs a member, standalone or as part of a cluster.
 
 Usage:
   kelson server [flags]
@@ -129,8 +130,8 @@ fn render_flag(text: &mut String, flag: &Flag) {
     wrap(text, flag.help);
     match flag.honour {
         Support::Full => {}
-        Support::Ignored(reason) => wrap(text, &format!("Accepted without effect: {reason}.")),
-        Support::Removed(reason) => wrap(text, &format!("Not taken any more: {reason}.")),
+        Support::Ignored(reason) => wrap(text, &format!("Has no effect: {reason}.")),
+        Support::Removed(reason) => wrap(text, &format!("No longer supported: {reason}.")),
     }
     if flag.name == "feature-gates" {
         for gate in &GATES {

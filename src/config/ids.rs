@@ -42,7 +42,7 @@ impl Config {
 
 fn truncated_sha1(bytes: &[u8]) -> u64 {
     let digest: [u8; 20] = Sha1::digest(bytes).into();
-    u64::from_be_bytes(digest[..8].try_into().expect("a digest of 20 bytes has 8"))
+    u64::from_be_bytes(digest[..8].try_into().expect("the slice is 8 bytes long"))
 }
 
 #[cfg(test)]

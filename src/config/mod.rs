@@ -47,7 +47,8 @@ pub use url::{Address, Scheme, Url};
 #[cfg(not(feature = "full"))]
 pub(crate) fn missing_feature(feature: &str) -> String {
     format!(
-        "this program was built without {feature}: build it with kelson's feature `full`, which is one of the default ones"
+        "this binary was built without {feature}: rebuild it with kelson's `full` feature, which is enabled by \
+         default"
     )
 }
 
@@ -498,7 +499,7 @@ pub struct Log {
 
 /// etcd's log levels. `Panic` and `Fatal` write errors only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the variants are standard log levels")]
 pub enum LogLevel {
     Debug,
     Info,
@@ -634,7 +635,7 @@ impl Config {
     pub fn for_test() -> Self {
         Self {
             data_dir: None,
-            listen_client_urls: vec![Url::parse("http://127.0.0.1:0").expect("a literal")],
+            listen_client_urls: vec![Url::parse("http://127.0.0.1:0").expect("the URL is valid")],
             listen_peer_urls: Vec::new(),
             io_threads: 1,
             log: Log {

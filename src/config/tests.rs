@@ -10,18 +10,20 @@ use super::gates::GATES;
 
 const PAGE_HEADER: &str = "# Flags
 
-Made from the program's own table; `kelson --help` says the same. Each flag is also an environment variable: `--listen-client-urls` is
-`ETCD_LISTEN_CLIENT_URLS`, and flags that etcd does not have begin with `KELSON_`. [How to give them](../run/service.md#saying-what-it-should-do).
+This page is generated from the same table as `kelson --help`. Every flag has an environment
+variable, such as `ETCD_LISTEN_CLIENT_URLS` for `--listen-client-urls`. Flags specific to kelson use
+the prefix `KELSON_`. See [running kelson as a service](../run/service.md).
 
-These are a member's. Other commands have flags of their own: `kelson COMMAND --help`.
+These are the server's flags. For those of other commands, run `kelson COMMAND --help`.
 ";
 
 const CONFIG_FILE_SECTION: &str = "
-## In a file
+## Configuration file
 
-`--config-file FILE` reads everything from a YAML or JSON file; other flags and the environment are then ignored. Keys are the flags' names,
-durations are whole nanoseconds, and what belongs to TLS stands in blocks, as in etcd's file: `client-transport-security` and
-`peer-transport-security`. [Input formats](input.md) has the syntax.
+`--config-file FILE` reads all settings from a YAML or JSON file. Other flags and the environment are
+then ignored. Keys are flag names, and durations are integer nanoseconds. As in etcd, TLS settings go
+in the blocks `client-transport-security` and `peer-transport-security`. See
+[Input formats](input.md) for the syntax.
 ";
 
 /// Fails unless a page below `docs/src/reference` is this text.
@@ -35,10 +37,7 @@ pub fn assert_reference_page(name: &str, text: &str) {
     }
     let committed = fs::read_to_string(&path).unwrap_or_default();
     let command = "KELSON_WRITE_REFERENCE=1 cargo test --lib reference";
-    assert!(
-        committed == text,
-        "docs/src/reference/{name} does not say what the program says; write it anew: {command}"
-    );
+    assert!(committed == text, "docs/src/reference/{name} is out of date; regenerate it with: {command}");
 }
 
 /// A text within a table.
@@ -50,8 +49,8 @@ fn render_row(flag: &Flag) -> String {
     let default = if flag.default.is_empty() { String::new() } else { format!("`{}`", flag.default) };
     let support = match flag.honour {
         Support::Full => String::new(),
-        Support::Ignored(reason) => format!(" *Accepted without effect: {reason}.*"),
-        Support::Removed(reason) => format!(" *Not taken any more: {reason}.*"),
+        Support::Ignored(reason) => format!(" *Has no effect: {reason}.*"),
+        Support::Removed(reason) => format!(" *No longer supported: {reason}.*"),
     };
     format!("| `--{}` | {} | {}{} |\n", flag.name, escape_cell(&default), escape_cell(flag.help), escape_cell(&support))
 }
@@ -60,10 +59,11 @@ fn render_row(flag: &Flag) -> String {
 fn flag_reference_page_is_up_to_date() {
     let mut page = PAGE_HEADER.to_owned();
     for group in flags::GROUPS {
-        page += &format!("\n## {}\n\n| flag | default | what it does |\n|---|---|---|\n", group.title);
+        page += &format!("\n## {}\n\n| Flag | Default | Description |\n|---|---|---|\n", group.title);
         page.extend(group.flags.iter().map(render_row));
     }
-    page += "\n## Feature gates\n\n`--feature-gates NAME=true,NAME=false`\n\n| gate | stage | default | here |\n|---|---|---|---|\n";
+    page += "\n## Feature gates\n\n`--feature-gates NAME=true,NAME=false`\n\n| Gate | Stage | Default | Behaviour in \
+         kelson |\n|---|---|---|---|\n";
     for gate in &GATES {
         page +=
             &format!("| `{}` | {} | {} | {} |\n", gate.name, gate.stage.name(), gate.default, escape_cell(gate.here));

@@ -127,7 +127,7 @@ impl Side {
 
 /// A version of TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the variants are self-explanatory")]
 pub enum TlsVersion {
     Tls12,
     Tls13,
@@ -169,14 +169,14 @@ pub fn parse_suites(names: &[String]) -> Result<(Vec<&'static str>, Option<Strin
         return Ok((suites, None));
     }
     if suites.is_empty() {
-        return Err(cipher_suite_error(&format!("there is no {missing} here, and nothing else is named")));
+        return Err(cipher_suite_error(&format!("all listed suites are unsupported: {missing}")));
     }
-    let warning = format!("--cipher-suites: there is no {missing} here; what else is named is used");
+    let warning = format!("--cipher-suites: ignoring unsupported suites: {missing}");
     Ok((suites, Some(warning)))
 }
 
 fn cipher_suite_error(reason: &str) -> String {
-    format!("--cipher-suites: {reason}; supported are {}", CIPHER_SUITES.join(", "))
+    format!("--cipher-suites: {reason}; supported suites: {}", CIPHER_SUITES.join(", "))
 }
 
 /// Checks everything about TLS, and forgets what no `https://` URL asks for. Gives what to warn of.
@@ -189,7 +189,7 @@ pub fn check(config: &mut Config) -> Result<Vec<String>, String> {
         ));
     }
     if config.tls_min_version == TlsVersion::Tls13 && !config.cipher_suites.is_empty() {
-        return Err("cipher suites cannot be configured when only TLS1.3 is enabled: leave --cipher-suites out".into());
+        return Err("cipher suites cannot be configured when only TLS1.3 is enabled: remove --cipher-suites".into());
     }
     let clients = Validator {
         side: Side::Client,
@@ -250,7 +250,7 @@ impl Validator<'_> {
         self.require_key_pair("client-cert-file", &tls.client_cert_file, "client-key-file", &tls.client_key_file)?;
         if !tls.allowed_cns.is_empty() && !tls.allowed_hostnames.is_empty() {
             return Err(format!(
-                "AllowedCNs and AllowedHostnames are mutually exclusive (cns={}, hostnames={}): leave out {} or {}",
+                "AllowedCNs and AllowedHostnames are mutually exclusive (cns={}, hostnames={}): remove {} or {}",
                 quote_list(&tls.allowed_cns),
                 quote_list(&tls.allowed_hostnames),
                 side.flag("allowed-cn"),
@@ -281,7 +281,7 @@ impl Validator<'_> {
             (Some(_), Some(_)) | (None, None) => return Ok(()),
         };
         let (given, missing) = (self.side.flag(given), self.side.flag(missing));
-        Err(format!("{given}={} needs {missing} too: a certificate and its key go together", file.display()))
+        Err(format!("{given}={} requires {missing}: set the certificate and its key together", file.display()))
     }
 
     /// Whoever is checked needs somebody to vouch for. etcd would take the system's CAs, who vouch for half the world.
@@ -297,7 +297,7 @@ impl Validator<'_> {
         let Some((_, check)) = checks.into_iter().find(|(is_set, _)| *is_set) else { return Ok(()) };
         if tls.makes_certificate() {
             return Err(format!(
-                "{} contradicts {}, which encrypts and checks nobody: give {} and {} instead of the latter",
+                "{} conflicts with {}, which does not verify certificates: replace the latter with {} and {}",
                 side.flag(check),
                 side.flag("auto-tls"),
                 side.flag("cert-file"),
@@ -306,7 +306,7 @@ impl Validator<'_> {
         }
         if tls.trusted_ca_file.is_none() {
             return Err(format!(
-                "{} checks certificates and needs {}, the CA that they come from",
+                "{} requires {} to verify certificates",
                 side.flag(check),
                 side.flag("trusted-ca-file"),
             ));
@@ -341,7 +341,9 @@ impl Validator<'_> {
                 continue;
             }
             if tls.has_certificate() {
-                warnings.push(format!("--{flag}: the scheme of {url} is not HTTPS; ignoring key and cert files there"));
+                warnings.push(format!(
+                    "--{flag}: the scheme of {url} is not HTTPS; ignoring key and cert files for this URL"
+                ));
             }
             let checks = [
                 (tls.client_cert_auth, "client-cert-auth"),
@@ -351,7 +353,7 @@ impl Validator<'_> {
             ];
             for (_, check) in checks.into_iter().filter(|(is_set, _)| *is_set) {
                 let check = side.flag(check);
-                warnings.push(format!("--{flag}: the scheme of {url} is not HTTPS; ignoring {check} there"));
+                warnings.push(format!("--{flag}: the scheme of {url} is not HTTPS; ignoring {check} for this URL"));
             }
         }
         warnings
@@ -409,13 +411,13 @@ mod tests {
     #[test]
     fn conflicting_settings_are_rejected_with_flag_names() {
         let cases = [
-            (check_error(|c| c.client_tls.key_file = None), "--cert-file=/c needs --key-file too"),
-            (check_error(|c| c.peer_tls.cert_file = None), "--peer-key-file=/k needs --peer-cert-file too"),
-            (check_error(|c| c.peer_tls.client_cert_file = Some("/cc".into())), "--peer-client-cert-file=/cc needs"),
-            (check_error(|c| c.client_tls.trusted_ca_file = None), "--client-cert-auth checks certificates and needs"),
+            (check_error(|c| c.client_tls.key_file = None), "--cert-file=/c requires --key-file"),
+            (check_error(|c| c.peer_tls.cert_file = None), "--peer-key-file=/k requires --peer-cert-file"),
+            (check_error(|c| c.peer_tls.client_cert_file = Some("/cc".into())), "--peer-client-cert-file=/cc requires"),
+            (check_error(|c| c.client_tls.trusted_ca_file = None), "--client-cert-auth requires --trusted-ca-file"),
             (
                 check_error(|c| c.client_tls = TlsConfig { auto_tls: true, ..with_ca() }),
-                "--trusted-ca-file contradicts --auto-tls",
+                "--trusted-ca-file conflicts with --auto-tls",
             ),
             (
                 check_error(|c| c.client_tls = TlsConfig::default()),
@@ -453,7 +455,7 @@ mod tests {
     fn mixing_http_and_https_urls_warns() {
         let warnings = check_warnings(|c| c.listen_client_urls.push(Url::parse("http://127.0.0.1:3").unwrap()));
         assert_eq!(warnings.len(), 2, "{warnings:?}");
-        assert!(warnings[1].ends_with("http://127.0.0.1:3 is not HTTPS; ignoring --client-cert-auth there"));
+        assert!(warnings[1].ends_with("http://127.0.0.1:3 is not HTTPS; ignoring --client-cert-auth for this URL"));
     }
 
     #[test]
@@ -464,9 +466,12 @@ mod tests {
         config.listen_peer_urls = Config::default().listen_peer_urls;
         let warnings = check(&mut config).unwrap();
         assert_eq!(warnings.len(), 4, "{warnings:?}");
-        assert!(warnings[1].ends_with("is not HTTPS; ignoring --client-cert-auth there"), "{warnings:?}");
+        assert!(warnings[1].ends_with("is not HTTPS; ignoring --client-cert-auth for this URL"), "{warnings:?}");
         assert_eq!(config.client_tls, TlsConfig::default());
-        assert!(!config.peer_tls.client_cert_auth && config.peer_tls.cert_file.is_some(), "peers may speak TLS");
+        assert!(
+            !config.peer_tls.client_cert_auth && config.peer_tls.cert_file.is_some(),
+            "dialing peers may still need TLS"
+        );
     }
 
     #[test]

@@ -144,7 +144,8 @@ pub fn warn_if_peer_urls_ignored(config: &Config, identity: &Identity, members: 
     let is_flag_set = config.settings.contains_key("initial-advertise-peer-urls");
     if is_flag_set && !matches_initial_cluster && !matches_stored(&config.initial_advertise_peer_urls) {
         tracing::warn!(
-            "--initial-advertise-peer-urls has no effect: this member's data says {}; etcdctl member update changes it",
+            "--initial-advertise-peer-urls has no effect: the stored peer URLs are {}; change them with etcdctl \
+             member update",
             member.peer_ur_ls.join(",")
         );
     }

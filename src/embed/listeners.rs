@@ -47,7 +47,7 @@ impl Listeners {
         let accept_tasks = std::mem::take(&mut *self.accept_tasks.lock());
         for task in accept_tasks {
             if let Err(error) = task.await {
-                tracing::debug!(%error, "listener did not end cleanly");
+                tracing::debug!(%error, "listener did not stop cleanly");
             }
         }
     }
@@ -77,9 +77,9 @@ impl Server {
         if !exposed.is_empty() {
             tracing::warn!(
                 urls = exposed.join(","),
-                "members speak without TLS: whoever can read or change what they send, or takes a member's address, can read and \
-                 change the data; --peer-cert-file, --peer-key-file, --peer-trusted-ca-file and --peer-client-cert-auth, with \
-                 https:// in the peers' URLs, keep them out"
+                "peer traffic does not use TLS: an attacker who can intercept it or take over a member's address \
+                 can read and change the data. Use https:// peer URLs with --peer-cert-file, --peer-key-file, \
+                 --peer-trusted-ca-file and --peer-client-cert-auth"
             );
         }
         let peer_threads = Arc::new(IoThreads::for_peers(self.raft.handle(), &options.clock));
@@ -197,7 +197,7 @@ impl Server {
         let accept = listener::accept(bound, io_threads.clone(), handler, options, listeners.closed.subscribe());
         let task = thread.spawn(async move {
             if let Err(error) = accept.await {
-                tracing::error!(%error, "listener ended");
+                tracing::error!(%error, "listener failed");
             }
         });
         listeners.accept_tasks.lock().push(task);
@@ -266,7 +266,7 @@ mod tests {
             ..Config::for_test()
         };
         let error = Server::start(config).await.err().unwrap().to_string();
-        assert!(error.contains("another process has the port"), "{error}");
+        assert!(error.contains("another process is using the port"), "{error}");
         assert!(!data_dir.exists());
     }
 

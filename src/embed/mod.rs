@@ -138,9 +138,9 @@ pub enum Error {
     },
     /// The data of an etcd member cannot be taken over.
     #[error(
-        "the etcd data in {} cannot be taken over, and is as it was: {reason}. Start etcd on it once more and stop it with \
-         SIGTERM, or take a snapshot from the cluster (`etcdctl snapshot save FILE`) and `kelson snapshot restore FILE \
-         --data-dir NEW_DIRECTORY` on each member",
+        "cannot import the etcd data in {}, which is unchanged: {reason}. Start etcd on it again and stop it with \
+         SIGTERM, or take a snapshot of the cluster (`etcdctl snapshot save FILE`) and run `kelson snapshot \
+         restore FILE --data-dir NEW_DIRECTORY` on each member",
         .dir.display()
     )]
     Migration {
@@ -255,12 +255,12 @@ impl Drop for StorageGuard {
             drop((writers, data_dir, done));
         };
         if let Err(error) = std::thread::Builder::new().name("end".to_owned()).spawn(stop_writers) {
-            tracing::debug!(%error, "no thread for the end of a member");
+            tracing::debug!(%error, "cannot spawn the shutdown thread; stopping the writers inline");
             return self.writers.stop();
         }
-        dir_sender.send(self.data_dir.take()).expect("the thread waits for it");
+        dir_sender.send(self.data_dir.take()).expect("the shutdown thread holds the receiver");
         if done_receiver.recv_timeout(WRITERS_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
-            tracing::warn!("the member's directory stays locked until what is being written there is done");
+            tracing::warn!("the data directory stays locked until pending writes finish");
         }
     }
 }
@@ -283,7 +283,7 @@ impl Server {
     /// If `config` names a data directory.
     #[doc(hidden)]
     pub async fn start_on_snapshot(config: Config, disk: Arc<dyn Disk>, file: &Path) -> Result<Self, Error> {
-        assert!(config.data_dir.is_none(), "no directory would hold what the member begins with");
+        assert!(config.data_dir.is_none(), "starting from a snapshot requires an in-memory member");
         let source = restore::Source { file: file.to_owned(), ..restore::Source::default() };
         let read = move || {
             let file = SnapshotReader::open_on(&*disk, &source.file)?;
@@ -515,7 +515,7 @@ impl Server {
             }
         }
         if !is_new {
-            tracing::info!(revision = self.node.store().revision(), "everything in the log is applied");
+            tracing::info!(revision = self.node.store().revision(), "applied all log entries");
         }
         if let Some(data_dir) = &self.files.data_dir {
             data_dir.set_restored(false)?;
@@ -564,7 +564,7 @@ impl Server {
             match self.node.propose(Command::Publish(member.clone())).await {
                 Ok(_) => return Ok(()),
                 Err(error @ (raft::Error::Stopped | raft::Error::Fatal(_))) => return Err(error.into()),
-                Err(error) => tracing::warn!(%error, "name and client URLs are not published yet"),
+                Err(error) => tracing::warn!(%error, "cannot publish the member's name and client URLs; retrying"),
             }
         }
     }
@@ -617,7 +617,7 @@ impl Server {
     pub(crate) async fn transfer_leadership(&self, timeout: Duration) {
         let node = self.node.clone();
         if let Err(error) = self.raft.run(async move { node.resign_leadership(timeout).await }).await {
-            tracing::warn!(%error, "leadership not handed over");
+            tracing::warn!(%error, "leadership transfer failed");
         }
     }
 
@@ -640,7 +640,7 @@ impl Server {
             self.io_threads.wait_idle().await;
         };
         if tokio::time::timeout(drain_timeout, drained).await.is_err() {
-            tracing::info!("refusing calls that did not end by themselves");
+            tracing::info!("drain timed out; rejecting in-flight calls");
         }
         self.peer_listeners.close();
         let node = self.node.clone();
@@ -649,10 +649,10 @@ impl Server {
         let rejected = tokio::time::timeout(REJECT_TIMEOUT, self.io_threads.wait_idle());
         let (raft_stopped, rejected, ()) = tokio::join!(raft_stopped, rejected, self.peer_listeners.join());
         if let Err(error) = raft_stopped {
-            tracing::warn!(%error, "raft did not end cleanly");
+            tracing::warn!(%error, "raft did not shut down cleanly");
         }
         if rejected.is_err() {
-            tracing::info!("cutting connections that did not end by themselves");
+            tracing::info!("closing the remaining connections");
         }
         self.teardown().await;
         lifecycle_log::log_closing(&config, true);
@@ -661,7 +661,7 @@ impl Server {
     /// Lets go of everything where it holds up nobody: threads are joined, and whoever still writes the files is waited for.
     async fn teardown(self) {
         if tokio::task::spawn_blocking(move || drop(self)).await.is_err() {
-            tracing::warn!("a thread panicked at the end");
+            tracing::warn!("a thread panicked during shutdown");
         }
     }
 

@@ -23,7 +23,7 @@ impl Gate {
         let mut open = self.open.lock();
         while !*open {
             if self.opened.wait_for(&mut open, timeout).timed_out() && !*open {
-                tracing::error!("a pause has lasted too long and ends by itself");
+                tracing::error!("pause timed out; resuming the member");
                 // For all threads, and for whoever asks.
                 *open = true;
                 self.opened.notify_all();
@@ -47,7 +47,7 @@ impl PauseGuard {
                 }
             }));
             if blocked.await.is_err() {
-                tracing::debug!("a runtime to be paused has ended");
+                tracing::debug!("cannot pause a runtime that has shut down");
             }
         }
         pause

@@ -74,7 +74,7 @@ impl Lessor {
                 .collect()
                 .await;
             if let Some(error) = failures.first() {
-                tracing::warn!(found, unsettled = failures.len(), error, "expired leases not revoked, trying again");
+                tracing::warn!(found, unsettled = failures.len(), error, "failed to revoke expired leases; retrying");
                 break;
             }
             // Where none had expired, nothing above waited; others of this thread must have their turn.

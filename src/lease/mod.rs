@@ -31,7 +31,7 @@ const LEASES_PER_LOCK: usize = 1024;
 
 /// This member does not lead, so that it does not know how long leases last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the lessor does not lead")]
+#[error("this member is not the leader and does not track lease deadlines")]
 pub struct NotLeader;
 
 /// The clocks of all leases.
@@ -221,7 +221,7 @@ impl Lessor {
                 return if visited == 0 { None } else { Some(expired) };
             };
             let Timers { leases, wheel, .. } = &mut *timers;
-            let lease = leases.get_mut(&id).expect("the wheel files only leases that have a clock");
+            let lease = leases.get_mut(&id).expect("every lease in the wheel has a timer");
             let next_check = if lease.deadline() <= now {
                 expired.push(id);
                 now + REVOKE_RETRY_INTERVAL
@@ -269,8 +269,7 @@ impl Timers {
     fn stop(&mut self, id: i64) {
         let Some(lease) = self.leases.remove(&id) else { return };
         if let Some(moved) = self.wheel.remove(lease.position) {
-            self.leases.get_mut(&moved).expect("the wheel files only leases that have a clock").position =
-                lease.position;
+            self.leases.get_mut(&moved).expect("every lease in the wheel has a timer").position = lease.position;
         }
     }
 }

@@ -84,7 +84,7 @@ fn lease_expires_at_deadline_and_not_before() {
     assert_eq!(expired(&lessor), BTreeSet::from([1]));
     assert_eq!(lessor.remaining(1), Ok(Some(Duration::ZERO)));
     advance(&clock, Duration::from_secs(1000));
-    assert_eq!(expired(&lessor), BTreeSet::from([1, 2]), "1 comes up again, its revocation was not applied");
+    assert_eq!(expired(&lessor), BTreeSet::from([1, 2]), "lease 1 is retried because its revocation was not applied");
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn promotion_grants_full_ttl_plus_grace() {
     assert_eq!(lessor.renew(1), Ok(Some(1000)));
     lessor.demote();
     advance(&clock, Duration::from_secs(6000));
-    assert_eq!(expired(&lessor), BTreeSet::new(), "who does not lead expires nothing");
+    assert_eq!(expired(&lessor), BTreeSet::new(), "a follower expires no leases");
     promote(&lessor, Duration::from_secs(500), &[(1, 1000)]);
     advance(&clock, Duration::from_secs(1500) + TICK);
     assert_eq!(expired(&lessor), BTreeSet::from([1]));
@@ -130,7 +130,11 @@ fn backfill_misses_no_lease_and_expires_none_early() {
     lessor.promote(Duration::ZERO, 0, lease_reader(&state));
     assert!(lessor.backfill_timers());
     advance(&clock, Duration::from_secs(600));
-    assert_eq!((lessor.renew(count), lessor.renew(count + 1)), (Ok(Some(ttl)), Ok(None)), "whose turn has not come");
+    assert_eq!(
+        (lessor.renew(count), lessor.renew(count + 1)),
+        (Ok(Some(ttl)), Ok(None)),
+        "IDs that the backfill has not reached"
+    );
     assert!(lessor.remaining(count - 1).unwrap().unwrap() > Duration::from_secs(900));
     // The state comes first, and the lessor hears of it a moment later; with a slice in between, or without.
     let revoke = |id| {
@@ -147,7 +151,7 @@ fn backfill_misses_no_lease_and_expires_none_early() {
     assert_eq!((1..).take_while(|_| lessor.backfill_timers()).count(), 6, "a thousand at a time");
     advance(&clock, Duration::from_secs(500));
     let first: BTreeSet<i64> = (2..=LEASES_PER_LOCK as i64).collect();
-    assert_eq!(expired(&lessor), first, "the others had their whole time from later on");
+    assert_eq!(expired(&lessor), first, "the other timers started later, with their full TTL");
     advance(&clock, Duration::from_secs(600));
     let all: BTreeSet<i64> = state.lock().keys().copied().filter(|id| *id <= count).collect();
     assert_eq!(expired(&lessor), all);
@@ -220,8 +224,8 @@ async fn revocation_with_unknown_outcome_is_retried() {
     };
     lessor.revoke_expired(fail).await;
     lessor.revoke_expired(fail).await;
-    assert_eq!(attempts.get(), 1, "not before the retry's time");
-    assert_eq!(lessor.renew(1), Ok(None), "it may be revoked already");
+    assert_eq!(attempts.get(), 1, "no retry before the retry interval");
+    assert_eq!(lessor.renew(1), Ok(None), "the lease may already be revoked");
     advance(&clock, REVOKE_RETRY_INTERVAL + TICK);
     assert_eq!(run_expiry(&lessor).await, BTreeSet::from([1]));
 }
@@ -274,8 +278,8 @@ fn snapshot_install_replaces_all_timers() {
     advance(&clock, Duration::from_secs(900));
     lessor.on_change(replaced());
     advance(&clock, Duration::from_secs(900));
-    assert_eq!(lessor.remaining(1), Ok(None), "it is not in the new state");
-    assert_eq!(expired(&lessor), BTreeSet::new(), "whoever counts as leading gives them their whole TTL again");
+    assert_eq!(lessor.remaining(1), Ok(None), "lease 1 is not in the snapshot");
+    assert_eq!(expired(&lessor), BTreeSet::new(), "a leader resets the leases to their full TTL");
     advance(&clock, Duration::from_secs(100) + TICK);
     assert_eq!(expired(&lessor), BTreeSet::from([2]));
 
@@ -283,5 +287,5 @@ fn snapshot_install_replaces_all_timers() {
     lessor.on_change(replaced());
     assert_eq!(lessor.remaining(3), Err(NotLeader));
     advance(&clock, Duration::from_secs(9000));
-    assert_eq!(expired(&lessor), BTreeSet::new(), "a follower has no clocks");
+    assert_eq!(expired(&lessor), BTreeSet::new(), "a follower has no timers");
 }

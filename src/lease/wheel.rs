@@ -29,7 +29,7 @@ impl Wheel {
 
     /// Takes out the id at a place. Returns the id that stands there now, if another one was moved to fill the gap.
     pub fn remove(&mut self, position: Position) -> Option<i64> {
-        let slot = self.slots.get_mut(&position.tick).expect("a place is in a slot that exists");
+        let slot = self.slots.get_mut(&position.tick).expect("a position refers to an existing slot");
         slot.swap_remove(position.index);
         let moved = slot.get(position.index).copied();
         if slot.is_empty() {

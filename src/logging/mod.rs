@@ -70,7 +70,7 @@ pub enum Error {
     #[error("can't find journal ({0})")]
     NoJournal(io::Error),
     /// It was set up before.
-    #[error("logging was set up before")]
+    #[error("logging is already initialized")]
     Again,
 }
 
@@ -90,7 +90,7 @@ pub fn init(log: &Log, now: impl Fn() -> Duration + Clone + Send + Sync + 'stati
 /// Many fields as the one field `fields` of an event, for `tracing` takes 32, and no lists among them:
 /// `tracing::info!(fields = list(&[("cors", json!(["*"]))]), "starting")`.
 pub fn field_list(fields: &[(&str, Value)]) -> String {
-    serde_json::to_string(fields).expect("texts and values are JSON")
+    serde_json::to_string(fields).expect("JSON values always serialize")
 }
 
 type BoxLayer<S> = Box<dyn Layer<S> + Send + Sync>;
@@ -224,7 +224,7 @@ fn with_hex_ids(text: &str) -> Cow<'_, str> {
     for part in parts() {
         let (number, rest) = part.split_at(digits(part));
         match number.parse::<u64>() {
-            Ok(id) if is_id(number) => write!(out, "{id:x}{rest}").expect("a string takes any text"),
+            Ok(id) if is_id(number) => write!(out, "{id:x}{rest}").expect("writing to a String cannot fail"),
             Ok(_) | Err(_) => out.push_str(part),
         }
     }
@@ -241,7 +241,7 @@ fn json_line(level: &str, time: &str, caller: &str, fields: &Fields) -> String {
         if index > 0 {
             line.push(',');
         }
-        write!(line, "{}:{value}", Value::from(key)).expect("a string takes any text");
+        write!(line, "{}:{value}", Value::from(key)).expect("writing to a String cannot fail");
     }
     line.push('}');
     line

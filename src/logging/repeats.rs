@@ -103,7 +103,7 @@ impl State {
             if is_old && message.repeated > 0 {
                 lines.push(message.take_summary(now));
             } else if is_old {
-                let distinct = self.distinct.get_mut(site).expect("it was counted when it was written");
+                let distinct = self.distinct.get_mut(site).expect("every tracked message is counted");
                 *distinct -= 1;
                 return false;
             }

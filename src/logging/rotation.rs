@@ -170,7 +170,7 @@ fn split_name(path: &Path) -> (String, String) {
 
 fn rotated_path(path: &Path) -> PathBuf {
     let mut now = String::new();
-    SystemTime.format_time(&mut Writer::new(&mut now)).expect("a string takes any text");
+    SystemTime.format_time(&mut Writer::new(&mut now)).expect("writing to a String cannot fail");
     let stamp: String = now.chars().take(TIMESTAMP_PATTERN.len()).map(|ch| if ch == ':' { '-' } else { ch }).collect();
     let (name, extension) = split_name(path);
     path.with_file_name(format!("{name}-{stamp}{extension}"))

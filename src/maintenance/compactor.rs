@@ -115,7 +115,7 @@ impl Compactor {
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
-        tracing::warn!(revision, error = reason, "auto-compaction failed, trying again");
+        tracing::warn!(revision, error = reason, "auto-compaction failed; will retry");
     }
 }
 

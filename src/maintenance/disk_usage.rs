@@ -57,7 +57,7 @@ impl Node {
             }
         };
         if tokio::time::timeout(RECLAIM_WAIT_MAX, reclaimed).await.is_err() {
-            tracing::debug!("the checkpoint is still busy behind a defragmentation");
+            tracing::debug!("defragmentation continues in the background");
         }
     }
 
@@ -78,7 +78,7 @@ impl Node {
             crate::base::blocking::spawn(measure).await.map_err(io::Error::other).and_then(|result| result)
         {
             // Whoever needs these files says more; the figures stay as they were.
-            tracing::debug!(%error, "the member's files could not be measured");
+            tracing::debug!(%error, "cannot measure disk usage");
         }
     }
 }

@@ -57,10 +57,10 @@ impl KeyRotation {
             let result = task.await.map_err(|error| error.to_string());
             let last_error = result.and_then(|result| result.map_err(|error| error.to_string())).err();
             if let Some(error) = last_error.as_ref().filter(|_| last_error != self.last_error) {
-                tracing::warn!(%error, "encryption: it goes on with the keys there are");
+                tracing::warn!(%error, "encryption: cannot refresh the keys; continuing with the current ones");
             }
             if last_error.is_none() && self.last_error.is_some() {
-                tracing::info!("encryption: the keys can be had again");
+                tracing::info!("encryption: the key provider is available again");
             }
             self.last_error = last_error;
         }
@@ -87,7 +87,7 @@ impl Node {
         let snapshot = match result.and_then(|result| result) {
             Ok(snapshot) => snapshot,
             Err(error) => {
-                tracing::debug!(%error, "encryption: the snapshots cannot be looked at");
+                tracing::debug!(%error, "encryption: cannot check the keys of the snapshots");
                 return false;
             }
         };
@@ -107,7 +107,7 @@ impl Node {
                 log_bytes,
                 snapshot_bytes,
                 checkpoint_bytes,
-                "encryption: still to be written anew"
+                "encryption: key rotation in progress"
             );
         }
         if !is_done {
@@ -115,7 +115,7 @@ impl Node {
         }
         let cipher = cipher.clone();
         if let Ok(Err(error)) = crate::base::blocking::spawn(move || cipher.retain_only(key)).await {
-            tracing::warn!(%error, "encryption: old keys are not forgotten yet");
+            tracing::warn!(%error, "encryption: cannot delete the old keys; will retry");
             rotation.stale = None;
         } else if std::mem::take(&mut rotation.in_progress) {
             // Whoever reads this may take the old keys away at once.
@@ -131,7 +131,7 @@ impl Node {
         if wal.includes_active {
             self.wal.rekey(Box::new(|rekeyed| {
                 if let Err(error) = rekeyed {
-                    tracing::debug!(%error, "no segment with the new key");
+                    tracing::debug!(%error, "cannot start a WAL segment with the new key");
                 }
             }));
         }

@@ -252,7 +252,7 @@ impl Node {
                 }
                 // The member ends, which is no failure.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {
-                    tracing::debug!(%error, "the snapshot is not finished");
+                    tracing::debug!(%error, "snapshot cancelled");
                 }
                 Err(error) => {
                     let backoff = RETRY_INTERVAL_MAX.min(RETRY_INTERVAL * 2_u32.saturating_pow(retention.failures));
@@ -260,7 +260,7 @@ impl Node {
                     retention.retry_at = clock.now() + backoff;
                     retention.was_disk_full = error.kind() == io::ErrorKind::StorageFull;
                     self.meter().metrics.disk.snapshot_failures.inc();
-                    tracing::warn!(%error, "no snapshot could be written; the log is kept until one is");
+                    tracing::warn!(%error, "cannot write a snapshot; the WAL is retained until a retry succeeds");
                 }
             }
         } else if may_try && retention.failures > 0 {
@@ -374,7 +374,8 @@ impl Node {
                 let is_corrupt = error.kind() == io::ErrorKind::InvalidData;
                 if is_corrupt && checkpoint.live_blob_files().iter().any(|file| file.verify().is_err()) {
                     applier.meter.metrics.disk.scrub_corruptions.inc();
-                    tracing::error!(%error, "the disk has damaged records of this member's state; it ends, and starts without them");
+                    tracing::error!(%error, "checksum mismatch in a blob file; exiting. The next start rebuilds the state without \
+                         this file.");
                     checkpoint.mark_corrupt();
                 }
             })?;
@@ -383,7 +384,7 @@ impl Node {
         };
         let snapshot = crate::base::blocking::spawn(write).await.map_err(io::Error::other)??;
         if !self.checkpoint.flush().await {
-            tracing::debug!("the checkpoint is not as far as the snapshot");
+            tracing::debug!("the checkpoint has not caught up with the snapshot");
         }
         self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
         Ok(snapshot.meta.last_log_id.map_or(0, |id| id.index))
@@ -434,7 +435,7 @@ impl Node {
         if retention.requested_purge > 0
             && let Err(error) = self.raft.trigger().purge_log(safe).await
         {
-            tracing::warn!(%error, "the log could not be purged");
+            tracing::warn!(%error, "cannot purge the WAL");
         }
     }
 

@@ -74,15 +74,15 @@ impl Node {
                 // Which entry it is, is seen when they are read one by one.
                 Ok(Err(wal::Error::Damaged { .. })) if slice_bytes > 1 => slice_bytes = 1,
                 Ok(Err(error @ wal::Error::Damaged { .. })) => {
-                    self.report_scrub_corruption(&format!("entry {next} of the log: {error}"));
+                    self.report_scrub_corruption(&format!("WAL entry {next}: {error}"));
                     // A start reads what is purged, too, as long as its file is there.
                     self.corrupt_index.fetch_max(self.wal.last_index_in_same_segment(next), Ordering::AcqRel);
                     (next, slice_bytes) = (next + 1, SLICE_BYTES);
                     // A bad sector may hold many entries, and a snapshot rids the log of them meanwhile.
                     self.throttle_scrub(SLICE_BYTES as u64).await;
                 }
-                Ok(Err(error)) => return tracing::debug!(%error, "the log is not read through"),
-                Err(error) => return tracing::debug!(%error, "the log is not read through"),
+                Ok(Err(error)) => return tracing::debug!(%error, "WAL scrub aborted"),
+                Err(error) => return tracing::debug!(%error, "WAL scrub aborted"),
             }
         }
     }
@@ -93,10 +93,11 @@ impl Node {
                 Ok(Ok(bytes)) => self.throttle_scrub(bytes).await,
                 Ok(Err(error)) => {
                     self.meter().metrics.disk.scrub_corruptions.inc();
-                    tracing::error!(%error, "the disk has damaged records of this member's state; it ends, and starts without them");
+                    tracing::error!(%error, "checksum mismatch in a blob file; exiting. The next start rebuilds the state without \
+                         this file.");
                     return self.checkpoint.mark_corrupt();
                 }
-                Err(error) => return tracing::debug!(%error, "the records are not read through"),
+                Err(error) => return tracing::debug!(%error, "blob file scrub aborted"),
             }
         }
     }
@@ -105,7 +106,7 @@ impl Node {
     async fn scrub_checkpoint(&self) {
         match self.checkpoint.verify().await {
             Ok(bytes) => self.meter().metrics.disk.scrubbed_bytes.inc_by(bytes),
-            Err(error @ backend::Error::NoRoom { .. }) => tracing::debug!(%error, "the checkpoint is not read through"),
+            Err(error @ backend::Error::NoRoom { .. }) => tracing::debug!(%error, "checkpoint scrub aborted"),
             Err(error) => self.report_scrub_corruption(&format!("the checkpoint: {error}")),
         }
     }
@@ -130,8 +131,8 @@ impl Node {
                 Ok(Err(error)) if error.is_corruption() => {
                     return self.report_scrub_corruption(&format!("the snapshot: {error}"));
                 }
-                Ok(Err(error)) => return tracing::debug!(%error, "the snapshot is not read through"),
-                Err(error) => return tracing::debug!(%error, "the snapshot is not read through"),
+                Ok(Err(error)) => return tracing::debug!(%error, "snapshot scrub aborted"),
+                Err(error) => return tracing::debug!(%error, "snapshot scrub aborted"),
             }
             self.throttle_scrub(SLICE_BYTES as u64).await;
         }
@@ -144,6 +145,6 @@ impl Node {
 
     fn report_scrub_corruption(&self, what: &str) {
         self.meter().metrics.disk.scrub_corruptions.inc();
-        tracing::error!(what, "the disk has damaged a file of this member, which is made anew from memory");
+        tracing::error!(what, "scrub found a corrupt file; rebuilding it from memory");
     }
 }

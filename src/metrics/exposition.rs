@@ -45,7 +45,7 @@ impl Metrics {
     /// As [`Metrics::page`], compressed by gzip.
     pub fn scrape_gzip(self: &Arc<Self>, has_key_names: bool) -> impl Future<Output = Bytes> + Send + use<> {
         self.render_shared(&self.renderer.compressed[usize::from(has_key_names)], move |metrics| {
-            compress(metrics.render_with(has_key_names).as_bytes()).expect("memory takes all that is written")
+            compress(metrics.render_with(has_key_names).as_bytes()).expect("writing to a Vec cannot fail")
         })
     }
 
@@ -65,7 +65,7 @@ impl Metrics {
             }
         };
         if self.renderer.pool.run(sample).await.is_err() {
-            tracing::debug!("no sample: too many wait for pages of metrics");
+            tracing::debug!("skipped a history sample: the metrics rendering queue is full");
         }
     }
 
@@ -105,7 +105,7 @@ mod tests {
         assert!(!first.is_empty());
         assert_eq!(first.as_ptr(), second.as_ptr(), "one copy in memory");
         metrics.mvcc.put.inc();
-        assert!(metrics.scrape(true).await != first, "a later page shows what happened since");
+        assert!(metrics.scrape(true).await != first, "a later scrape sees the update");
     }
 
     #[tokio::test]

@@ -111,11 +111,11 @@ impl Grpc {
         const LABELS: [&str; 3] = ["grpc_method", "grpc_service", "grpc_type"];
         let seconds = timed.then(|| {
             let buckets = prometheus::DEFAULT_BUCKETS.to_vec();
-            let help = "How long calls take, in seconds.";
+            let help = "Latency of gRPC calls, in seconds.";
             let options = prometheus::HistogramOpts::new("grpc_server_handling_seconds", help).buckets(buckets);
             registrar.register(prometheus::HistogramVec::new(options, &LABELS))
         });
-        let counter = || IntCounter::new("calls", "calls").expect("a plain name");
+        let counter = || IntCounter::new("calls", "calls").expect("the metric name is valid");
         let counters = |kind: &str, service: &str, method: &str| GrpcMethod {
             path: format!("/{service}/{method}"),
             started: counter(),
@@ -139,7 +139,7 @@ impl Grpc {
     /// Writes all of them in Prometheus' text format.
     pub(super) fn write(&self, out: &mut String) -> std::fmt::Result {
         let family = |out: &mut String, name, help| writeln!(out, "# HELP {name} {help}\n# TYPE {name} counter");
-        family(out, "grpc_server_handled_total", "Calls that ended, well or not.")?;
+        family(out, "grpc_server_handled_total", "gRPC calls completed, by status code.")?;
         for method in self.methods.values() {
             for (code, handled) in CODES.iter().zip(&method.handled) {
                 let (labels, handled) = (&method.labels, handled.get());
@@ -151,9 +151,9 @@ impl Grpc {
             let mut methods = self.methods.values();
             methods.try_for_each(|method| writeln!(out, "{name}{{{}}} {}", method.labels, counter(method).get()))
         };
-        write_family("grpc_server_msg_received_total", "Messages received.", |method| &method.received)?;
-        write_family("grpc_server_msg_sent_total", "Messages sent.", |method| &method.sent)?;
-        write_family("grpc_server_started_total", "Calls that began.", |method| &method.started)
+        write_family("grpc_server_msg_received_total", "gRPC messages received.", |method| &method.received)?;
+        write_family("grpc_server_msg_sent_total", "gRPC messages sent.", |method| &method.sent)?;
+        write_family("grpc_server_started_total", "gRPC calls started.", |method| &method.started)
     }
 
     /// The counters of the method at `path`, such as `/etcdserverpb.KV/Put`; `None` for a method that is not served.
@@ -164,7 +164,8 @@ impl Grpc {
 
 /// All methods as (service, method, type).
 fn methods() -> Vec<(String, String, &'static str)> {
-    let files = prost_types::FileDescriptorSet::decode(crate::proto::DESCRIPTORS).expect("it was encoded by prost");
+    let files =
+        prost_types::FileDescriptorSet::decode(crate::proto::DESCRIPTORS).expect("the embedded descriptors are valid");
     let mut methods = Vec::new();
     for file in &files.file {
         for service in &file.service {

@@ -203,7 +203,7 @@ mod tests {
         let (history, clock) = (History::default(), Clock::system());
         let response = || serde_json::from_str::<serde_json::Value>(&history.json_after(0)).unwrap();
         history.add(&metrics, &clock);
-        assert_eq!(response()["unix_seconds"].as_array().unwrap().len(), 0, "there is nothing yet to compare with");
+        assert_eq!(response()["unix_seconds"].as_array().unwrap().len(), 0, "the first reading is only a baseline");
         for round in 0..SAMPLES_MAX + 5 {
             clock.skew(10_000_000_000);
             metrics.mvcc.put.inc_by(1000);
@@ -220,7 +220,7 @@ mod tests {
         assert_eq!(newest("keys"), Some((SAMPLES_MAX + 4) as f64));
         assert!((0.002..=0.004).contains(&newest("fsync_p99_seconds").unwrap()));
         assert_eq!(newest("apply_p99_seconds"), None, "nothing was applied");
-        assert!(history.json_after(u64::MAX - 1).contains("\"keys\":[]"), "only what is newer than asked for");
+        assert!(history.json_after(u64::MAX - 1).contains("\"keys\":[]"), "older samples are filtered out");
         assert!(size_of::<Sample>() * SAMPLES_MAX < 200_000);
     }
 }

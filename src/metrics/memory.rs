@@ -58,8 +58,8 @@ pub fn set_allocated(bytes: fn() -> usize) {
 
 impl Memory {
     pub(super) fn new(registrar: &Registrar) -> Self {
-        let help =
-            "Resident memory by what it is for; `files` is what the system can take back, `allocator` what is free.";
+        let help = "Resident memory by component; `files` is reclaimable by the kernel, and `allocator` is free memory \
+             held by the allocator.";
         Self {
             parts: registrar.gauge_vec("kelson_memory_bytes", help, &["part"]),
             measure: OnceLock::new(),
@@ -145,8 +145,8 @@ mod tests {
     fn unaccounted_memory_is_split_into_used_and_free() {
         let resident = Rss { anon_bytes: 100, file_bytes: 7 };
         assert_eq!(resident.split_unaccounted(60, Some(70)), (10, 30));
-        assert_eq!(resident.split_unaccounted(60, Some(50)), (0, 40), "more was counted than there is");
-        assert_eq!(resident.split_unaccounted(60, Some(500)), (40, 0), "some of it was never written to");
+        assert_eq!(resident.split_unaccounted(60, Some(50)), (0, 40), "the estimates exceed the allocated bytes");
+        assert_eq!(resident.split_unaccounted(60, Some(500)), (40, 0), "some allocations are not resident");
         assert_eq!(resident.split_unaccounted(120, Some(130)), (0, 0));
         assert_eq!(resident.split_unaccounted(60, None), (40, 0));
     }

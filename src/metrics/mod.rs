@@ -77,7 +77,7 @@ const EXPOSITION_BYTES: usize = 256 << 10;
 type RefreshFn = Box<dyn Fn(&Metrics) + Send + Sync>;
 
 /// Raft, requests and the member itself.
-#[expect(missing_docs, reason = "the help text of each says it, below")]
+#[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Server {
     pub has_leader: IntGauge,
     pub is_leader: IntGauge,
@@ -114,7 +114,7 @@ pub struct Server {
 }
 
 /// Keys, revisions and watches.
-#[expect(missing_docs, reason = "the help text of each says it, below")]
+#[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Mvcc {
     pub put: IntCounter,
     pub delete: IntCounter,
@@ -143,7 +143,7 @@ pub struct Mvcc {
 }
 
 /// The log, the checkpoint and snapshots.
-#[expect(missing_docs, reason = "the help text of each says it, below")]
+#[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Disk {
     pub wal_fsync_seconds: Histogram,
     pub wal_write_seconds: Histogram,
@@ -170,7 +170,7 @@ pub struct Disk {
 }
 
 /// Backups.
-#[expect(missing_docs, reason = "the help text of each says it, below")]
+#[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Backup {
     pub snapshot_time: IntGauge,
     pub backed_up_time: IntGauge,
@@ -180,7 +180,7 @@ pub struct Backup {
 }
 
 /// Leases.
-#[expect(missing_docs, reason = "the help text of each says it, below")]
+#[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Lease {
     pub count: IntGauge,
     pub granted: IntCounter,
@@ -191,14 +191,14 @@ pub struct Lease {
 }
 
 /// Bytes to and from clients.
-#[expect(missing_docs, reason = "the help text of each says it, below")]
+#[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Network {
     pub client_received_bytes: IntCounter,
     pub client_sent_bytes: IntCounter,
 }
 
 /// Health pages.
-#[expect(missing_docs, reason = "the help text of each says it, below")]
+#[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Health {
     pub success: IntCounter,
     pub failures: IntCounter,
@@ -209,7 +209,7 @@ pub struct Health {
 }
 
 /// Pages of metrics, as Go's `promhttp` counts them.
-#[expect(missing_docs, reason = "the help text of each says it, below")]
+#[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Scrapes {
     pub in_flight: IntGauge,
     pub successes: IntCounter,
@@ -276,7 +276,7 @@ impl Metrics {
             refresh(self);
         }
         self.memory.refresh();
-        self.encode(has_key_names).expect("a registry's families are complete, and memory takes all that is written")
+        self.encode(has_key_names).expect("gathered metrics are valid, and writing to a String cannot fail")
     }
 
     /// Fills in what mirrors other state, but for what takes long. Only for who holds `rendering`.
@@ -301,13 +301,19 @@ impl Metrics {
 
     /// Facts that do not change: versions and gates.
     fn register_info(&self, registrar: &Registrar, config: &Config) {
-        let version =
-            registrar.gauge_vec("etcd_server_version", "Which etcd release this member acts as.", &["server_version"]);
+        let version = registrar.gauge_vec(
+            "etcd_server_version",
+            "The etcd version that this member is compatible with.",
+            &["server_version"],
+        );
         version.with_label_values(&[ETCD_VERSION]).set(1);
-        let build_info = registrar.gauge_vec("kelson_build_info", "Which kelson this is.", &["version"]);
+        let build_info = registrar.gauge_vec("kelson_build_info", "The kelson version of this member.", &["version"]);
         build_info.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
-        let gates =
-            registrar.gauge_vec("etcd_server_feature_enabled", "Whether a feature gate is on.", &["name", "stage"]);
+        let gates = registrar.gauge_vec(
+            "etcd_server_feature_enabled",
+            "1 if the feature gate is enabled, otherwise 0.",
+            &["name", "stage"],
+        );
         for (gate, on) in config.feature_gates.iter() {
             gates.with_label_values(&[gate.name, gate.stage.name()]).set(i64::from(on));
         }
@@ -317,19 +323,20 @@ impl Metrics {
 impl Server {
     fn new(registrar: &Registrar) -> Self {
         Self {
-            has_leader: registrar.gauge("etcd_server_has_leader", "Whether the member knows a leader."),
-            is_leader: registrar.gauge("etcd_server_is_leader", "Whether the member is the leader."),
-            is_learner: registrar.gauge("etcd_server_is_learner", "Whether the member is a learner."),
-            leader_changes_seen: registrar.counter("etcd_server_leader_changes_seen_total", "Changes of leader."),
+            has_leader: registrar.gauge("etcd_server_has_leader", "1 if this member knows a leader, otherwise 0."),
+            is_leader: registrar.gauge("etcd_server_is_leader", "1 if this member is the leader, otherwise 0."),
+            is_learner: registrar.gauge("etcd_server_is_learner", "1 if this member is a learner, otherwise 0."),
+            leader_changes_seen: registrar
+                .counter("etcd_server_leader_changes_seen_total", "Leader changes seen by this member."),
             heartbeat_send_failures: registrar.counter(
                 "etcd_server_heartbeat_send_failures_total",
-                "Heartbeats that this member sent late, as leader: it is overloaded.",
+                "Heartbeats that this member sent late while it was the leader; a sign of overload.",
             ),
             learner_promote_successes: registrar
-                .counter("etcd_server_learner_promote_successes", "Learners that became voters."),
+                .counter("etcd_server_learner_promote_successes", "Successful learner promotions."),
             learner_promote_failures: registrar.counter_vec(
                 "etcd_server_learner_promote_failures",
-                "Learners that did not become voters, by the refusal.",
+                "Failed learner promotions, by reason.",
                 &["Reason"],
             ),
             proposals_committed: registrar
@@ -339,20 +346,24 @@ impl Server {
             proposals_pending: registrar
                 .gauge("etcd_server_proposals_pending", "Proposals that are not committed yet."),
             proposals_failed: registrar.counter("etcd_server_proposals_failed_total", "Proposals that failed."),
-            read_indexes_failed: registrar
-                .counter("etcd_server_read_indexes_failed_total", "Linearizable reads without a read index."),
+            read_indexes_failed: registrar.counter(
+                "etcd_server_read_indexes_failed_total",
+                "Linearizable reads that failed to obtain a read index.",
+            ),
             slow_read_indexes: registrar
-                .counter("etcd_server_slow_read_indexes_total", "Read indexes that came late or not at all."),
+                .counter("etcd_server_slow_read_indexes_total", "ReadIndex requests that were slow or timed out."),
             slow_apply: registrar
                 .counter("etcd_server_slow_apply_total", "Applies that took longer than --warning-apply-duration."),
-            snapshot_apply_in_progress: registrar
-                .gauge("etcd_server_snapshot_apply_in_progress_total", "Whether a snapshot is being installed."),
+            snapshot_apply_in_progress: registrar.gauge(
+                "etcd_server_snapshot_apply_in_progress_total",
+                "1 while a snapshot is being installed, otherwise 0.",
+            ),
             quota_backend_bytes: registrar
-                .gauge("etcd_server_quota_backend_bytes", "Most bytes that the store may take; -1 is no limit."),
-            auth_revision: registrar.gauge("etcd_debugging_auth_revision", "Revision of users and roles."),
+                .gauge("etcd_server_quota_backend_bytes", "Storage quota in bytes; -1 if disabled."),
+            auth_revision: registrar.gauge("etcd_debugging_auth_revision", "Current revision of the auth store."),
             alarms: registrar.gauge_vec(
                 "etcd_debugging_server_alarms",
-                "Whether an alarm is raised, by the member that it is about.",
+                "1 if the alarm is active for the member, otherwise 0.",
                 &["server_id", "alarm_type"],
             ),
             apply_duration_seconds: OpLatencies::applies(registrar),
@@ -361,11 +372,11 @@ impl Server {
             client_requests: ClientRequests::new(registrar),
             cluster_version: registrar.gauge_vec(
                 "etcd_cluster_version",
-                "Which etcd release the cluster acts as.",
+                "1 for the etcd version that the cluster currently advertises.",
                 &["cluster_version"],
             ),
             current_cluster_version: Mutex::default(),
-            id: registrar.gauge_vec("etcd_server_id", "The member's id in hexadecimal.", &["server_id"]),
+            id: registrar.gauge_vec("etcd_server_id", "This member's ID, in hexadecimal.", &["server_id"]),
         }
     }
 }
@@ -396,60 +407,63 @@ impl Mvcc {
         Self {
             put: registrar.counter("etcd_mvcc_put_total", "Puts applied."),
             delete: registrar.counter("etcd_mvcc_delete_total", "Range deletions applied."),
-            range: registrar.counter("etcd_mvcc_range_total", "Ranges answered."),
-            txn: registrar.counter("etcd_mvcc_txn_total", "Transactions of more than one operation."),
-            keys: registrar.gauge("etcd_debugging_mvcc_keys_total", "Keys."),
-            current_revision: registrar.gauge("etcd_debugging_mvcc_current_revision", "Newest revision."),
+            range: registrar.counter("etcd_mvcc_range_total", "Range requests served."),
+            txn: registrar.counter("etcd_mvcc_txn_total", "Transactions with more than one operation."),
+            keys: registrar.gauge("etcd_debugging_mvcc_keys_total", "Number of keys."),
+            current_revision: registrar.gauge("etcd_debugging_mvcc_current_revision", "Current revision of the store."),
             compact_revision: registrar
                 .gauge("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction."),
             total_put_bytes: registrar
                 .gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values that were put."),
             db_total_bytes: registrar.gauge(
                 "etcd_mvcc_db_total_size_in_bytes",
-                "What the checkpoint takes on the disk, and no less than is in use.",
+                "Disk space used by the checkpoint, in bytes; never less than the size in use.",
             ),
             db_in_use_bytes: registrar
-                .gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "What counts against the quota."),
+                .gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes that count against the storage quota."),
             db_logical_bytes: registrar
-                .gauge("etcd_mvcc_db_logical_size_in_bytes", "Bytes of all keys that exist, without their history."),
+                .gauge("etcd_mvcc_db_logical_size_in_bytes", "Size of all live keys in bytes, excluding history."),
             db_open_read_transactions: registrar.gauge(
                 "etcd_mvcc_db_open_read_transactions",
-                "Always 0: a read takes a view, which is no transaction.",
+                "Always 0: reads use immutable views, not backend transactions.",
             ),
             db_compaction_keys: registrar
                 .counter("etcd_debugging_mvcc_db_compaction_keys_total", "Revisions dropped by compactions."),
-            db_compaction_last: registrar
-                .gauge("etcd_debugging_mvcc_db_compaction_last", "Unix time of the last compaction; 0 is none yet."),
+            db_compaction_last: registrar.gauge(
+                "etcd_debugging_mvcc_db_compaction_last",
+                "Unix time of the last compaction; 0 if there has been none.",
+            ),
             db_compaction_pause_milliseconds: registrar.histogram(
                 "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-                "How long one slice of a compaction takes.",
+                "Duration of one compaction batch, in milliseconds.",
                 Buckets(1.0, 2.0, 13),
             ),
             db_compaction_total_milliseconds: registrar.histogram(
                 "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-                "How long a whole compaction takes.",
+                "Total duration of a compaction, in milliseconds.",
                 Buckets(100.0, 2.0, 14),
             ),
             index_compaction_pause_milliseconds: registrar.histogram(
                 "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
-                "How long the index is held by a compaction.",
+                "Time for which a compaction locks the index, in milliseconds.",
                 Buckets(0.5, 2.0, 14),
             ),
             hash_seconds: registrar.histogram(
                 "etcd_mvcc_hash_duration_seconds",
-                "How long a hash of everything takes.",
+                "Time to compute a hash for the Hash RPC.",
                 Buckets(0.01, 2.0, 15),
             ),
             hash_rev_seconds: registrar.histogram(
                 "etcd_mvcc_hash_rev_duration_seconds",
-                "How long a hash at a revision takes.",
+                "Time to compute a hash for the HashKV RPC.",
                 Buckets(0.01, 2.0, 15),
             ),
             events: registrar.counter("etcd_debugging_mvcc_events_total", "Events sent to watchers."),
-            pending_events: registrar.gauge("etcd_debugging_mvcc_pending_events_total", "Events not sent yet."),
-            watchers: registrar.gauge("etcd_debugging_mvcc_watcher_total", "Watchers."),
-            watch_streams: registrar.gauge("etcd_debugging_mvcc_watch_stream_total", "Watch streams."),
-            slow_watchers: registrar.gauge("etcd_debugging_mvcc_slow_watcher_total", "Watchers that are behind."),
+            pending_events: registrar
+                .gauge("etcd_debugging_mvcc_pending_events_total", "Events waiting to be sent to watchers."),
+            watchers: registrar.gauge("etcd_debugging_mvcc_watcher_total", "Number of watchers."),
+            watch_streams: registrar.gauge("etcd_debugging_mvcc_watch_stream_total", "Number of watch streams."),
+            slow_watchers: registrar.gauge("etcd_debugging_mvcc_slow_watcher_total", "Number of unsynced watchers."),
         }
     }
 }
@@ -458,59 +472,65 @@ impl Disk {
     fn new(registrar: &Registrar) -> Self {
         let latency = |name, help| registrar.histogram(name, help, Buckets::LATENCY);
         Self {
-            wal_fsync_seconds: latency("etcd_disk_wal_fsync_duration_seconds", "How long the log's fsync takes."),
-            wal_write_seconds: latency("etcd_disk_wal_write_duration_seconds", "Always 0: a write to the log and its sync are one step, which etcd_disk_wal_fsync_duration_seconds has."),
-            wal_write_bytes: registrar.gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log."),
+            wal_fsync_seconds: latency("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsyncs."),
+            wal_write_seconds: latency(
+                "etcd_disk_wal_write_duration_seconds",
+                "Always 0: a WAL write and its fsync are timed together, in etcd_disk_wal_fsync_duration_seconds.",
+            ),
+            wal_write_bytes: registrar.gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL."),
             backend_commit_seconds: latency(
                 "etcd_disk_backend_commit_duration_seconds",
-                "How long a flush of the checkpoint takes.",
+                "Latency of checkpoint flushes.",
             ),
             backend_snapshot_seconds: registrar.histogram(
                 "etcd_disk_backend_snapshot_duration_seconds",
-                "How long sending a snapshot to a client takes.",
+                "Time to send a snapshot to a client.",
                 Buckets(0.01, 2.0, 17),
             ),
             backend_defrag_seconds: registrar.histogram(
                 "etcd_disk_backend_defrag_duration_seconds",
-                "How long a defragmentation takes.",
+                "Duration of defragmentations.",
                 Buckets(0.1, 2.0, 13),
             ),
-            defrag_inflight: registrar.gauge("etcd_disk_defrag_inflight", "Whether a defragmentation runs."),
-            snap_fsync_seconds: latency("etcd_snap_fsync_duration_seconds", "Always 0: etcd_debugging_snap_save_total_duration_seconds has all of it."),
+            defrag_inflight: registrar
+                .gauge("etcd_disk_defrag_inflight", "1 while a defragmentation is running, otherwise 0."),
+            snap_fsync_seconds: latency(
+                "etcd_snap_fsync_duration_seconds",
+                "Always 0: the fsync is included in etcd_debugging_snap_save_total_duration_seconds.",
+            ),
             snap_db_fsync_seconds: latency(
                 "etcd_snap_db_fsync_duration_seconds",
-                "Always 0: a snapshot is synced while it comes.",
+                "Always 0: a snapshot is synced as it is received.",
             ),
             snap_db_save_seconds: registrar.histogram(
                 "etcd_snap_db_save_total_duration_seconds",
-                "Always 0: a snapshot is saved while it comes.",
+                "Always 0: a snapshot is saved as it is received.",
                 Buckets(0.1, 2.0, 10),
             ),
-            snap_save_seconds: latency(
-                "etcd_debugging_snap_save_total_duration_seconds",
-                "How long saving a snapshot takes.",
-            ),
+            snap_save_seconds: latency("etcd_debugging_snap_save_total_duration_seconds", "Time to save a snapshot."),
             snap_save_marshalling_seconds: latency(
                 "etcd_debugging_snap_save_marshalling_duration_seconds",
                 "Always 0: a snapshot is encoded while it is written.",
             ),
             snapshot_failures: registrar
-                .counter("kelson_snapshot_failures_total", "Snapshots of this member that could not be written."),
+                .counter("kelson_snapshot_failures_total", "Failed attempts to write a local snapshot."),
             scrubbed_bytes: registrar.counter(
                 "kelson_scrubbed_bytes_total",
-                "Bytes of log, state, checkpoint and snapshot read again for damage.",
+                "Bytes of WAL, blob files, checkpoint and snapshots verified by the scrubber.",
             ),
-            scrub_corruptions: registrar.counter("kelson_scrub_damage_total", "Damaged places that were found so."),
-            wal_bytes: registrar.gauge("kelson_disk_log_bytes", "What the log takes on the disk, with the segments that are prepared."),
-            snapshot_bytes: registrar.gauge("kelson_disk_snapshot_bytes", "What this member's own snapshots take on the disk."),
-            state_bytes: registrar.gauge("kelson_disk_state_bytes", "What the checkpoint and the files of records take on the disk."),
-            checkpoint_bytes: registrar.gauge("kelson_disk_checkpoint_bytes", "What the checkpoint takes on the disk."),
+            scrub_corruptions: registrar.counter("kelson_scrub_damage_total", "Corruptions found by the scrubber."),
+            wal_bytes: registrar
+                .gauge("kelson_disk_log_bytes", "Disk space used by the WAL, including preallocated segments."),
+            snapshot_bytes: registrar.gauge("kelson_disk_snapshot_bytes", "Disk space used by local snapshots."),
+            state_bytes: registrar
+                .gauge("kelson_disk_state_bytes", "Disk space used by the checkpoint and the blob files."),
+            checkpoint_bytes: registrar.gauge("kelson_disk_checkpoint_bytes", "Disk space used by the checkpoint."),
             outdated_bytes: registrar.gauge(
                 "kelson_encryption_outdated_bytes",
-                "Bytes on the disk that are still to be written anew, for they are in clear or encrypted with an older key.",
+                "Bytes on disk that are unencrypted or encrypted with an old key, and have yet to be rewritten.",
             ),
             checkpoint_failures: registrar
-                .gauge("kelson_checkpoint_failures_total", "Attempts of the checkpoint to follow the log that failed."),
+                .gauge("kelson_checkpoint_failures_total", "Failed attempts to update the checkpoint."),
         }
     }
 }
@@ -520,18 +540,20 @@ impl Backup {
         Self {
             snapshot_time: registrar.gauge(
                 "kelson_backup_snapshot_timestamp_seconds",
-                "Unix time of the last good snapshot in the backup; 0 on members that do not lead.",
+                "Unix time of the last successful backup snapshot; 0 unless this member is the leader.",
             ),
             backed_up_time: registrar.gauge(
                 "kelson_backup_kept_timestamp_seconds",
-                "Unix time up to which every write is in the backup; 0 on members that do not lead.",
+                "Unix time up to which all writes are backed up; 0 unless this member is the leader.",
             ),
-            backed_up_revision: registrar
-                .gauge("kelson_backup_kept_revision", "Newest revision in the backup; 0 on members that do not lead."),
-            failures: registrar.counter("kelson_backup_failures_total", "Attempts to write to the backup that failed."),
+            backed_up_revision: registrar.gauge(
+                "kelson_backup_kept_revision",
+                "Latest revision that is backed up; 0 unless this member is the leader.",
+            ),
+            failures: registrar.counter("kelson_backup_failures_total", "Failed writes to the backup store."),
             gaps: registrar.counter(
                 "kelson_backup_gaps_total",
-                "Stretches that the log had forgotten before they were in the backup.",
+                "Gaps in the backup, where log entries were purged before they were uploaded.",
             ),
         }
     }
@@ -547,11 +569,11 @@ impl Backup {
 impl Lease {
     fn new(registrar: &Registrar) -> Self {
         Self {
-            count: registrar.gauge("kelson_leases", "Leases that exist."),
+            count: registrar.gauge("kelson_leases", "Number of leases."),
             granted: registrar.counter("etcd_debugging_lease_granted_total", "Leases granted."),
             renewed: registrar.counter("etcd_debugging_lease_renewed_total", "Leases renewed by the leader."),
             revoked: registrar.counter("etcd_debugging_lease_revoked_total", "Leases revoked."),
-            expired: registrar.counter("etcd_debugging_server_lease_expired_total", "Leases that ran out."),
+            expired: registrar.counter("etcd_debugging_server_lease_expired_total", "Leases expired."),
             ttl_seconds: registrar.histogram(
                 "etcd_debugging_lease_ttl_total",
                 "TTLs of granted leases, in seconds.",
@@ -575,17 +597,16 @@ impl Network {
 impl Health {
     fn new(registrar: &Registrar) -> Self {
         Self {
-            success: registrar
-                .counter("etcd_server_health_success", "Requests for /health that found the member well."),
-            failures: registrar.counter("etcd_server_health_failures", "Requests for /health that did not."),
+            success: registrar.counter("etcd_server_health_success", "Successful /health checks."),
+            failures: registrar.counter("etcd_server_health_failures", "Failed /health checks."),
             check: registrar.float_gauge_vec(
                 "etcd_server_healthcheck",
-                "Result of each check; 1 is well.",
+                "Last result of each /livez and /readyz check; 1 if it passed.",
                 &["type", "name"],
             ),
             checks: registrar.counter_vec(
                 "etcd_server_healthchecks_total",
-                "Checks by their result.",
+                "Checks run by /livez and /readyz, by result.",
                 &["type", "name", "status"],
             ),
         }
@@ -594,11 +615,14 @@ impl Health {
 
 impl Scrapes {
     fn new(registrar: &Registrar) -> Self {
-        let by_code =
-            registrar.counter_vec("promhttp_metric_handler_requests_total", "Pages of metrics, by code.", &["code"]);
+        let by_code = registrar.counter_vec(
+            "promhttp_metric_handler_requests_total",
+            "Scrapes of /metrics, by HTTP status code.",
+            &["code"],
+        );
         // What is never answered stands at zero, as with Go.
         let [successes, ..] = ["200", "500", "503"].map(|code| by_code.with_label_values(&[code]));
-        let in_flight = registrar.gauge("promhttp_metric_handler_requests_in_flight", "Pages of metrics being made.");
+        let in_flight = registrar.gauge("promhttp_metric_handler_requests_in_flight", "Scrapes of /metrics in flight.");
         Self { in_flight, successes }
     }
 }

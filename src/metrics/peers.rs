@@ -68,42 +68,54 @@ struct TransferFamilies {
 impl Peers {
     pub(super) fn new(registrar: &Registrar) -> Self {
         Self {
-            known: registrar.gauge_vec("etcd_network_known_peers", "Members that are known.", &["Local", "Remote"]),
+            known: registrar.gauge_vec(
+                "etcd_network_known_peers",
+                "1 for each known member of the cluster.",
+                &["Local", "Remote"],
+            ),
             active: registrar.gauge_vec(
                 "etcd_network_active_peers",
-                "Members with a connection.",
+                "1 for each peer with an open connection.",
                 &["Local", "Remote"],
             ),
             disconnected: registrar.counter_vec(
                 "etcd_network_disconnected_peers_total",
-                "Members whose last connection went.",
+                "Times that the last connection to a peer closed.",
                 &["Local", "Remote"],
             ),
-            sent_bytes: registrar.counter_vec("etcd_network_peer_sent_bytes_total", "Bytes sent to members.", &["To"]),
+            sent_bytes: registrar.counter_vec("etcd_network_peer_sent_bytes_total", "Bytes sent to peers.", &["To"]),
             received_bytes: registrar.counter_vec(
                 "etcd_network_peer_received_bytes_total",
-                "Bytes received from members.",
+                "Bytes received from peers.",
                 &["From"],
             ),
             sent_failures: registrar.counter_vec(
                 "etcd_network_peer_sent_failures_total",
-                "Messages to members that failed.",
+                "Failures to send a message to a peer.",
                 &["To"],
             ),
             received_failures: registrar.counter_vec(
                 "etcd_network_peer_received_failures_total",
-                "Messages from members that failed.",
+                "Failures to receive a message from a peer.",
                 &["From"],
             ),
             round_trip_seconds: registrar.histogram_vec(
                 "etcd_network_peer_round_trip_time_seconds",
-                "Round trips to members.",
+                "Round-trip time to peers.",
                 &["To"],
                 Buckets(0.0001, 2.0, 16),
             ),
             snapshots_sent: TransferFamilies {
-                successes: registrar.counter_vec("etcd_network_snapshot_send_success", "Snapshots sent.", &["To"]),
-                failures: registrar.counter_vec("etcd_network_snapshot_send_failures", "Snapshots not sent.", &["To"]),
+                successes: registrar.counter_vec(
+                    "etcd_network_snapshot_send_success",
+                    "Snapshots sent to peers.",
+                    &["To"],
+                ),
+                failures: registrar.counter_vec(
+                    "etcd_network_snapshot_send_failures",
+                    "Failures to send a snapshot to a peer.",
+                    &["To"],
+                ),
                 inflight: registrar.gauge_vec(
                     "etcd_network_snapshot_send_inflights_total",
                     "Snapshots being sent.",
@@ -111,7 +123,7 @@ impl Peers {
                 ),
                 seconds: registrar.histogram_vec(
                     "etcd_network_snapshot_send_total_duration_seconds",
-                    "How long sending a snapshot takes.",
+                    "Time to send a snapshot to a peer.",
                     &["To"],
                     Buckets(0.1, 2.0, 10),
                 ),
@@ -119,12 +131,12 @@ impl Peers {
             snapshots_received: TransferFamilies {
                 successes: registrar.counter_vec(
                     "etcd_network_snapshot_receive_success",
-                    "Snapshots received.",
+                    "Snapshots received from peers.",
                     &["From"],
                 ),
                 failures: registrar.counter_vec(
                     "etcd_network_snapshot_receive_failures",
-                    "Snapshots not received.",
+                    "Failures to receive a snapshot from a peer.",
                     &["From"],
                 ),
                 inflight: registrar.gauge_vec(
@@ -134,7 +146,7 @@ impl Peers {
                 ),
                 seconds: registrar.histogram_vec(
                     "etcd_network_snapshot_receive_total_duration_seconds",
-                    "How long receiving a snapshot takes.",
+                    "Time to receive a snapshot from a peer.",
                     &["From"],
                     Buckets(0.1, 2.0, 10),
                 ),
@@ -163,7 +175,7 @@ impl Peers {
             self.received_failures.remove_label_values(remote_label),
             self.round_trip_seconds.remove_label_values(remote_label),
         ];
-        tracing::trace!(remote, ?removed, "the series of one that is no member are gone");
+        tracing::trace!(remote, ?removed, "removed the metrics of a former peer");
         [&self.snapshots_sent, &self.snapshots_received]
             .into_iter()
             .for_each(|transfers| transfers.remove(remote_label));
@@ -196,7 +208,7 @@ impl TransferFamilies {
             self.inflight.remove_label_values(label),
             self.seconds.remove_label_values(label),
         ];
-        tracing::trace!(?removed, "so are those of its snapshots");
+        tracing::trace!(?removed, "removed the snapshot metrics of a former peer");
     }
 
     fn peer(&self, label: &[&str]) -> TransferMetrics {

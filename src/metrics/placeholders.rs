@@ -3,10 +3,10 @@
 
 use super::{Buckets, Registrar};
 
-const NO_BBOLT: &str = "Always 0: the store is not bbolt, and commits in no such step.";
-const UNTIMED: &str = "Always 0: timing each answer of a watch would cost more than it tells.";
-const NO_V2: &str = "Always 0: there is no store of version 2.";
-const NO_PROXY: &str = "Always 0: this process is no gRPC proxy.";
+const NO_BBOLT: &str = "Always 0: kelson does not use bbolt and has no such commit phase.";
+const UNTIMED: &str = "Always 0: watch responses are not timed, to avoid the overhead.";
+const NO_V2: &str = "Always 0: kelson has no v2 store.";
+const NO_PROXY: &str = "Always 0: this process is not a gRPC proxy.";
 
 const HISTOGRAMS: [(&str, &str); 7] = [
     ("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", NO_BBOLT),
@@ -45,7 +45,7 @@ pub(super) fn register(registrar: &Registrar) {
     }
     let go = registrar.gauge_vec(
         "etcd_server_go_version",
-        "Of Go, which this server is not written in.",
+        "Always reports the version none: kelson is not written in Go.",
         &["server_go_version"],
     );
     go.with_label_values(&["none"]).set(1);

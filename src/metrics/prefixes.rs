@@ -24,12 +24,20 @@ impl Prefixes {
         Self {
             keys: registrar.gauge_vec(
                 "kelson_prefix_keys",
-                "Keys by prefix, of the prefixes with the most bytes.",
+                "Number of keys under each of the largest prefixes.",
                 LABEL,
             ),
-            bytes: registrar.gauge_vec("kelson_prefix_bytes", "Bytes of these keys, without their history.", LABEL),
-            writes: registrar.counter_vec("kelson_prefix_writes_total", "Keys written or removed, by prefix.", LABEL),
-            watchers: registrar.gauge_vec("kelson_prefix_watchers", "Watched ranges that begin there.", LABEL),
+            bytes: registrar.gauge_vec(
+                "kelson_prefix_bytes",
+                "Size of the live keys under a prefix in bytes, excluding history.",
+                LABEL,
+            ),
+            writes: registrar.counter_vec(
+                "kelson_prefix_writes_total",
+                "Keys written or deleted under a prefix.",
+                LABEL,
+            ),
+            watchers: registrar.gauge_vec("kelson_prefix_watchers", "Watched ranges that start under a prefix.", LABEL),
         }
     }
 

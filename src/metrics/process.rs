@@ -29,23 +29,23 @@ impl Process {
         let float = |name, help| registrar.register(Gauge::new(name, help));
         Self {
             cpu_seconds: registrar.register(Counter::new("process_cpu_seconds_total", "CPU time spent, in seconds.")),
-            resident_bytes: registrar.gauge("process_resident_memory_bytes", "Resident memory."),
-            virtual_bytes: registrar.gauge("process_virtual_memory_bytes", "Virtual memory."),
-            virtual_max_bytes: float("process_virtual_memory_max_bytes", "Most virtual memory allowed."),
+            resident_bytes: registrar.gauge("process_resident_memory_bytes", "Resident memory size, in bytes."),
+            virtual_bytes: registrar.gauge("process_virtual_memory_bytes", "Virtual memory size, in bytes."),
+            virtual_max_bytes: float("process_virtual_memory_max_bytes", "Virtual memory limit, in bytes."),
             open_fds: registrar.gauge("process_open_fds", "Open file descriptors."),
-            max_fds: registrar.gauge("process_max_fds", "Most open file descriptors allowed."),
-            threads: registrar.gauge("process_threads", "Threads."),
-            start_time_seconds: float("process_start_time_seconds", "Unix time of the start."),
+            max_fds: registrar.gauge("process_max_fds", "Limit on open file descriptors."),
+            threads: registrar.gauge("process_threads", "Number of OS threads."),
+            start_time_seconds: float("process_start_time_seconds", "Unix time at which the process started."),
             network_received_bytes: registrar.counter(
                 "process_network_receive_bytes_total",
-                "Bytes that came by IP, to whomever in this network namespace.",
+                "IP bytes received by all processes in this network namespace.",
             ),
             network_sent_bytes: registrar.counter(
                 "process_network_transmit_bytes_total",
-                "Bytes that went by IP, from whomever in this network namespace.",
+                "IP bytes sent by all processes in this network namespace.",
             ),
             os_fd_used: registrar.gauge("os_fd_used", "Open file descriptors."),
-            os_fd_limit: registrar.gauge("os_fd_limit", "Most open file descriptors allowed."),
+            os_fd_limit: registrar.gauge("os_fd_limit", "Limit on open file descriptors."),
         }
     }
 

@@ -19,7 +19,7 @@ const OTHER: &str = "other";
 
 /// What is asked for, under the names of etcd's labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the variants are named after etcd's requests")]
 pub enum Op {
     Range,
     Put,
@@ -98,7 +98,7 @@ impl OpLatencies {
     pub(super) fn applies(registrar: &Registrar) -> Self {
         let family = registrar.histogram_vec(
             "etcd_server_apply_duration_seconds",
-            "How long a command takes to apply.",
+            "Time to apply a command to the state machine.",
             &["version", "op", "success"],
             Buckets(0.0001, 2.0, 20),
         );
@@ -109,7 +109,7 @@ impl OpLatencies {
     pub(super) fn requests(registrar: &Registrar) -> Self {
         let family = registrar.histogram_vec(
             "etcd_server_request_duration_seconds",
-            "How long a request takes.",
+            "Latency of requests, by type.",
             &["type", "success"],
             Buckets::LATENCY,
         );
@@ -120,7 +120,7 @@ impl OpLatencies {
     pub(super) fn ranges(registrar: &Registrar) -> Self {
         let family = registrar.histogram_vec(
             "etcd_server_range_duration_seconds",
-            "How long a range takes.",
+            "Time to read a range from the store.",
             &["success"],
             Buckets(0.0001, 2.0, 20),
         );

@@ -69,7 +69,7 @@ fn calls_are_counted_by_code_and_timed() {
     watch.record_rejected(tonic::Code::Unavailable);
     assert_eq!((watch.received.get(), watch.sent.get()), (0, 0));
     watch.record_handled(tonic::Code::Ok, Duration::ZERO);
-    assert_eq!((watch.received.get(), watch.sent.get()), (1, 0), "etcd waited for one that did not come");
+    assert_eq!((watch.received.get(), watch.sent.get()), (1, 0), "etcd counts the final, empty receive");
 }
 
 #[test]
@@ -182,15 +182,14 @@ fn peer_series_start_at_zero_and_transfers_count_once() {
     }
 }
 
-const REFERENCE_INTRO: &str = "# Metrics
-
-Made from what `/metrics` answers. Names, labels and buckets are etcd's; its dashboards and alerts go on working. What etcd does not have
-begins with `kelson_`. Series that begin with `kelson_prefix_` contain key names. [What to look at first](../run/monitoring.md#metrics).
-";
+const REFERENCE_INTRO: &str = "# Metrics\n\nThis page is generated from the output of `/metrics`. Names, labels and buckets match etcd's, \
+     so its dashboards and alerts keep working.\nMetrics that etcd does not have start with `kelson_`. Those that \
+     start with `kelson_prefix_` contain key names.\nSee [Monitoring](../run/monitoring.md#metrics) for the most \
+     important ones.\n";
 
 /// Titles of the page, and how the names below them begin. The first one that fits counts.
 const REFERENCE_GROUPS: [(&str, &[&str]); 9] = [
-    ("Kelson's own", &["kelson_"]),
+    ("Kelson extensions", &["kelson_"]),
     (
         "Raft, requests and the member",
         &["etcd_server_", "etcd_cluster_", "etcd_debugging_server_", "etcd_debugging_auth_"],
@@ -199,9 +198,9 @@ const REFERENCE_GROUPS: [(&str, &[&str]); 9] = [
     ("Leases", &["etcd_debugging_lease_"]),
     ("Disk", &["etcd_disk_", "etcd_snap_", "etcd_debugging_snap_", "etcd_debugging_disk_"]),
     ("Network", &["etcd_network_"]),
-    ("Calls", &["grpc_"]),
-    ("The process", &["process_", "os_", "promhttp_"]),
-    ("For etcd's sake", &["etcd_"]),
+    ("gRPC", &["grpc_"]),
+    ("Process", &["process_", "os_", "promhttp_"]),
+    ("Compatibility placeholders", &["etcd_"]),
 ];
 
 #[test]
@@ -242,7 +241,7 @@ fn metrics_reference_is_up_to_date() {
     }
     let mut page = REFERENCE_INTRO.to_owned();
     for ((title, _), rows) in REFERENCE_GROUPS.iter().zip(sections) {
-        page += &format!("\n## {title}\n\n| name | type | labels | what it says |\n|---|---|---|---|\n{rows}");
+        page += &format!("\n## {title}\n\n| name | type | labels | description |\n|---|---|---|---|\n{rows}");
     }
     crate::config::tests::assert_reference_page("metrics.md", &page);
 }

@@ -239,17 +239,17 @@ mod tests {
         let clients = stats.top_clients();
         let summary: Vec<_> =
             clients.iter().map(|client| (client.address.unwrap().port(), client.connections)).collect();
-        assert_eq!(summary, [(3, 2), (1, 1)], "by client, with the connection that does most");
+        assert_eq!(summary, [(3, 2), (1, 1)], "grouped by client, showing the busiest connection");
         assert!((7.0..=15.0).contains(&clients[0].requests), "{clients:?}");
         assert_eq!(clients[0].user_agent.as_ref().unwrap(), "go");
         clock.skew(10_000_000_000);
         idle.counts().record_sent(10 << 20);
         drop(busier);
         let clients = stats.top_clients();
-        assert_eq!(clients[0].address.unwrap().port(), 1, "bytes weigh, too, and what is past does not: {clients:?}");
+        assert_eq!(clients[0].address.unwrap().port(), 1, "bytes count, and earlier activity does not: {clients:?}");
         assert_eq!((clients[1].connections, clients[1].requests), (1, 0.0));
         drop((idle, busy));
-        assert!(Arc::ptr_eq(&clients, &stats.top_clients()), "nobody adds up all the time");
+        assert!(Arc::ptr_eq(&clients, &stats.top_clients()), "a recent sample is reused");
         assert!(stats.registry.lock().connections.is_empty());
     }
 }

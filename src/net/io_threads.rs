@@ -138,13 +138,13 @@ impl Drop for RuntimeThread {
         if let Some(stop) = self.stop.take()
             && stop.send(()).is_err()
         {
-            tracing::debug!("a worker ended before it was told to");
+            tracing::debug!("a runtime thread exited early");
         }
         if let Some(thread) = self.thread.take()
             && thread.thread().id() != std::thread::current().id()
             && thread.join().is_err()
         {
-            tracing::warn!("a worker thread panicked");
+            tracing::warn!("a runtime thread panicked");
         }
     }
 }
@@ -198,7 +198,7 @@ impl IoThreads {
     pub async fn wait_idle(&self) {
         let mut open_count = self.open_count.subscribe();
         if open_count.wait_for(|&open_count| open_count == 0).await.is_err() {
-            tracing::debug!("the counter of connections is gone");
+            tracing::debug!("the connection counter was dropped");
         }
     }
 

@@ -109,12 +109,15 @@ mod tests {
             is_violated.load(Ordering::Relaxed)
         };
         let call = send_limit.wrap(Body::empty());
-        assert!(!ping_after(0) && !ping_after(6) && !ping_after(6) && !ping_after(6), "often enough is well");
+        assert!(
+            !ping_after(0) && !ping_after(6) && !ping_after(6) && !ping_after(6),
+            "pings above the minimum interval are allowed"
+        );
         assert!(!ping_after(1) && !ping_after(1));
         let next = send_limit.wrap(Body::empty());
-        assert!(!ping_after(1), "he had an answer");
+        assert!(!ping_after(1), "a response resets the strikes");
         drop((call, next));
-        assert!(!ping_after(3600) && !ping_after(3600), "who waits for nothing has no reason to ping");
+        assert!(!ping_after(3600) && !ping_after(3600), "two early pings are tolerated while idle");
         assert!(ping_after(3600));
     }
 }

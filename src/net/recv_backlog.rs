@@ -328,7 +328,7 @@ mod tests {
         tokio::task::yield_now().await;
         assert!(scan(&mut backlog).is_pending());
         sender.send(Bytes::from_static(b"request")).await.unwrap();
-        let received = tokio::time::timeout(Duration::from_secs(60), waiting).await.expect("it is woken");
+        let received = tokio::time::timeout(Duration::from_secs(60), waiting).await.expect("the reader is woken");
         assert_eq!(received.unwrap(), "request");
     }
 

@@ -416,7 +416,7 @@ impl Task {
             drop(slot);
             // What it held may panic, too.
             if catch_unwind(AssertUnwindSafe(|| drop(finished))).is_err() {
-                tracing::debug!("a task has panicked at its end");
+                tracing::debug!("a task panicked while being dropped");
             }
             let removed = self.connection.scheduler.primary.tasks.lock().all.try_remove(self.key);
             drop(removed);
@@ -487,7 +487,7 @@ mod tests {
             tokio::spawn(async {}).await.unwrap();
         }
         let busy_polls = polls.load(Ordering::Relaxed) - before;
-        assert!(busy_polls <= 1000, "{busy_polls} polls of busy tasks, while each had at least one before: {before}");
+        assert!(busy_polls <= 1000, "waited for {busy_polls} polls of busy tasks ({before} ran earlier)");
     }
 
     #[tokio::test]
@@ -501,7 +501,7 @@ mod tests {
         scheduler.new_queue().spawn(async move { done.send(()).unwrap() });
         served.await.unwrap();
         let polls = polls.load(Ordering::Relaxed);
-        assert!(polls < 1000, "it waited for {polls} polls of the other's tasks");
+        assert!(polls < 1000, "waited for {polls} polls of the other connection");
     }
 
     /// Whoever else asked waited for four polls of each such connection, at every step of his call.
@@ -526,7 +526,7 @@ mod tests {
         let (before, (done, served)) = (polls.load(Ordering::Relaxed), oneshot::channel());
         scheduler.new_queue().spawn(async move { done.send(polls.load(Ordering::Relaxed)).unwrap() });
         let waited = served.await.unwrap() - before;
-        assert!(waited <= 1, "it waited for {waited} polls");
+        assert!(waited <= 1, "waited for {waited} polls");
     }
 
     /// Each counted as half a millisecond, so that the longer they were, the less busy the thread seemed to be.
@@ -554,7 +554,7 @@ mod tests {
             done.send(()).unwrap();
         });
         served.await.unwrap();
-        assert!(scheduler.primary.tasks.lock().all.is_empty(), "nothing is kept of what ended");
+        assert!(scheduler.primary.tasks.lock().all.is_empty(), "finished tasks are removed");
     }
 
     /// Polls that take this long, until this one finds itself on that thread.
@@ -602,9 +602,9 @@ mod tests {
             })
         };
         assert!(should_offload(1000, Duration::ZERO, 1));
-        assert!(!should_offload(5, Duration::ZERO, 1), "not for long");
-        assert!(!should_offload(1000, TURN_MAX * 4, 1), "the thread has time");
-        assert!(!should_offload(1000, WINDOW / 5, 1), "not much of the thread");
+        assert!(!should_offload(5, Duration::ZERO, 1), "short burst");
+        assert!(!should_offload(1000, TURN_MAX * 4, 1), "the thread is not busy");
+        assert!(!should_offload(1000, WINDOW / 5, 1), "small share of the thread");
         assert!(!should_offload(1000, Duration::ZERO, 100), "many small calls");
     }
 
@@ -622,7 +622,7 @@ mod tests {
         assert!(used >= fair_share && used <= fair_share + THROTTLE_BURST / THROTTLE_FACTOR + ROUND_MAX, "{used:?}");
         let later = now + Duration::from_secs(3600);
         throttle.charge(now, later);
-        assert!(throttle.charge(later, later + ROUND_MAX).is_zero(), "the machine slept, and they did not work");
+        assert!(throttle.charge(later, later + ROUND_MAX).is_zero(), "time spent suspended is not charged");
     }
 
     #[tokio::test]

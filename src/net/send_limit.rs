@@ -345,8 +345,8 @@ mod tests {
         let limit = SendLimit::new(ResponseBudget::new(usize::MAX));
         let (mut first, mut second) = (body(&limit, SOFT_LIMIT_BYTES), body(&limit, SOFT_LIMIT_BYTES));
         let frame = next(&mut first).expect("nothing is held");
-        assert!(next(&mut first).is_none(), "the frame before is not taken yet");
-        assert!(next(&mut second).is_some(), "what another stream holds is not its business");
+        assert!(next(&mut first).is_none(), "the previous frame is still unsent");
+        assert!(next(&mut second).is_some(), "other streams are not blocked");
         let waiting = tokio::spawn(async move { first.frame().await.is_some() });
         tokio::task::yield_now().await;
         // A part of it keeps all of it alive.
@@ -381,10 +381,10 @@ mod tests {
         let (earlier, frame) = (send(), send());
         drop(earlier);
         assert!(find(start - 1..end).is_none() && find(start..end + 1).is_none() && find(end..all.len()).is_none());
-        let slice = find(start + 7..end).expect("another stream has sent the same, and this one has not");
+        let slice = find(start + 7..end).expect("the second stream still holds the shared buffer");
         assert!(slice.as_ref() == &all[start + 7..end]);
         drop(frame);
-        assert!(limit.0.bytes.load(Ordering::Relaxed) > 0, "a part counts");
+        assert!(limit.0.bytes.load(Ordering::Relaxed) > 0, "a slice keeps the frame charged");
         drop(slice);
         assert_eq!((limit.0.bytes.load(Ordering::Relaxed), limit.0.large_frames.lock().len()), (0, 0));
     }

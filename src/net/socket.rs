@@ -36,7 +36,7 @@ pub struct SocketFile(PathBuf);
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if let Err(error) = remove_socket_file(&self.0) {
-            tracing::debug!(%error, path = %self.0.display(), "the file of a socket stays");
+            tracing::debug!(%error, path = %self.0.display(), "cannot remove the socket file");
         }
     }
 }
@@ -50,7 +50,7 @@ pub fn bind(address: &Address, reuse_port: bool) -> io::Result<BoundSocket> {
         Address::Tcp(address) => {
             let with_context = |error: io::Error| {
                 let hint = match error.kind() == io::ErrorKind::AddrInUse {
-                    true => ": another process has the port (ss -ltnp); stop it, or choose another",
+                    true => ": another process is using the port (ss -ltnp); stop it, or choose another port",
                     false => "",
                 };
                 io::Error::new(error.kind(), format!("listen on {address}: {error}{hint}"))
@@ -73,7 +73,7 @@ fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpLi
     if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
         match bind_exact(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), address.port()), reuse_port) {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                tracing::debug!(%error, "no IPv6 here");
+                tracing::debug!(%error, "IPv6 is unavailable; binding IPv4 only");
             }
             bound => return bound,
         }
@@ -195,7 +195,9 @@ mod tests {
             let connected = std::net::TcpStream::connect((address, port));
             assert!(connected.is_ok() || !is_available, "{address}: {connected:?}");
             if connected.is_ok() {
-                let AcceptedSocket::Tcp(_, from) = listener.accept().await.unwrap() else { panic!("by TCP") };
+                let AcceptedSocket::Tcp(_, from) = listener.accept().await.unwrap() else {
+                    panic!("expected a TCP connection")
+                };
                 assert_eq!(from.ip(), address);
             }
         }
@@ -209,10 +211,10 @@ mod tests {
         std::mem::forget(bind(&address, false).unwrap());
         assert!(path.exists());
         drop(bind(&address, false).unwrap());
-        assert!(!path.exists(), "it goes with its listener");
-        std::fs::write(&path, "somebody's data").unwrap();
+        assert!(!path.exists(), "the file is removed with the listener");
+        std::fs::write(&path, "unrelated data").unwrap();
         let error = bind(&address, false).unwrap_err().to_string();
         assert!(error.starts_with(&format!("listen on {}", path.display())), "{error}");
-        assert_eq!(std::fs::read(&path).unwrap(), b"somebody's data");
+        assert_eq!(std::fs::read(&path).unwrap(), b"unrelated data");
     }
 }

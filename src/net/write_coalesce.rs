@@ -367,7 +367,11 @@ mod tests {
         let mut received = [0; SOCKET_BYTES];
         for is_blocked in [true, false] {
             write(&mut server, b"other").await;
-            assert_eq!(server.0.lock().queue.capacity() > SOCKET_BYTES, !is_blocked, "whether it has the other's");
+            assert_eq!(
+                server.0.lock().queue.capacity() > SOCKET_BYTES,
+                !is_blocked,
+                "the other connection's buffer is reused once it is drained"
+            );
             poll_fn(|cx| server.drain(cx)).await.unwrap();
             assert_eq!(server.0.lock().queue.capacity(), 0);
             let count = client.read(&mut received).await.unwrap();

@@ -56,7 +56,7 @@ pub fn export(
     source_wal_dir: Option<&Path>,
     on_progress: ProgressCallback,
 ) -> Result<ExportSummary, String> {
-    let Some(data_dir) = &config.data_dir else { return Err("there is no directory to export to".to_owned()) };
+    let Some(data_dir) = &config.data_dir else { return Err("no directory to export to; set --data-dir".to_owned()) };
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     restore::ensure_vacant(&*disk, "--data-dir", data_dir).map_err(|error| error.to_string())?;
     if let Some(wal_dir) = &config.wal_dir {
@@ -81,7 +81,7 @@ pub fn export(
     let sizes = store.sizes();
     let disk = progress::wrap(disk, sizes.live_bytes + sizes.history_bytes, on_progress);
     write_data_dir(&disk, config, data_dir, &store, &members).map_err(|reason| {
-        format!("{} could not be filled ({reason}): remove it before you try again", data_dir.display())
+        format!("cannot finish writing {} ({reason}): remove it before you try again", data_dir.display())
     })?;
     Ok(summary)
 }
@@ -92,7 +92,7 @@ fn read_file(config: &Config, source: &Source) -> Result<Store, String> {
 
 fn open_member(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<StoppedMember, String> {
     if !DataDir::has_member(&RealDisk, dir).map_err(|error| error.to_string())? {
-        return Err(format!("{} is no data directory of a kelson member", dir.display()));
+        return Err(format!("{} is not a kelson data directory", dir.display()));
     }
     StoppedMember::open(dir, wal_dir, encryption)
 }
@@ -154,7 +154,7 @@ fn encode_wal(config: &Config, members: &[Member]) -> Vec<u8> {
     let entries: Vec<Entry> = (1..)
         .zip(members)
         .map(|(index, member)| {
-            let context = serde_json::to_vec(member).expect("numbers, strings and lists of them have JSON");
+            let context = serde_json::to_vec(member).expect("a member always serializes to JSON");
             let change =
                 ConfChange { kind: Some(ConfChange::ADD), member_id: Some(member.id), context: Some(context.into()) };
             Entry {

@@ -108,7 +108,7 @@ pub fn usage_by_prefix(view: &View, prefix: &[u8], depth: usize) -> Vec<PrefixUs
             if usages.last().is_none_or(|last| last.prefix != group) {
                 usages.push(PrefixUsage { prefix: group.to_vec(), ..PrefixUsage::default() });
             }
-            let last = usages.last_mut().expect("one was just pushed, if there was none");
+            let last = usages.last_mut().expect("the list is not empty");
             last.keys += 1;
             last.bytes += record.as_bytes().len() as u64;
         }

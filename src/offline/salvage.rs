@@ -50,7 +50,7 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
     restore::check(config).map_err(|error| error.to_string())?;
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     if !DataDir::has_member(&*disk, source_dir).map_err(to_message)? {
-        return Err(format!("{} is no data directory of a kelson member", source_dir.display()));
+        return Err(format!("{} is not a kelson data directory", source_dir.display()));
     }
     let dir = DataDir::open_for_salvage(read_only_disk(), source_dir, source_wal_dir);
     let dir = dir.and_then(|dir| dir.unlock_read_only(&config.encryption)).map_err(to_message)?;
@@ -68,7 +68,7 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
         }
     };
     write_data_dir(config, disk, &data_dir, &state).map_err(|reason| {
-        format!("{} could not be filled ({reason}): remove it before you try again", data_dir.display())
+        format!("cannot finish writing {} ({reason}): remove it before you try again", data_dir.display())
     })?;
     Ok(report)
 }
@@ -98,7 +98,7 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
         wal_corruptions
     });
     let Some(applied) = applied_state.log_id else {
-        return Err(format!("nothing is whole there that a member could be made of: {}", corruptions.join("; ")));
+        return Err(format!("no intact data to recover from: {}", corruptions.join("; ")));
     };
     let first = next_index(&applied_state);
     let synced = last_synced(&**dir.disk(), &recover::watermark_path(dir)).map_err(|error| to_message(&error))?;

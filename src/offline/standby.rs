@@ -82,7 +82,9 @@ impl Standby {
     /// # Errors
     /// [`restore::Error::NotEmpty`] where something else is; what is wrong, and with which file.
     pub fn open(config: &Config) -> Result<Self, Error> {
-        let Some(data_dir) = &config.data_dir else { return Err(recovery_error("there is no directory to fill")) };
+        let Some(data_dir) = &config.data_dir else {
+            return Err(recovery_error("no directory to migrate into; set --data-dir"));
+        };
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         if !data_dir::is_restoring(&*disk, data_dir)? {
             restore::ensure_vacant(&*disk, "--data-dir", data_dir).map_err(recovery_error)?;
@@ -214,7 +216,7 @@ impl Standby {
             let local_revision = self.apply(Command::Txn(pb::TxnRequest { success: ops, ..Default::default() }))?;
             if local_revision != revision {
                 return Err(recovery_error(format!(
-                    "what the source calls revision {revision} became revision {local_revision}"
+                    "source revision {revision} was applied as revision {local_revision}"
                 )));
             }
             let pending = self.state.as_ref().and_then(|state| state.pending.as_ref());
@@ -299,7 +301,7 @@ impl Standby {
         let command = Command::WithCaller(Box::new((Caller::Cluster, command)));
         let (applied, _) = state.store.apply_with_mode(&command, ResponseMode::StatusOnly);
         applied.response.map_err(|error| {
-            recovery_error(format!("behind revision {} the source did what is refused here: {error}", applied.revision))
+            recovery_error(format!("cannot apply the source's change after revision {}: {error}", applied.revision))
         })?;
         let pending = state.pending.get_or_insert_with(|| {
             let mut pending = BytesMut::new();
@@ -319,7 +321,7 @@ impl Standby {
         let member_id = self.config.member_id();
         let Some(state) = &mut self.state else { return Ok(()) };
         let Some(pending) = state.pending.take() else { return Ok(()) };
-        let last = state.applied_state.log_id.ok_or_else(|| recovery_error("the snapshot ends with no entry"))?;
+        let last = state.applied_state.log_id.ok_or_else(|| recovery_error("the snapshot has no applied entry"))?;
         let index = last.index + 1;
         let entry = Entry {
             log_id: log_id(last.leader_id.term, index),
@@ -354,7 +356,7 @@ impl State {
         if let Some((saved, snapshot_task)) =
             self.snapshot_task.take_if(|(_, snapshot_task)| snapshot_task.is_finished())
         {
-            snapshot_task.join().map_err(|_| recovery_error("the thread that wrote a snapshot has panicked"))??;
+            snapshot_task.join().map_err(|_| recovery_error("the snapshot thread panicked"))??;
             log_store::start_log_after(&self.wal, member_id, saved, saved.leader_id.term)?;
         }
         let bytes = self.wal.sizes().entry_bytes;
@@ -387,10 +389,7 @@ impl State {
         let snapshots = Snapshots::open_encrypted(disk.clone(), dir.snapshot_dir(), dir.cipher())?;
         let Some(LoadedState { store, mut applied_state }) = snapshots.load()? else {
             let reason = snapshots.corruption_errors().join("; ");
-            return Err(recovery_error(format!(
-                "{} has no snapshot that can be read: {reason}",
-                dir.snapshot_dir().display()
-            )));
+            return Err(recovery_error(format!("{} has no readable snapshot: {reason}", dir.snapshot_dir().display())));
         };
         force_new_cluster::replay(&wal, &store, &mut applied_state)?;
         Ok(Self { source, store, applied_state, wal, snapshots, pending: None, snapshot_task: None })
@@ -403,7 +402,7 @@ impl Drop for State {
         if let Some((_, snapshot_task)) = self.snapshot_task.take()
             && let Ok(Err(error)) = snapshot_task.join()
         {
-            tracing::warn!(%error, "a snapshot was not written; the log has everything");
+            tracing::warn!(%error, "cannot write a snapshot; the WAL still holds all data");
         }
     }
 }
@@ -416,7 +415,7 @@ fn read_source_id(dir: &DataDir) -> Result<Option<u64>, Error> {
     }
     let text = fs::read(&**dir.disk(), &path)?;
     let source = std::str::from_utf8(&text).ok().and_then(|text| u64::from_str_radix(text.trim(), 16).ok());
-    source.map(Some).ok_or_else(|| recovery_error(format!("{} names no cluster", path.display())))
+    source.map(Some).ok_or_else(|| recovery_error(format!("{} does not contain a cluster ID", path.display())))
 }
 
 fn recovery_error(reason: impl std::fmt::Display) -> Error {

@@ -54,7 +54,7 @@ pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Re
     if let Err(error) = cluster_guards::reject_rolled_back(dir).and_then(|()| member.survey(Purpose::Rejoin)) {
         let result = Err(error.to_string());
         if findings.iter().all(|finding| finding.result != result) {
-            findings.push(Finding { component: "all together".to_owned(), result });
+            findings.push(Finding { component: "startup checks".to_owned(), result });
         }
     }
     Ok(findings)
@@ -88,14 +88,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let verify_error = |dir: &Path| verify(dir, None, &Encryption::default()).unwrap_err();
         let absent = directory.path().join("defalt.etcd");
-        assert_eq!(verify_error(&absent), format!("there is no directory {}", absent.display()));
+        assert_eq!(verify_error(&absent), format!("directory {} does not exist", absent.display()));
         let empty = directory.path();
-        assert_eq!(verify_error(empty), format!("{} is no data directory of a member", empty.display()));
+        assert_eq!(verify_error(empty), format!("{} is not a member's data directory", empty.display()));
         // What keeps etcd from starting in a directory of ours was taken for its data.
         std::fs::create_dir_all(empty.join("member/wal")).unwrap();
-        assert_eq!(verify_error(empty), format!("{} is no data directory of a member", empty.display()));
+        assert_eq!(verify_error(empty), format!("{} is not a member's data directory", empty.display()));
         // `kelson migrate` fills it anew, and went on from half of that when the file was there.
         std::fs::write(empty.join("restoring"), "").unwrap();
-        assert!(verify_error(empty).contains("is not finished"), "{}", verify_error(empty));
+        assert!(verify_error(empty).contains("is incomplete"), "{}", verify_error(empty));
     }
 }

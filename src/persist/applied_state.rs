@@ -71,7 +71,7 @@ impl AppliedState {
             removed: self.removed.clone(),
             batches: self.batches.clone(),
         };
-        serde_json::to_vec(&stored).expect("numbers, texts and maps with text keys are JSON")
+        serde_json::to_vec(&stored).expect("the applied state serializes to JSON")
     }
 
     /// Reads the bytes.
@@ -83,7 +83,7 @@ impl AppliedState {
         if log_id.is_some_and(|id: LogId| id.index > INDEX_MAX || id.leader_id.term > INDEX_MAX) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("an applied index at {log_id:?}, which no log comes to"),
+                format!("the applied log ID {log_id:?} is out of range"),
             ));
         }
         Ok(Self { log_id, membership, removed, batches })
@@ -181,13 +181,16 @@ mod tests {
         let mut applied_state = AppliedState::default();
         assert!(
             applied_state.record_batch(1, 1, 10) && applied_state.record_batch(2, 1, 11),
-            "each process counts for itself"
+            "sessions are independent"
         );
-        assert!(!applied_state.record_batch(1, 1, 12), "sent again");
-        assert!(applied_state.record_batch(1, 3, 13), "the one between was given up");
-        assert!(!applied_state.record_batch(1, 2, 14), "and came late");
+        assert!(!applied_state.record_batch(1, 1, 12), "a duplicate is skipped");
+        assert!(applied_state.record_batch(1, 3, 13), "batch 2 was abandoned");
+        assert!(!applied_state.record_batch(1, 2, 14), "an abandoned batch is skipped");
         let mut applied_state = AppliedState::decode(&applied_state.encode()).unwrap();
-        assert!(!applied_state.record_batch(1, 3, 15) && applied_state.record_batch(1, 4, 15), "known over a restart");
+        assert!(
+            !applied_state.record_batch(1, 3, 15) && applied_state.record_batch(1, 4, 15),
+            "sessions survive a restart"
+        );
     }
 
     #[test]
@@ -196,7 +199,7 @@ mod tests {
         for session in 0..SESSIONS_MAX as u64 {
             assert!(applied_state.record_batch(session, 1, session));
         }
-        assert!(applied_state.record_batch(0, 2, 1000), "heard of again");
+        assert!(applied_state.record_batch(0, 2, 1000), "session 0 is active again");
         assert!(applied_state.record_batch(5000, 1, 1001));
         assert_eq!(applied_state.batches.len(), SESSIONS_MAX);
         assert!(!applied_state.record_batch(0, 2, 1002) && !applied_state.batches.contains_key(&1));

@@ -107,7 +107,7 @@ pub(crate) async fn run(blob_store: Option<Arc<BlobStore>>, clock: Clock) {
         };
         match blocking::spawn(poll).await {
             Ok(result) => (evictor, interval) = result,
-            Err(error) => tracing::debug!(%error, "pages of records stay in memory"),
+            Err(error) => tracing::debug!(%error, "cannot evict blob file pages"),
         }
     }
 }
@@ -182,7 +182,7 @@ mod tests {
     fn working_set_is_evicted_only_periodically() {
         let mut member = Member::default();
         member.run_minute(300, |_| 0);
-        assert!(member.evictions.get() <= 6 + 2, "it takes two more times to find that out");
+        assert!(member.evictions.get() <= 6 + 2, "detecting the working set takes two extra evictions");
         member.run_minute(300, |_| 0);
         assert_eq!(member.evictions.get(), 6);
     }

@@ -70,7 +70,7 @@ fn bounded_blob_sink(blob_store: Option<Arc<BlobStore>>, has_memory: fn() -> boo
                 return Err(io::Error::new(io::ErrorKind::OutOfMemory, reason));
             }
             Some(Err(error)) if !std::mem::replace(&mut has_warned, true) => {
-                tracing::warn!(%error, "a blob file cannot be written; its records stay in memory");
+                tracing::warn!(%error, "cannot write a blob file; its records stay in memory");
             }
             _ => {}
         }
@@ -86,7 +86,7 @@ pub fn write_blob_file(blob_store: &BlobStore, builder: BlobBuilder) -> Result<B
     match blob_store.put(builder.as_bytes()) {
         Ok(bytes) => Ok(builder.finish_mapped(bytes)),
         Err(error) => {
-            tracing::warn!(%error, "records stay in memory, for their file cannot be written");
+            tracing::warn!(%error, "cannot write a blob file; its records stay in memory");
             Err(builder)
         }
     }
@@ -160,6 +160,6 @@ mod tests {
     fn write_stall_threshold_shrinks_with_available_memory() {
         let megabytes = |spare: u64, heap: usize| write_stall_bytes(200 << 20, heap << 20, spare << 20) >> 20;
         assert_eq!([9000, 1600, 800, 100, 0].map(|spare| megabytes(spare, 0)), [200, 50, 25, 24, 24]);
-        assert_eq!(megabytes(1500, 100), 50, "its own bytes do not count against it");
+        assert_eq!(megabytes(1500, 100), 50, "history does not count against its own limit");
     }
 }

@@ -445,7 +445,7 @@ impl prost::Message for Record {
 
 fn truncated_error() -> DecodeError {
     // prost keeps the constructor of its error to itself; decoding a truncated varint makes the same kind.
-    decode_varint(&mut &[0x80u8][..]).expect_err("a lone continuation byte is no varint")
+    decode_varint(&mut &[0x80u8][..]).expect_err("a lone continuation byte is not a varint")
 }
 
 fn bytes_len(bytes: &[u8]) -> usize {

@@ -28,7 +28,7 @@ pub(super) enum RecordBuf {
     Block { block: Arc<Block>, start: u32, len: NonZeroU32 },
 }
 
-const _: () = assert!(size_of::<RecordBuf>() == 16, "a place is two words");
+const _: () = assert!(size_of::<RecordBuf>() == 16, "a record buffer must be two words");
 
 impl Block {
     /// A block of these bytes, none of which counts as live.
@@ -36,7 +36,7 @@ impl Block {
     /// # Panics
     /// When they are 4 GiB or more.
     pub fn new(bytes: Bytes) -> Arc<Self> {
-        assert!(u32::try_from(bytes.len()).is_ok(), "a block of {} bytes", bytes.len());
+        assert!(u32::try_from(bytes.len()).is_ok(), "block too large: {} bytes", bytes.len());
         Arc::new(Self { bytes, live_bytes: AtomicU64::new(0), checksums: OnceLock::new() })
     }
 
@@ -45,7 +45,7 @@ impl Block {
     /// # Panics
     /// When it has some already.
     pub fn set_checksums(&self, checksums: BlockChecksums) {
-        assert!(self.checksums.set(checksums).is_ok(), "a block is guarded once");
+        assert!(self.checksums.set(checksums).is_ok(), "block checksums are already set");
     }
 
     /// What it is guarded with.
@@ -90,7 +90,7 @@ impl Block {
             tracing::error!(
                 at,
                 file_bytes = self.bytes.len(),
-                "the disk has damaged records of this member's state; it ends, and starts without them"
+                "checksum mismatch in a blob file; exiting. The next start rebuilds the state without this file."
             );
             mmap::mark_corrupt(&self.bytes);
             std::process::abort();
@@ -109,7 +109,7 @@ impl RecordBuf {
         // Written where it stays: a vector would be copied.
         let mut bytes = ThinArc::from_header_and_iter((), std::iter::repeat_n(0, len));
         bytes.with_arc_mut(|bytes| {
-            write(triomphe::Arc::get_mut(bytes).expect("nobody else has it yet").slice_mut());
+            write(triomphe::Arc::get_mut(bytes).expect("a new allocation is not shared").slice_mut());
         });
         Self::Heap(bytes)
     }

@@ -139,7 +139,7 @@ impl Op for RequestOp {
         }
         match &mut self.request {
             Some(Request::RequestTxn(txn)) => txn,
-            _ => unreachable!("it is one now"),
+            _ => unreachable!("the variant was set above"),
         }
     }
 
@@ -182,7 +182,7 @@ impl Op for ResponseOp {
         }
         match &mut self.response {
             Some(Response::ResponseTxn(txn)) => txn,
-            _ => unreachable!("it is one now"),
+            _ => unreachable!("the variant was set above"),
         }
     }
 
@@ -308,7 +308,7 @@ fn write<O: Op>(txn: &O::Txn, lengths: &mut vec::IntoIter<usize>, buf: &mut impl
             match op.txn() {
                 None => message::encode(field, op, buf),
                 Some(inner) => {
-                    let len = lengths.next().expect("each of them was measured");
+                    let len = lengths.next().expect("every nested transaction was measured");
                     put_field_header(field, len_with_header(len), buf);
                     put_field_header(TXN_FIELD, len, buf);
                     write::<O>(inner, lengths, buf);
@@ -351,7 +351,8 @@ fn merge<O: Op>(
 /// prost keeps the constructor of its error to itself; groups within groups make the same one.
 fn recursion_limit_error() -> DecodeError {
     let groups = [0x0b_u8; 128];
-    skip_field(WireType::StartGroup, 1, &mut &groups[..], DecodeContext::default()).expect_err("prost reads a hundred")
+    skip_field(WireType::StartGroup, 1, &mut &groups[..], DecodeContext::default())
+        .expect_err("prost's recursion limit is 100")
 }
 
 #[cfg(test)]
@@ -403,7 +404,7 @@ mod tests {
         let op = RequestOp::decode(&[0x30, 1, 0x12, 3, 0x0a, 1, b'k'][..]).unwrap();
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
         assert_eq!(op.request, Some(Request::RequestPut(put)));
-        assert!(RequestOp::decode(&[0x20, 1][..]).is_err(), "a transaction is no number");
+        assert!(RequestOp::decode(&[0x20, 1][..]).is_err(), "a varint is not a transaction");
     }
 
     #[test]

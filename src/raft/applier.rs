@@ -213,7 +213,7 @@ impl Applier {
                 self.apply_proposal(entry.log_id.index, proposal, commands);
             }
             EntryPayload::Normal(_) => {
-                tracing::debug!(index = entry.log_id.index, "a batch that was sent twice is passed over");
+                tracing::debug!(index = entry.log_id.index, "skipping a duplicate batch");
             }
             EntryPayload::Membership(_) => self.publish_membership(&applied_state),
         }
@@ -293,7 +293,7 @@ fn collect_write_keys<'a>(txn: &'a pb::TxnRequest, keys: &mut Vec<&'a [u8]>) {
 }
 
 fn send_results(replies: Vec<Reply>, results: Vec<ApplyResult>) {
-    debug_assert_eq!(replies.len(), results.len(), "one reply a command");
+    debug_assert_eq!(replies.len(), results.len(), "one reply per command");
     for (reply, applied) in replies.into_iter().zip(results) {
         // A client that has gone away no longer waits; its command is applied all the same.
         drop(reply.send(Ok(applied)));

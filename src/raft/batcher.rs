@@ -381,7 +381,7 @@ fn open_batch(queue: &mut VecDeque<Batch>, work: u64, session: u64) -> &mut Batc
         Command::begin_batch(&mut payload);
         queue.push_back(Batch { payload, large_bytes: 0, work: 0, replies: Vec::new() });
     }
-    queue.back_mut().expect("a batch was just made sure of")
+    queue.back_mut().expect("the queue is not empty")
 }
 
 #[cfg(test)]
@@ -401,13 +401,13 @@ mod tests {
         let mut queued = batcher.add(&put(), 1).unwrap();
         batcher.fail_pending();
         assert_eq!(in_flight.try_recv().unwrap(), Err(Error::LeaderChanged));
-        assert!(queued.try_recv().is_err(), "never proposed, so it waits on");
+        assert!(queued.try_recv().is_err(), "a queued command keeps waiting");
         assert_eq!(batcher.waiting(), 1);
 
         let (session, proposal_sequence, _) = proposal.parts();
         assert!(
             sequence == proposal_sequence && batcher.take(session, sequence).is_none(),
-            "applied later all the same"
+            "an abandoned batch has no replies"
         );
         let (sequence, _) = batcher.next().await.unwrap();
         assert_eq!(batcher.take(session, sequence).unwrap().len(), 1);
@@ -417,11 +417,11 @@ mod tests {
     #[tokio::test]
     async fn excess_work_is_rejected_until_some_is_applied() {
         let batcher = Batcher::new(1);
-        assert!(matches!(batcher.add(&put(), u64::MAX), Err(Error::TooManyRequests)), "whatever waits");
+        assert!(matches!(batcher.add(&put(), u64::MAX), Err(Error::TooManyRequests)), "even with an empty queue");
         let _heavy = batcher.add(&put(), WAITING_WORK_MAX).unwrap();
         assert!(matches!(batcher.add(&put(), 1), Err(Error::TooManyRequests)));
         let (sequence, _) = batcher.next().await.unwrap();
-        assert!(matches!(batcher.add(&put(), 1), Err(Error::TooManyRequests)), "under way is not done");
+        assert!(matches!(batcher.add(&put(), 1), Err(Error::TooManyRequests)), "in-flight work still counts");
         assert!(batcher.take(1, sequence).is_some());
         batcher.add(&put(), 1).unwrap();
     }
@@ -438,7 +438,7 @@ mod tests {
         let (sequence, _) = batcher.next().await.unwrap();
         assert!(batcher.take(1, sequence).is_some());
         assert_eq!(batcher.large_bytes.load(Ordering::Relaxed), 0);
-        assert_eq!([&large, &small].map(is_rejected), [false, true], "the small ones have their part");
+        assert_eq!([&large, &small].map(is_rejected), [false, true], "the small reserve is used up");
     }
 
     /// A leader was cut off when leases with many keys ran out. It lost the leadership and won it again while all but the first
@@ -455,8 +455,8 @@ mod tests {
             std::future::ready(Delivery::Committed)
         };
         batcher.run(deliver).await;
-        assert_eq!(*delivered.lock(), [2], "the first was given up");
-        assert_eq!(awaited.await.unwrap(), Err(Error::Stopped), "it was on its way at the end");
+        assert_eq!(*delivered.lock(), [2], "the first batch was cancelled");
+        assert_eq!(awaited.await.unwrap(), Err(Error::Stopped), "the batch was in flight at close");
     }
 
     #[tokio::test]
@@ -472,7 +472,7 @@ mod tests {
 
         let light = batcher.add(&put(), 1).unwrap();
         let (light_sequence, _) = batcher.next().await.unwrap();
-        assert_eq!(batcher.pending.lock()[&light_sequence].work, 1, "it does not wait behind the third");
+        assert_eq!(batcher.pending.lock()[&light_sequence].work, 1, "the light batch goes first");
         tokio::time::sleep(Duration::from_millis(100)).await;
         let ended = Instant::now();
         assert!(batcher.take(1, second).is_some() && batcher.take(1, light_sequence).is_some());

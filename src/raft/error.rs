@@ -19,7 +19,7 @@ pub enum Error {
     #[error("too many requests")]
     TooManyRequests,
     /// The member with this id has not said that it reads the command, see `entry_format`; nothing was proposed.
-    #[error("member {0:x} is away, or of an older build that may not read this request")]
+    #[error("member {0:x} is unreachable, or runs an older build that may not support this request")]
     Unreadable(u64),
     /// The member is shutting down; the outcome is unknown.
     #[error("server stopped")]

@@ -106,7 +106,7 @@ impl Node {
             }
             Some(Ok(peer::ProposeResponse { accepted: false, .. })) | None => Err(DeliveryError::Unknown),
             Some(Err(failure)) => {
-                tracing::debug!(%failure, leader = format!("{leader:x}"), "no answer to a forwarded batch");
+                tracing::debug!(%failure, leader = format!("{leader:x}"), "failed to forward a batch");
                 Err(DeliveryError::Unknown)
             }
         }

@@ -29,11 +29,11 @@ impl Node {
         let initialized = match self.raft.is_initialized().await {
             Ok(initialized) => initialized,
             // Whoever waits for the node's end is told why.
-            Err(error) => return tracing::error!(%error, "raft ended at its start"),
+            Err(error) => return tracing::error!(%error, "raft stopped during startup"),
         };
         if initialized {
             if let Err(error) = self.elect_if_sole_voter().await {
-                tracing::error!(%error, "raft ended at its start");
+                tracing::error!(%error, "raft stopped during startup");
             }
             return;
         }
@@ -57,15 +57,15 @@ impl Node {
             }
         });
         if wait.await.is_err() {
-            tracing::info!("not all members of the new cluster are there yet");
+            tracing::info!("not all members of the new cluster are reachable yet");
         }
         match self.raft.initialize(members.clone()).await {
             Ok(()) => {}
             // A leader was quicker, and what it says counts.
             Err(openraft::errors::RaftError::APIError(error)) => {
-                tracing::debug!(%error, "the cluster has begun already")
+                tracing::debug!(%error, "the cluster is already initialized")
             }
-            Err(error) => tracing::error!(%error, "raft ended at its start"),
+            Err(error) => tracing::error!(%error, "raft stopped during startup"),
         }
     }
 }

@@ -73,7 +73,7 @@ impl Node {
         let transfer = async {
             for &to in candidates.iter().cycle() {
                 if let Some(leader) = self.request_transfer(to).await? {
-                    tracing::info!(to = format!("{leader:x}"), "leadership handed over");
+                    tracing::info!(to = format!("{leader:x}"), "leadership transferred");
                     // Until the others follow it, it may need this member's vote.
                     return self.await_applied_term(self.leadership().term).await;
                 }
@@ -85,15 +85,15 @@ impl Node {
                 biased;
                 result = transfer => result,
                 () = self.await_voters_disconnected() => {
-                    tracing::info!("the other members have ended, too; nobody is to lead");
+                    tracing::info!("skipping leadership transfer: no other voter is connected");
                     Ok(())
                 }
             }
         };
         match tokio::time::timeout(timeout, transfer).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "leadership not handed over"),
-            Err(_) => tracing::warn!(?timeout, "nobody leads yet in this member's place"),
+            Ok(Err(error)) => tracing::warn!(%error, "leadership transfer failed"),
+            Err(_) => tracing::warn!(?timeout, "leadership transfer timed out"),
         }
     }
 

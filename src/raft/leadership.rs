@@ -108,34 +108,38 @@ impl Node {
     fn failure(&self) -> Option<String> {
         // openraft hears of it at its next request, which in a quiet cluster may be long after, and names the request.
         if let Some(cause) = self.wal.failure() {
-            return Some(format!("the log has failed and takes no more: {cause}"));
+            return Some(format!("the WAL has failed and accepts no more writes: {cause}"));
         }
         if let Some(other) = self.identity.restore_guard.tripped_by() {
             let me = self.identity.member_id;
             return Some(format!(
-                "member {me:x} was restored from a snapshot, but member {other:x} knows it from before and has gone on since: what \
-                 this one has forgotten would be missing there. To go on with the others, remove it from the cluster (etcdctl member \
-                 remove {me:x}), add it anew and start it without data and with --initial-cluster-state=existing; to go back to the \
-                 snapshot, stop all members, and restore each of them from it"
+                "member {me:x} was restored from a snapshot, but member {other:x} was not, and relies on votes \
+                 and log entries that this member has lost. To rejoin the others, remove this member (etcdctl \
+                 member remove {me:x}), add it again, and start it with an empty data directory and \
+                 --initial-cluster-state=existing. To return to the snapshot, stop all members and restore each of \
+                 them from it"
             ));
         }
         if let Some(divergence) = self.divergence_guard.divergence() {
             let me = self.identity.member_id;
             return Some(format!(
-                "{divergence}: the others were restored from a snapshot without member {me:x}, whose data stays as it is. To go on with \
-                 them, restore this member from the same file, or remove it from the cluster (etcdctl member remove {me:x}), add it anew \
-                 and start it without data and with --initial-cluster-state=existing; to go on with what this one has, stop the \
-                 others and start it with --force-new-cluster"
+                "{divergence}: the others were restored from a snapshot without member {me:x}, whose data is \
+                 unchanged. To rejoin them, restore this member from the same file, or remove it (etcdctl member \
+                 remove {me:x}), add it again, and start it with an empty data directory and \
+                 --initial-cluster-state=existing. To keep this member's data instead, stop the others and start \
+                 it with --force-new-cluster"
             ));
         }
         if let Some(reason) = self.origin_failure() {
             return Some(reason);
         }
         if self.checkpoint.is_corrupt() {
-            return Some("the disk has damaged the state, which the next start takes from snapshot and log".to_owned());
+            return Some(
+                "the state on disk is corrupt; the next start rebuilds it from the snapshot and the WAL".to_owned(),
+            );
         }
         if self.checkpoint.has_exited() {
-            return Some("the checkpoint's thread has ended, without which the log would grow for ever".to_owned());
+            return Some("the checkpoint thread has exited; without it the WAL would grow without bound".to_owned());
         }
         let running = self.raft.metrics().borrow_watched().running_state.clone();
         running.err().map(|error| error.to_string())
@@ -147,7 +151,7 @@ impl Node {
         if !self.batcher.is_closed()
             && let Err(reason) = self.raft.with_raft_state(|_| ()).await
         {
-            self.fail_with(format!("raft has ended: {reason}"));
+            self.fail_with(format!("raft has stopped: {reason}"));
         }
     }
 
@@ -295,9 +299,9 @@ mod tests {
         };
         assert!(is_leaving(&[&[1, 2, 3], &[1, 3]], 2));
         assert!(!is_leaving(&[&[1, 2, 3], &[1, 3]], 3));
-        assert!(!is_leaving(&[&[1, 3], &[1, 2, 3]], 2), "it comes");
+        assert!(!is_leaving(&[&[1, 3], &[1, 2, 3]], 2), "incoming voter");
         assert!(!is_leaving(&[&[1, 2, 3]], 2) && !is_leaving(&[&[1, 3]], 2));
-        assert!(!is_leaving(&[&[1, 2, 3], &[1, 3]], 4), "it never voted");
+        assert!(!is_leaving(&[&[1, 2, 3], &[1, 3]], 4), "never a voter");
     }
 
     #[test]
@@ -314,8 +318,8 @@ mod tests {
             |leader, term, now| reported.is_new(leader, term, Duration::from_millis(now), Duration::from_secs(1));
         assert!(!is_new(None, 0, 0));
         assert!(is_new(Some(1), 1, 5000) && is_new(Some(1), 1, 5999));
-        assert!(!is_new(Some(1), 1, 6000), "nobody answers it");
-        assert!(!is_new(None, 2, 7000), "there is none to be shown");
+        assert!(!is_new(Some(1), 1, 6000), "the grace period is over");
+        assert!(!is_new(None, 2, 7000), "no leader is reported");
         assert!(is_new(Some(1), 3, 7001) && is_new(Some(2), 4, 8500) && !is_new(Some(2), 4, 9500));
     }
 }

@@ -217,7 +217,7 @@ impl LogStore {
             // The receiver is gone only when the whole member is.
             drop(done.send(result));
         }));
-        outcome.await.map_err(|_| io::Error::other("the log thread has ended"))?
+        outcome.await.map_err(|_| io::Error::other("the WAL thread has exited"))?
     }
 }
 
@@ -437,7 +437,7 @@ fn wait_for(start: impl FnOnce(Completion)) -> io::Result<()> {
     let (sender, outcome) = sync_channel(1);
     // The receiver waits below, so that nothing is lost.
     start(Box::new(move |result| drop(sender.send(result))));
-    outcome.recv().map_err(|_| io::Error::other("the log thread has ended"))?
+    outcome.recv().map_err(|_| io::Error::other("the WAL thread has exited"))?
 }
 
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
@@ -491,7 +491,9 @@ fn encode(value: &impl serde::Serialize) -> io::Result<Bytes> {
 
 fn decode<T: serde::de::DeserializeOwned>(field: &str, bytes: Option<&Bytes>) -> io::Result<Option<T>> {
     bytes
-        .map(|bytes| serde_json::from_slice(bytes).map_err(|error| invalid(format!("{field} in the log: {error}"))))
+        .map(|bytes| {
+            serde_json::from_slice(bytes).map_err(|error| invalid(format!("invalid {field} in the WAL: {error}")))
+        })
         .transpose()
 }
 

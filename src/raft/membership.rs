@@ -309,7 +309,7 @@ impl Node {
                 self.check_promote(&members, id)?;
                 (ChangeMembers::AddVoterIds(BTreeSet::from([id])), None)
             }
-            Change::MoveLeader(_) => unreachable!("no change of the membership"),
+            Change::MoveLeader(_) => unreachable!("a leadership transfer is not a membership change"),
         })
     }
 
@@ -333,7 +333,7 @@ impl Node {
             if !is_joint {
                 return Ok(Some(id));
             }
-            tracing::info!(index = id.index, "the second half of a change of the membership is made up for");
+            tracing::info!(index = id.index, "completing an interrupted membership change");
             // Nothing more is wanted than what is under way.
             let WriteOutcome::Applied(_) =
                 self.write_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), id).await?
@@ -531,7 +531,7 @@ impl Node {
         let is_free = |id: &u64| {
             planted(Mutant::MemberIdTaken) || !self.is_removed(*id) && members.iter().all(|member| member.id != *id)
         };
-        ids.find(is_free).expect("there are more seconds than members")
+        ids.find(is_free).expect("the sequence of IDs is unbounded")
     }
 
     /// Whether a member that has no vote may come back without the log that it had. openraft's leader counts on what a member has once had, and
@@ -543,7 +543,7 @@ impl Node {
             Err(error) => error.to_string(),
         };
         // It has just gone, or somebody else leads, who sees to it then.
-        tracing::debug!(reason, member = format!("{id:x}"), allow, "a new member may not be told from what it was");
+        tracing::debug!(reason, member = format!("{id:x}"), allow, "failed to set log reversion for a learner");
     }
 
     /// Makes voters of the learners that were added as voters, once they serve and have caught up, and writes the second half of a
@@ -564,7 +564,7 @@ impl Node {
             if in_joint_config {
                 let _guard = self.membership_lock.lock().await;
                 if let Err(error) = self.await_stable_membership().await {
-                    tracing::warn!(%error, "a change of the membership stays half done for now");
+                    tracing::warn!(%error, "failed to complete a membership change; retrying");
                 }
             }
             for (id, becomes_voter) in learners {
@@ -578,10 +578,12 @@ impl Node {
                 }
                 match self.auto_promote(id).await {
                     Ok(WriteOutcome::Applied(_)) => {
-                        tracing::info!(member = format!("{id:x}"), "a new member votes from now on")
+                        tracing::info!(member = format!("{id:x}"), "promoted a new member to voter")
                     }
                     Ok(WriteOutcome::Joint(_) | WriteOutcome::Rejected) => {}
-                    Err(error) => tracing::warn!(%error, member = format!("{id:x}"), "no vote for a new member yet"),
+                    Err(error) => {
+                        tracing::warn!(%error, member = format!("{id:x}"), "failed to promote a new member; retrying")
+                    }
                 }
             }
         }
@@ -610,7 +612,7 @@ impl Node {
         let after = before.iter().copied().filter(|other| *other != id).collect();
         let joint = Membership::new(vec![before, after], nodes).expect("every voter has its node");
         let payload = openraft::EntryPayload::Blank;
-        self.raft.append_membership(joint, payload, []).await.expect("a leader takes it");
+        self.raft.append_membership(joint, payload, []).await.expect("this member is the leader");
     }
 }
 

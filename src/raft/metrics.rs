@@ -277,7 +277,7 @@ pub fn op(command: &Command) -> Op {
             Change::RoleGrantPermission(_) => Op::AuthRoleGrantPermission,
             Change::RoleRevokePermission(_) => Op::AuthRoleRevokePermission,
         },
-        Command::WithCaller(_) => unreachable!("what somebody asks for is none of these"),
+        Command::WithCaller(_) => unreachable!("`parts` unwraps the caller"),
     }
 }
 

@@ -178,7 +178,10 @@ impl Identity {
         let local_term = self.term.load(Ordering::Acquire);
         match vote.filter(|_| !planted(Mutant::TermUnbounded)) {
             Some(vote) if vote.term > local_term.max(PLAUSIBLE_TERM_MAX).saturating_add(TERM_JUMP_MAX) => {
-                Err(codec::Malformed(format!("a vote in term {}, when this member is in term {local_term}", vote.term)))
+                Err(codec::Malformed(format!(
+                    "a vote in term {} is too far ahead of the local term {local_term}",
+                    vote.term
+                )))
             }
             _ => Ok(()),
         }
@@ -539,7 +542,7 @@ impl Node {
             return Err(Error::NotLeader);
         }
         // Waiting for the others' word would be a break.
-        debug_assert_eq!(command.entry_format(), FIRST_ENTRY_FORMAT, "every member reads what only a leader proposes");
+        debug_assert_eq!(command.entry_format(), FIRST_ENTRY_FORMAT, "leader-only commands use the first format");
         let auth_enabled = self.store().auth().is_enabled();
         let command = if auth_enabled { Command::WithCaller(Box::new((Caller::Cluster, command))) } else { command };
         let (op, started) = (metrics::op(&command), self.meter().clock.now());
@@ -715,7 +718,7 @@ impl Node {
         let mut exit_reason = self.exit_reason.subscribe();
         match exit_reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
             Ok(Some(reason)) => reason,
-            Ok(None) | Err(_) => "raft has ended".to_owned(),
+            Ok(None) | Err(_) => "raft has stopped".to_owned(),
         }
     }
 
@@ -728,7 +731,7 @@ impl Node {
         self.snapshots.stop();
         self.wal.stop_waiting_for_space();
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "raft did not end cleanly");
+            tracing::warn!(%error, "raft did not shut down cleanly");
         }
         for task in std::mem::take(&mut *self.tasks.lock()) {
             task.abort();

@@ -30,8 +30,8 @@ use crate::state::command::ENTRY_FORMAT;
 /// Receipts that a planted bug gives before their entries are in the log.
 const EARLY_ACKS_MAX: usize = 64;
 /// What may have made two members of different clusters.
-const CLUSTER_MISMATCH_HINT: &str = "the two were not started with the same --initial-cluster and --initial-cluster-token, or \
-                            one of them has the data of another cluster";
+const CLUSTER_MISMATCH_HINT: &str = "the two members were not started with the same --initial-cluster and --initial-cluster-token, or one of them \
+     has the data of another cluster";
 
 /// Why a peer is not listened to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +40,7 @@ pub enum Rejection {
     #[error("cluster ID mismatch: {}", if planted(Mutant::TokenUnnamed) { "refused" } else { CLUSTER_MISMATCH_HINT })]
     ClusterMismatch,
     /// It looks for another member here.
-    #[error("member {actual:x} is here, not {expected:x}")]
+    #[error("member ID mismatch: this is member {actual:x}, not {expected:x}")]
     MemberMismatch {
         /// Who is here.
         actual: u64,
@@ -51,13 +51,13 @@ pub enum Rejection {
     #[error("{}", transport::REMOVED)]
     Removed,
     /// It is not the member that it says it is, or nobody knows that one.
-    #[error("the sender could not be shown to be member {0:x}")]
+    #[error("the sender could not be authenticated as member {0:x}")]
     Unauthenticated(u64),
     /// It speaks of a group that is not here.
     #[error("no Raft group {0}")]
     UnknownGroup(u32),
     /// It announces a snapshot for which there is no room.
-    #[error("a snapshot of {bytes} bytes is announced, and there is room for {free_bytes}")]
+    #[error("not enough disk space for a snapshot of {bytes} bytes: {free_bytes} bytes available")]
     NoSpace {
         /// As announced.
         bytes: u64,
@@ -100,7 +100,7 @@ impl From<Malformed> for RequestError {
 async fn read_on_own_thread<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     crate::base::blocking::run_on_thread("install", read)
         .await?
-        .ok_or_else(|| io::Error::other("reading it panicked"))?
+        .ok_or_else(|| io::Error::other("the reader thread panicked"))?
 }
 
 /// Says which of the secrets that a request asks about is `own`.
@@ -134,7 +134,7 @@ impl Node {
         };
         let requests = requests.map(to_append).take_while(|request| {
             if let Err(error) = request {
-                tracing::warn!(%error, "a peer's stream of entries ends here");
+                tracing::warn!(%error, "closing a peer's AppendEntries stream");
             }
             std::future::ready(request.is_ok())
         });
@@ -282,11 +282,7 @@ impl Node {
         });
         let opened = opened.await.map_err(|error| to_fatal(io::Error::other(error)))?.map_err(to_fatal)?;
         let mut file = DeferredDrop::new(opened.map_err(|free_bytes| {
-            tracing::warn!(
-                bytes = header.bytes,
-                free_bytes,
-                "a peer's snapshot is refused, because the disk has no room for it"
-            );
+            tracing::warn!(bytes = header.bytes, free_bytes, "rejecting a peer's snapshot: not enough disk space");
             Rejection::NoSpace { bytes: header.bytes, free_bytes }
         })?);
         let mut received = 0;
@@ -301,7 +297,7 @@ impl Node {
             file = DeferredDrop::new(written.map_err(|error| to_fatal(io::Error::other(error)))?.map_err(to_fatal)?);
         }
         if received != header.bytes {
-            return Err(Malformed(format!("{received} bytes of a snapshot of {}", header.bytes)).into());
+            return Err(Malformed(format!("received {received} bytes of a snapshot of {} bytes", header.bytes)).into());
         }
         let file = file.into_inner();
         let received = read_on_own_thread(move || {
@@ -309,7 +305,7 @@ impl Node {
             Ok(Snapshot { meta: snapshot.meta()?, snapshot })
         });
         let snapshot = received.await.map_err(|error| {
-            tracing::warn!(from = format!("{from:x}"), bytes = header.bytes, %error, "a peer's snapshot is refused");
+            tracing::warn!(from = format!("{from:x}"), bytes = header.bytes, %error, "rejecting a peer's snapshot");
             to_fatal(error)
         })?;
         tracing::info!(
@@ -344,7 +340,7 @@ impl Node {
             if snapshot.meta.last_log_id.is_some_and(|last| last.index > applier.applied_index()) {
                 let received = snapshot.clone();
                 read_on_own_thread(move || snapshots.preload(&received)).await.map_err(|error| {
-                    tracing::warn!(%error, "a peer's snapshot is refused");
+                    tracing::warn!(%error, "rejecting a peer's snapshot");
                     Error::Fatal(format!("snapshot: {error}"))
                 })?;
             }

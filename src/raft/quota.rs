@@ -76,7 +76,7 @@ impl Node {
             };
             if let Err(error) = self.propose(Command::Alarm(raise)).await {
                 // The next write that does not fit tries again.
-                tracing::warn!(%error, "alarm NOSPACE not raised");
+                tracing::warn!(%error, "failed to raise the NOSPACE alarm");
             }
         }
     }

@@ -113,7 +113,7 @@ impl Node {
                 if let Some(round) = self.read_round().await {
                     for read in reads.drain(..) {
                         if read.send(round).is_err() {
-                            tracing::trace!("a read was given up while its round was made");
+                            tracing::trace!("a read was cancelled during its ReadIndex round");
                         }
                     }
                     break;
@@ -143,7 +143,7 @@ impl Node {
         match self.while_led_by(leader, peer.call_control(peer.response_timeout * 2, &request)).await? {
             Ok(response) => Some(ReadRound { index: response.index, is_local_leader: false, started_at }),
             Err(failure) => {
-                tracing::debug!(%failure, leader = format!("{leader:x}"), "no read index from the leader");
+                tracing::debug!(%failure, leader = format!("{leader:x}"), "ReadIndex request to the leader failed");
                 None
             }
         }
@@ -286,8 +286,8 @@ mod tests {
         assert!(quorum(&[&[1]], &[1]));
         assert!(!quorum(&[&[1, 2]], &[1]));
         assert!(quorum(&[&[1, 2, 3]], &[1, 3]));
-        assert!(!quorum(&[&[1, 2, 3]], &[1, 4, 5]), "strangers do not count");
-        assert!(!quorum(&[&[1, 2, 3], &[3, 4, 5]], &[1, 2, 3]), "the new configuration has a say");
+        assert!(!quorum(&[&[1, 2, 3]], &[1, 4, 5]), "non-members do not count");
+        assert!(!quorum(&[&[1, 2, 3], &[3, 4, 5]], &[1, 2, 3]), "no majority of the new voters");
         assert!(quorum(&[&[1, 2, 3], &[3, 4, 5]], &[1, 3, 4]));
     }
 }

@@ -76,7 +76,7 @@ impl Node {
             snapshot.meta.last_log_id.is_some_and(|last| last.index >= index)
         };
         if index > self.applier.applied_index() {
-            return Err(Error::Fatal(format!("entry {index} is not applied here")));
+            return Err(Error::Fatal(format!("entry {index} is not applied on this member")));
         }
         let Some(snapshot) = self.snapshots.finished().filter(covers_index) else {
             if self.try_rate_limit(&self.resync_limits.last_snapshot_at, SNAPSHOT_INTERVAL) {
@@ -106,7 +106,7 @@ impl Node {
         }
         let me = self.identity.member_id;
         let published = self.store().members().iter().find(|member| member.id == me).cloned();
-        let local_member = published.ok_or_else(|| Error::Fatal("this member has only just begun".to_owned()))?;
+        let local_member = published.ok_or_else(|| Error::Fatal("this member is still starting".to_owned()))?;
         self.propose(Command::Publish(local_member)).await?;
         Ok(self.applier.applied_index())
     }
@@ -162,7 +162,7 @@ impl ResyncClient {
         let timeout = transport::first_response_timeout(&*self.dial);
         let remote = transport::fetch_members(self.dial.clone(), urls, false, timeout).await.map_err(to_io_error)?;
         if remote.cluster_id != self.cluster_id {
-            return Err(io::Error::other(format!("it is of another cluster, {:x}", remote.cluster_id)));
+            return Err(io::Error::other(format!("the peer belongs to another cluster, {:x}", remote.cluster_id)));
         }
         let Self { cluster_id, member_id: from, secret, .. } = *self;
         Ok(Envelope { cluster_id, from, to: remote.member_id, group: GROUP, secret })
@@ -195,7 +195,7 @@ impl ResyncClient {
             let file = file.finish()?;
             let meta = file.meta()?;
             if meta.last_log_id.is_none_or(|last| last.index < index) {
-                return Err(io::Error::other(format!("it reaches {meta}, not entry {index}")));
+                return Err(io::Error::other(format!("the snapshot ends at {meta}, before entry {index}")));
             }
             snapshots.install(&meta, &file).map(drop)
         };

@@ -81,7 +81,7 @@ impl Store {
             }),
             Command::Auth(change) => self.change_auth(change),
             Command::Login(login) => self.log_in(login),
-            Command::WithCaller(_) => unreachable!("what somebody asks for is none of these"),
+            Command::WithCaller(_) => unreachable!("caller wrappers are never nested"),
         }
     }
 

@@ -69,7 +69,7 @@ const CALLER_HEADER_BYTES: usize = 8 + 4;
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// Written by a version with another format.
-    #[error("command batch has format {0}, this version reads {FORMAT}")]
+    #[error("unsupported command batch format {0} (this version supports {FORMAT})")]
     Format(u8),
     /// An unknown command kind.
     #[error("unknown command kind {0}")]
@@ -78,10 +78,10 @@ pub enum DecodeError {
     #[error("command batch is truncated")]
     Truncated,
     /// An unknown change of users and roles.
-    #[error("unknown change {0} of users and roles")]
+    #[error("unknown auth change kind {0}")]
     Change(u8),
     /// Nobody has such a name.
-    #[error("the caller's name is no text")]
+    #[error("caller name is not valid UTF-8")]
     Caller,
     /// The payload is no request.
     #[error("command payload: {0}")]
@@ -146,7 +146,7 @@ impl Command {
             Self::WithCaller(command) => {
                 let (caller, command) = &**command;
                 out.put_u64_le(caller.revision());
-                out.put_u32_le(u32::try_from(caller.name().len()).expect("it came in a request"));
+                out.put_u32_le(u32::try_from(caller.name().len()).expect("the name is bounded by the request size"));
                 out.put_slice(caller.name().as_bytes());
                 out.put_u8(command.kind_and_len().0);
                 command.encode_payload(out);

@@ -25,7 +25,7 @@ pub enum Error {
     #[error("corrupt cluster")]
     Corrupt,
     /// The ranges of a transaction have more keys together than a member holds in memory for one answer.
-    #[error("the ranges of this transaction have too many keys together, ask for fewer")]
+    #[error("the ranges in this transaction return too many keys in total; request fewer keys")]
     ResponseTooLarge,
     /// Users and roles are against it.
     #[error(transparent)]

@@ -52,7 +52,7 @@ struct Lease {
 enum KeySet {
     One(Box<[u8]>),
     /// Any number; `None` is none.
-    #[expect(clippy::box_collection, reason = "so this takes no more room than one key")]
+    #[expect(clippy::box_collection, reason = "keeps the enum as small as a single key")]
     Set(Option<Box<BTreeSet<Box<[u8]>>>>),
 }
 

@@ -94,10 +94,10 @@ pub struct LeaseMeta {
 #[derive(Debug, thiserror::Error)]
 pub enum MetaError {
     /// Written by a version with another format.
-    #[error("state meta has format {0}, this version reads {FORMAT} and {FORMAT_WITH_AUTH}")]
+    #[error("unsupported state metadata format {0} (this version supports {FORMAT} and {FORMAT_WITH_AUTH})")]
     Format(u32),
     /// Beyond [`REVISION_MAX`], negative, or compacted beyond the newest.
-    #[error("state meta has revision {revision}, compacted at {compact_revision}, which no state comes to")]
+    #[error("invalid state metadata: revision {revision}, compacted revision {compact_revision}")]
     Revision {
         /// The newest revision.
         revision: i64,
@@ -105,7 +105,7 @@ pub enum MetaError {
         compact_revision: i64,
     },
     /// Not the message.
-    #[error("state meta: {0}")]
+    #[error("invalid state metadata: {0}")]
     Bytes(#[from] prost::DecodeError),
 }
 
@@ -119,7 +119,7 @@ pub enum RestoreError<E> {
     #[error("{0}")]
     Flush(#[source] std::io::Error),
     /// The state counts the changes of one command in 32 bits.
-    #[error("record at revision {}/{}, which no command comes to", .0.main, .0.sub)]
+    #[error("record has invalid revision {}/{}", .0.main, .0.sub)]
     Revision(Revision),
     /// A record does not follow the one before it.
     #[error("record at revision {}/{} does not follow {}/{}", found.main, found.sub, after.main, after.sub)]

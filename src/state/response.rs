@@ -83,7 +83,8 @@ fn fill_deferred(
                     let DeferredRange { request, index, revision, compact_revision, .. } = &deferred;
                     let (revision, compact_revision) = (*revision, *compact_revision);
                     let reader = Reader { index, revision, compact_revision, budget };
-                    let result = reader.range(request).expect("its revision was checked when the transaction was done");
+                    let result =
+                        reader.range(request).expect("the revision was validated when the transaction was applied");
                     *range = pb::RangeResponse { header: range.header.take(), ..result };
                 }
             }

@@ -125,7 +125,7 @@ impl BlobHandle {
         evict_map(&*file.map, mmap::is_oversubscribed());
         let reason = match crc {
             Ok(crc) if crc == file.crc => return Ok(bytes.len() as u64),
-            Ok(_) => "a file of records is not as it was written".to_owned(),
+            Ok(_) => "checksum mismatch in a blob file".to_owned(),
             Err(error) => format!("a blob file cannot be read: {error}"),
         };
         mmap::mark_corrupt(bytes);
@@ -167,7 +167,7 @@ impl BlobDir {
     fn discard(&self, name: &str) {
         match self.disk.remove(&self.dir.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::debug!(%error, name, "a file of the blob store stays until the next start");
+                tracing::debug!(%error, name, "cannot delete a file of the blob store; it remains until the next start");
             }
             _ => {}
         }
@@ -272,7 +272,7 @@ impl BlobStore {
         self.blob_dir.retention.lock().inherited.retain(|name| !adopted.contains(name));
         let starts = self.start_count() + 1;
         if let Err(error) = disk.open(&dir.join(STARTS), OpenMode::Create).and_then(|file| file.set_len(starts)) {
-            tracing::debug!(%error, "this start is not counted");
+            tracing::debug!(%error, "cannot update the start count of the index image");
         }
         Ok(())
     }
@@ -387,7 +387,7 @@ impl BlobStore {
         let crc = file_crc(&*file)?;
         let map = match file.map() {
             Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
-                tracing::warn!(%error, "the system maps no more files (vm.max_map_count); records stay in memory");
+                tracing::warn!(%error, "cannot map more files; keeping records on the heap. Consider raising vm.max_map_count");
                 return fs::read(&*self.blob_dir.disk, path).map(Bytes::from);
             }
             map => map?,
@@ -487,9 +487,9 @@ impl BlobStore {
         let under_pressure = mmap::update_oversubscribed();
         if self.under_pressure.swap(under_pressure, Ordering::Relaxed) != under_pressure {
             if under_pressure {
-                tracing::info!("there are more records than the memory holds; some are read from the disk");
+                tracing::info!("the records no longer fit in memory; some reads will go to disk");
             } else {
-                tracing::info!("the memory holds all records again");
+                tracing::info!("all records fit in memory again");
             }
             let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
             let _guard = self.advice_lock.lock();
@@ -578,7 +578,7 @@ mod tests {
         drop(slice);
         assert!(
             blob_store.files.lock().values().all(|file| file.upgrade().is_none()),
-            "the file goes with the last who reads it"
+            "the file is dropped with its last reference"
         );
         assert!(disk.read_dir(dir).unwrap().is_empty());
     }
@@ -619,7 +619,7 @@ mod tests {
 
     #[test]
     fn swept_image_stays_deleted_after_power_failure() {
-        let (disk, dir) = (SimDisk::new(), Path::new("/shelf"));
+        let (disk, dir) = (SimDisk::new(), Path::new("/blobs"));
         let open = || BlobStore::open(Arc::new(disk.clone()), dir.to_owned()).unwrap();
         write_image(&open(), &[]).unwrap();
         open().sweep().unwrap();
@@ -641,7 +641,7 @@ mod tests {
             assert_eq!(blob_store.verify(&put).unwrap_err().kind(), io::ErrorKind::InvalidData);
             assert!(!dir.path().join(IMAGE).exists());
             write_image(&blob_store, &[&put]).unwrap();
-            assert!(!dir.path().join(IMAGE).exists(), "no later image stays either");
+            assert!(!dir.path().join(IMAGE).exists(), "later images are deleted too");
         }
     }
 
@@ -677,7 +677,7 @@ mod tests {
         mmap::evict(&put);
         assert_eq!(resident_kilobytes(&put), 0);
         mmap::evict(&on_heap);
-        assert!(put == on_heap, "nothing is lost of either");
+        assert!(put == on_heap, "eviction preserves both mapped and heap data");
     }
 
     /// In a crowd the system never heard which pages were in use, and one pass over everything took them all from the memory.
@@ -718,19 +718,19 @@ mod tests {
     #[test]
     fn blob_file_is_deleted_with_last_reference() {
         let dir = tempfile::tempdir().unwrap();
-        check_put_and_cleanup(Arc::new(RealDisk), &dir.path().join("shelf"));
-        check_put_and_cleanup(Arc::new(SimDisk::new()), Path::new("/shelf"));
+        check_put_and_cleanup(Arc::new(RealDisk), &dir.path().join("blobs"));
+        check_put_and_cleanup(Arc::new(SimDisk::new()), Path::new("/blobs"));
     }
 
     /// A start needs as many maps as the process before had, and each one failed.
     #[test]
     fn unmappable_file_is_read_onto_the_heap() {
         let disk = SimDisk::new();
-        let blob_store = BlobStore::open(Arc::new(disk.clone()), "/shelf".into()).unwrap();
+        let blob_store = BlobStore::open(Arc::new(disk.clone()), "/blobs".into()).unwrap();
         let path = Path::new("/another's");
         drop(blob_store.put_at(path, &[7; 9000]).unwrap());
         disk.set_faults(Faults { fail_mmap: true, ..Faults::default() });
-        assert!(blob_store.put(&[8; 9000]).is_err(), "whoever puts it there still has it");
+        assert!(blob_store.put(&[8; 9000]).is_err(), "put fails, because the caller still has a copy");
         assert_eq!(blob_store.map_shared(path).unwrap(), [7; 9000][..]);
     }
 
@@ -739,7 +739,7 @@ mod tests {
     #[test]
     fn unreadable_file_is_rejected_before_mapping() {
         let disk = SimDisk::new();
-        let blob_store = BlobStore::open(Arc::new(disk.clone()), "/shelf".into()).unwrap();
+        let blob_store = BlobStore::open(Arc::new(disk.clone()), "/blobs".into()).unwrap();
         let path = Path::new("/another's");
         let put = blob_store.put_at(path, &[7; 3 * READ_CHUNK_BYTES / 2]).unwrap();
         for reads in 0..2 {

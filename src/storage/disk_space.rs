@@ -97,7 +97,7 @@ impl DiskSpace {
             let space = match self.disk.space(dir) {
                 Ok(space) => space?,
                 Err(error) => {
-                    tracing::debug!(%error, dir = %dir.display(), "nobody can tell how much room there is");
+                    tracing::debug!(%error, dir = %dir.display(), "cannot determine the free disk space");
                     return None;
                 }
             };

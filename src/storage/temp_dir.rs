@@ -64,7 +64,7 @@ fn remove_stale(parent: &Path) {
             && lock.try_lock().is_ok()
             && let Err(error) = fs::remove_dir_all(entry.path())
         {
-            tracing::debug!(%error, directory = %entry.path().display(), "a temporary directory stays");
+            tracing::debug!(%error, directory = %entry.path().display(), "cannot remove a stale temporary directory");
         }
     }
 }

@@ -27,7 +27,7 @@ impl WriteGate {
         // Not held up by whoever waits for all to leave, for that one may wait for this thread.
         let guard = self.writers.read_recursive();
         match self.is_closed.load(Ordering::Acquire) {
-            true => Err(io::Error::new(io::ErrorKind::Interrupted, "the member has ended")),
+            true => Err(io::Error::new(io::ErrorKind::Interrupted, "the member has stopped")),
             false => Ok(guard),
         }
     }
@@ -58,7 +58,7 @@ mod tests {
             while gate.enter().is_ok() {
                 std::thread::yield_now();
             }
-            assert!(is_closed.try_recv().is_err(), "somebody is there");
+            assert!(is_closed.try_recv().is_err(), "close returned while a guard was held");
             drop(guard);
             is_closed.recv().unwrap();
         });

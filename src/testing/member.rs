@@ -222,7 +222,7 @@ impl Member {
 
     /// Its id in the cluster.
     pub fn id(&self) -> u64 {
-        self.ids.expect("a member has been started before anybody sees it").0
+        self.ids.expect("a member is started before it is handed out").0
     }
 
     /// Where clients reach it, whether it runs or not.
@@ -241,7 +241,7 @@ impl Member {
     }
 
     fn grpc_endpoint(&self) -> Endpoint {
-        Endpoint::from_shared(self.endpoint.clone()).expect("an address makes a URL")
+        Endpoint::from_shared(self.endpoint.clone()).expect("the endpoint is a valid URL")
     }
 
     /// A connection for other clients made with tonic, in clear, made when it is first used, and again when it breaks.
@@ -257,7 +257,7 @@ impl Member {
     /// # Panics
     /// When it does not.
     pub fn server(&self) -> &Server {
-        self.server.as_ref().unwrap_or_else(|| panic!("{} does not run", self.config.name))
+        self.server.as_ref().unwrap_or_else(|| panic!("{} is not running", self.config.name))
     }
 
     /// Whether it was started and neither killed nor stopped; a paused one runs.
@@ -282,5 +282,5 @@ fn url(scheme: &str, port: u16) -> Url {
 
 /// Joining threads blocks.
 async fn run_blocking(work: impl FnOnce() + Send + 'static) {
-    tokio::task::spawn_blocking(work).await.expect("a member's threads end without a panic");
+    tokio::task::spawn_blocking(work).await.expect("the member's threads stop without panicking");
 }

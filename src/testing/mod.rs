@@ -121,7 +121,7 @@ pub enum Error {
         error: embed::Error,
     },
     /// There are members' data in the directory that was given.
-    #[error("{} is there from another cluster, whose members had other addresses: choose a new directory", .0.display())]
+    #[error("{} belongs to another cluster, whose members had other addresses: choose a new directory", .0.display())]
     Kept(PathBuf),
     /// The membership was not changed, or perhaps.
     #[error(transparent)]
@@ -262,7 +262,7 @@ impl Cluster {
         };
         tokio::time::timeout(WAIT_TIMEOUT, waiting)
             .await
-            .unwrap_or_else(|_| panic!("none of {indexes:?} comes to lead"))
+            .unwrap_or_else(|_| panic!("timed out waiting for a leader among {indexes:?}"))
     }
 
     /// Lets messages pass only between members of the same group. Who is named in none of them reaches nobody.
@@ -389,7 +389,7 @@ impl Cluster {
     /// When the member does not run or has failed.
     pub async fn snapshot(&self, index: usize) {
         let node = self.members[index].server().node().clone();
-        node.snapshot_now().await.expect("a member that runs can be told to write a snapshot");
+        node.snapshot_now().await.expect("a running member accepts a snapshot request");
     }
 
     /// Adds a member with a vote and starts it; returns its number once it answers.
@@ -494,7 +494,7 @@ impl Cluster {
         };
         match tokio::time::timeout(WAIT_TIMEOUT, waiting).await {
             Ok(state) => state,
-            Err(_) => panic!("the members that run do not come to agree: {last:?}"),
+            Err(_) => panic!("the running members did not converge: {last:?}"),
         }
     }
 
@@ -546,6 +546,6 @@ fn raise_files_limit() {
     if limit.current.is_some_and(|current| current < wanted)
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit })
     {
-        tracing::warn!(%error, current = limit.current, wanted, "the limit of open files stays");
+        tracing::warn!(%error, current = limit.current, wanted, "cannot raise the open-file limit");
     }
 }

@@ -22,7 +22,8 @@ impl Port {
         holder.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
         // Two sockets may share a port if both say so and only one of them listens.
         holder.set_reuse_address(true)?;
-        let address = holder.local_addr()?.as_socket().ok_or_else(|| io::Error::other("an address without a port"))?;
+        let address =
+            holder.local_addr()?.as_socket().ok_or_else(|| io::Error::other("the bound socket has no port"))?;
         Ok(Self { _holder: holder, number: address.port() })
     }
 

@@ -19,7 +19,7 @@ pub enum Error {
     #[error("{}", config::missing_feature("TLS"))]
     Absent,
     /// The other side did not say anything in time.
-    #[error("the TLS handshake was not finished after {0:?}")]
+    #[error("TLS handshake timed out after {0:?}")]
     Timeout(Duration),
     /// The connection failed.
     #[error(transparent)]
@@ -107,7 +107,7 @@ impl ClientIdentity {
 
 /// All of a member's TLS, which is none.
 #[derive(Clone)]
-#[expect(missing_docs, reason = "they are absent")]
+#[expect(missing_docs, reason = "stubs for the fields documented in tls.rs")]
 pub struct Transports {
     pub client: Option<Arc<Acceptor>>,
     pub peer: Option<Arc<Acceptor>>,

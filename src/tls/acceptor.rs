@@ -164,7 +164,7 @@ fn server_config(
         }
         None => builder.with_no_client_auth(),
     };
-    let pair = material.pair.expect("an acceptor has a certificate to show");
+    let pair = material.pair.expect("an acceptor has a certificate");
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
     config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).into();
     // A session taken up again would skip the check of its certificate, which may have been revoked meanwhile.
@@ -200,6 +200,6 @@ async fn lingering_close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     };
     match tokio::time::timeout(LINGER_TIMEOUT, drain).await {
         Ok(Ok(_)) | Err(_) => {}
-        Ok(Err(error)) => tracing::trace!(%error, "the other side went first"),
+        Ok(Err(error)) => tracing::trace!(%error, "connection closed while draining"),
     }
 }

@@ -178,7 +178,9 @@ impl<T: Send + Sync + 'static> Reloader<T> {
             let this = self.clone();
             let loaded = self.read_pool.run(move || this.load()).await;
             match loaded.map_err(|error| Error::Handshake(std::io::Error::other(error)))? {
-                Err(error) if attempts < READ_ATTEMPTS_MAX => tracing::debug!(%error, "reading the TLS files again"),
+                Err(error) if attempts < READ_ATTEMPTS_MAX => {
+                    tracing::debug!(%error, "failed to load the TLS files; retrying")
+                }
                 loaded => return loaded,
             }
             attempts += 1;
@@ -194,7 +196,7 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         }
         let pair = match (self.sources.parse_pair(&contents, &self.provider), &*cached) {
             (Err(error @ Error::Mismatch { .. }), Some(previous)) => {
-                tracing::warn!(%error, "keeping the certificate and key that were there before");
+                tracing::warn!(%error, "keeping the previous certificate and key");
                 previous.pair.clone()
             }
             (parsed, _) => parsed?,
@@ -203,7 +205,7 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         let revoked = self.sources.parse_revoked(&contents)?;
         let value = Arc::new((self.build)(Material { pair: pair.clone(), roots, revoked })?);
         if cached.is_some() {
-            tracing::info!("the TLS files changed; new connections use what they hold now");
+            tracing::info!("reloaded the TLS files; new connections use them");
         }
         *cached = Some(Cached { contents, pair, value: value.clone() });
         Ok(value)

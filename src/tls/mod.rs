@@ -68,8 +68,8 @@ pub enum Error {
     },
     /// Certificate and key are of two pairs.
     #[error(
-        "the key in {} ({key_flag}) does not belong to the certificate in {} ({cert_flag}): give the pair that was \
-         made together, with the member's own certificate first in its file",
+        "the key in {} ({key_flag}) does not belong to the certificate in {} ({cert_flag}): use a matching pair, \
+         with the member's own certificate first in its file",
         .key.display(), .cert.display()
     )]
     Mismatch {
@@ -86,7 +86,7 @@ pub enum Error {
     #[error("{0}")]
     Settings(String),
     /// The certificate of `--auto-tls` cannot be made or kept.
-    #[error("{flag}: cannot make a certificate in {} ({reason})", .directory.display())]
+    #[error("{flag}: cannot create a self-signed certificate in {} ({reason})", .directory.display())]
     SelfSigned {
         /// `--auto-tls` or `--peer-auto-tls`.
         flag: String,
@@ -96,10 +96,10 @@ pub enum Error {
         reason: String,
     },
     /// The other side did not finish the handshake in time.
-    #[error("the TLS handshake was not finished after {0:?}")]
+    #[error("TLS handshake timed out after {0:?}")]
     Timeout(Duration),
     /// The other side does not speak TLS.
-    #[error("tls: first record does not look like a TLS handshake: the other side must use https://")]
+    #[error("tls: first record does not look like a TLS handshake: the client must use https://")]
     Plaintext,
     /// The handshake failed.
     #[error("{}", describe(.0))]

@@ -33,7 +33,7 @@ pub fn versions(config: &Config) -> Vec<&'static SupportedProtocolVersion> {
 /// What the library says of settings that leave it nothing to speak.
 pub fn settings_error(error: &rustls::Error) -> Error {
     Error::Settings(format!(
-        "no TLS can be spoken with --cipher-suites, --tls-min-version and --tls-max-version as they are: {error}"
+        "--cipher-suites, --tls-min-version and --tls-max-version leave no usable cipher suite: {error}"
     ))
 }
 

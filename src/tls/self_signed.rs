@@ -49,7 +49,7 @@ pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Op
     let provider = provider(config);
     let flag = side.flag("auto-tls");
     let now = OffsetDateTime::from_unix_timestamp(clock.unix_millis() as i64 / 1000);
-    let now = now.map_err(|error| Error::Settings(format!("the machine's clock is off: {error}")))?;
+    let now = now.map_err(|error| Error::Settings(format!("the system clock is out of range: {error}")))?;
     let Some(data_dir) = &config.data_dir else {
         let failed = |reason: String| Error::SelfSigned { flag: flag.clone(), directory: "memory".into(), reason };
         let (cert, key) = generate(side, config, now).map_err(|error| failed(error.to_string()))?;
@@ -70,7 +70,7 @@ pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Op
             write_file(&cert_file.path, &cert)
         };
         write().map_err(|error: io::Error| failed(error.to_string()))?;
-        tracing::info!(certificate = %cert_file.path.display(), "made a certificate signed by itself");
+        tracing::info!(certificate = %cert_file.path.display(), "generated a self-signed certificate");
     }
     Ok(Some(KeyPairSource::Files { cert: cert_file, key: key_file }))
 }
@@ -84,7 +84,7 @@ fn is_usable(cert: &TlsFile, key: &TlsFile, provider: &Arc<CryptoProvider>, now:
             Certificate::parse(certificate).is_ok_and(|certificate| certificate.not_after > now.unix_timestamp())
         }),
         Err(error) => {
-            tracing::warn!(%error, "making another certificate");
+            tracing::warn!(%error, "regenerating an unusable self-signed certificate");
             false
         }
     }

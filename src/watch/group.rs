@@ -147,7 +147,7 @@ pub(super) struct Group {
     state: Mutex<GroupState>,
 }
 
-const _: () = assert!(size_of::<Group>() == 88, "a group and its count are twelve words");
+const _: () = assert!(size_of::<Group>() == 88, "a group and its reference count must fit in twelve words");
 
 #[derive(Debug)]
 struct GroupState {
@@ -365,7 +365,7 @@ impl Subscribers {
 
     fn get_mut(&mut self, slot: u32) -> &mut Subscriber {
         match self {
-            Self::Empty => panic!("nobody is at {slot}"),
+            Self::Empty => panic!("no subscriber in slot {slot}"),
             Self::One(subscriber) => subscriber,
             Self::Many(subscribers) => &mut subscribers[slot as usize],
         }
@@ -396,7 +396,7 @@ impl Subscribers {
 
     fn remove(&mut self, slot: u32) -> Subscriber {
         match std::mem::take(self) {
-            Self::Empty => panic!("nobody is at {slot}"),
+            Self::Empty => panic!("no subscriber in slot {slot}"),
             Self::One(subscriber) => subscriber,
             Self::Many(mut subscribers) => {
                 let subscriber = subscribers.remove(slot as usize);

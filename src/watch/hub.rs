@@ -436,7 +436,7 @@ impl Window {
 
     /// Drops the oldest batch, telling its groups.
     fn pop(&mut self, mut trim: impl FnMut(usize, i64)) {
-        let (revision, bytes, groups) = self.batches.pop_front().expect("bytes are those of its batches");
+        let (revision, bytes, groups) = self.batches.pop_front().expect("a window with bytes has a batch");
         self.bytes -= bytes;
         // A group that went meanwhile may have left its number to another, which has to forget that much no more than
         // any: what it drops is read from the history.

@@ -154,7 +154,7 @@ impl RangeIndex {
         let value = value as u32;
         if range.is_single_key() {
             let previous = self.keys.insert(SingleKey(range.clone()), value);
-            assert!(previous.is_none(), "watched key {range:?} entered twice");
+            assert!(previous.is_none(), "watched key {range:?} inserted twice");
         } else {
             self.ranges.insert(range, value);
         }
@@ -208,7 +208,7 @@ struct Node {
     height: u8,
 }
 
-const _: () = assert!(size_of::<Node>() == 32, "two nodes are in a line of the processor's cache");
+const _: () = assert!(size_of::<Node>() == 32, "two nodes must fit in a cache line");
 
 impl Default for IntervalTree {
     fn default() -> Self {
@@ -285,7 +285,7 @@ impl IntervalTree {
         match self[new].range.cmp(&self[id].range) {
             Ordering::Less => self[id].left = self.insert_into(self[id].left, new),
             Ordering::Greater => self[id].right = self.insert_into(self[id].right, new),
-            Ordering::Equal => panic!("watched range {:?} entered twice", self[new].range),
+            Ordering::Equal => panic!("watched range {:?} inserted twice", self[new].range),
         }
         self.rebalance(id)
     }

@@ -24,7 +24,7 @@ pub(super) struct Subscription {
     pub watchers: Watchers,
 }
 
-const _: () = assert!(size_of::<Subscription>() == 56, "a subscription is seven words, its watcher among them");
+const _: () = assert!(size_of::<Subscription>() == 56, "a subscription is seven words, including its inline watcher");
 
 /// Groups that a stream which ends leaves in one turn.
 const LEAVE_BATCH_SIZE: usize = 4096;
@@ -142,7 +142,7 @@ impl WatchSet {
         let watcher = make(serial);
         let watchers = &mut self.subscriptions[subscription_id].watchers;
         let previous = self.positions.insert(watcher.id, (subscription_id as u32, watchers.len() as u32));
-        assert!(previous.is_none(), "watch id {} given twice", watcher.id);
+        assert!(previous.is_none(), "watch ID {} was allocated twice", watcher.id);
         self.hub.counters.watchers.fetch_add(1, Ordering::Relaxed);
         if !watcher.synced {
             self.record_unsynced(1);

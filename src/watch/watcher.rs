@@ -43,7 +43,7 @@ pub(super) enum Watchers {
     Many(Vec<Watcher>),
 }
 
-const _: () = assert!(size_of::<Watchers>() == 32, "a watcher is four words, and so are several");
+const _: () = assert!(size_of::<Watchers>() == 32, "both variants fit in four words");
 
 /// Whether a watcher is told of progress at the next tick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

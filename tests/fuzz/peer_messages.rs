@@ -218,7 +218,7 @@ async fn send(node: &Node, kind: Kind, message: &[u8], envelope: peer::Envelope,
             let is_huge = head.bytes > 1 << 50;
             let answered = unanswered(node.handle_snapshot(head, Box::pin(chunks)).await);
             let is_well_refused =
-                answered.as_ref().is_err_and(|error| error.contains("room") || error.contains("malformed"));
+                answered.as_ref().is_err_and(|error| error.contains("disk space") || error.contains("malformed"));
             assert!(!is_huge || is_well_refused, "a head that announces {} bytes: {answered:?}", head.bytes);
             answered
         }

@@ -455,9 +455,9 @@ async fn an_operator_lists_verifies_drills_and_restores() {
     let (code, said) = kelson(&["backup", "list", "--from", &from]);
     assert!(code == 0 && said.contains("snapshot ") && said.contains("log until"), "{said}");
     let (code, said) = kelson(&["backup", "verify", "--from", &from]);
-    assert!(code == 0 && said.contains("all are good"), "{said}");
+    assert!(code == 0 && said.contains("all are intact"), "{said}");
     let (code, said) = kelson(&["backup", "drill", "--from", &from]);
-    assert!(code == 0 && said.contains("as in the backup") && said.contains("lead to"), "{said}");
+    assert!(code == 0 && said.contains("matches the backup") && said.contains("reproduces"), "{said}");
 
     let (at, data) = (wanted.to_string(), path("restored"));
     let (code, said) = kelson(&["restore", "--from", &from, "--at", &at, "--data-dir", &data]);
@@ -478,10 +478,10 @@ async fn an_operator_lists_verifies_drills_and_restores() {
 
     for (args, words) in [
         (vec!["backup", "restore", "--from", &from, "--data-dir", &data], "is not empty"),
-        (vec!["backup", "save", &file, "--from", &from], "is there already"),
+        (vec!["backup", "save", &file, "--from", &from], "already exists"),
         (vec!["backup", "save", "x.db", "--from", &from, "--at", "99999"], "which has revisions"),
-        (vec!["backup", "list", "--from", &data[..data.len() - 1]], "there is no directory"),
-        (vec!["backup", "list"], "--from says it"),
+        (vec!["backup", "list", "--from", &data[..data.len() - 1]], "does not exist"),
+        (vec!["backup", "list"], "missing required flag --from"),
         (vec!["backup", "restore", "--at", "5", "--data-dir", "x"], "--from"),
     ] {
         let (code, said) = kelson(&args);
@@ -747,9 +747,9 @@ async fn a_store_of_googles_holds_backups_as_well() {
     member.stop().await;
     assert!(store.paths().iter().all(|path| path.starts_with("bucket/some/prefix/")), "{:?}", store.paths());
     let (code, said) = ask(&["backup", "verify", "--from", from]);
-    assert!(code == 0 && said.contains("all are good"), "{said}");
+    assert!(code == 0 && said.contains("all are intact"), "{said}");
     let (code, said) = ask(&["backup", "drill", "--from", from]);
-    assert!(code == 0 && said.contains("as in the backup"), "{said}");
+    assert!(code == 0 && said.contains("matches the backup"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -805,9 +805,9 @@ async fn a_store_that_fails_and_tears_loses_nothing_and_holds_nothing_torn() {
     member.stop().await;
 
     let (code, said) = ask(&["backup", "verify", "--from", from]);
-    assert!(code == 0 && said.contains("all are good"), "{said}");
+    assert!(code == 0 && said.contains("all are intact"), "{said}");
     let (code, said) = ask(&["backup", "drill", "--from", from]);
-    assert!(code == 0 && said.contains("as in the backup"), "{said}");
+    assert!(code == 0 && said.contains("matches the backup"), "{said}");
     for (revision, hash) in moments {
         let file = scratch.path().join(format!("{revision}.db"));
         let at = revision.to_string();

@@ -46,7 +46,10 @@ async fn the_last_member_goes_on_alone_with_everything_and_grows_again() {
     }
     let forced = || Config { force_new_cluster: true, ..config(data.path(), ports, 0) };
     let refusal = kelson::Server::start(forced()).await.err().expect("two are left").to_string();
-    assert!(refusal.contains("is for the last member") && refusal.contains(&url(ports[1]).to_string()), "{refusal}");
+    assert!(
+        refusal.contains("cannot apply --force-new-cluster") && refusal.contains(&url(ports[1]).to_string()),
+        "{refusal}"
+    );
     b.shutdown().await;
 
     let alone = Member::start_with(forced()).await;

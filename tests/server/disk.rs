@@ -119,7 +119,7 @@ async fn records_that_are_damaged_while_a_member_is_stopped_are_never_answered()
     member.ready().await;
     assert!(member.client().all(0).await.is_err());
     let (code, log) = member.ended().await;
-    assert!(code.is_none() && log.contains("damaged"), "{code:?}: {log}");
+    assert!(code.is_none() && log.contains("checksum mismatch in a blob file"), "{code:?}: {log}");
     member.restart();
     member.ready().await;
     assert!(member.client().all(0).await.unwrap() == (whole, revision), "the checkpoint has everything");
@@ -175,7 +175,7 @@ async fn a_store_that_is_larger_than_the_memory_is_served_as_any_other() {
         member.client().kv(0).txn(then(puts)).await.unwrap();
     }
     for round in 0..2 {
-        until("more than the memory holds", || async { member.log().contains("more records than the memory holds") })
+        until("more than the memory holds", || async { member.log().contains("records no longer fit in memory") })
             .await;
         let client = member.client();
         let mut kv = client.kv(0);
@@ -278,7 +278,7 @@ async fn a_member_whose_log_is_damaged_gets_everything_back_before_it_votes() {
     let data = dir.path().join(&configs[damaged].name).join("member");
     damage_log(&data.join("log"));
     let refusal = kelson::Server::start(configs[damaged].clone()).await.err().expect("it is damaged").to_string();
-    assert!(refusal.contains("damaged at byte") && refusal.contains("--resync-from-peers"), "{refusal}");
+    assert!(refusal.contains("corrupt at byte") && refusal.contains("--resync-from-peers"), "{refusal}");
 
     // One of three cannot help, and is believed only when it is more than half again.
     let again = Config { resync_from_peers: true, ..configs[damaged].clone() };

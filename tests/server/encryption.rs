@@ -183,7 +183,7 @@ async fn nothing_of_a_key_or_a_value_is_on_the_disk_in_clear() {
         let again = directory.path().join("again");
         let (is_restored, said) =
             run(&["backup", "restore", "--from", from, "--data-dir", again.to_str().unwrap(), &flag]);
-        assert!(is_restored && said.contains("60 keys"), "{said}");
+        assert!(is_restored && said.contains("60 key(s)"), "{said}");
         assert_eq!(in_clear(&again), Vec::<PathBuf>::new());
     }
 }
@@ -214,10 +214,10 @@ async fn a_snapshot_of_what_is_encrypted_is_in_clear_only_when_asked_for_so() {
         assert_eq!(fs::read_dir(&saved).unwrap().count(), 1, "nothing but these keys");
 
         let (is_saved, said) = save(&encrypted, &[&key]);
-        assert!(is_saved && said.contains("It is encrypted"), "{group}: {said}");
+        assert!(is_saved && said.contains("The file is encrypted"), "{group}: {said}");
         let again = format!("{saved}/again");
         let (is_restored, said) = run(&["snapshot", "restore", &encrypted, "--data-dir", &again, &key]);
-        assert!(is_restored && said.contains("21 keys"), "{group}: {said}");
+        assert!(is_restored && said.contains("21 key(s)"), "{group}: {said}");
         assert_eq!(in_clear(Path::new(&saved)), Vec::<PathBuf>::new());
         let (is_read, said) = run(&["snapshot", "status", &encrypted]);
         assert!(!is_read && said.contains("--encryption-key-file"), "{group}: {said}");
@@ -387,7 +387,7 @@ async fn what_is_whole_of_an_encrypted_member_is_recovered_and_a_missing_key_is_
     let keys = fs::read(member.data.join("member/keys")).unwrap();
     file.set(&[KEYS[1], KEYS[0]]);
     let (is_made, said) = recover("whole");
-    assert!(is_made && said.starts_with("damaged: ") && said.contains("\nNothing is lost"), "{said}");
+    assert!(is_made && said.starts_with("corrupt: ") && said.contains("\nNo data loss detected"), "{said}");
     assert_eq!(fs::read(member.data.join("member/keys")).unwrap(), keys);
     file.set(&KEYS[1..2]);
     assert_eq!(starts("whole").await, 65);
@@ -401,7 +401,7 @@ async fn what_is_whole_of_an_encrypted_member_is_recovered_and_a_missing_key_is_
     let (is_made, said) = recover("part");
     assert!(is_made && said.contains("LOST: every revision from "), "{said}");
     let left = starts("part").await;
-    assert!((1..=60).contains(&left) && said.contains(&format!(" {left} keys")), "{left}: {said}");
+    assert!((1..=60).contains(&left) && said.contains(&format!(" {left} key(s)")), "{left}: {said}");
 }
 
 /// With which key everything on the disk was written when that was said last, since the start.
@@ -522,7 +522,7 @@ async fn a_new_leader_goes_on_with_a_backup_that_another_key_has_encrypted() {
     assert_eq!(catalogue.timelines.len(), 1, "{catalogue:#?}");
     let all = KeyFile::new(directory.path(), &KEYS).flag();
     let (is_whole, said) = run(&["backup", "verify", "--from", from, &all]);
-    assert!(is_whole && said.contains("all are good"), "{said}");
+    assert!(is_whole && said.contains("all are intact"), "{said}");
 }
 
 /// A KMS that is worth nothing: it turns the bits over, and adds the name of its key.
@@ -619,7 +619,7 @@ async fn a_kms_keeps_the_key_and_is_needed_at_a_start_only() {
     member.ready().await;
     write(&member, 0..5).await;
     drop(plugin);
-    until("it to miss the KMS", async || member.log().contains("it goes on with the keys there are")).await;
+    until("it to miss the KMS", async || member.log().contains("cannot refresh the keys")).await;
     write(&member, 5..10).await;
     member.kill();
     assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());

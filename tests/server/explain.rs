@@ -29,7 +29,7 @@ fn a_cluster_that_is_well_is_called_so() {
     let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
     let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().to_owned();
     let (text, code) = ask("explain", &endpoint, &["--time", "10ms"]);
-    assert!(text.contains("Nothing is wrong.") && text.contains(" leader "), "{text}");
+    assert!(text.contains("No problems found.") && text.contains(" leader "), "{text}");
     assert_eq!(code, Some(0), "{text}");
 }
 
@@ -37,11 +37,11 @@ fn a_cluster_that_is_well_is_called_so() {
 fn nobody_who_answers_is_an_exit_code_of_its_own() {
     for command in ["explain", "top"] {
         let (text, code) = ask(command, "127.0.0.1:1", &["--command-timeout", "300ms"]);
-        assert!(text.contains("127.0.0.1:1 is not reached"), "{text}");
+        assert!(text.contains("127.0.0.1:1 is unreachable"), "{text}");
         assert_eq!(code, Some(2), "{text}");
         let output = Command::new(KELSON).args([command, "127.0.0.1:1", "--command-timeout=300ms"]).output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
-        assert!(text.contains("127.0.0.1:1 is not reached"), "an address without its flag: {text}");
+        assert!(text.contains("127.0.0.1:1 is unreachable"), "an address without its flag: {text}");
     }
 }
 
@@ -102,7 +102,7 @@ async fn the_one_log_of_members_in_one_process_is_shown_once() {
     page(&endpoint, "/health").await;
     let (text, _) = ask("explain", &endpoint, &["--time=10ms"]);
     let heads: Vec<_> = text.lines().filter(|line| line.starts_with("Recent warnings")).collect();
-    assert_eq!(heads, ["Recent warnings of member-0, member-1, member-2:"], "{text}");
+    assert_eq!(heads, ["Recent warnings from member-0, member-1, member-2:"], "{text}");
 }
 
 #[tokio::test]
@@ -126,17 +126,17 @@ async fn faults_are_found_with_the_way_out() {
     std::fs::write(&bundle, "an earlier one, for everybody").unwrap();
     let (text, code) = ask("explain", &members[0].client_url, &["--time=10ms", "--bundle", bundle.to_str().unwrap()]);
     for expected in [
-        "c does not answer",
-        "one more member that fails stops all writes",
-        "alarm NOSPACE of ",
-        "of the quota of 100 kB are used. When it is full",
-        "no backups are kept",
-        "Recent warnings of a:",
+        "c is not responding",
+        "one more member failure will stop all writes",
+        "alarm NOSPACE on ",
+        "of the 100 kB quota is used. Writes are rejected once",
+        "backups are not configured",
+        "Recent warnings from a:",
     ] {
         assert!(text.contains(expected), "{expected}:\n{text}");
     }
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains(&format!("All that was read is in {}", bundle.display())), "{text}");
+    assert!(text.contains(&format!("Diagnostic bundle written to {}", bundle.display())), "{text}");
     assert_eq!(std::fs::metadata(&bundle).unwrap().permissions().mode() & 0o077, 0, "others may read it");
     let bundle = std::fs::read_to_string(bundle).unwrap();
     assert!(!bundle.contains("hunter2"));

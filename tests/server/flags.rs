@@ -220,15 +220,9 @@ fn settings_that_only_look_protected_stop_the_start() {
         ("--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://127.0.0.1:1");
     let (cert, key) = ("--cert-file=/c", "--key-file=/k");
     for (args, part) in [
-        (&[https, advertise, cert][..], "--cert-file=/c needs --key-file too"),
-        (
-            &[https, advertise, cert, key, "--client-cert-auth"],
-            "--client-cert-auth checks certificates and needs --trusted-ca-file",
-        ),
-        (
-            &[https, advertise, cert, key, "--client-crl-file=/r"],
-            "--client-crl-file checks certificates and needs --trusted-ca-file",
-        ),
+        (&[https, advertise, cert][..], "--cert-file=/c requires --key-file"),
+        (&[https, advertise, cert, key, "--client-cert-auth"], "--client-cert-auth requires --trusted-ca-file"),
+        (&[https, advertise, cert, key, "--client-crl-file=/r"], "--client-crl-file requires --trusted-ca-file"),
         (
             &["--listen-peer-urls=https://127.0.0.1:1"],
             "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url https://127.0.0.1:1",
@@ -237,11 +231,14 @@ fn settings_that_only_look_protected_stop_the_start() {
             &["--listen-metrics-urls=https://127.0.0.1:1"],
             "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
         ),
-        (&[https, advertise, "--auto-tls", "--trusted-ca-file=/ca"], "--trusted-ca-file contradicts --auto-tls"),
+        (&[https, advertise, "--auto-tls", "--trusted-ca-file=/ca"], "--trusted-ca-file conflicts with --auto-tls"),
         (&["--auto-tls", "--self-signed-cert-validity=0"], "selfSignedCertValidity is invalid"),
         (&["--tls-min-version=TLS1.1"], "--tls-min-version: unexpected TLS version \"TLS1.1\""),
         (&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"], "min version (TLS1.3) is greater than max version"),
-        (&["--cipher-suites=FOO"], "--cipher-suites: unexpected TLS cipher suite \"FOO\"; supported are TLS_AES_128"),
+        (
+            &["--cipher-suites=FOO"],
+            "--cipher-suites: unexpected TLS cipher suite \"FOO\"; supported suites: TLS_AES_128",
+        ),
     ] {
         let Error::Invalid(text) = refuse(args) else { panic!("{args:?}") };
         assert!(text.starts_with(part), "{args:?}: {text}");
@@ -255,10 +252,10 @@ fn of_the_cipher_suites_that_are_named_those_are_used_that_there_are() {
     let (one, other) = ("TLS_RSA_WITH_AES_256_GCM_SHA384", "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA");
     let (config, warnings) = read(&[&format!("--cipher-suites={one},{kept},{other}")], &[]);
     assert_eq!(config.cipher_suites, kept.split(',').collect::<Vec<_>>());
-    let missing = format!("--cipher-suites: there is no {one}, {other} here; what else is named is used");
+    let missing = format!("--cipher-suites: ignoring unsupported suites: {one}, {other}");
     assert_eq!(warnings, [missing]);
     let Error::Invalid(refusal) = refuse(&[&format!("--cipher-suites={one}")]) else { panic!("a usage error") };
-    assert!(refusal.starts_with(&format!("--cipher-suites: there is no {one} here, and nothing else")), "{refusal}");
+    assert!(refusal.starts_with(&format!("--cipher-suites: all listed suites are unsupported: {one}")), "{refusal}");
 }
 
 #[test]
@@ -287,13 +284,9 @@ fn flags_of_older_releases_lead_to_what_took_their_place() {
     );
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(5));
     assert!(config.feature_gates.is_on("InitialCorruptCheck") && config.feature_gates.is_on("CompactHashCheck"));
-    assert!(
-        warnings.contains(
-            &"--experimental-initial-corrupt-check is the name of an older release; use \
-          --feature-gates=InitialCorruptCheck=true"
-                .into()
-        )
-    );
+    assert!(warnings.contains(
+        &"--experimental-initial-corrupt-check is deprecated; use --feature-gates=InitialCorruptCheck=true".into()
+    ));
 }
 
 #[test]
@@ -459,7 +452,7 @@ fn the_program_ends_with_etcds_exit_codes() {
     assert_eq!(line["msg"], "failed to verify flags");
     assert_eq!(kelson(&["nosuchcommand"]).status.code(), Some(2));
     let etcdctls = String::from_utf8(kelson(&["put", "a", "b"]).stderr).unwrap();
-    assert!(etcdctls.starts_with("put is a command of etcdctl: kelson ctl put"), "{etcdctls}");
+    assert!(etcdctls.starts_with("put is an etcdctl command; use kelson ctl put"), "{etcdctls}");
     let size = String::from_utf8(kelson(&["--memory-limit=2GB"]).stderr).unwrap();
     assert!(size.contains("such as 500MiB or 2GiB"), "{size}");
 }
@@ -490,7 +483,7 @@ fn a_configuration_can_be_looked_at_without_a_start() {
         (&["--wal-dir=/dev/null/wal"], "/dev/null is not a directory"),
         (&["--encryption-key-file=nokeys"], "nokeys"),
         (&["--auth-token=jwt,sign-method=RS256,pub-key=nope,priv-key=nope"], "nope"),
-        (&["--auto-tls", "--audit-log=/nonexistent/a"], "there is no directory /nonexistent"),
+        (&["--auto-tls", "--audit-log=/nonexistent/a"], "directory /nonexistent does not exist"),
     ] {
         let (code, _, text) = check(args);
         assert!(code == Some(1) && text.contains(part), "{text}");
@@ -513,7 +506,7 @@ fn traces_are_asked_for_by_etcds_flags() {
     }
     for address in ["otel", "http://otel:4317"] {
         let flag = format!("--distributed-tracing-address={address}");
-        assert_eq!(refuse(&[on, &flag]), invalid(&format!("{flag} is no host:port")));
+        assert_eq!(refuse(&[on, &flag]), invalid(&format!("invalid {flag}: expected host:port")));
     }
 }
 

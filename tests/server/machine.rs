@@ -77,7 +77,7 @@ async fn data_on_tmpfs_counts_as_memory_until_it_is_compacted() {
     let deleted = kv.delete_range(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
     let revision = deleted.into_inner().header.unwrap().revision;
     kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
-    machine.logs("lowering alarm NOSPACE").await;
+    machine.logs("clearing alarm NOSPACE").await;
 }
 
 #[tokio::test]

@@ -320,10 +320,10 @@ async fn a_rolling_restart_costs_a_writer_no_more_than_a_retry() {
         if place == first {
             let log = members[place].log();
             // Unless another led already, or the disks took longer than a member may take to stop.
-            let excuses = ["leadership not handed over", "not everything was in order by the time limit"];
+            let excuses = ["leadership transfer failed", "graceful shutdown timed out"];
             let was_followed = log.matches("elected leader").count() > 1;
             let is_excused = was_followed || excuses.iter().any(|text| log.contains(text));
-            assert!(is_excused || log.contains("leadership handed over"), "{log}");
+            assert!(is_excused || log.contains("leadership transferred"), "{log}");
         }
         writers[0].writes(50).await;
         members[place].restart();
@@ -744,7 +744,7 @@ async fn a_member_without_which_the_others_were_restored_does_not_go_on_with_wha
     members[0].client().put("k", "after").await;
     members[2].restart();
     let (code, log) = members[2].ended().await;
-    assert!(code == Some(1) && log.contains("than this one has applied"), "{log}");
+    assert!(code == Some(1) && log.contains("than this member has applied"), "{log}");
 
     // As it says, it may be restored like the others.
     std::fs::remove_dir_all(&members[2].data).unwrap();

@@ -99,7 +99,7 @@ async fn inspect_says_what_the_memory_of_a_running_member_is_used_for() {
     }
     member.stop().await;
     let (text, code) = inspect(&[&url]);
-    assert!(code == Some(2) && text.contains("is not reached"), "{text}");
+    assert!(code == Some(2) && text.contains("is unreachable"), "{text}");
 }
 
 /// Objects that are written again and again, so many of them in one revision: 64 MiB in all.

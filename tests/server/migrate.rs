@@ -766,7 +766,7 @@ async fn stand_by(program: &Path) {
     .await;
     let said = fs::read_to_string(&log).unwrap();
     // Where it had no time to compare hashes before, it does so first.
-    assert!(said.contains("it was restored from a backup") || said.contains("the hash there is"), "{said}");
+    assert!(said.contains("it was restored from a backup") || said.contains("hash mismatch at revision"), "{said}");
     drop((standby, other));
 
     // Whoever was killed while a new snapshot took the place of the old data has that one.
@@ -790,7 +790,7 @@ async fn stand_by(program: &Path) {
     let more = heard.replace(&format!("source_revision {last}"), &format!("source_revision {}", last + 3));
     fs::write(&noted, more).unwrap();
     let said = text(KELSON, &["migrate", "--data-dir", &new, "--finish", "--without-source"]);
-    assert!(said.contains(&format!("LOST: revisions {} to {}, and whatever", last + 1, last + 3)), "{said}");
+    assert!(said.contains(&format!("LOST: revisions {} to {}, and any writes", last + 1, last + 3)), "{said}");
     assert!(!noted.exists());
     let member = Member::start(KELSON, &new, None).await;
     let there = member.client().await.all_at(0).await.unwrap();
@@ -836,7 +836,7 @@ async fn damaged_files_and_members_that_differ_are_named() {
     let other = Member::start(KELSON, &second, None).await;
     let both = format!("{},{}", member.url, other.url);
     let compare = ["verify", "--endpoints", &both];
-    assert!(text(KELSON, &compare).ends_with("the same on all\n"));
+    assert!(text(KELSON, &compare).ends_with("all hashes match\n"));
     client.put("/more/three", b"3", 0).await;
     other.client().await.put("/more/three", b"4", 0).await;
     let output = run(KELSON, &compare);
@@ -849,14 +849,14 @@ async fn damaged_files_and_members_that_differ_are_named() {
         assert!(looked.contains(&format!("revision   {},", last + 1)) && looked.contains(" /more/*"), "{looked}");
         assert!(looked.contains("\nmemory     a member needs "), "{looked}");
         let whole = text(KELSON, &["verify", data]);
-        assert!(whole.contains("whole    log: ") && !whole.contains("DAMAGED"), "{whole}");
+        assert!(whole.contains("ok       log: ") && !whole.contains("CORRUPT"), "{whole}");
     }
     for (data, below, damaged) in [(&first, "member/log", "log: "), (&second, "member/state/snapshot", "snapshot ")] {
         let dir = Path::new(data).join(below);
         assert!(damage(dir.to_str().unwrap(), b"/marked/", b"/MARKED/") > 0, "{below}");
         let output = run(KELSON, &["verify", data]);
         let found = String::from_utf8(output.stdout).unwrap();
-        assert!(!output.status.success() && found.contains(&format!("DAMAGED  {damaged}")), "{found}");
+        assert!(!output.status.success() && found.contains(&format!("CORRUPT  {damaged}")), "{found}");
     }
 }
 
@@ -900,7 +900,7 @@ async fn what_is_whole_of_a_damaged_member_goes_on_and_the_rest_is_named() {
     // The state has what the log has not.
     let before = files(Path::new(&old));
     let said = text(KELSON, &["recover", &old, "--data-dir", &whole]);
-    assert!(said.starts_with("damaged: ") && said.contains("\nNothing is lost"), "{said}");
+    assert!(said.starts_with("corrupt: ") && said.contains("\nNo data loss detected"), "{said}");
     assert!(files(Path::new(&old)) == before, "the damaged directory stays as it is");
     let beside = scratch.path("beside");
     match run_read_only(&old, &["recover", &old, "--data-dir", &beside]) {
@@ -998,7 +998,7 @@ async fn an_etcd_follows_and_gets_the_same_revisions() {
 
     target.client().await.put("/mine", b"", 0).await;
     let refused = refusal(&[&["migrate"][..], &args].concat());
-    assert!(refused.contains("let nobody else write there"), "{refused}");
+    assert!(refused.contains("allow no other writes"), "{refused}");
 }
 
 /// Into three members of ours that run, while clients write until the fence stands, and the follower is killed.
@@ -1031,7 +1031,7 @@ async fn a_running_cluster_follows_and_gets_all_that_was_acknowledged() {
 
         // The fence has left its user.
         let refused = refusal(&[&["migrate"][..], &args, &["--finish"]].concat());
-        assert!(refused.contains("but not what has changed of users and roles"), "{refused}");
+        assert!(refused.contains("but users or roles have changed"), "{refused}");
     }
 }
 

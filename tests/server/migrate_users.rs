@@ -44,7 +44,7 @@ impl Pair {
 
     #[track_caller]
     fn assert_finishes(&self, more: &[&str]) {
-        assert!(text(KELSON, &self.finish(more)).contains("the clients go there"));
+        assert!(text(KELSON, &self.finish(more)).contains("Point the clients at the target"));
     }
 }
 

@@ -78,7 +78,7 @@ async fn a_start_and_a_stop_say_what_tools_wait_for() {
     assert!(said.iter().any(|line| line["msg"].as_str().unwrap().starts_with(&elected)), "{log}");
     assert_eq!(line(&said, "received signal; shutting down")["signal"], "terminated");
     // A busy machine may not get everything in order in time; then the last line is missing.
-    let is_cut_short = log.contains("not everything was in order by the time limit");
+    let is_cut_short = log.contains("graceful shutdown timed out");
     for text in ["closing etcd server", "closed etcd server"].into_iter().take(if is_cut_short { 1 } else { 2 }) {
         assert_eq!(line(&said, text)["advertise-peer-urls"], json!([member.peer_url]));
     }
@@ -92,7 +92,7 @@ async fn a_start_and_a_stop_say_what_tools_wait_for() {
 }
 
 /// Said of the way between members.
-const IN_CLEAR: &str = "members speak without TLS";
+const IN_CLEAR: &str = "peer traffic does not use TLS";
 
 #[tokio::test]
 async fn a_member_that_others_reach_in_clear_says_so_once_and_names_the_flags_that_mend_it() {

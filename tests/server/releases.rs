@@ -202,7 +202,8 @@ async fn what_older_builds_cannot_read_is_proposed_only_when_every_member_says_t
     let (follower, away) = ((leader + 1) % 3, (leader + 2) % 3);
     let id = cluster.member(away).id();
     cluster.stop(away).await;
-    let text = format!("etcdserver: member {id:x} is away, or of an older build that may not read this request");
+    let text =
+        format!("etcdserver: member {id:x} is unreachable, or runs an older build that may not support this request");
     let action = pb::downgrade_request::DowngradeAction::Enable.into();
     let downgrade = pb::DowngradeRequest { action, version: "3.6".into() };
     for asked in [leader, follower] {

@@ -11,8 +11,8 @@ use kelson::proto::etcdserverpb as pb;
 use crate::common::{put_op, then, until};
 use crate::processes::{self, Member};
 
-const CROWDED: &str = "more records than the memory holds";
-const DAMAGED: &str = "the disk has damaged records";
+const CROWDED: &str = "records no longer fit in memory";
+const DAMAGED: &str = "checksum mismatch in a blob file; exiting";
 /// Stands in the middle of each value, before the number of its key.
 const MARK: &str = "<mark>";
 const DIGITS: usize = 5;
@@ -131,7 +131,7 @@ async fn a_long_value_that_rots_is_not_answered() {
     keys.read_to_the_end(&mut member, &key).await;
     member.restart();
     member.ready().await;
-    assert!(member.log().contains("is not as it was written"), "{}", member.log());
+    assert!(member.log().contains(" at byte "), "{}", member.log());
     keys.assert_right(&member, &key).await;
     keys.assert_whole(&member).await;
 }
@@ -243,7 +243,7 @@ async fn a_value_of_which_a_member_has_no_whole_copy_comes_from_another() {
     }
     member.restart();
     member.ready().await;
-    assert!(member.log().contains("the state was damaged and is another member's now"), "{}", member.log());
+    assert!(member.log().contains("replaced the corrupt state with a snapshot from a peer"), "{}", member.log());
     keys.assert_right(member, &key).await;
     keys.assert_whole(member).await;
 }

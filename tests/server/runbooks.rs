@@ -252,7 +252,7 @@ async fn a_wal_from_before_a_restore_is_never_replayed_or_deleted() {
     site.sh("rm -rf d");
     site.refuses("holds the WAL of a member that is not in").await;
     for (restore, causes) in RESTORES.iter().zip([
-        ["holds another WAL than", "belongs to another member"],
+        ["holds a different WAL from", "belongs to a different member"],
         ["holds the WAL of a member that is not in", "holds the WAL of a member that is not in"],
     ]) {
         site.sh(&format!("rm -rf d; {restore} --data-dir d"));
@@ -268,7 +268,7 @@ async fn a_wal_from_before_a_restore_is_never_replayed_or_deleted() {
     );
     site.refuses("is missing, so the WAL may be another member's").await;
     site.sh("rm -rf w d; mv etcd/member/wal w; $K export etcd-data-dir s.db --data-dir d");
-    site.refuses("holds another WAL than").await;
+    site.refuses("holds a different WAL from").await;
     site.sh("rm -rf d/member/wal");
     let message = site.refuses("is from before the restore").await;
     assert!(!message.contains("SIGTERM"), "{message}");

@@ -190,7 +190,7 @@ async fn users_come_from_etcd_and_go_back() {
     assert!(etcdctl(&etcd, &[&root[..], &["snapshot", "save", &file]].concat()).0);
     drop(etcd);
     let restored = text(KELSON, &["snapshot", "restore", &file, "--data-dir", &ours]);
-    assert!(restored.contains("2 users, 2 roles"), "{restored}");
+    assert!(restored.contains("2 user(s), 2 role(s)"), "{restored}");
     let member = Member::start(KELSON, &ours, None).await;
     assert_eq!(see(&member), theirs);
     fs::remove_file(&file).unwrap();
@@ -270,10 +270,10 @@ fn what_cannot_be_restored_is_refused_before_anything_is_made() {
     for (file, reason) in [
         (spoilt("flipped.db", &flipped), "SHA-256 does not match"),
         (spoilt("cut.db", &bytes[..bytes.len() / 2]), "cut"),
-        (spoilt("cut-hash.db", &bytes[..bytes.len() - 10]), "has no hash behind it"),
-        (spoilt("other.db", b"nothing of the kind"), "no bbolt file"),
-        (spoilt("empty.db", b""), "no bbolt file"),
-        (scratch.path("absent.db"), "there is no file"),
+        (spoilt("cut-hash.db", &bytes[..bytes.len() - 10]), "has no trailing hash"),
+        (spoilt("other.db", b"nothing of the kind"), "not a bbolt version 2 file"),
+        (spoilt("empty.db", b""), "not a bbolt version 2 file"),
+        (scratch.path("absent.db"), "does not exist"),
     ] {
         let refused = refusal(&["snapshot", "restore", &file, "--data-dir", &new]);
         assert!(refused.contains(reason) && refused.contains(&file), "{file}: {refused}");
@@ -287,7 +287,7 @@ fn what_cannot_be_restored_is_refused_before_anything_is_made() {
     let by_etcdutl = refusal(&["utl", "snapshot", "restore", &scratch.path("flipped.db"), "--data-dir", &new]);
     assert!(by_etcdutl.starts_with("Error: expected sha256 [") && by_etcdutl.contains("], got ["), "{by_etcdutl}");
     let more = |args: &[&str]| refusal(&[&["snapshot", "restore", &good, "--data-dir", &new], args].concat());
-    assert!(more(&["--bump-revision=3"]).contains("go together"));
+    assert!(more(&["--bump-revision=3"]).contains("must be used together"));
     assert!(more(&["--bump-revision=9223372036854775805", "--mark-compacted"]).contains("smaller number"));
     assert!(more(&["--name=b", "--initial-cluster=a=http://127.0.0.1:1"]).contains("local name"));
     assert!(more(&["--nope"]).contains("unknown flag"));
@@ -380,15 +380,15 @@ fn a_save_that_fails_leaves_nothing_and_says_why() {
     let file = scratch.path("s.db");
     let url = free_url();
     let refused = refusal(&["snapshot", "save", &file, "--endpoints", &url]);
-    assert!(refused.contains(&url) && refused.contains("is a member running there?"), "{refused}");
+    assert!(refused.contains(&url) && refused.contains("check that a member is running"), "{refused}");
     assert_eq!(fs::read_dir(scratch.0.path()).unwrap().count(), 0);
     for (args, reason) in [
         (&["save"][..], "which file?"),
-        (&["save", &file, "--endpoints", "a:1,b:1"], "one member's"),
+        (&["save", &file, "--endpoints", "a:1,b:1"], "a single member"),
         (&["status", &file], "No such file"),
-        (&["status", &file, "-w", "yaml"], "cannot write yaml"),
+        (&["status", &file, "-w", "yaml"], "invalid value yaml for --write-out"),
         (&["burn"], "unknown command: snapshot burn"),
-        (&[], "which command?"),
+        (&[], "missing command"),
     ] {
         let refused = refusal(&[&["snapshot"], args].concat());
         assert!(refused.contains(reason), "{args:?}: {refused}");

@@ -133,8 +133,8 @@ fn tables_are_drawn_again_and_again() {
         ("member list", &endpoint, "CLIENT ADDRS"),
         ("alarm list", &endpoint, "ALARM"),
         ("lease list -w table", &endpoint, "LEASE"),
-        ("endpoint status --command-timeout 100ms", "127.0.0.1:1", "127.0.0.1:1 is not reached"),
-        ("alarm list --command-timeout 100ms", "127.0.0.1:1", "127.0.0.1:1 is not reached"),
+        ("endpoint status --command-timeout 100ms", "127.0.0.1:1", "127.0.0.1:1 is unreachable"),
+        ("alarm list --command-timeout 100ms", "127.0.0.1:1", "127.0.0.1:1 is unreachable"),
     ] {
         let words = command.split(' ').chain(["--watch", "0.1", "--endpoints", endpoint]);
         let (_watch, tables) = start(Command::new(KELSON).arg("ctl").args(words));

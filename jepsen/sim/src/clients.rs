@@ -120,7 +120,7 @@ pub async fn perform(world: &World, slot: usize, number: usize, live: &Live, req
     let outcome = match tokio::time::timeout(DEADLINE, send(live, &request)).await {
         Ok(Ok(out)) => Outcome::Ok { out },
         Ok(Err(status)) => call::without_answer(&status),
-        Err(_) => gave_up("no answer in time"),
+        Err(_) => gave_up("request timed out"),
     };
     world.witness.ends(op, outcome.clone());
     outcome
@@ -128,7 +128,7 @@ pub async fn perform(world: &World, slot: usize, number: usize, live: &Live, req
 
 /// The same message in the other crate's type.
 fn recode<A: Message, B: Message + Default>(message: &A) -> B {
-    B::decode(&message.encode_to_vec()[..]).expect("both are made from the same definitions")
+    B::decode(&message.encode_to_vec()[..]).expect("both types are generated from the same .proto file")
 }
 
 async fn send(live: &Live, request: &Request) -> Result<Reply, Status> {
@@ -164,7 +164,7 @@ async fn send(live: &Live, request: &Request) -> Result<Reply, Status> {
             Reply { ttl: answer.ttl, granted: answer.granted_ttl, keys, ..at(answer.header) }
         }
         Request::Status | Request::HashKv(_) | Request::Hold(..) | Request::Permit(..) => {
-            return Err(Status::unimplemented("asked for by nobody here"));
+            return Err(Status::unimplemented("the simulator does not support this request"));
         }
     })
 }

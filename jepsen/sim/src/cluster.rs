@@ -170,7 +170,9 @@ impl Cluster {
             match self.failures[number].1 {
                 None if failed => self.failures[number].1 = Some(now),
                 Some(since) if now > since + STOP_DEADLINE => {
-                    self.world.witness.breaks("failed-log", format!("{number} goes on"));
+                    self.world
+                        .witness
+                        .breaks("failed-log", format!("node {number} is still running after a WAL failure"));
                     self.failures[number].1 = Some(now);
                 }
                 _ => {}
@@ -189,7 +191,7 @@ impl Cluster {
                 let shortages = if reason.starts_with(NOT_STARTED) { disk.shortages() } else { disk.log_shortages() };
                 disk.failures() > self.failures[slot].0 || shortages > 0
             };
-            self.world.witness.trace.note(format_args!("{slot} ended: {reason}"));
+            self.world.witness.trace.note(format_args!("{slot} exited: {reason}"));
             self.end(slot);
             all.push(Ended { slot, reason, disk_failed });
         }
@@ -212,13 +214,13 @@ impl Cluster {
         self.slots[slot].ended.lock().take();
         self.world.witness.member_ended(slot as u32);
         if node.is_some_and(|node| node.strong_count() > 0) {
-            self.world.witness.breaks("harness", format!("something of {slot} lives on"));
+            self.world.witness.breaks("harness", format!("node {slot} is still referenced after its process exited"));
         }
     }
 
     /// Cuts the power of a machine: the process is gone, nobody is told, and of what was not synced chance keeps a part.
     pub fn cut_power(&mut self, slot: usize, keep: f64, seed: u64) {
-        self.world.witness.trace.note(format_args!("{slot} loses its power, keeping {keep}"));
+        self.world.witness.trace.note(format_args!("{slot} loses power (keep={keep})"));
         let others: Vec<usize> = (0..self.slots.len()).filter(|&other| other != slot).collect();
         for &other in others.iter().filter(|&&other| !self.is_held(slot, other)) {
             self.sim.partition(host(slot), host(other));

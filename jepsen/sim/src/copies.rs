@@ -144,7 +144,7 @@ impl Copies {
         let Some(((_, number), copy)) = self.inner.lock().waiting.pop_first() else { return };
         let Waiting { window, uri, headers, body } = copy;
         let path = uri.path().to_owned();
-        self.trace.note(format_args!("{} handles copy {number}, of {path}", self.slot));
+        self.trace.note(format_args!("{} receives duplicate {number} of {path}", self.slot));
         let is_unknown = self.mutant == Some(Mutant::BatchTwice) && path == PROPOSE;
         let body = if is_unknown { of_another_process(&body) } else { body };
         let mut request = Request::new(Body::new(Full::new(body)));
@@ -157,7 +157,7 @@ impl Copies {
             let Ok(answer) = service.call(request).await;
             // An error's status is in the head of the answer, a success' behind the message.
             let refusal = answer.headers().get("grpc-status");
-            copies.trace.note(format_args!("{} has handled copy {number}: {refusal:?}", copies.slot));
+            copies.trace.note(format_args!("{} handled duplicate {number}: {refusal:?}", copies.slot));
             if refusal.is_none() {
                 copies.inner.lock().handled[window] += 1;
             }
@@ -167,12 +167,12 @@ impl Copies {
 
 /// A forwarded batch that apply cannot know again: its origin, with which a proposal begins, is another one.
 fn of_another_process(body: &Bytes) -> Bytes {
-    let mut request = ProposeRequest::decode(&body[PREFIX_BYTES..]).expect("a member sent it");
+    let mut request = ProposeRequest::decode(&body[PREFIX_BYTES..]).expect("members send valid requests");
     let mut proposal = BytesMut::from(&request.proposal[..]);
     proposal[0] ^= 1;
     request.proposal = proposal.freeze();
     let mut again = BytesMut::from(&body[..1]);
     again.put_u32(request.encoded_len() as u32);
-    request.encode(&mut again).expect("the buffer grows");
+    request.encode(&mut again).expect("BytesMut grows as needed");
     again.freeze()
 }

@@ -52,7 +52,13 @@ struct Args {
 }
 
 fn kinds(names: &[String]) -> anyhow::Result<Vec<Kind>> {
-    names.iter().map(|name| Kind::of(name).ok_or_else(|| anyhow::anyhow!("no kind {name}"))).collect()
+    names
+        .iter()
+        .map(|name| {
+            Kind::of(name)
+                .ok_or_else(|| anyhow::anyhow!("unknown fault kind `{name}`; jepsen/README.md lists the kinds"))
+        })
+        .collect()
 }
 
 fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
@@ -63,7 +69,10 @@ fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
         plan.kinds = only;
     }
     if let Some(name) = &args.mutant {
-        plan.mutant = Some(Mutant::of(name).ok_or_else(|| anyhow::anyhow!("no mutant {name}"))?);
+        plan.mutant = Some(
+            Mutant::of(name)
+                .ok_or_else(|| anyhow::anyhow!("unknown mutant `{name}`; use no-sync, lying-sync or batch-twice"))?,
+        );
     }
     Ok(plan)
 }
@@ -111,8 +120,8 @@ fn print(outcome: &Outcome, list: &[(Duration, String)]) {
         println!("{:>10.3} s  {what}", at.as_secs_f64());
     }
     println!(
-        "{} steps, {:.1} s, recovered in {:.1} s; {} operations, {} answered, {} unknown; {} entries, {} terms, {} installs, \
-         {} watch messages, {} crashes, {} copies",
+        "{} steps, {:.1} s, recovered in {:.1} s; {} operations, {} ok, {} indeterminate; {} entries, {} terms, \
+         {} snapshot installs, {} watch responses, {} crashes, {} duplicated requests",
         outcome.steps,
         outcome.simulated_seconds,
         outcome.recovery_seconds,
@@ -126,15 +135,15 @@ fn print(outcome: &Outcome, list: &[(Duration, String)]) {
         outcome.crashes,
         outcome.copies
     );
-    println!("trace {} of {} events", outcome.trace_hash, outcome.events);
+    println!("trace hash {} ({} events)", outcome.trace_hash, outcome.events);
     outcome.failures.iter().for_each(|failure| println!("FAILED {failure}"));
     outcome.inconclusive.iter().for_each(|why| println!("inconclusive: {why}"));
     println!("{}", if outcome.failures.is_empty() { "valid" } else { "INVALID" });
 }
 
 fn range(text: &str) -> Result<Range<u64>, String> {
-    let (from, to) = text.split_once("..").ok_or("a range is FROM..TO")?;
-    let number = |text: &str| text.parse().map_err(|_| format!("{text} is no number"));
+    let (from, to) = text.split_once("..").ok_or("expected a range of the form FROM..TO")?;
+    let number = |text: &str| text.parse().map_err(|_| format!("`{text}` is not a number"));
     Ok(number(from)?..number(to)?)
 }
 
@@ -165,6 +174,6 @@ fn main() -> anyhow::Result<ExitCode> {
             }
             Ok(ExitCode::from(summary.exit_code()))
         }
-        (None, None) => anyhow::bail!("--seed or --seeds is needed"),
+        (None, None) => anyhow::bail!("missing required flag --seed or --seeds"),
     }
 }

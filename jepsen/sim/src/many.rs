@@ -113,8 +113,8 @@ impl Summary {
     pub fn line(&self) -> String {
         let faults: Vec<String> = self.faults.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
         format!(
-            "{} runs, {} of them twice, {} failed, {} inconclusive; {:.0} simulated s, {:.2} CPU s a run; {} operations, {} \
-             answered; {} crashes, {} installs, {} copies; faults: {}",
+            "{} runs, {} repeated identically, {} failed, {} inconclusive; {:.0} s simulated, {:.2} s of CPU per \
+             run; {} operations, {} ok; {} crashes, {} snapshot installs, {} duplicated requests; faults: {}",
             self.runs,
             self.repeated,
             self.failed.len(),
@@ -195,7 +195,8 @@ fn one(options: &Options, seed: u64, summary: &Mutex<Summary>) -> anyhow::Result
         if again.trace_hash == outcome.trace_hash {
             summary.lock().repeated += 1;
         } else {
-            let what = format!("not the same again: {} and {}", outcome.trace_hash, again.trace_hash);
+            let what =
+                format!("nondeterministic run: trace hashes {} and {} differ", outcome.trace_hash, again.trace_hash);
             outcome.failures.push(what);
         }
     }
@@ -210,12 +211,12 @@ fn once(options: &Options, seed: u64) -> anyhow::Result<Outcome> {
     let program = std::env::current_exe()?;
     let mut command = Command::new(program);
     command.arg(format!("--seed={seed}")).arg("--json").args(&options.arguments);
-    let output = command.output().context("cannot start a run")?;
+    let output = command.output().context("cannot start a simulation process")?;
     match serde_json::from_slice(&output.stdout) {
         Ok(outcome) => Ok(outcome),
         Err(_) => {
             let last = String::from_utf8_lossy(&output.stderr).lines().last().unwrap_or_default().to_owned();
-            let failures = vec![format!("the process ended with {}: {last}", output.status)];
+            let failures = vec![format!("the process exited without a result ({}): {last}", output.status)];
             Ok(Outcome { seed, failures, ..Outcome::default() })
         }
     }

@@ -44,9 +44,9 @@ const CORRUPT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
 
 /// Why a process ended that was asked to.
-pub const STOPPED: &str = "it was stopped";
+pub const STOPPED: &str = "graceful shutdown";
 /// How the reason of one begins that ended while it started.
-pub const NOT_STARTED: &str = "does not start";
+pub const NOT_STARTED: &str = "failed to start";
 
 /// Who sits in a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -225,7 +225,7 @@ pub async fn run(world: World, slot: Arc<Slot>) -> String {
 }
 
 async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box<dyn std::error::Error>> {
-    let seat = slot.seat.lock().clone().ok_or("nobody is in the slot")?;
+    let seat = slot.seat.lock().clone().ok_or("the slot has no member")?;
     let (plan, witness, node_number) = (&world.plan, &world.witness, slot.number as u32);
     *slot.is_to_stop.lock() = false;
     let acknowledged = witness.acknowledged();
@@ -315,7 +315,7 @@ async fn work(
     world.witness.is_ready(slot.number as u32, node.store().revision(), acknowledged);
     let quota = Arc::new(Quota::new(node.clone(), None));
     let config = config(&world.plan);
-    let tokens = Tokens::open(&config, node.meter().clock.clone()).expect("they need no key");
+    let tokens = Tokens::open(&config, node.meter().clock.clone()).expect("the default token type needs no key");
     let access = Arc::new(Authenticator::new(node.clone(), tokens, &config));
     let kv = Arc::new(Kv::new(access.clone(), quota.clone(), Limits::from(&config), ResponseBudget::new(usize::MAX)));
     let lease = Arc::new(Lease::new(access, lessor, quota));
@@ -328,7 +328,7 @@ async fn work(
     let name = host(slot.number);
     let member = pb::Member { id: node.status().member_id, name, ..pb::Member::default() };
     while let Err(error) = node.propose(Command::Publish(member.clone())).await {
-        tracing::debug!(%error, "not published yet");
+        tracing::debug!(%error, "failed to publish member attributes; retrying");
     }
     loop {
         slot.asked.notified().await;
@@ -343,7 +343,7 @@ async fn work(
 }
 
 async fn answer(world: &World, slot: &Slot, live: &Live, ask: Ask) -> Result<Option<u64>, String> {
-    world.witness.trace.note(format_args!("{} is asked for {ask:?}", slot.number));
+    world.witness.trace.note(format_args!("{} handles {ask:?}", slot.number));
     match ask {
         Ask::Change(change) => {
             let changed = live.node.change_membership(change).await.map_err(|error| error.to_string())?;
@@ -368,7 +368,7 @@ async fn answer(world: &World, slot: &Slot, live: &Live, ask: Ask) -> Result<Opt
 
 /// The first members of a cluster, by slot.
 pub fn founders(members: usize) -> Vec<Seat> {
-    let url = |slot: usize| kelson::config::Url::parse(&peer_url(slot)).expect("made by us");
+    let url = |slot: usize| kelson::config::Url::parse(&peer_url(slot)).expect("generated peer URLs are valid");
     let ids: Vec<u64> = (0..members).map(|slot| kelson::config::ids::member_id(&[url(slot)], "sim", None)).collect();
     let cluster_id = kelson::config::ids::cluster_id(&ids);
     let info = |slot: usize| MemberInfo { peer_urls: vec![peer_url(slot)], ..MemberInfo::default() };

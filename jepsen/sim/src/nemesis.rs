@@ -73,19 +73,19 @@ impl Nemesis {
         let now = cluster.elapsed();
         for Ended { slot, reason, disk_failed } in ended {
             self.crashes += 1;
-            self.note(cluster, format!("{slot} ended: {reason}"));
+            self.note(cluster, format!("node {slot} exited: {reason}"));
             let was_removed = reason.contains("removed from the cluster");
             if was_removed {
                 cluster.vacate(slot);
                 continue;
             }
             if !disk_failed && reason != STOPPED {
-                cluster.world.witness.breaks("member", format!("{slot} ended by itself: {reason}"));
+                cluster.world.witness.breaks("member", format!("node {slot} exited unexpectedly: {reason}"));
             }
             if reason == STOPPED && self.rng.chance(0.4) {
                 let (keep, seed) = (*self.rng.pick(&KEEPS), self.rng.bits());
                 cluster.cut_power(slot, keep, seed);
-                self.note(cluster, format!("{slot} loses its power, keeping {keep}"));
+                self.note(cluster, format!("node {slot} loses power (keep={keep})"));
             }
             self.start_later(now, slot);
         }
@@ -167,21 +167,21 @@ impl Nemesis {
                 let most: u64 = *self.rng.pick(&[2_000, 3_600_000, 315_360_000_000]);
                 let by = self.rng.below(2 * most) as i64 - most as i64;
                 cluster.set_wall_offset(slot, by);
-                Some(format!("{slot} by {by} ms"))
+                Some(format!("node {slot} by {by} ms"))
             }
             Kind::Transfer | Kind::Snapshot | Kind::Compact | Kind::Member => self.ask(cluster, kind),
             Kind::Stop => {
                 let live = cluster.live();
                 let slot = *live.get(self.rng.below(live.len().max(1) as u64) as usize)?;
                 cluster.slots[slot].stop();
-                Some(format!("{slot}"))
+                Some(format!("node {slot}"))
             }
             Kind::Duplicate => {
                 let slot = *self.rng.pick(&running);
                 let share = *self.rng.pick(&COPIED);
                 cluster.slots[slot].copies.open(share);
                 self.later(cluster, Undo::Copies(slot));
-                Some(format!("{slot} handles {share} of its requests twice"))
+                Some(format!("requests to node {slot}, with probability {share}"))
             }
         }
     }
@@ -217,7 +217,7 @@ impl Nemesis {
                     running.iter().filter(|&&other| other != a).map(|&other| (a, other)).collect();
                 pairs.iter().for_each(|&(a, b)| cluster.hold(a, b));
                 self.later(cluster, Undo::Release(pairs));
-                Some(format!("{a}"))
+                Some(format!("node {a}"))
             }
             Kind::Delay => {
                 let most = self.rng.between(SLOW_MESSAGE_MS.0, SLOW_MESSAGE_MS.1);
@@ -256,7 +256,7 @@ impl Nemesis {
             }
             self.start_later(now, slot);
         }
-        format!("{slots:?} keeping {keep}")
+        format!("nodes {slots:?} (keep={keep})")
     }
 
     fn begin_disk(&mut self, cluster: &mut Cluster, kind: Kind, slot: usize) -> String {
@@ -266,18 +266,18 @@ impl Nemesis {
                 let capacity = used + self.rng.below(ROOM_BYTES);
                 cluster.set_faults(slot, Faults { capacity_bytes: Some(capacity), ..Faults::default() });
                 self.later(cluster, Undo::Disk(slot));
-                format!("{slot} at {capacity} bytes")
+                format!("node {slot} at {capacity} bytes")
             }
             Kind::FailedSync => {
                 let after = self.rng.below(4);
                 cluster.set_faults(slot, Faults { fail_sync_after: Some(after), ..Faults::default() });
                 self.later(cluster, Undo::Disk(slot));
-                format!("{slot} after {after}")
+                format!("node {slot}, successful syncs left: {after}")
             }
             _ => {
                 *cluster.slots[slot].sync_micros.lock() = SLOW_SYNC_MICROS;
                 self.later(cluster, Undo::Sync(slot));
-                format!("{slot}")
+                format!("node {slot}")
             }
         }
     }
@@ -312,7 +312,7 @@ impl Nemesis {
         };
         self.asks += 1;
         cluster.slots[by].ask(self.asks, ask.clone());
-        Some(format!("{by} is asked for {ask:?}"))
+        Some(format!("{ask:?} sent to node {by}"))
     }
 
     /// Counts, at the end, the windows in which requests were handled twice, and gives the number of these.
@@ -339,6 +339,6 @@ impl Nemesis {
         for slot in cluster.down() {
             cluster.start(slot);
         }
-        self.note(cluster, "everything is mended".to_owned());
+        self.note(cluster, "all faults healed".to_owned());
     }
 }

@@ -208,7 +208,7 @@ async fn accept(
         let connection = builder.serve_connection(TokioIo::new(stream), handler);
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(%error, "connection ended");
+                tracing::debug!(%error, "peer connection failed");
             }
         });
     }

@@ -213,8 +213,9 @@ impl fmt::Display for Plan {
         let kinds: Vec<&str> = self.kinds.iter().map(|kind| kind.name()).collect();
         write!(
             f,
-            "seed {}: {} members, {:.1} s of load, heartbeat and election {:?} ms, messages {:?} ms, syncs {:?} µs, {} \
-             catch-up entries, {} clients each, {} ms between requests, {} keys, drift {:?} ‰, {} ms between faults: {}",
+            "seed {}: cluster size {}, {:.1} s of load, heartbeat and election timeout {:?} ms, message latency \
+             {:?} ms, sync latency {:?} µs, catch-up entries {}, clients per member {}, {} ms between requests, {} \
+             keys, clock drift {:?} ‰, {} ms between faults; faults: {}",
             self.seed,
             self.members,
             self.load.as_secs_f64(),
@@ -243,7 +244,7 @@ mod tests {
         assert_ne!(Plan::new(7).to_string(), Plan::new(8).to_string());
         for kind in Kind::ALL {
             assert_eq!(Kind::of(kind.name()), Some(kind));
-            assert!((0..100).any(|seed| Plan::new(seed).kinds.contains(&kind)), "{kind:?} happens");
+            assert!((0..100).any(|seed| Plan::new(seed).kinds.contains(&kind)), "no seed enables {kind:?}");
         }
     }
 }

@@ -106,7 +106,7 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     }
     let counts = cluster.world.witness.counts();
     if counts.answered < ANSWERED_MIN {
-        inconclusive.push(format!("only {} operations were answered", counts.answered));
+        inconclusive.push(format!("too few successful operations: {}", counts.answered));
     }
     let copies = nemesis.count_copies(&cluster);
     let (events, hash) = cluster.world.witness.trace.sum();
@@ -155,7 +155,7 @@ fn recover(cluster: &mut Cluster) -> Result<(), String> {
                 probes.remove(&ended.slot);
                 cluster.start(ended.slot);
             } else {
-                return Err(format!("{} ended by itself: {}", ended.slot, ended.reason));
+                return Err(format!("node {} exited unexpectedly: {}", ended.slot, ended.reason));
             }
         }
         cluster.follow_membership();
@@ -181,7 +181,7 @@ fn recover(cluster: &mut Cluster) -> Result<(), String> {
         }
         if now >= deadline {
             let states = seats.iter().map(|&slot| state(cluster, slot)).collect::<Vec<_>>();
-            return Err(format!("after {LIVENESS_DEADLINE:?} members do not all serve and agree: {states:?}"));
+            return Err(format!("members did not recover and converge within {LIVENESS_DEADLINE:?}: {states:?}"));
         }
     }
 }
@@ -202,10 +202,10 @@ fn seats(cluster: &Cluster) -> Vec<usize> {
 }
 
 fn state(cluster: &Cluster, slot: usize) -> String {
-    let Some(node) = cluster.slots[slot].node.lock().clone() else { return format!("{slot} does not run") };
+    let Some(node) = cluster.slots[slot].node.lock().clone() else { return format!("node {slot} is down") };
     let status = node.status();
     let live = cluster.slots[slot].live.lock().is_some();
-    format!("{slot} serves: {live}, revision {}, {status:?}", node.store().revision())
+    format!("node {slot} serving: {live}, revision {}, {status:?}", node.store().revision())
 }
 
 /// Whether all have applied everything that is committed, and hold the same. That equal entries gave equal states the

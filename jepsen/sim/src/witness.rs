@@ -57,7 +57,7 @@ struct Seen {
 impl Seen {
     fn check(&mut self, trace: &Trace, held: Held) {
         if let Err(broken) = held {
-            trace.note(format_args!("BROKEN {}: {}", broken.invariant, broken.text));
+            trace.note(format_args!("VIOLATION {}: {}", broken.invariant, broken.text));
             if self.broken.len() < BROKEN_MAX {
                 self.broken.push(broken);
             }
@@ -162,8 +162,8 @@ impl Witness {
         if let Request::Revoke(lease) = request {
             seen.leases.asked_to_end(*lease);
         }
-        self.trace.note(format_args!("{node} client {process} sends {id} {request:?}"));
-        let outcome = gave_up("the member ended");
+        self.trace.note(format_args!("{node} client {process} invokes {id} {request:?}"));
+        let outcome = gave_up("the member exited");
         seen.open.insert(id, Op { id, process, node, start, end: 0, request: request.clone(), outcome });
         id
     }
@@ -174,7 +174,7 @@ impl Witness {
         let Some(mut op) = seen.open.remove(&id) else { return };
         op.end = self.now();
         op.outcome = outcome;
-        self.trace.note(format_args!("{} client {} has {id} {:?}", op.node, op.process, op.outcome));
+        self.trace.note(format_args!("{} client {} completes {id} {:?}", op.node, op.process, op.outcome));
         if let Some(reply) = op.reply() {
             seen.progress.acknowledges(reply.rev);
             match &op.request {
@@ -348,7 +348,7 @@ impl Observer for Eye {
         seen.check(trace, held);
         if entry.index.is_multiple_of(HASHED_ONE_IN) {
             let hash = hash_of(store);
-            trace.note(format_args!("{node} holds {hash:016x}"));
+            trace.note(format_args!("{node} state hash {hash:016x}"));
             let held = seen.states.is(node, entry.index, hash);
             seen.check(trace, held);
         }

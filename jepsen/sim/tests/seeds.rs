@@ -21,7 +21,7 @@ fn a_handful_of_seeds_is_valid() {
 fn the_same_seed_gives_the_same_run_in_another_process() {
     let output = sim(&["--seeds", "100..104", "--twice"]);
     assert!(output.status.success(), "{}", shown(&output));
-    assert!(shown(&output).contains("4 of them twice"), "{}", shown(&output));
+    assert!(shown(&output).contains("4 repeated identically"), "{}", shown(&output));
 }
 
 #[test]

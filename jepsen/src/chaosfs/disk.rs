@@ -340,7 +340,7 @@ impl Disk {
         self.reserve(ino, offset, data.len() as u64)?;
         let file = self.file_mut(ino)?;
         for piece in pieces(offset, data.len()) {
-            let page = file.live.pages.get_mut(&piece.page).expect("reserve put every page of the range there");
+            let page = file.live.pages.get_mut(&piece.page).expect("`reserve` allocated every page in the range");
             Arc::make_mut(page)[piece.within..piece.within + piece.data.len()].copy_from_slice(&data[piece.data]);
             file.touch(piece.page);
         }

@@ -102,7 +102,7 @@ impl Filesystem for Fuse {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         config
             .set_max_write(WRITE_BYTES_MAX)
-            .map_err(|max| std::io::Error::other(format!("largest write is {max}")))?;
+            .map_err(|max| std::io::Error::other(format!("FUSE limits writes to {max} bytes")))?;
         Ok(())
     }
 

@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use crate::rng::Rng;
 
 /// What an error of [`ChaosFs::mount`] is about, for whoever shows it to a person.
-pub const MOUNTING: &str = "mounting chaosfs (needs root and /dev/fuse, see `jepsen doctor`)";
+pub const MOUNTING: &str = "cannot mount chaosfs (requires root and /dev/fuse; run `jepsen doctor`)";
 /// An unmount that takes longer than this has a process on it that was not killed.
 const UNMOUNT_MAX: Duration = Duration::from_secs(20);
 
@@ -169,7 +169,7 @@ impl Drop for ChaosFs {
         self.shared.held.drop_all();
         self.shared.held.stop();
         if let Err(error) = self.detach() {
-            eprintln!("chaosfs: unmounting {}: {error}", self.mountpoint.display());
+            eprintln!("chaosfs: cannot unmount {}: {error}", self.mountpoint.display());
         }
         if let Some(timer) = self.timer.take()
             && timer.join().is_err()

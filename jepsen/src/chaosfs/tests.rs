@@ -249,7 +249,7 @@ fn the_same_seed_cuts_the_same_way() {
 #[test]
 fn through_the_kernel_synced_data_survives_and_the_rest_does_not() {
     if !Path::new("/dev/fuse").exists() || !rustix::process::geteuid().is_root() {
-        eprintln!("no /dev/fuse or not root: the mount is not tested here");
+        eprintln!("skipping the mount test: it requires root and /dev/fuse");
         return;
     }
     let dir = tempfile::tempdir().unwrap();

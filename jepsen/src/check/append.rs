@@ -145,7 +145,10 @@ impl<'a> Run<'a> {
                         match list.strip_suffix(mine) {
                             Some(before) => self.reads.push((key, at, before)),
                             None => {
-                                let text = format!("it appended {mine:?} to {} and then read {list:?}", self.keys[key]);
+                                let text = format!(
+                                    "the transaction appended {mine:?} to {} and then read {list:?}",
+                                    self.keys[key]
+                                );
                                 self.finding.wrong("internal", text, [transaction.id]);
                             }
                         }
@@ -167,14 +170,18 @@ impl<'a> Run<'a> {
             let (order, other) = longest[key];
             let (mine, theirs) = (self.transactions[at].id, self.transactions[other].id);
             if !order.starts_with(list) {
-                let text = format!("{} was read as {list:?} and as {order:?}", self.keys[key]);
+                let text = format!(
+                    "{} was read as {list:?}, which is not a prefix of another read, {order:?}",
+                    self.keys[key]
+                );
                 self.finding.wrong("incompatible-order", text, [mine, theirs]);
             }
             if let Some(writer) = list.last().and_then(|last| self.writers.get(&(key, *last)))
                 && writer.intermediate
                 && writer.at != at
             {
-                let text = format!("{} was read in the middle of a transaction", self.keys[key]);
+                let text =
+                    format!("intermediate read: {} was read between two appends of one transaction", self.keys[key]);
                 self.finding.wrong("G1b", text, [self.transactions[writer.at].id, mine]);
             }
         }
@@ -183,12 +190,16 @@ impl<'a> Run<'a> {
             let mut seen = HashSet::new();
             for element in order {
                 if !seen.insert(element) {
-                    self.finding.wrong("duplicate", format!("{name} has {element} twice"), [id]);
+                    self.finding.wrong("duplicate", format!("{name} contains {element} twice"), [id]);
                 }
                 match self.writers.get(&(key, *element)) {
-                    None => self.finding.wrong("phantom", format!("nobody appended {element} to {name}"), [id]),
+                    None => self.finding.wrong(
+                        "phantom",
+                        format!("{name} contains {element}, which was never appended"),
+                        [id],
+                    ),
                     Some(writer) if self.transactions[writer.at].failed => {
-                        let text = format!("{name} has {element} of a transaction that did not happen");
+                        let text = format!("aborted read: {name} contains {element}, appended by a failed transaction");
                         self.finding.wrong("G1a", text, [self.transactions[writer.at].id, id]);
                     }
                     Some(_) => {}
@@ -217,7 +228,7 @@ impl<'a> Run<'a> {
         }
         lost.sort_unstable();
         for (key, element, writer, reader) in lost {
-            let text = format!("{element} was appended to {} and is in no read", self.keys[key]);
+            let text = format!("acknowledged append of {element} to {} is missing from every read", self.keys[key]);
             self.finding.wrong("lost-append", text, [self.transactions[writer].id, self.transactions[reader].id]);
         }
     }

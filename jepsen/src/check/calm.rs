@@ -41,7 +41,11 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
         if !by_fault && !by_busyness {
             let attacks = faults.iter().filter(|fault| fault.start <= to && fault.end >= from);
             let names: Vec<&str> = attacks.map(|fault| fault.name.as_str()).collect();
-            let text = format!("node {}: term {term} after {old}; meanwhile: {}", op.node, names.join(", "));
+            let text = format!(
+                "node {}: unexpected election, term {old} to {term}; active faults: [{}]",
+                op.node,
+                names.join(", ")
+            );
             finding.wrong("term-changed", text, [before.id, op.id]);
         }
     }

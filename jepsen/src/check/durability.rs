@@ -154,7 +154,7 @@ impl Ledger {
             match revisions.get(&revision) {
                 Some(events) => self.replay_revision(&mut replay, revision, events, visible.by(revision, head_time)),
                 None if revision > seen.compacted => {
-                    replay.report(Kind::Hole, format!("nothing changed at revision {revision}"));
+                    replay.report(Kind::Hole, format!("revision {revision} has no events"));
                 }
                 None => {}
             }
@@ -194,7 +194,7 @@ impl Ledger {
         let newest = operations.iter().filter_map(|operation| operation.answer()).map(|answer| answer.revision).max();
         let newest = newest.unwrap_or(0).max(self.head);
         if seen.head < newest {
-            let text = format!("the current revision is {}, but {newest} had been answered", seen.head);
+            let text = format!("the current revision is {}, but revision {newest} was acknowledged", seen.head);
             violations.push(Violation::new(Kind::RevisionWentBack, text));
         }
     }
@@ -209,8 +209,11 @@ impl Ledger {
         for (revision, known) in self.log.range(seen.compacted + 1..) {
             let now = revisions.get(revision);
             if now != Some(known) {
-                let text =
-                    format!("revision {revision} was {}, is {}", show(known), now.map_or("gone".into(), |e| show(e)));
+                let text = format!(
+                    "revision {revision} was {} and is now {}",
+                    show(known),
+                    now.map_or("missing".into(), |e| show(e))
+                );
                 violations.push(Violation::new(Kind::HistoryChanged, text));
             }
         }
@@ -251,17 +254,19 @@ impl Ledger {
         if let Some(index) = owner {
             let operation = &replay.operations[index];
             if let Some(earlier) = replay.found.insert(index, revision) {
-                let text = format!("operation {} is there twice: revisions {earlier} and {revision}", operation.id);
+                let text =
+                    format!("operation {} was applied twice, at revisions {earlier} and {revision}", operation.id);
                 replay.report(Kind::WrongRevision, text);
             }
             match &operation.outcome {
                 Outcome::Refused(why) => {
-                    let text = format!("operation {} was refused ({why}), but is at revision {revision}", operation.id);
+                    let text =
+                        format!("operation {} was rejected ({why}) but applied at revision {revision}", operation.id);
                     replay.report(Kind::RefusedButApplied, text);
                 }
                 Outcome::Acknowledged(answer) if answer.revision != revision && !is_revoke(operation) => {
                     let text = format!(
-                        "operation {} was answered at revision {}, but is at {revision}",
+                        "operation {} was acknowledged at revision {} but applied at revision {revision}",
                         operation.id, answer.revision
                     );
                     replay.report(Kind::WrongRevision, text);
@@ -273,7 +278,7 @@ impl Ledger {
             let actual = effect_of(events);
             if expected != actual {
                 let text = format!(
-                    "operation {} at revision {revision} should have changed {}, but changed {}",
+                    "operation {} at revision {revision}: expected changes {}, found {}",
                     operation.id,
                     show_effect(&expected),
                     show_effect(&actual)
@@ -296,12 +301,15 @@ impl Ledger {
         let unexplained = |text: String| Violation::new(Kind::Unexplained, text);
         if let Some(put) = events.iter().find(|event| !event.deleted) {
             let Some(value) = put.kv.value else {
-                return Err(unexplained(format!("revision {revision}: {} has a value that nobody wrote", put.kv.key)));
+                return Err(unexplained(format!(
+                    "revision {revision}: {} has a value that no client wrote",
+                    put.kv.key
+                )));
             };
             let index = replay.by_id.get(&value.operation).copied();
             return index.map(Some).ok_or_else(|| {
                 unexplained(format!(
-                    "revision {revision}: {} was written by operation {}, which is long over",
+                    "revision {revision}: {} was written by operation {}, which predates the last verified restart",
                     put.kv.key, value.operation
                 ))
             });
@@ -339,8 +347,9 @@ impl Ledger {
         if let Some(facts) = ended {
             let age = now.saturating_sub(facts.granted_after) as f64 / SECOND as f64;
             let (keys, ttl) = (keys.join(", "), facts.ttl);
-            let text =
-                format!("revision {revision} deleted {keys} when lease {lease} of {ttl} s was at most {age:.3} s old");
+            let text = format!(
+                "revision {revision} deleted {keys} when lease {lease} (TTL {ttl} s) was at most {age:.3} s old"
+            );
             return Err(Violation::new(Kind::EarlyExpiry, text));
         }
         match candidates.iter().find(|&&index| {
@@ -350,12 +359,15 @@ impl Ledger {
             Some(&index) => Err(Violation::new(
                 Kind::HalfTransaction,
                 format!(
-                    "a part of operation {}: only {} went at revision {revision}",
+                    "operation {} was partially applied: it deleted only {} at revision {revision}",
                     replay.operations[index].id,
                     keys.join(", ")
                 ),
             )),
-            None => Err(unexplained(format!("revision {revision}: nobody deleted {}", keys.join(", ")))),
+            None => Err(unexplained(format!(
+                "revision {revision}: no operation explains the deletion of {}",
+                keys.join(", ")
+            ))),
         }
     }
 
@@ -396,7 +408,8 @@ impl Ledger {
             let before = self.state.get(key).map_or(0, |kv| kv.mod_revision);
             if before != *expected {
                 let text = format!(
-                    "operation {} at revision {revision} expected {key} at {expected}, it was at {before}",
+                    "operation {} succeeded at revision {revision}, but it required {key} to have mod revision \
+                     {expected}, not {before}",
                     operation.id
                 );
                 replay.report(Kind::HalfTransaction, text);
@@ -413,7 +426,10 @@ impl Ledger {
                 ..event.kv.clone()
             };
             if event.kv != expected {
-                replay.report(Kind::WrongFields, format!("expected {}, is {}", show_kv(&expected), show_kv(&event.kv)));
+                replay.report(
+                    Kind::WrongFields,
+                    format!("expected {}, found {}", show_kv(&expected), show_kv(&event.kv)),
+                );
             }
         }
     }
@@ -437,12 +453,15 @@ impl Ledger {
         for (index, operation) in replay.operations.iter().enumerate() {
             let Some(answer) = operation.answer() else { continue };
             if let Action::Doomed { how, .. } = &operation.action {
-                replay.report(Kind::AcceptedDoomed, format!("operation {} ({how:?}) was acknowledged", operation.id));
+                replay.report(
+                    Kind::AcceptedDoomed,
+                    format!("invalid operation {} ({how:?}) was acknowledged", operation.id),
+                );
             } else if changes_revision(operation) {
                 if !replay.found.contains_key(&index) && answer.revision > seen.compacted {
                     self.totals.lost += 1;
                     let text = format!(
-                        "operation {} was answered at revision {}, but is not there: {}",
+                        "operation {} was acknowledged at revision {} but is lost: {}",
                         operation.id,
                         answer.revision,
                         show_action(&operation.action)
@@ -476,7 +495,7 @@ impl Ledger {
         };
         if let Some((expected, actual)) = wrong {
             let text = format!(
-                "operation {} read {} at revision {at}, the state there is {}",
+                "operation {} read {} at revision {at}, expected {}",
                 operation.id,
                 actual.map_or("nothing".into(), show_kv),
                 expected.map_or("nothing".into(), show_kv)
@@ -488,18 +507,20 @@ impl Ledger {
     fn check_state(&self, seen: &Observation, violations: &mut Vec<Violation>) {
         let shown: BTreeMap<&Key, &Kv> = seen.state.iter().map(|kv| (&kv.key, kv)).collect();
         if shown.len() != seen.state.len() {
-            violations.push(Violation::new(Kind::StateDiffers, "the full read shows a key twice"));
+            violations.push(Violation::new(Kind::StateDiffers, "the full scan returned a key twice"));
         }
         for (key, kv) in &self.state {
             if shown.get(key) != Some(&kv) {
                 let shown = shown.get(key).map_or("missing".into(), |kv| show_kv(kv));
-                violations
-                    .push(Violation::new(Kind::StateDiffers, format!("{} is {shown} in the full read", show_kv(kv))));
+                violations.push(Violation::new(
+                    Kind::StateDiffers,
+                    format!("expected {}, but in the full scan it is {shown}", show_kv(kv)),
+                ));
             }
         }
         for kv in &seen.state {
             if !self.state.contains_key(&kv.key) {
-                let text = format!("{} is in the full read, but was deleted or never written", show_kv(kv));
+                let text = format!("the full scan returned {}, which was deleted or never written", show_kv(kv));
                 violations.push(Violation::new(Kind::StateDiffers, text));
             }
         }
@@ -515,31 +536,31 @@ impl Ledger {
             let (there, was_gone) = (seen.leases.get(id), facts.gone);
             let may_be_gone = expired(facts, seen.time) || facts.revoking || !facts.certain;
             match there {
-                Some(_) if facts.gone => report(format!("lease {id} was revoked or had run out, and is there again")),
+                Some(_) if facts.gone => report(format!("lease {id} reappeared after it was revoked or expired")),
                 Some((ttl, keys)) => {
                     let expected = attached.get(id).cloned().unwrap_or_default();
                     if *ttl != facts.ttl {
-                        report(format!("lease {id} was granted for {} s, is one of {ttl} s", facts.ttl));
+                        report(format!("lease {id} was granted with a TTL of {} s but now reports {ttl} s", facts.ttl));
                     }
                     if !expired(facts, seen.time) && keys.iter().collect::<Vec<_>>() != expected {
-                        report(format!("lease {id} should have {expected:?}, has {keys:?}"));
+                        report(format!("lease {id}: expected keys {expected:?}, found {keys:?}"));
                     }
                     facts.certain = true;
                     facts.revoking = false;
                 }
                 None if facts.gone || may_be_gone => facts.gone = true,
-                None => report(format!("lease {id} was granted for {} s and is gone", facts.ttl)),
+                None => report(format!("lease {id} (TTL {} s) disappeared before it could expire", facts.ttl)),
             }
             // One that may have run out during the observation had its keys until then, but only this time.
             if facts.gone && (was_gone || !expired(facts, seen.time)) && attached.contains_key(id) {
-                report(format!("lease {id} is gone, its keys {:?} are not", attached[id]));
+                report(format!("lease {id} no longer exists, but its keys {:?} do", attached[id]));
             }
         }
         for id in seen.leases.keys().filter(|id| !self.leases.contains_key(id)) {
-            report(format!("lease {id} was never granted"));
+            report(format!("lease {id} exists but was never granted"));
         }
         for (id, keys) in attached.iter().filter(|(id, _)| !self.leases.contains_key(id)) {
-            report(format!("{keys:?} have lease {id}, which was never granted"));
+            report(format!("keys {keys:?} are attached to lease {id}, which was never granted"));
         }
     }
 
@@ -550,10 +571,10 @@ impl Ledger {
         };
         let allowed: BTreeSet<i64> = operations.iter().filter_map(asked).chain([self.compacted]).collect();
         if !seen.compaction_holds {
-            violations.push(Violation::new(Kind::Compaction, "a compaction that was acknowledged is forgotten"));
+            violations.push(Violation::new(Kind::Compaction, "an acknowledged compaction was lost"));
         }
         if !allowed.contains(&seen.compacted) {
-            let text = format!("compacted up to {}, asked for {allowed:?}", seen.compacted);
+            let text = format!("the compact revision is {}, expected one of {allowed:?}", seen.compacted);
             violations.push(Violation::new(Kind::Compaction, text));
         }
     }
@@ -563,7 +584,7 @@ impl Ledger {
         if before.revision == now.revision && before.compact_revision == now.compact_revision {
             self.totals.hashes_compared += 1;
             if before.hash != now.hash {
-                let text = format!("at revision {} it was {}, is {}", now.revision, before.hash, now.hash);
+                let text = format!("HashKV at revision {} changed from {} to {}", now.revision, before.hash, now.hash);
                 violations.push(Violation::new(Kind::HashChanged, text));
             }
         }
@@ -657,13 +678,13 @@ fn show_effect(effect: &BTreeMap<Key, Option<Value>>) -> String {
     };
     let mut shown: Vec<String> = effect.iter().take(SHOWN_MAX).map(show).collect();
     if effect.len() > SHOWN_MAX {
-        shown.push(format!("… {} in all", effect.len()));
+        shown.push(format!("… {} in total", effect.len()));
     }
     format!("[{}]", shown.join(", "))
 }
 
 fn show_kv(kv: &Kv) -> String {
-    let value = kv.value.map_or("foreign bytes".into(), |value| format!("{}.{}", value.operation, value.part));
+    let value = kv.value.map_or("unrecognized value".into(), |value| format!("{}.{}", value.operation, value.part));
     format!(
         "{} = {value} (create {}, mod {}, version {}, lease {})",
         kv.key, kv.create_revision, kv.mod_revision, kv.version, kv.lease

@@ -119,8 +119,8 @@ impl std::fmt::Display for Finding {
         }
         for why in self.undecided.iter().take(3) {
             // Where another checker is exact, see `judge`.
-            let does_not_count = if self.judgement == Judgement::Valid { ", does not count" } else { "" };
-            write!(to, "\n    undecided{does_not_count}: {why}")?;
+            let does_not_count = if self.judgement == Judgement::Valid { " (covered by another checker)" } else { "" };
+            write!(to, "\n    unknown{does_not_count}: {why}")?;
         }
         Ok(())
     }

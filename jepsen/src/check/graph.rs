@@ -154,7 +154,8 @@ impl Graph {
                     continue;
                 }
                 if low[me] == index[me] {
-                    let from = stack.iter().rposition(|node| *node == at).expect("it was pushed");
+                    let from =
+                        stack.iter().rposition(|node| *node == at).expect("the component's root is on the stack");
                     let component: Vec<u32> = stack.drain(from..).collect();
                     component.iter().for_each(|node| on_stack[*node as usize] = false);
                     if component.len() > 1 {
@@ -185,10 +186,10 @@ impl Graph {
         let link = |(from, edge): &(u32, Edge)| {
             let (a, b) = (self.nodes[*from as usize].id, self.nodes[edge.to as usize].id);
             let (kind, why) = match edge.kind {
-                WW => ("ww", format!("{b} overwrote what {a} wrote to {}", key(edge.key))),
-                WR => ("wr", format!("{b} read what {a} wrote to {}", key(edge.key))),
-                RW => ("rw", format!("{a} read {} as it was before {b} wrote it", key(edge.key))),
-                _ => ("rt", format!("{a} had ended before {b} began")),
+                WW => ("ww", format!("operation {b} overwrote operation {a}'s write to {}", key(edge.key))),
+                WR => ("wr", format!("operation {b} observed operation {a}'s write to {}", key(edge.key))),
+                RW => ("rw", format!("operation {a} did not observe operation {b}'s write to {}", key(edge.key))),
+                _ => ("rt", format!("operation {a} completed before operation {b} was invoked")),
             };
             Link { from: a, to: b, kind, why }
         };

@@ -57,7 +57,7 @@ pub fn judge(history: &History) -> Vec<Finding> {
         Some(Kind::Watch) | None => {}
     }
     for finding in findings[common..].iter_mut().filter(|finding| finding.checked == 0) {
-        finding.undecided("there was nothing to look at");
+        finding.undecided("the history contains nothing for this checker");
     }
     excuse_search(&mut findings);
     findings

@@ -171,7 +171,7 @@ impl Run<'_> {
             let all = self.store.end_of_lease(id, entry.rev - 1, entry.rev);
             if all.len() != entry.events.len() && !maybe {
                 let text = format!(
-                    "revision {} took {} keys of lease {id}, which had {}",
+                    "revision {} deleted {} of the keys of lease {id}, which had {}",
                     entry.rev,
                     entry.events.len(),
                     all.len()
@@ -185,7 +185,7 @@ impl Run<'_> {
             let earliest = life.earliest_end();
             if went < earliest {
                 let text =
-                    format!("lease {id} ended at revision {}, {:.3} s early", entry.rev, seconds(went, earliest));
+                    format!("lease {id} expired at revision {}, {:.3} s early", entry.rev, seconds(went, earliest));
                 self.finding.wrong("early-end", text, granted);
             }
             if let Some(latest) = life.latest_end()
@@ -193,7 +193,7 @@ impl Run<'_> {
                 && self.quiet(life.granted.map_or(0, |op| op.start), entry.t)
             {
                 let text =
-                    format!("lease {id} ended {:.3} s late, at revision {}", seconds(latest, entry.t), entry.rev);
+                    format!("lease {id} expired {:.3} s late, at revision {}", seconds(latest, entry.t), entry.rev);
                 self.finding.wrong("late-end", text, granted);
             }
         }
@@ -209,7 +209,7 @@ impl Run<'_> {
             // The last thing that the log showed may be older than the end: then it proves nothing.
             let seen = self.log.entries.values().next_back().map_or(0, |entry| entry.t);
             if !remains.is_empty() && seen > latest + LATE_MAX && self.quiet(latest, seen) {
-                let text = format!("lease {id} is over, but {} is still there", remains[0].kv.key);
+                let text = format!("lease {id} should have expired, but its key {} still exists", remains[0].kv.key);
                 self.finding.wrong("late-end", text, life.granted.map(|op| op.id));
             }
         }
@@ -230,7 +230,10 @@ impl Run<'_> {
                 self.finding.checked += 1;
                 if op.start > over.saturating_add(FOR_EVER) && told.insert(kv.lease) {
                     let late = (op.start - over) / SECOND;
-                    let text = format!("lease {} still has {} {late} s after its end", kv.lease, kv.key);
+                    let text = format!(
+                        "lease {} still holds key {}, {late} s after its latest possible expiry",
+                        kv.lease, kv.key
+                    );
                     self.finding.wrong("never-ends", text, life.granted.map(|op| op.id).into_iter().chain([op.id]));
                 }
             }
@@ -244,7 +247,8 @@ impl Run<'_> {
                 let Some(reply) = op.reply() else { continue };
                 self.finding.checked += 1;
                 if let Some(left) = self.store.end_of_lease(*id, reply.rev.min(self.log.head()), 0).first() {
-                    let text = format!("lease {id} was revoked, {} is there at revision {}", left.kv.key, reply.rev);
+                    let text =
+                        format!("lease {id} was revoked, but its key {} exists at revision {}", left.kv.key, reply.rev);
                     self.finding.wrong("revoke-incomplete", text, [op.id]);
                 }
             }
@@ -301,21 +305,25 @@ fn wrong_answer(life: &Life, op: &Op, reply: &Reply, extended: impl Fn(u64) -> b
     let asks = matches!(op.request, Request::TimeToLive(_));
     if is_gone(op, reply) {
         let early = op.end < life.earliest_end() && op.start > life.granted?.end;
-        return (early && !life.revoked_before(op.end)).then(|| ("early-end", "it is gone before its time".into()));
+        return (early && !life.revoked_before(op.end))
+            .then(|| ("early-end", "reported as not found before its TTL elapsed".into()));
     }
     // What etcd's leader says of a lease that is past its time and not revoked; if it does not lead any more its
     // successor may have given the lease time again, or ended it.
     let is_overdue = asks && reply.ttl < 0;
     if !is_overdue && life.gone.is_some_and(|gone| gone < op.start) {
-        return Some(("came-back", format!("it was over, and answers {} s", reply.ttl)));
+        return Some(("came-back", format!("reported a TTL of {} s after it expired or was revoked", reply.ttl)));
     }
     if !asks {
         return (reply.ttl != life.ttl)
-            .then(|| ("wrong-ttl", format!("it was granted for {} s, renewed for {} s", life.ttl, reply.ttl)));
+            .then(|| ("wrong-ttl", format!("granted for {} s but renewed for {} s", life.ttl, reply.ttl)));
     }
     let start = life.granted.map_or(0, |grant| grant.start);
     if reply.granted != life.ttl || (reply.ttl > life.ttl && !extended(start)) {
-        return Some(("wrong-ttl", format!("{} of {} s left, granted for {} s", reply.ttl, reply.granted, life.ttl)));
+        return Some((
+            "wrong-ttl",
+            format!("reported {} s remaining of {} s, but was granted for {} s", reply.ttl, reply.granted, life.ttl),
+        ));
     }
     let whole = |nanoseconds: u64| (nanoseconds / SECOND) as i64;
     let before = || life.renewals.iter().filter(|(start, _)| *start <= op.end);
@@ -323,12 +331,12 @@ fn wrong_answer(life: &Life, op: &Op, reply: &Reply, extended: impl Fn(u64) -> b
     let surely = before().filter(|(_, end)| *end <= op.start).map(|(start, _)| *start).max()?;
     let least = life.ttl - whole(op.end.saturating_sub(surely)) - 1 - RESOLUTION;
     if reply.ttl < least {
-        return Some(("ttl-too-low", format!("{} s left, at least {least} had to be", reply.ttl)));
+        return Some(("ttl-too-low", format!("remaining TTL is {} s, expected at least {least} s", reply.ttl)));
     }
     let perhaps = before().map(|(_, end)| *end).max()?;
     let most = life.ttl - whole(op.start.saturating_sub(perhaps)) + RESOLUTION;
     let lives_on = reply.ttl > most.max(RESOLUTION) && !life.maybe_longer && !extended(start);
-    lives_on.then(|| ("ttl-not-falling", format!("{} s left, at most {most} may be", reply.ttl)))
+    lives_on.then(|| ("ttl-not-falling", format!("remaining TTL is {} s, expected at most {most} s", reply.ttl)))
 }
 
 #[cfg(test)]
@@ -363,7 +371,7 @@ mod tests {
             check(&ops, &log, &[]).has("early-end")
         };
         assert!(is_early("other", 2) && is_early("k", 4));
-        assert!(!is_early("k", 2), "it may have been this one");
+        assert!(!is_early("k", 2), "the indeterminate delete may have removed the key");
     }
 
     #[test]
@@ -402,8 +410,8 @@ mod tests {
             let kill = Fault { name: "kill".into(), start: 2 * SECOND, end: 4 * SECOND, ..Fault::default() };
             check(&ops, &Log { base: 1, ..Log::default() }, &[kill]).has("never-ends")
         };
-        assert!(survives(1, 20), "nobody asked for it any more, and the fault was over");
-        assert!(!survives(1, 18), "a new leader may have given it its time again");
-        assert!(!survives(10, 20), "this may have renewed it");
+        assert!(survives(1, 20), "no later keep-alive or fault can have extended the lease");
+        assert!(!survives(1, 18), "a new leader may have reset the TTL");
+        assert!(!survives(10, 20), "the indeterminate keep-alive may have renewed the lease");
     }
 }

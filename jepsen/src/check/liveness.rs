@@ -44,10 +44,12 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     let progress = Limit { plan, name: "no-progress", time: PROGRESS_MAX, waited };
     match answered.iter().map(|op| op.end).min() {
         Some(first) => {
-            let text = || format!("first answer {:.1} s after everything was mended", seconds(first));
+            let text = || {
+                format!("the first successful request completed {:.1} s after all faults were healed", seconds(first))
+            };
             progress.judge(&mut finding, Some(first), text);
         }
-        None => progress.judge(&mut finding, None, || "no answer at all after everything was mended".into()),
+        None => progress.judge(&mut finding, None, || "no request succeeded after all faults were healed".into()),
     }
     let mut first: BTreeMap<u32, u64> = BTreeMap::new();
     for op in &answered {
@@ -58,8 +60,8 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
         let whole = Limit { plan, name: "member-silent", time: WHOLE_MAX, waited };
         let end = first.get(&node).copied();
         whole.judge(&mut finding, end, || match end {
-            Some(end) => format!("node {node} answers after {:.1} s", seconds(end)),
-            None => format!("node {node} does not answer any more"),
+            Some(end) => format!("node {node} was unavailable for {:.1} s after healing", seconds(end)),
+            None => format!("node {node} never became available after healing"),
         });
     }
     check_writes(&mut finding, ops, plan);
@@ -67,7 +69,7 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     for kind in &plan.nemeses {
         let effect: u64 = faults.iter().filter(|fault| fault.name == *kind).map(|fault| fault.effect).sum();
         if effect == 0 {
-            finding.undecided(format!("no {kind} had an effect"));
+            finding.undecided(format!("no `{kind}` fault took effect"));
         }
     }
     // A fault that met nothing is repeated at once: then the repetition counts.
@@ -75,7 +77,9 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
         faults.iter().any(|other| other.name == fault.name && other.effect > 0 && other.start >= fault.end)
     };
     let unproven = faults.iter().filter(|fault| fault.evidence.is_empty() && !repeated(fault));
-    unproven.for_each(|fault| finding.undecided(format!("nothing shows that a {} had an effect", fault.name)));
+    unproven.for_each(|fault| {
+        finding.undecided(format!("no evidence that one of the `{}` faults took effect", fault.name))
+    });
     finding
 }
 
@@ -104,7 +108,7 @@ fn check_suspects(finding: &mut Finding, ops: &[Op], faults: &[Fault], plan: &Pl
         }
         let text = format!("nodes {:?}: {}", suspect.nodes, suspect.evidence);
         match plan.busy.iter().any(|second| meets(second * SECOND, (second + 1) * SECOND)) {
-            true => finding.undecided(format!("{}, but this machine was too busy: {text}", suspect.name)),
+            true => finding.undecided(format!("{}, but the test machine was overloaded: {text}", suspect.name)),
             false => finding.wrong(&suspect.name, text, []),
         }
     }
@@ -132,7 +136,9 @@ impl Limit<'_> {
         let seconds = plan.healed / SECOND..=end / SECOND;
         let busy = plan.busy.iter().filter(|second| seconds.contains(second)).count() as u64;
         match busy > 0 && end - plan.healed <= time + busy * SECOND {
-            true => finding.undecided(format!("{}, but this machine was too busy in {busy} of these seconds", text())),
+            true => {
+                finding.undecided(format!("{}, but the test machine was overloaded for {busy} s of that time", text()))
+            }
             false => finding.wrong(name, text(), []),
         }
     }
@@ -150,8 +156,8 @@ fn check_writes(finding: &mut Finding, ops: &[Op], plan: &Plan) {
         let waited = puts.iter().map(|op| op.end).max().unwrap_or(0);
         let seconds = |time: u64| time.saturating_sub(plan.healed) as f64 / SECOND as f64;
         Limit { plan, name: "no-writes", time: WHOLE_MAX, waited }.judge(finding, end, || match end {
-            Some(end) => format!("node {node} takes writes after {:.1} s", seconds(end)),
-            None => format!("node {node} takes no writes any more"),
+            Some(end) => format!("node {node} accepted no writes for {:.1} s after healing", seconds(end)),
+            None => format!("node {node} never accepted a write after healing"),
         });
     }
 }
@@ -168,16 +174,19 @@ fn check_hashes(finding: &mut Finding, ops: &[Op], plan: &Plan) {
     if !equal_hashes(&round, plan.nodes as usize) {
         let shown = round.iter().map(|op| match member(op) {
             Some(one) => {
-                format!("node {}: {} at {} under {}", op.node, one.hash, one.hash_revision, one.compact_revision)
+                format!(
+                    "node {}: hash {} at revision {}, compact revision {}",
+                    op.node, one.hash, one.hash_revision, one.compact_revision
+                )
             }
             None => format!("node {}: {:?}", op.node, op.outcome),
         });
         let answers = round.iter().filter_map(member).count();
         let (name, what) = match answers == 0 || equal_hashes(&round, answers) {
-            true => ("hash-missing", "not all members tell their hash"),
-            false => ("hashes-differ", "hashes are not equal"),
+            true => ("hash-missing", "not all members returned a hash"),
+            false => ("hashes-differ", "member hashes differ"),
         };
-        let text = format!("{what} in the end: {}", shown.collect::<Vec<_>>().join("; "));
+        let text = format!("{what} at the end of the run: {}", shown.collect::<Vec<_>>().join("; "));
         finding.wrong(name, text, round.iter().map(|op| op.id));
     }
 }
@@ -230,7 +239,7 @@ mod tests {
         assert_eq!(judged(RECOVERED, 45), (Judgement::Valid, false));
         assert_eq!(judged(RECOVERED, 55), (Judgement::Invalid, true));
         assert_eq!(judged(RECOVERED, 99), (Judgement::Invalid, true));
-        assert_eq!(judged("key", 99), (Judgement::Valid, false), "nobody waited for a write");
+        assert_eq!(judged("key", 99), (Judgement::Valid, false), "the history has no probe write");
     }
 
     #[test]
@@ -249,7 +258,7 @@ mod tests {
         };
         assert_eq!(undecided(&[slow(1, 0), slow(5, 3)]), 0);
         assert_eq!(undecided(&[slow(1, 3), slow(5, 0)]), 1);
-        assert_eq!(undecided(&[slow(1, 0)]), 2, "the fault, and its kind");
+        assert_eq!(undecided(&[slow(1, 0)]), 2, "one for the fault and one for its kind");
     }
 
     #[test]
@@ -297,8 +306,8 @@ mod tests {
         assert_eq!(judged(0..0, Some(30)), Judgement::Valid);
         assert_eq!(judged(0..0, Some(35)), Judgement::Invalid);
         assert_eq!(judged(22..30, Some(35)), Judgement::Unknown);
-        assert_eq!(judged(22..24, Some(35)), Judgement::Invalid, "13 other seconds are too many");
-        assert_eq!(judged(0..20, Some(35)), Judgement::Invalid, "it was not busy any more");
+        assert_eq!(judged(22..24, Some(35)), Judgement::Invalid, "the other 13 s exceed the deadline");
+        assert_eq!(judged(0..20, Some(35)), Judgement::Invalid, "the overload ended before healing");
         assert_eq!(judged(20..30, None), Judgement::Invalid);
         assert_eq!(judged(20..60, None), Judgement::Unknown);
     }

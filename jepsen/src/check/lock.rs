@@ -28,7 +28,10 @@ pub fn check(ops: &[Op], log: &Log, faults: &[Fault]) -> Finding {
             let holder = candidates.iter().min_by_key(|kv| kv.create_revision).map(|kv| kv.key.as_str());
             if holder != Some(key.as_str()) {
                 let writer = ops.iter().find(|op| op.reply().is_some_and(|reply| reply.rev == entry.rev));
-                let text = format!("{} was added at revision {} under {key}, {holder:?} held", event.kv.key, entry.rev);
+                let text = format!(
+                    "{} was added at revision {} with lock key {key}, but the holder was {holder:?}",
+                    event.kv.key, entry.rev
+                );
                 finding.wrong("fence-broken", text, writer.map(|op| op.id));
             }
         }
@@ -45,7 +48,11 @@ pub fn check(ops: &[Op], log: &Log, faults: &[Fault]) -> Finding {
         {
             let quiet = faults.iter().all(|fault| fault.end < other.start || fault.start > belief.end);
             if quiet {
-                finding.wrong("two-holders", "both believed that they held, without any fault", [other.id, belief.id]);
+                finding.wrong(
+                    "two-holders",
+                    "two clients held the lock at once while no fault was active",
+                    [other.id, belief.id],
+                );
             }
         }
         if latest.is_none_or(|other| other.end < belief.end) {
@@ -93,8 +100,8 @@ mod tests {
             let ops = [grant(0, 17), grant(1, 18), hold(2, first, 17), hold(3, second, 18)];
             check(&ops, &Log::default(), &[]).has("two-holders")
         };
-        assert!(judge((1, 3), (2, 4)), "both trust their leases");
-        assert!(!judge((1, 9), (6, 8)), "the second begins when no lease of the two can be trusted");
-        assert!(!judge((1, 2), (3, 4)), "one after the other");
+        assert!(judge((1, 3), (2, 4)), "both leases are valid");
+        assert!(!judge((1, 9), (6, 8)), "the second hold starts after both TTLs have elapsed");
+        assert!(!judge((1, 2), (3, 4)), "the holds do not overlap");
     }
 }

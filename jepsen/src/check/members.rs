@@ -28,7 +28,10 @@ pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
             let at = (member.hash_revision, member.compact_revision);
             let (hash, other) = *hashes.entry(at).or_insert((member.hash, op.id));
             if hash != member.hash {
-                let text = format!("revision {} under compaction {}: {hash} and {}", at.0, at.1, member.hash);
+                let text = format!(
+                    "hashes differ at revision {} (compact revision {}): {hash} and {}",
+                    at.0, at.1, member.hash
+                );
                 finding.wrong("hash-differs", text, [other, op.id]);
             }
             continue;
@@ -41,7 +44,7 @@ pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
         if member.leader == member.member && surely {
             let (leader, other) = *leaders.entry(member.term).or_insert((&member.leader, op.id));
             if leader != member.leader {
-                let text = format!("term {} has the leaders {leader} and {}", member.term, member.leader);
+                let text = format!("term {} has two leaders: {leader} and {}", member.term, member.leader);
                 finding.wrong("two-leaders", text, [other, op.id]);
             }
         }
@@ -59,10 +62,14 @@ pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
             let went_back = match () {
                 // Another member by the same name.
                 () if wiped => None,
-                () if member.term < old.term => Some(format!("term {} after {}", member.term, old.term)),
+                () if member.term < old.term => Some(format!("term regressed to {} from {}", member.term, old.term)),
                 () if ended => None,
-                () if reply.rev < old_reply.rev => Some(format!("revision {} after {}", reply.rev, old_reply.rev)),
-                () if member.applied < old.applied => Some(format!("applied {} after {}", member.applied, old.applied)),
+                () if reply.rev < old_reply.rev => {
+                    Some(format!("revision regressed to {} from {}", reply.rev, old_reply.rev))
+                }
+                () if member.applied < old.applied => {
+                    Some(format!("applied index regressed to {} from {}", member.applied, old.applied))
+                }
                 () => None,
             };
             if let Some(text) = went_back {

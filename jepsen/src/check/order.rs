@@ -33,9 +33,9 @@ impl Placed {
 pub fn check(operations: &[Placed]) -> Vec<Violation> {
     let text = |(operation, latest): (&Placed, &Placed)| {
         format!(
-            "operation {} ({} at revision {}) began after operation {} (revision {}) had ended",
+            "operation {} ({} at revision {}) was invoked after operation {} (revision {}) completed",
             operation.id,
-            if operation.changes { "change" } else { "read" },
+            if operation.changes { "write" } else { "read" },
             operation.revision,
             latest.id,
             latest.revision

@@ -72,9 +72,9 @@ impl Door<'_> {
                 running.insert((op.end, seen));
                 continue;
             }
-            let (name, told) = if *is_let_in { ("let-in", "answered") } else { ("turned-away", "denied") };
+            let (name, told) = if *is_let_in { ("let-in", "allowed") } else { ("turned-away", "denied") };
             let text = format!(
-                "{} at node {} takes {needed:?} and was {told}; guests had {:?}",
+                "{} on node {} requires {needed:?} and was {told}, but the guest role had {:?}",
                 op.request.name(),
                 op.node,
                 rights_after(least)
@@ -133,9 +133,12 @@ mod tests {
         }
         assert_eq!(wrong(&[get((41, 50), None)]), ["let-in"]);
         assert_eq!(wrong(&[get((21, 29), denied)]), ["turned-away"]);
-        assert!(wrong(&[get((21, 29), Some("Unauthenticated"))]).is_empty(), "that is about his token");
+        assert!(
+            wrong(&[get((21, 29), Some("Unauthenticated"))]).is_empty(),
+            "a token error is not an authorization decision"
+        );
         let write = op(1, (21, 29), Request::put("door/0/0/1", "x"), None);
-        assert_eq!(wrong(&[write]), ["let-in"], "he may only read");
+        assert_eq!(wrong(&[write]), ["let-in"], "the guest has only read access");
     }
 
     #[test]
@@ -143,7 +146,7 @@ mod tests {
         let denied = Some(DENIED);
         assert_eq!(wrong(&[get((31, 33), denied), get((34, 36), None)]), ["let-in"]);
         assert!(wrong(&[get((31, 33), None), get((34, 36), denied)]).is_empty());
-        assert!(wrong(&[get((31, 35), denied), get((34, 36), None)]).is_empty(), "at the same time");
+        assert!(wrong(&[get((31, 35), denied), get((34, 36), None)]).is_empty(), "the requests are concurrent");
     }
 
     #[test]

@@ -124,7 +124,7 @@ mod tests {
                 return (history.ops.len(), anomaly.clone());
             }
         }
-        panic!("no piece of {kind:?} with {bug:?}");
+        panic!("no minimized counterexample for {kind:?} with {bug:?}");
     }
 
     #[test]
@@ -141,7 +141,7 @@ mod tests {
     /// What is left of the streams of a history in which this happens to some of them, for what this checker finds first.
     fn watched(kind: Kind, checker: &str, plant: impl Fn(&mut Stream) -> bool) -> (usize, Anomaly) {
         let (mut history, _) = simulate(Options::new(kind, 3, 600));
-        assert!(history.streams.iter_mut().any(plant), "nothing to plant it in");
+        assert!(history.streams.iter_mut().any(plant), "no stream is suitable for the mutation");
         let mut findings = judge(&history);
         findings.retain(|finding| finding.checker == checker);
         explain(&mut findings, &history);
@@ -193,7 +193,7 @@ mod tests {
             listing.kvs.first_mut().map(|kv| kv.value.push('!')).is_some()
         });
         assert_eq!(anomaly.name, "cache-differs", "{anomaly:?}");
-        assert_eq!(events(&anomaly).len(), 0, "of {all}: its list alone is wrong");
+        assert_eq!(events(&anomaly).len(), 0, "none of the {all} events is needed when only the list is wrong");
         assert_eq!(anomaly.watched.len(), 1);
     }
 

@@ -56,12 +56,19 @@ fn planted(kind: Kind, bug: Bug, needed: u64, checkers: &[&str]) {
         struck_at_all += 1;
         let findings = judge(&history);
         for checker in checkers {
-            let finding = findings.iter().find(|finding| finding.checker == *checker).expect("it judges this workload");
+            let finding = findings
+                .iter()
+                .find(|finding| finding.checker == *checker)
+                .expect("the checker applies to this workload");
             let found = finding.judgement == Judgement::Invalid;
-            assert!(found, "{checker} missed {bug:?} in {kind:?}, seed {seed}, {struck} times\n{}", shown(&findings));
+            assert!(
+                found,
+                "{checker} missed {bug:?} in {kind:?}, seed {seed}, trigger count {struck}\n{}",
+                shown(&findings)
+            );
         }
     }
-    assert!(struck_at_all >= SEEDS / 2, "{bug:?} hardly ever struck in {kind:?}");
+    assert!(struck_at_all >= SEEDS / 2, "{bug:?} triggered too rarely in {kind:?}");
 }
 
 #[test]
@@ -140,7 +147,7 @@ fn locks_whose_fence_is_ignored_are_invalid() {
             let event = entry.events.iter().find(|event| event.kv.key.starts_with(crate::workload::lock::ELEMENTS))?;
             Some((entry.rev, event.kv.key.clone()))
         });
-        let (rev, key) = put.expect("somebody added");
+        let (rev, key) = put.expect("the history has a fenced write");
         let entry = history.entries.iter_mut().find(|entry| entry.rev == rev).unwrap();
         entry.events[0].kv.value = "election/ffff".into();
         assert!(judge(&history).iter().any(|finding| finding.has("fence-broken")), "{key}");
@@ -205,13 +212,13 @@ const MUTATIONS: [(&str, &str, Mutation); 14] = [
         let event = stream.messages[at].events.iter_mut().find(|event| event.prev.is_some());
         event.map(|event| event.prev = None).is_some()
     }),
-    ("progress that lies", "false-progress", |stream, rng| {
+    ("premature progress notification", "false-progress", |stream, rng| {
         let Some(at) = with_events(stream, 1, rng) else { return false };
         let rev = stream.messages[at].events.last().unwrap().kv.mod_revision;
         stream.messages.insert(at, Message { rev, ..Message::default() });
         true
     }),
-    ("progress that goes back", "progress-went-back", |stream, rng| {
+    ("regressing progress notification", "progress-went-back", |stream, rng| {
         let Some(at) = with_events(stream, 1, rng) else { return false };
         let rev = stream.messages[at].events[0].kv.mod_revision - 1;
         stream.messages.insert(at + 1, Message { rev, ..Message::default() });
@@ -222,17 +229,17 @@ const MUTATIONS: [(&str, &str, Mutation); 14] = [
         late.map(|late| stream.watch.start_revision = late)
             .is_some_and(|()| stream.messages.iter().map(|message| message.events.len()).sum::<usize>() > 6)
     }),
-    ("nothing at the end", "missing-event", |stream, _| {
+    ("truncated stream", "missing-event", |stream, _| {
         let events = stream.messages.iter().any(|message| !message.events.is_empty());
         stream.messages.truncate(1);
         events && stream.settled.is_some()
     }),
-    ("cancelled for no compaction", "false-cancel", |stream, _| {
+    ("cancelled for a false compaction", "false-cancel", |stream, _| {
         let rev = stream.shown();
         stream.messages.push(Message { canceled: true, compact_revision: rev, ..Message::default() });
         rev > 0
     }),
-    ("refused in the middle", "false-cancel", |stream, _| {
+    ("cancelled without a compaction", "false-cancel", |stream, _| {
         stream.messages.push(Message { canceled: true, reason: "not now".into(), ..Message::default() });
         true
     }),
@@ -256,7 +263,7 @@ fn streams_with_a_bug_are_invalid() {
             let found = watch.judgement == Judgement::Invalid && (name.is_empty() || watch.has(name));
             assert!(found, "{what}, {kind:?} seed {seed}\n{}", shown(&findings));
         }
-        assert!(struck >= 3, "{what} hardly ever struck");
+        assert!(struck >= 3, "mutation applied too rarely: {what}");
     }
 }
 
@@ -271,7 +278,7 @@ fn a_stream_that_stands_still_in_the_end_is_found_where_the_machine_was_not_busy
     };
     assert_eq!(judged(12_000, &[50, 99]), Judgement::Invalid);
     assert_eq!(judged(12_000, &[50, 103]), Judgement::Unknown);
-    assert_eq!(judged(300, &[]), Judgement::Unknown, "it was still on its way");
+    assert_eq!(judged(300, &[]), Judgement::Unknown, "the stream was still catching up");
 }
 
 #[test]
@@ -355,7 +362,11 @@ fn members_that_contradict_themselves_or_each_other_are_found() {
     let good = vec![status(1, 0, 2, "7", 5, 9), status(2, 1, 2, "7", 4, 8), status(3, 0, 3, "8", 6, 11)];
     assert_eq!(names(good, vec![]), Vec::<String>::new());
     let sevens = [status(1, 0, 2, "7", 5, 9), status(2, 0, 2, "7", 5, 10), status(3, 1, 2, "8", 5, 9)];
-    assert_eq!(names(sevens.to_vec(), vec![]), Vec::<String>::new(), "once it may be a mixture");
+    assert_eq!(
+        names(sevens.to_vec(), vec![]),
+        Vec::<String>::new(),
+        "a single sample may pair a new leader with an old term"
+    );
     assert_eq!(names([&sevens[..], &[status(4, 1, 2, "8", 5, 10)]].concat(), vec![]), ["two-leaders"]);
     assert_eq!(names(vec![status(1, 0, 3, "7", 5, 9), status(2, 0, 2, "8", 5, 9)], vec![]), ["went-back"]);
     let back = vec![status(1, 0, 2, "7", 5, 9), status(2, 0, 2, "7", 4, 8)];
@@ -408,9 +419,9 @@ fn a_read_of_an_old_revision_is_refused_only_when_it_may_be_compacted() {
         history.ops.push(op(20, read, Outcome::Fail { err }));
         judge(&history).iter().any(|finding| finding.has("wrong-refusal"))
     };
-    assert!(refused(50, 50) && refused(60, 50), "a compaction leaves its own revision");
-    assert!(!refused(49, 50), "it may have happened");
-    assert!(!refused(1_000_000, 50), "it is still to come");
+    assert!(refused(50, 50) && refused(60, 50), "the compact revision itself stays readable");
+    assert!(!refused(49, 50), "the compaction may have taken effect");
+    assert!(!refused(1_000_000, 50), "future revision");
 }
 
 #[test]
@@ -429,8 +440,8 @@ fn a_read_of_what_was_compacted_before_it_began_is_found() {
         judge(&history).iter().any(|finding| finding.has("read-compacted"))
     };
     assert!(found(49, 30));
-    assert!(!found(50, 30), "a compaction leaves its own revision");
-    assert!(!found(49, 15), "it may have been read first");
+    assert!(!found(50, 30), "the compact revision itself stays readable");
+    assert!(!found(49, 15), "the read is concurrent with the compaction");
 }
 
 #[test]
@@ -462,7 +473,7 @@ fn the_write_that_took_the_last_room_happened_though_it_was_told_that_there_is_n
     let (mut history, _) = simulate(Options { unknown_per_mille: 0, ..Options::new(Kind::Register, 1, 400) });
     let msg = "etcdserver: mvcc: database space exceeded".into();
     let told = Outcome::Info { err: Failure { code: "ResourceExhausted".into(), msg, definite: false } };
-    let put = history.ops.iter().position(|op| matches!(op.request, Request::Put(_))).expect("somebody puts");
+    let put = history.ops.iter().position(|op| matches!(op.request, Request::Put(_))).expect("the history has a put");
     history.ops[put].outcome = told.clone();
     let later = Op { id: 1_000_000, request: Request::put("reg/1", "none"), outcome: told, ..history.ops[put].clone() };
     history.ops.push(later);

@@ -52,10 +52,10 @@ fn beginning<'a>(
     if let Some(listing) = &stream.listing {
         let cache: BTreeMap<&str, &Kv> = listing.kvs.iter().map(|kv| (kv.key.as_str(), kv)).collect();
         if cache.len() != listing.kvs.len() {
-            finding.wrong_stream("wrong-list", "its pages show a key twice", stream.id);
+            finding.wrong_stream("wrong-list", "the paginated list returned a key twice", stream.id);
         }
         if stream.watch.start_revision != listing.rev + 1 {
-            finding.undecided(format!("stream {} does not start behind its list", stream.id));
+            finding.undecided(format!("stream {} does not start at the revision after its list", stream.id));
         }
         compare(stream, &cache, listing.rev, store, finding);
         return Some(cache);
@@ -69,8 +69,8 @@ fn compare(stream: &Stream, cache: &BTreeMap<&str, &Kv>, at: i64, store: &Store,
     let missing = state.iter().find(|kv| cache.get(kv.key.as_str()) != Some(kv));
     let extra = cache.keys().find(|key| store.get(key, at).is_none());
     let text = match (missing, extra) {
-        (Some(kv), _) => format!("at {at} it has {:?} instead of {kv:?}", cache.get(kv.key.as_str())),
-        (None, Some(key)) => format!("at {at} it still has {key}"),
+        (Some(kv), _) => format!("at revision {at} the cache has {:?}, expected {kv:?}", cache.get(kv.key.as_str())),
+        (None, Some(key)) => format!("at revision {at} the cache has {key}, which is not in the store"),
         (None, None) => return true,
     };
     finding.wrong_stream("cache-differs", text, stream.id);

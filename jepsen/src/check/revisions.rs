@@ -91,7 +91,10 @@ impl Run<'_> {
                 (false, Some(old)) => kv.create_revision == old.create_revision && kv.version == old.version + 1,
             };
             if !right || kv.mod_revision != entry.rev {
-                let text = format!("revision {}: {kv:?} (deleted: {}) follows on {before:?}", entry.rev, event.deleted);
+                let text = format!(
+                    "revision {}: {kv:?} (deleted: {}) is inconsistent with the previous version {before:?}",
+                    entry.rev, event.deleted
+                );
                 self.finding.wrong("wrong-fields", text, []);
             }
         }
@@ -101,12 +104,20 @@ impl Run<'_> {
     fn check_answer(&mut self, op: &Op, reply: &Reply, owners: &mut HashMap<i64, u64>) {
         let rev = reply.rev;
         if rev < self.log.base || rev > self.log.head() {
-            let text = format!("answered at revision {rev}, the log has {}..={}", self.log.base, self.log.head());
+            let text = format!(
+                "acknowledged at revision {rev}, but the observed revisions are {}..={}",
+                self.log.base,
+                self.log.head()
+            );
             return self.finding.wrong("lost-write", text, [op.id]);
         }
         let changes = wrote(&op.request, reply);
         if changes && rev <= self.log.base {
-            return self.finding.wrong("revision-reused", format!("a change at the old revision {rev}"), [op.id]);
+            return self.finding.wrong(
+                "revision-reused",
+                format!("a write was acknowledged at revision {rev}, which predates the run"),
+                [op.id],
+            );
         }
         let base = if changes { rev - 1 } else { rev };
         let effect = self.store.evaluate(&op.request, base, rev);
@@ -114,7 +125,7 @@ impl Run<'_> {
         if !same(&effect.reply, reply, &op.request) {
             let name = if changes { "wrong-answer" } else { "wrong-read" };
             let text = format!(
-                "{} at revision {rev} was answered {}, had to be {}",
+                "{} at revision {rev} returned {}, expected {}",
                 op.request.name(),
                 brief(reply),
                 brief(&effect.reply)
@@ -127,7 +138,7 @@ impl Run<'_> {
         if let Some(other) = owners.insert(rev, op.id) {
             self.finding.wrong(
                 "revision-reused",
-                format!("two changes were answered at revision {rev}"),
+                format!("two writes were acknowledged at revision {rev}"),
                 [other, op.id],
             );
         }
@@ -138,7 +149,7 @@ impl Run<'_> {
                 0 => "lost-write",
                 _ => "half-transaction",
             };
-            let text = format!("revision {rev} should be {expected}, is {}", show(events));
+            let text = format!("revision {rev}: expected {expected}, found {}", show(events));
             self.finding.wrong(name, text, [op.id]);
         }
     }
@@ -162,7 +173,7 @@ impl Run<'_> {
         }
         for event in self.log.entries.values().flat_map(|entry| &entry.events).filter(|event| !event.deleted) {
             if let Some(id) = refused.get(&(event.kv.key.as_str(), event.kv.value.as_str())) {
-                let text = format!("it was refused, but is at revision {}", event.kv.mod_revision);
+                let text = format!("the write failed but was applied at revision {}", event.kv.mod_revision);
                 self.finding.wrong("refused-but-applied", text, [*id]);
             }
         }
@@ -183,7 +194,7 @@ impl Run<'_> {
             let compacted = compacted_perhaps(&compactions, op.end).max(self.log.base);
             if range.revision <= newest && range.revision >= compacted {
                 let text = format!(
-                    "revision {} was refused ({}), compacted may be {compacted}, and {newest} was there",
+                    "a read at revision {} was rejected ({}), but revisions {compacted}..={newest} were available",
                     range.revision, err.msg
                 );
                 self.finding.wrong("wrong-refusal", text, [op.id]);
@@ -206,7 +217,10 @@ impl Run<'_> {
                 && !range.serializable
                 && let Some((revision, _, id)) = compactions.iter().find(before)
             {
-                let text = format!("revision {} was read, although {revision} had been compacted", range.revision);
+                let text = format!(
+                    "a read at revision {} succeeded after the compaction to revision {revision}",
+                    range.revision
+                );
                 self.finding.wrong("read-compacted", text, [*id, op.id]);
             }
         }
@@ -252,7 +266,7 @@ impl Run<'_> {
                 Some(index) => self.placed.push(Placed { end: None, ..placed(open[*index], *rev, true) }),
                 None => {
                     let entry = &self.log.entries[rev];
-                    let text = format!("nobody asked for revision {rev}: {}", show(&entry.events));
+                    let text = format!("no operation explains revision {rev}: {}", show(&entry.events));
                     self.finding.wrong("phantom", text, fitting.iter().map(|index| open[*index].id));
                 }
             }
@@ -275,7 +289,7 @@ impl Run<'_> {
         for (later, earlier) in broken {
             let name = if later.changes { "write-out-of-order" } else { "stale-read" };
             let text = format!(
-                "{} at revision {} began after {} at revision {} had ended",
+                "{} at revision {} was invoked after {} at revision {} completed",
                 by_id[&later.id].request.name(),
                 later.revision,
                 by_id[&earlier.id].request.name(),

@@ -89,12 +89,11 @@ pub fn check(ops: &[Op]) -> Finding {
         finding.checked += accesses.len() as u64;
         match register(&accesses) {
             Judgement::Valid => {}
-            Judgement::Unknown => {
-                finding.undecided(format!("{key}: more than {STEPS_MAX} steps for {} operations", accesses.len()))
-            }
+            Judgement::Unknown => finding
+                .undecided(format!("{key}: the search over {} operations exceeded {STEPS_MAX} steps", accesses.len())),
             Judgement::Invalid => {
                 let piece = smallest(&accesses);
-                let text = format!("{key}: no order of its operations agrees with their answers and with time");
+                let text = format!("{key}: the operations on this key have no valid linearization");
                 let (name, operations) = ("not-linearizable".into(), piece.clone());
                 finding.add(Anomaly { name, text, operations, piece, ..Anomaly::default() });
             }

@@ -53,7 +53,7 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
         if time > FINE.max(TIMES_MAX * usual) {
             let [time, usual] = [time, usual].map(|time| time / MILLISECOND);
             let text =
-                format!("one request in ten took {time} ms or more, {usual} ms in quiet time: {}", attack.evidence);
+                format!("p90 latency was {time} ms or more, against a baseline of {usual} ms: {}", attack.evidence);
             finding.wrong("starved", text, []);
         }
     }
@@ -116,6 +116,6 @@ mod tests {
         };
         assert_eq!(judged(6, 3000), Judgement::Invalid);
         assert_eq!(judged(6, 100), Judgement::Valid);
-        assert_eq!(judged(3, 3000), Judgement::Valid, "that may be chance");
+        assert_eq!(judged(3, 3000), Judgement::Valid, "too few samples");
     }
 }

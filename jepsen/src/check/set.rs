@@ -117,12 +117,16 @@ pub fn judge(adds: &[Add], reads: &[Read], finding: &mut Finding) {
         let mut elements = HashSet::with_capacity(read.elements.len());
         for element in &read.elements {
             if !elements.insert(element.as_str()) {
-                finding.wrong("duplicate", format!("{element} is in one read twice"), [read.id]);
+                finding.wrong("duplicate", format!("element {element} appears twice in one read"), [read.id]);
             }
             match by_element.get(element.as_str()) {
-                None => finding.wrong("phantom", format!("nobody added {element}"), [read.id]),
+                None => finding.wrong("phantom", format!("element {element} was read but never added"), [read.id]),
                 Some(add) if add.failed => {
-                    finding.wrong("phantom", format!("{element} was not added, but is there"), [add.id, read.id]);
+                    finding.wrong(
+                        "phantom",
+                        format!("element {element} was read although its add failed"),
+                        [add.id, read.id],
+                    );
                 }
                 Some(_) => {
                     let at = known.entry(element).or_insert(read.end);
@@ -146,7 +150,7 @@ pub fn judge(adds: &[Add], reads: &[Read], finding: &mut Finding) {
         let add = by_element.get(element).map(|add| add.id);
         finding.wrong(
             name,
-            format!("{element} was there, but a later read misses it"),
+            format!("element {element} was known to exist but is missing from a later read"),
             add.into_iter().chain([missing.id]),
         );
     }

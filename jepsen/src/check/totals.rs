@@ -43,7 +43,9 @@ fn balance(value: &str) -> i64 {
 fn wrong_sum(balances: &[i64]) -> Option<String> {
     let sum: i64 = balances.iter().sum();
     let right = sum == TOTAL && balances.len() as u64 == ACCOUNT_COUNT && balances.iter().all(|one| *one >= 0);
-    (!right).then(|| format!("{balances:?} sum up to {sum}, not {TOTAL}"))
+    (!right).then(|| {
+        format!("balances {balances:?} total {sum}; expected all accounts, none negative, with a total of {TOTAL}")
+    })
 }
 
 /// Judges every read of the counter: no increment that was answered before is missing, none counts twice.
@@ -74,7 +76,7 @@ pub fn counter(ops: &[Op]) -> Finding {
         let least = ended.partition_point(|moment| *moment < start) as i64;
         let most = begun.partition_point(|moment| *moment <= end) as i64;
         if value < least || value > most {
-            finding.wrong("wrong-count", format!("{value} was read, {least} to {most} are possible"), [id]);
+            finding.wrong("wrong-count", format!("read {value}, expected a value from {least} to {most}"), [id]);
         }
     }
     finding

@@ -54,8 +54,11 @@ pub fn check_behind(finding: &mut Finding, streams: &[Stream], plan: &Plan) {
     for stream in streams {
         let Ended::Behind(still) = stream.ended else { continue };
         let shown = stream.shown().max(stream.watch.start_revision - 1);
-        let text =
-            format!("on node {} it had shown revision {shown} in the end, and nothing new for {still} ms", stream.node);
+        let text = format!(
+            "the watch on node {} was still at revision {shown} at the end of the run, with no progress for \
+                 {still} ms",
+            stream.node
+        );
         match stands_still(stream, plan) {
             true => finding.wrong_stream("stands-still", text, stream.id),
             false => finding.undecided(format!("stream {}: {text}", stream.id)),
@@ -107,7 +110,7 @@ impl Run<'_> {
             return self.ends();
         };
         if !first.created {
-            self.wrong("not-created", format!("its first message is {first:?}"));
+            self.wrong("not-created", format!("expected a create response first, got {first:?}"));
         }
         self.start = match self.stream.watch.start_revision {
             0 => first.rev + 1,
@@ -144,42 +147,58 @@ impl Run<'_> {
             self.revision(revision[0].kv.mod_revision, revision, message);
         }
         if message.rev < self.last {
-            self.wrong("old-header", format!("a response of revision {} has the header {}", self.last, message.rev));
+            self.wrong(
+                "old-header",
+                format!("a response with events up to revision {} has header revision {}", self.last, message.rev),
+            );
         }
     }
 
     fn revision(&mut self, revision: i64, events: &[&Event], message: &Message) {
         if revision < self.start {
-            return self.wrong("early-event", format!("revision {revision} came, it starts at {}", self.start));
+            return self.wrong(
+                "early-event",
+                format!("received revision {revision}, before the start revision {}", self.start),
+            );
         }
         if revision <= self.last {
             let name = if revision == self.last { "duplicate-event" } else { "reordered" };
-            return self.wrong(name, format!("revision {revision} came after {}", self.last));
+            return self.wrong(name, format!("received revision {revision} after revision {}", self.last));
         }
         if revision <= self.promised {
-            self.wrong("false-progress", format!("revision {revision} came after progress {}", self.promised));
+            self.wrong(
+                "false-progress",
+                format!("received revision {revision} after a progress notification for revision {}", self.promised),
+            );
         }
         if revision > self.log.head() {
-            return self.finding.undecided(format!("revision {revision} is behind the log's end"));
+            return self
+                .finding
+                .undecided(format!("revision {revision} is past the end of the collected revision log"));
         }
         let at = self.expected.partition_point(|entry| entry.rev < revision);
         if at > self.cursor {
             let missed = self.expected[self.cursor].rev;
-            self.wrong("skipped-event", format!("revision {missed} was left out before {revision}"));
+            self.wrong("skipped-event", format!("received revision {revision} but skipped revision {missed}"));
         }
         (self.cursor, self.last) = (at, revision);
         let Some(entry) = self.expected.get(at).filter(|entry| entry.rev == revision) else {
             let sent: Vec<Event> = events.iter().map(|event| (*event).clone()).collect();
-            return self
-                .wrong("unwanted-event", format!("revision {revision} has nothing for it, it got {}", show(&sent)));
+            return self.wrong(
+                "unwanted-event",
+                format!("revision {revision} has no matching events, but the watch received {}", show(&sent)),
+            );
         };
         self.cursor = at + 1;
         let wanted: Vec<&Event> = entry.events.iter().filter(|event| self.stream.watch.wants(event)).collect();
         let same = |(a, b): (&&Event, &&Event)| a.kv == b.kv && a.deleted == b.deleted;
         if wanted.len() != events.len() || !wanted.iter().zip(events).all(same) {
             let name = if wanted.len() > events.len() { "torn-revision" } else { "wrong-event" };
-            let text =
-                format!("revision {revision} has {} events for it, {} came or differ", wanted.len(), events.len());
+            let text = format!(
+                "the events of revision {revision} differ from the log (expected {}, received {})",
+                wanted.len(),
+                events.len()
+            );
             return self.wrong(name, text);
         }
         events.iter().for_each(|event| self.previous(revision, event, message));
@@ -194,7 +213,10 @@ impl Run<'_> {
             (None, Some(_)) => !self.stream.watch.prev_kv || compacted_perhaps(self.ops, message.t) >= revision,
         };
         if !right {
-            let text = format!("revision {revision}: {} was {:?} before, not {before:?}", event.kv.key, event.prev);
+            let text = format!(
+                "revision {revision}: prev_kv of {} is {:?}; the previous version is {before:?}",
+                event.kv.key, event.prev
+            );
             self.wrong("wrong-prev", text);
         }
     }
@@ -203,11 +225,20 @@ impl Run<'_> {
         self.finding.checked += 1;
         if let Some(missed) = self.expected.get(self.cursor).filter(|entry| entry.rev <= revision) {
             let missed = missed.rev;
-            self.wrong("false-progress", format!("progress {revision}, but revision {missed} had not come"));
+            self.wrong(
+                "false-progress",
+                format!("progress notification for revision {revision} arrived before the events of revision {missed}"),
+            );
             // Said once; what comes late is told apart from what is skipped by the promise.
         }
         if revision < self.last {
-            self.wrong("progress-went-back", format!("progress {revision} after revision {}", self.last));
+            self.wrong(
+                "progress-went-back",
+                format!(
+                    "progress notification for revision {revision} arrived after the events of revision {}",
+                    self.last
+                ),
+            );
         }
         self.promised = self.promised.max(revision);
     }
@@ -218,14 +249,24 @@ impl Run<'_> {
         let compacted = message.compact_revision;
         if compacted == 0 {
             // Nobody here asks for what a server may refuse, or cancels by himself.
-            return self.wrong("false-cancel", format!("without a compaction: {:?}", message.reason));
+            return self
+                .wrong("false-cancel", format!("the watch was cancelled without a compaction: {:?}", message.reason));
         }
         let next = self.last.max(self.promised).max(self.start - 1) + 1;
         if next >= compacted {
-            self.wrong("false-cancel", format!("it needs revision {next}, compacted is {compacted}"));
+            self.wrong(
+                "false-cancel",
+                format!(
+                    "the watch was cancelled with compact revision {compacted}, but its next revision {next} was \
+                 available"
+                ),
+            );
         }
         if compacted > compacted_perhaps(self.ops, message.t) {
-            self.wrong("false-cancel", format!("nobody asked to compact {compacted}"));
+            self.wrong(
+                "false-cancel",
+                format!("the watch was cancelled with compact revision {compacted}, which no client requested"),
+            );
         }
     }
 
@@ -236,14 +277,23 @@ impl Run<'_> {
         let canceled = stream.messages.iter().any(|message| message.canceled);
         let showed = stream.messages.iter().any(|message| !message.events.is_empty() || message.is_progress());
         if start > 0 && start < compacted && !canceled && (showed || stream.settled.is_some()) {
-            self.wrong("not-canceled", format!("it starts at {start}, {compacted} was compacted before"));
+            self.wrong(
+                "not-canceled",
+                format!(
+                    "the watch was not cancelled, although it starts at revision {start}, below compact revision \
+                 {compacted}"
+                ),
+            );
         }
         if let Some(settled) = stream.settled {
             if let Some(missed) =
                 self.expected.get(self.cursor).filter(|entry| entry.rev <= settled && entry.rev >= self.start)
             {
                 let missed = missed.rev;
-                self.wrong("missing-event", format!("revision {missed} never came, all up to {settled} had to"));
+                self.wrong(
+                    "missing-event",
+                    format!("never received revision {missed}; expected all revisions up to {settled}"),
+                );
             }
         } else if let Ended::Broken(why) = &stream.ended
             && why.starts_with("behind")

@@ -88,7 +88,7 @@ impl<'a> Run<'a> {
     fn saw(&mut self, key: usize, revision: i64, value: &'a str, id: u64) {
         let known = *self.versions.entry(key).or_default().entry(revision).or_insert(value);
         if known != value {
-            let text = format!("{} is {known} and {value} at revision {revision}", self.keys[key]);
+            let text = format!("{} has two values at revision {revision}: {known} and {value}", self.keys[key]);
             self.conflicts.push((text, id));
         }
     }
@@ -103,17 +103,22 @@ impl<'a> Run<'a> {
             let mut before: Option<(usize, &str)> = None;
             for (revision, value) in versions {
                 let Some((at, refused)) = writer(*key, value) else {
-                    let text = format!("nobody wrote {value} to {} (revision {revision})", self.keys[*key]);
+                    let text =
+                        format!("{} has value {value} at revision {revision}, which no client wrote", self.keys[*key]);
                     finding.wrong("phantom", text, []);
                     continue;
                 };
                 if refused {
-                    let text = format!("{} has {value} of a transaction that did not happen", self.keys[*key]);
+                    let text =
+                        format!("aborted read: {} has value {value}, written by a failed transaction", self.keys[*key]);
                     finding.wrong("G1a", text, [self.nodes[at].id]);
                 }
                 match before {
                     Some((_, other)) if other == *value => {
-                        let text = format!("{value} is at two revisions of {}, the later {revision}", self.keys[*key]);
+                        let text = format!(
+                            "the write of {value} to {} was applied a second time at revision {revision}",
+                            self.keys[*key]
+                        );
                         finding.wrong("duplicate", text, [self.nodes[at].id]);
                     }
                     Some((from, _)) => graph.add(from, at, WW, *key),

@@ -88,7 +88,7 @@ impl Client {
         let mut client = self.cluster();
         let request = pb::MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner: learner };
         let answer = self.within(client.member_add(request)).await?.into_inner();
-        answer.member.map(|member| member.id).ok_or_else(|| Error::Contract("an added member without an id".into()))
+        answer.member.map(|member| member.id).ok_or_else(|| Error::Contract("MemberAdd returned no member".into()))
     }
 
     /// Gives a learner its vote.

@@ -79,7 +79,7 @@ impl Client {
                 };
                 Reply { member: Some(Box::new(member)), ..at(answer.header) }
             }
-            Request::Hold(..) => return Err(Status::invalid_argument("a belief is not a request")),
+            Request::Hold(..) => return Err(Status::invalid_argument("`hold` is a history record and cannot be sent")),
         })
     }
 }

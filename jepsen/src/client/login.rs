@@ -55,7 +55,7 @@ impl Login {
             Ok(answer) => *user.token.lock() = AsciiMetadataValue::try_from(answer.into_inner().token).ok(),
             // Users do not count yet.
             Err(status) if status.code() == Code::FailedPrecondition => {}
-            Err(status) => return Err(Status::unauthenticated(format!("not logged in: {}", status.message()))),
+            Err(status) => return Err(Status::unauthenticated(format!("authentication failed: {}", status.message()))),
         }
         Ok(())
     }

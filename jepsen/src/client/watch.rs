@@ -25,9 +25,13 @@ impl Client {
     /// the server cannot have shown anything yet.
     pub async fn watch(&self, watch: &Watch, asks: bool) -> Result<Watcher, Error> {
         let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
-        requests.try_send(create_of(watch)).map_err(|_| Error::Contract("a fresh channel was full".into()))?;
+        requests
+            .try_send(create_of(watch))
+            .map_err(|_| Error::Contract("the new watch request queue is full".into()))?;
         if asks {
-            requests.try_send(progress_request()).map_err(|_| Error::Contract("a fresh channel was full".into()))?;
+            requests
+                .try_send(progress_request())
+                .map_err(|_| Error::Contract("the new watch request queue is full".into()))?;
         }
         let mut client = WatchClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);

@@ -31,7 +31,8 @@ impl Place {
         let links = Links::default();
         let mut pairs = PORTS.step_by(2).skip(std::process::id() as usize % 1000);
         let (port, listeners) = loop {
-            let port = pairs.next().ok_or_else(|| io::Error::other("no free ports"))?;
+            let port =
+                pairs.next().ok_or_else(|| io::Error::other("no free pair of ports for the loopback proxies"))?;
             let listen = |(member, port): (u32, u16)| TcpListener::bind((proxy_address(member), port));
             let all = (0..members).flat_map(|member| [(member, port), (member, port + 1)]);
             if let Ok(listeners) = all.map(listen).collect::<io::Result<Vec<_>>>() {
@@ -82,7 +83,7 @@ impl Place {
             // Peers see the proxies' own address, and etcd compares it with their certificates.
             Self::Loopback(..) => vec![proxy_address(member), member_address(member), "127.0.0.1".into()],
         };
-        all.iter().map(|address| address.parse().expect("it is written so here")).collect()
+        all.iter().map(|address| address.parse().expect("generated addresses are valid")).collect()
     }
 
     /// The command that brings a process to its member's place.

@@ -96,7 +96,7 @@ impl Spaces {
         let started = Instant::now();
         while std::fs::read_link(format!("/proc/{pid}/ns/net"))? == own {
             if started.elapsed() > HELPER_MAX {
-                return Err(io::Error::other("unshare made no network namespace"));
+                return Err(io::Error::other("timed out waiting for `unshare` to create a network namespace"));
             }
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -131,7 +131,7 @@ impl Drop for Spaces {
         }
         for child in &mut self.0 {
             if let Err(error) = child.kill().and_then(|()| child.wait()) {
-                eprintln!("jepsen: ending a namespace's holder: {error}");
+                eprintln!("jepsen: cannot stop a namespace holder process: {error}");
             }
         }
     }

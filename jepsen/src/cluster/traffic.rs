@@ -87,7 +87,7 @@ impl Traffic {
     pub fn met(&self) -> &'static str {
         match self {
             Self::Bridge => "packets dropped",
-            Self::Proxies(_) => "pieces held back",
+            Self::Proxies(_) => "chunks delayed",
         }
     }
 
@@ -115,7 +115,7 @@ impl Traffic {
     pub fn slow(&self, members: &[u32], delay_ms: u64) -> io::Result<String> {
         if let Self::Proxies(links) = self {
             links.slow(members, Duration::from_millis(delay_ms));
-            return Ok(format!("{delay_ms} ms for each piece"));
+            return Ok(format!("{delay_ms} ms per chunk"));
         }
         let delay = format!("{delay_ms}ms");
         let jitter = format!("{}ms", delay_ms / 2);

@@ -143,13 +143,13 @@ impl History {
         let path = dir.join("plan.json");
         let file = File::open(&path).with_context(|| path.display().to_string())?;
         serde_json::from_reader(BufReader::new(file))
-            .with_context(|| format!("{}: not a workload's run", path.display()))
+            .with_context(|| format!("{} is not the plan of a workload run", path.display()))
     }
 
     /// Reads what [`History::write`] wrote. Only `plan.json` and `history.jsonl` must be there.
     pub fn read(dir: &Path) -> anyhow::Result<Self> {
         let plan = Self::read_plan(dir)?;
-        anyhow::ensure!(dir.join("history.jsonl").exists(), "{}: no history.jsonl", dir.display());
+        anyhow::ensure!(dir.join("history.jsonl").exists(), "history.jsonl not found in {}", dir.display());
         Ok(Self {
             plan,
             ops: read(&dir.join("history.jsonl"))?,

@@ -209,13 +209,13 @@ impl Log {
         for entry in left_out {
             if let Some(known) = log.entries.get(&entry.rev) {
                 let (rev, node, events) = (entry.rev, known.node, show(&known.events));
-                wrong.push(format!("node {} leaves out revision {rev}, which is {events} on node {node}", entry.node));
+                wrong.push(format!("node {} skipped revision {rev}, which is {events} on node {node}", entry.node));
             }
         }
         let mut expected = base + 1;
         for rev in log.entries.keys() {
             if *rev > expected {
-                wrong.push(format!("no member shows a change at revisions {expected}..{rev}"));
+                wrong.push(format!("no member has events for revisions {expected}..{rev}"));
             }
             expected = rev + 1;
         }
@@ -269,7 +269,7 @@ mod tests {
         let shown = [entry(1, 2, "a"), left_out.clone(), entry(1, 4, "c"), entry(0, 2, "a"), entry(0, 3, "b")];
         let (log, wrong) = Log::merge(1, &shown);
         assert_eq!((log.head(), log.entries[&3].node, wrong.len()), (4, 0, 1), "{wrong:?}");
-        assert!(wrong[0].starts_with("node 1 leaves out revision 3"), "{wrong:?}");
+        assert!(wrong[0].starts_with("node 1 skipped revision 3"), "{wrong:?}");
         let nobody = [entry(0, 2, "a"), left_out, entry(1, 4, "c")];
         assert_eq!((first_gap(1, 4, &nobody), Log::merge(1, &nobody).1.len()), (Some(3), 1));
     }

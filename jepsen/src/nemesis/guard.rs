@@ -35,7 +35,7 @@ impl Nemesis for Guard {
             while !*stop.borrow() || Arc::strong_count(&self.at_work) > 1 {
                 for (member, status, log) in self.cluster.ended() {
                     windows.broken("ended by itself", member, format!("{status}: {log}"));
-                    eprintln!("jepsen: member {member} ended by itself ({status}): {log}");
+                    eprintln!("jepsen: member {member} exited unexpectedly ({status}): {log}");
                     tokio::time::sleep(RESTART_AFTER).await;
                     restarts += 1;
                     if restarts <= RESTARTS_MAX

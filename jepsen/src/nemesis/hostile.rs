@@ -33,8 +33,11 @@ fn attacks(kind: Kind) -> &'static [Attack] {
 
 impl Fault<'_> {
     pub(super) async fn of_clients(&mut self) -> anyhow::Result<Outcome> {
-        anyhow::ensure!(self.cluster.credentials().is_none(), "members speak TLS");
-        let member = self.whom().await.first().copied().context("nobody to attack")?;
+        anyhow::ensure!(
+            self.cluster.credentials().is_none(),
+            "this nemesis requires plaintext client ports, but the cluster uses TLS"
+        );
+        let member = self.whom().await.first().copied().context("no member to attack")?;
         let attack = *self.rng.pick(attacks(self.step.kind));
         let server = self.cluster.client_socket(member)?;
         let mut command = Command::new(std::env::current_exe()?);
@@ -51,11 +54,12 @@ impl Fault<'_> {
         attacker.kill()?;
         attacker.wait()?;
         let mut said = String::new();
-        attacker.stdout.take().context("its output is ours")?.read_to_string(&mut said)?;
+        attacker.stdout.take().context("the attacker's stdout is not piped")?.read_to_string(&mut said)?;
         let (connections, answers) = said.lines().last().and_then(|line| line.split_once(' ')).unwrap_or(("0", "0"));
 
         let evidence = format!(
-            "{} on member {member}: {connections} connections, {answers} answers, its memory {before} to {most} MB",
+            "{} on member {member}: {connections} connections, {answers} responses, memory {before} MB before and \
+             {most} MB at peak",
             attack.name()
         );
         if self.cluster.holds_little_unread() && most > before + MEMORY_MB_MAX {

@@ -132,12 +132,12 @@ impl Lane {
             // The next fault may end the silence, and nobody would know of it. Where the harness failed it may be the
             // harness's.
             let all: Vec<u32> = (0..self.cluster.size()).collect();
-            let text = format!("nobody answered for {AFTERMATH_MAX:?} after it was mended");
+            let text = format!("no member responded for {AFTERMATH_MAX:?} after the fault was healed");
             windows.suspect(format!("{SILENT} {}", step.kind.name()), &all, mended, text);
         }
         let after = answered.map_or_else(
-            || format!("; nobody answered for {AFTERMATH_MAX:?}"),
-            |time| format!("; answered {:.1} s after", time.as_secs_f64()),
+            || format!("; no member responded for {AFTERMATH_MAX:?}"),
+            |time| format!("; available {:.1} s after healing", time.as_secs_f64()),
         );
         match outcome {
             Ok(Outcome { evidence, effect }) if effect > 0 => {
@@ -147,7 +147,7 @@ impl Lane {
             // The run's end cut it short.
             Ok(_) if *stop.borrow() => windows.abandon(number),
             Ok(Outcome { evidence, .. }) => {
-                eprintln!("jepsen: {} without effect: {evidence}", step.kind.name());
+                eprintln!("jepsen: {} had no effect: {evidence}", step.kind.name());
                 windows.close_with(number, "", 0);
             }
             Err(error) => {

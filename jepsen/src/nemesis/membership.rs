@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(300);
 
 impl Fault<'_> {
     pub(super) async fn of_membership(&mut self) -> anyhow::Result<Outcome> {
-        let member = self.whom().await.first().copied().context("nobody to remove")?;
+        let member = self.whom().await.first().copied().context("no member to remove")?;
         let learner = self.rng.chance(0.5);
         let url = self.cluster.peer_url(member);
         let asked = (member + 1 + self.rng.below(u64::from(self.cluster.size() - 1)) as u32) % self.cluster.size();
@@ -32,7 +32,7 @@ impl Fault<'_> {
         let old = loop {
             match id_of(&client, &url).await {
                 Ok(Some(old)) => break old,
-                Ok(None) => anyhow::bail!("it is no member"),
+                Ok(None) => anyhow::bail!("the member to remove is not in the member list"),
                 // Nothing is broken yet, and a busy member may answer the next question.
                 Err(error) if !patience.more().await => return Err(error),
                 Err(_) => {}
@@ -51,7 +51,7 @@ impl Fault<'_> {
                 // A ghost was killed for this.
                 self.cluster.start(member)?;
                 self.cluster.may_end(member, false);
-                return Ok(Outcome { evidence: "the removal was refused".into(), effect: 0 });
+                return Ok(Outcome { evidence: "the removal was rejected".into(), effect: 0 });
             }
         }
         // From here on it must come back, whatever it takes.
@@ -92,11 +92,11 @@ impl Fault<'_> {
             answered = patience.more().await;
         }
         let evidence = format!(
-            "{:?} removed, wiped, added{} as {new:x} after {old:x} in {} ms{}",
+            "{:?} removed, wiped and re-added{} with ID {new:x} (was {old:x}) in {} ms{}",
             self.step.whom,
-            if learner { " as a learner, promoted" } else { "" },
+            if learner { " (as a learner, then promoted)" } else { "" },
             started.elapsed().as_millis(),
-            if answered { "" } else { ", does not answer" }
+            if answered { "" } else { ", but does not respond" }
         );
         Ok(Outcome { evidence, effect: 1 })
     }
@@ -107,7 +107,7 @@ impl Fault<'_> {
     fn suspect(&self, what: &str, member: u32, since: u64, refused: Option<Error>) {
         if let Some(error) = refused {
             let name = format!("{SUSPECT}{what} after {}", self.step.kind.name());
-            self.windows.suspect(name, &[member], since, format!("for {CHANGE_MAX:?}; the last answer: {error}"));
+            self.windows.suspect(name, &[member], since, format!("rejected for {CHANGE_MAX:?}; last error: {error}"));
         }
     }
 
@@ -115,7 +115,10 @@ impl Fault<'_> {
     async fn haunt(&self, member: u32) -> anyhow::Result<()> {
         self.cluster.start(member)?;
         if self.cluster.wait_end(member, GHOST_MAX).await?.is_none() {
-            let text = format!("removed, it still runs {GHOST_MAX:?} after its start: {}", self.cluster.tail(member));
+            let text = format!(
+                "the removed member is still running {GHOST_MAX:?} after its restart: {}",
+                self.cluster.tail(member)
+            );
             self.windows.broken("removed and back", member, text);
         }
         Ok(())

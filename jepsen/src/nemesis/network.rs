@@ -36,7 +36,7 @@ impl Fault<'_> {
                 self.hold().await;
                 self.until_dropped().await?;
                 let lost = self.heal().await?;
-                Ok(Outcome { evidence: format!("{percent} %: {lost} {met}"), effect: lost })
+                Ok(Outcome { evidence: format!("{percent}% loss: {lost} {met}"), effect: lost })
             }
             Kind::Slow => {
                 let delay = *self.rng.pick(&DELAY_MS);
@@ -53,7 +53,7 @@ impl Fault<'_> {
                     tokio::time::sleep(LOOK_EVERY).await;
                 }
                 let held = aside(move || traffic.fast(&members)).await??;
-                Ok(Outcome { evidence: format!("{how}: {held} held back"), effect: held })
+                Ok(Outcome { evidence: format!("{how}: {held} delayed"), effect: held })
             }
             _ => self.partition(&members).await,
         }
@@ -83,7 +83,10 @@ impl Fault<'_> {
             dropped = self.heal().await?;
         }
         let met = self.cluster.traffic().met();
-        Ok(Outcome { evidence: format!("{shape}: {} cuts, {dropped} {met}", pairs.len()), effect: dropped })
+        Ok(Outcome {
+            evidence: format!("{shape}: {} directed links cut, {dropped} {met}", pairs.len()),
+            effect: dropped,
+        })
     }
 
     async fn cut(&self, pairs: &Pairs) -> anyhow::Result<()> {

@@ -22,7 +22,7 @@ const LOOKS_MAX: u32 = 20;
 
 impl Fault<'_> {
     pub(super) async fn of_operator(&mut self) -> anyhow::Result<Outcome> {
-        let member = self.whom().await.first().copied().context("nobody to ask")?;
+        let member = self.whom().await.first().copied().context("no member to send the request to")?;
         let client = self.cluster.client(member, DEADLINE)?;
         match self.step.kind {
             Kind::MoveLeader => self.move_leader().await,
@@ -31,14 +31,14 @@ impl Fault<'_> {
                 let head = client.head().await?;
                 // A slow workload has few revisions: then half of them. What no collector has seen yet must stay.
                 let at = (head - keep.min(head / 2)).min(self.windows.collected());
-                anyhow::ensure!(at > 1, "too little to compact");
+                anyhow::ensure!(at > 1, "too few revisions to compact");
                 let outcome = self.windows.send(&client, member, Request::Compact(at)).await;
-                anyhow::ensure!(matches!(outcome, Answered::Ok { .. }), "not answered");
+                anyhow::ensure!(matches!(outcome, Answered::Ok { .. }), "the compaction was not acknowledged");
                 Ok(Outcome { evidence: format!("compacted to revision {at}"), effect: 1 })
             }
             Kind::Defrag => {
                 client.defragment().await?;
-                Ok(Outcome { evidence: format!("member {member} answered"), effect: 1 })
+                Ok(Outcome { evidence: format!("defragmented member {member}"), effect: 1 })
             }
             _ => {
                 let bytes = client.snapshot().await?.len() as u64;
@@ -50,21 +50,22 @@ impl Fault<'_> {
     async fn move_leader(&mut self) -> anyhow::Result<Outcome> {
         let (leader, before) = self.cluster.leader().await.context("no leader")?;
         let others: Vec<u32> = (0..self.cluster.size()).filter(|member| *member != leader).collect();
-        anyhow::ensure!(!others.is_empty(), "nobody to hand over to");
+        anyhow::ensure!(!others.is_empty(), "no member to transfer leadership to");
         let target = *self.rng.pick(&others);
-        let standing = self.cluster.standing(target).await.context("the target does not answer")?;
+        let standing = self.cluster.standing(target).await.context("the transferee does not respond")?;
         self.windows.aim(self.number, &[leader, target]);
         if let Err(error) = self.cluster.client(leader, DEADLINE)?.move_leader(standing.member).await {
             // It may still happen, and would be a change without a reason then.
-            return Ok(Outcome { evidence: format!("asked, {error}"), effect: 0 });
+            return Ok(Outcome { evidence: format!("transfer requested: {error}"), effect: 0 });
         }
         for _ in 0..LOOKS_MAX {
             if let Some((leader, now)) = self.cluster.leader().await.filter(|(_, now)| now.term > before.term) {
-                let evidence = format!("member {leader} leads in term {} after {}", now.term, before.term);
+                let evidence =
+                    format!("member {leader} is the leader in term {} (previous term: {})", now.term, before.term);
                 return Ok(Outcome { evidence, effect: 1 });
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
-        Ok(Outcome { evidence: "asked, the leader stayed".into(), effect: 0 })
+        Ok(Outcome { evidence: "transfer requested, but the leader did not change".into(), effect: 0 })
     }
 }

@@ -46,7 +46,7 @@ impl Fault<'_> {
         for member in &members {
             self.cluster.start(*member)?;
         }
-        let evidence = format!("{:?}: {} processes killed, {} ms", self.step.whom, gone.len(), self.step.hold_ms);
+        let evidence = format!("{:?}: {} killed, down for {} ms", self.step.whom, gone.len(), self.step.hold_ms);
         Ok(Outcome { evidence, effect: gone.len() as u64 })
     }
 
@@ -68,7 +68,7 @@ impl Fault<'_> {
         for member in &members {
             let cut = self.cluster.power_cut(*member, keep, self.rng.bits()).inspect_err(|error| {
                 // Its disk is gone: it cannot be started on what it had.
-                self.windows.fail(format!("cutting the power of member {member}: {error}"));
+                self.windows.fail(format!("simulating a power cut on member {member}: {error}"));
             })?;
             sum.add(&Forgotten {
                 members: 1,
@@ -84,7 +84,7 @@ impl Fault<'_> {
             self.cluster.start(*member)?;
         }
         let evidence = format!(
-            "{:?}: {} members, {} of {} unsynced pages lost, {} torn",
+            "{:?}: {} powered off, {} of {} unsynced pages lost, {} torn",
             self.step.whom,
             members.len(),
             sum.pages_lost,
@@ -110,8 +110,10 @@ impl Fault<'_> {
             match (told, status) {
                 (Some(_), Some(status)) => ended.push(format!("{status} after {} ms", started.elapsed().as_millis())),
                 (Some(pid), None) => {
-                    let text =
-                        format!("process {pid} still runs {END_MAX:?} after SIGTERM: {}", self.cluster.tail(member));
+                    let text = format!(
+                        "process {pid} is still running {END_MAX:?} after SIGTERM: {}",
+                        self.cluster.tail(member)
+                    );
                     self.windows.broken("does not end", member, text);
                     self.cluster.kill(member)?;
                 }
@@ -139,7 +141,7 @@ impl Fault<'_> {
         for member in &members {
             self.cluster.signal(*member, Signal::CONT)?;
         }
-        let evidence = format!("{:?}: {stopped} processes stopped for {} ms", self.step.whom, held.as_millis());
+        let evidence = format!("{:?}: {stopped} paused for {} ms", self.step.whom, held.as_millis());
         Ok(Outcome { evidence, effect: stopped * (held.as_millis() as u64).max(1) })
     }
 
@@ -156,7 +158,7 @@ impl Fault<'_> {
         }
         let preloaded = members.iter().filter(|member| self.cluster.pid(**member).is_some_and(is_faked)).count();
         let held = before.elapsed().unwrap_or_default().as_millis();
-        let evidence = format!("{:?}: {preloaded} wall clocks {seconds:+} s off for {held} ms", self.step.whom);
+        let evidence = format!("{:?}: {preloaded} with a clock skew of {seconds:+} s for {held} ms", self.step.whom);
         Ok(Outcome { evidence, effect: preloaded as u64 })
     }
 
@@ -210,14 +212,14 @@ impl Fault<'_> {
             // What failed just now may still be on its way to end the process, also when the run is over.
             let limit = if may_end && after.faults_hit > before.faults_hit { FAILED_MAX } else { Duration::ZERO };
             let ended = end_within(self.cluster, *member, limit).await;
-            story.extend(ended.map(|status| format!("member {member} ended ({status})")));
+            story.extend(ended.map(|status| format!("member {member} exited ({status})")));
             self.cluster.may_end(*member, false);
             self.cluster.start(*member)?;
         }
         let what = match kind {
-            Kind::DiskFull => format!("{effect} times no room"),
-            Kind::SlowSync => format!("{effect} syncs slowed by {delay:?}"),
-            _ => format!("{effect} syncs failed"),
+            Kind::DiskFull => format!("{effect} ENOSPC errors"),
+            Kind::SlowSync => format!("{effect} fsyncs delayed by {delay:?}"),
+            _ => format!("{effect} fsyncs failed"),
         };
         Ok(Outcome { evidence: format!("{:?}: {what} {}", self.step.whom, story.join(", ")), effect })
     }

@@ -26,7 +26,10 @@ const TERMS_AHEAD: [u64; 3] = [1, 1000, u64::MAX / 2];
 impl Fault<'_> {
     /// Votes, entries and hand-overs of somebody whom nobody knows, in his own name and in a member's, to every member again and again.
     pub(super) async fn of_stranger(&mut self) -> anyhow::Result<Outcome> {
-        anyhow::ensure!(self.cluster.peer_url(0).starts_with("http://"), "members ask for certificates");
+        anyhow::ensure!(
+            self.cluster.peer_url(0).starts_with("http://"),
+            "this nemesis requires plaintext peer ports, but the cluster uses TLS"
+        );
         let until = Instant::now() + Duration::from_millis(self.step.hold_ms);
         let (mut sent, mut refused) = (0, 0);
         let all: Vec<u32> = (0..self.cluster.size()).collect();
@@ -47,7 +50,7 @@ impl Fault<'_> {
                     self.windows.broken(
                         "gives its data away",
                         *member,
-                        format!("to a stranger who says that he is {name:x}"),
+                        format!("sent its data to an unauthenticated peer that claimed to be member {name:x}"),
                     );
                 }
                 sent += answers.len() as u64;
@@ -57,7 +60,7 @@ impl Fault<'_> {
                 break;
             }
         }
-        Ok(Outcome { evidence: format!("{sent} messages of a stranger, {refused} refused"), effect: sent })
+        Ok(Outcome { evidence: format!("{sent} forged peer messages, {refused} rejected"), effect: sent })
     }
 
     async fn term(&self) -> u64 {
@@ -66,7 +69,7 @@ impl Fault<'_> {
 
     /// A member is dead, and something else listens on its port for peers.
     pub(super) async fn impostor(&mut self) -> anyhow::Result<Outcome> {
-        let member = self.whom().await.first().copied().context("nobody to stand in for")?;
+        let member = self.whom().await.first().copied().context("no member to impersonate")?;
         self.cluster.kill(member)?;
         let output = self.cluster.log(member).with_extension("impostor");
         let mut words = self.cluster.inside(member);
@@ -86,7 +89,7 @@ impl Fault<'_> {
         let refused = std::fs::read_to_string(&output)?.lines().count() as u64;
         std::fs::remove_file(&output)?;
         Ok(Outcome {
-            evidence: format!("in place of member {member}: {refused} requests answered with 403"),
+            evidence: format!("impersonated member {member} and rejected {refused} requests with 403"),
             effect: refused,
         })
     }

@@ -152,7 +152,7 @@ pub type Matrix = BTreeMap<String, BTreeMap<String, Cell>>;
 pub fn read(dirs: &[PathBuf]) -> anyhow::Result<Vec<Run>> {
     let mut runs = Vec::new();
     for dir in dirs {
-        anyhow::ensure!(dir.is_dir(), "{}: no directory", dir.display());
+        anyhow::ensure!(dir.is_dir(), "{}: not a directory", dir.display());
         find(dir, 0, &mut runs)?;
     }
     runs.sort_by(|a, b| a.dir.cmp(&b.dir));
@@ -188,7 +188,7 @@ impl Run {
         let unfinished = || Self {
             dir: dir.to_owned(),
             standing: Standing::Unfinished,
-            reason: "no verdict: interrupted, or not over yet".into(),
+            reason: "no verdict: the run was interrupted or is still in progress".into(),
             tally: Tally::default(),
         };
         Ok(began.then(unfinished))
@@ -196,7 +196,8 @@ impl Run {
 
     /// From the contents of a `verdict.json`: of a workload, or of power cuts and kills.
     fn of(dir: &Path, value: &Value) -> anyhow::Result<Self> {
-        let verdict: Verdict = serde_json::from_value(value["verdict"].clone()).context("no verdict")?;
+        let verdict: Verdict =
+            serde_json::from_value(value["verdict"].clone()).context("missing or invalid `verdict` field")?;
         let tally = match value.get("tally") {
             Some(tally) => serde_json::from_value(tally.clone())?,
             None => of_crashes(value),
@@ -207,7 +208,7 @@ impl Run {
         let reason = match verdict {
             Verdict::Valid => String::new(),
             _ if !failure.is_empty() => failure.to_owned(),
-            _ => told.unwrap_or_else(|| "too few writes were answered".into()),
+            _ => told.unwrap_or_else(|| "too few writes were acknowledged".into()),
         };
         let standing = match verdict {
             Verdict::Valid => Standing::Valid,
@@ -382,7 +383,7 @@ pub fn lines(sum: &Totals) -> Vec<(&'static str, String)> {
     let service = match sum.seconds_loaded {
         0 => String::from("no load"),
         all => format!(
-            "{:.2} % of {all} s; without service {} s, at most {:.1} s in one piece",
+            "{:.2}% of {all} s; unavailable for {} s, longest outage {:.1} s",
             100.0 * (all - sum.seconds_without_service.min(all)) as f64 / all as f64,
             sum.seconds_without_service,
             sum.gap_ms_max as f64 / 1000.0
@@ -396,28 +397,32 @@ pub fn lines(sum: &Totals) -> Vec<(&'static str, String)> {
                 sum.runs, sum.valid, sum.invalid, sum.unknown, sum.inconclusive, sum.unfinished
             ),
         ),
-        ("undecided", undecided(sum)),
+        ("unknown results", undecided(sum)),
         ("hours", format!("{:.2}", sum.hours)),
         (
             "operations",
             format!(
-                "{}, {} checked by revision; {} answered, {} refused, {} unknown",
+                "{}, {} checked by revision; {} ok, {} failed, {} indeterminate",
                 sum.operations, sum.checked, sum.answered, sum.refused, sum.unknown_outcomes
             ),
         ),
         (
             "watch events",
             format!(
-                "{} on {} streams; {} from all members' collectors, of {} changes",
+                "{} on {} streams; {} more collected from all members, covering {} revisions",
                 sum.watch_events, sum.streams, sum.collected_events, sum.changes
             ),
         ),
-        ("faults", format!("{} with an effect, {} without", sum.faults_with_effect, sum.faults_without_effect)),
-        ("by kind", sum.faults.iter().map(|(kind, count)| format!("{count} {kind}")).collect::<Vec<_>>().join(", ")),
+        ("faults", format!("{} effective, {} without effect", sum.faults_with_effect, sum.faults_without_effect)),
+        (
+            "faults by kind",
+            sum.faults.iter().map(|(kind, count)| format!("{count} {kind}")).collect::<Vec<_>>().join(", "),
+        ),
         (
             "power cuts",
             format!(
-                "{} that lost pages; {} members cut, {} of {} unsynced pages lost, {} torn, {} directory changes undone",
+                "{} lost unsynced data; {} member power-offs, {} of {} unsynced pages lost, {} torn, {} directory \
+                 changes rolled back",
                 sum.cuts_with_loss,
                 forgotten.members,
                 forgotten.pages_lost,
@@ -427,25 +432,24 @@ pub fn lines(sum: &Totals) -> Vec<(&'static str, String)> {
             ),
         ),
         ("leader changes", sum.leader_changes.to_string()),
-        ("service", service),
-        ("leader taken away", recovery(&sum.recovery)),
-        ("with other faults", recovery(&sum.recovery_overlapped)),
+        ("availability", service),
+        ("failover (1 fault)", recovery(&sum.recovery)),
+        ("failover (all)", recovery(&sum.recovery_overlapped)),
     ]
 }
 
 /// Runs with a checker that could not decide; apart from them, those where that does not count.
 fn undecided(sum: &Totals) -> String {
-    let excused = |(checker, runs): (&String, &u64)| {
-        format!("; {checker} in {runs}: undecided, does not count, for `revisions` is exact")
-    };
-    format!("{} runs{}", sum.unknown, sum.excused.iter().map(excused).collect::<String>())
+    let excused =
+        |(checker, runs): (&String, &u64)| format!("; {runs} of `{checker}` ignored, because `revisions` is exact");
+    format!("{}{}", sum.unknown, sum.excused.iter().map(excused).collect::<String>())
 }
 
 fn recovery(all: &BTreeMap<String, Quantiles>) -> String {
     let one = |(fault, q): (&String, &Quantiles)| {
         let seconds = |ms: u64| ms as f64 / 1000.0;
         format!(
-            "{fault} {} times: answered after {:.1} s (median), {:.1} s (99 %), {:.1} s (longest)",
+            "{fault} (n={}): p50 {:.1} s, p99 {:.1} s, max {:.1} s",
             q.count,
             seconds(q.p50),
             seconds(q.p99),
@@ -453,7 +457,7 @@ fn recovery(all: &BTreeMap<String, Quantiles>) -> String {
         )
     };
     match all.is_empty() {
-        true => "never".into(),
+        true => "none".into(),
         false => all.iter().map(one).collect::<Vec<_>>().join("; "),
     }
 }
@@ -461,11 +465,11 @@ fn recovery(all: &BTreeMap<String, Quantiles>) -> String {
 /// All of it for a terminal.
 pub fn text(runs: &[Run]) -> String {
     let mut text = String::new();
-    let mut line = |words: String| writeln!(text, "{words}").expect("a string takes everything");
+    let mut line = |words: String| writeln!(text, "{words}").expect("writing to a String cannot fail");
     lines(&totals(runs)).iter().for_each(|(name, value)| line(format!("{name:<18} {value}")));
     let matrix = matrix(runs);
     let kinds: std::collections::BTreeSet<&String> = matrix.values().flat_map(BTreeMap::keys).collect();
-    line(format!("\nfaults with an effect, by workload and kind (in brackets: runs)\n{:<11}{}", "", {
+    line(format!("\neffective faults by workload and kind (runs in parentheses)\n{:<11}{}", "", {
         kinds.iter().map(|kind| format!("{kind:>12}")).collect::<String>()
     }));
     for (workload, row) in &matrix {
@@ -476,12 +480,12 @@ pub fn text(runs: &[Run]) -> String {
         line(format!("{workload:<11}{}", kinds.iter().map(cell).collect::<String>()));
     }
     for (label, runs) in side_by_side(runs) {
-        line(format!("\n{label}, plans that all targets ran"));
+        line(format!("\n{label}, on the plans that all targets ran"));
         lines(&totals(runs)).iter().for_each(|(name, value)| line(format!("  {name:<18} {value}")));
     }
     let bad: Vec<&Run> = runs.iter().filter(|run| run.standing != Standing::Valid).collect();
     if !bad.is_empty() {
-        line("\nnot valid".into());
+        line("\nruns that are not valid".into());
     }
     for run in bad.iter().take(NAMED_MAX) {
         let standing = format!("{:?}", run.standing).to_lowercase();
@@ -547,7 +551,7 @@ mod tests {
         assert_eq!(verdict(&runs), Verdict::Invalid);
         assert_eq!(matrix(&runs)["register"]["kill"], Cell { runs: 7, faults: 21, invalid: 1 });
         let text = text(&runs);
-        for part in ["1 invalid", "unfinished", "bad", "register", "search in 7: undecided, does not count"] {
+        for part in ["1 invalid", "unfinished", "bad", "register", "7 of `search` ignored"] {
             assert!(text.contains(part), "no {part} in {text}");
         }
         assert_eq!(json(&runs)["totals"]["invalid"], 1);
@@ -565,7 +569,7 @@ mod tests {
         let compared = side_by_side(&runs);
         let mut others = runs.clone();
         others[1].tally.faults.insert("pause".into(), Count { with_effect: 1, without: 0, effect: 1 });
-        assert!(side_by_side(&others).values().all(Vec::is_empty), "other faults, another plan");
+        assert!(side_by_side(&others).values().all(Vec::is_empty), "runs with different faults are not comparable");
         let names = |label: &str| compared[label].iter().map(|run| run.name()).collect::<Vec<_>>();
         assert_eq!((names("kelson"), names("etcd 3.7.3")), (vec!["a".to_owned()], vec!["b".to_owned()]));
         assert!(side_by_side(&runs[..1]).is_empty());

@@ -3,10 +3,10 @@
 use crate::nemesis::schedule::{Kind, LaneOf};
 
 /// Behind a table of checkers and pictures.
-pub const FAULTS: &str = "<p>Coloured bands are the time in which something was broken, its name above them: \
-    <span style=\"background:#ffd8b5\">members and their disks</span>, <span style=\"background:#c8e1ff\">the network</span>, \
-    <span style=\"background:#d8dee4\">operators' requests</span>, <span style=\"background:#ffb3b8\">what the server broke by \
-    itself</span>. Seconds without an answer have no latency.</p>";
+pub const FAULTS: &str = "<p>Coloured bands show when each fault was active: <span style=\"background:#ffd8b5\">process and disk \
+     faults</span>, <span style=\"background:#c8e1ff\">network faults</span>, <span \
+     style=\"background:#d8dee4\">admin and hostile requests</span>, <span style=\"background:#ffb3b8\">unexpected \
+     failures</span>. No latency is plotted for seconds without a successful operation.</p>";
 
 /// The colour of a fault's band, by its name.
 pub fn color(fault: &str) -> &'static str {
@@ -21,36 +21,41 @@ pub fn color(fault: &str) -> &'static str {
 /// What a checker holds a run to, in a sentence.
 pub fn meaning(checker: &str) -> &'static str {
     match checker {
-        "order" => "All members show the same changes in the same order, and none leaves out a revision.",
+        "order" => "All members report the same changes in the same order, with no revision missing.",
         "revisions" => {
-            "Every answer is what the state at its revision gives; a change happened once, a refused one never, in an order \
-             that agrees with the clock."
+            "Every response matches the state at its revision. Acknowledged writes apply exactly once, failed \
+             writes never apply, and revision order respects real-time order."
         }
-        "members" => "A term has one leader; terms and revisions never go back; equal revisions have equal hashes.",
-        "calm" => "The term changed only near a fault that may cost a leader, or where this machine was too busy.",
+        "members" => {
+            "Each term has at most one leader, terms and revisions are monotonic, and equal revisions have equal \
+             hashes."
+        }
+        "calm" => "Elections happen only near a fault that can depose the leader, or while the host is overloaded.",
         "served" => {
-            "While some clients were hostile, the others waited no more than some times as long as in quiet time."
+            "Under hostile clients, the latency of other clients stays within a fixed multiple of the baseline."
         }
         "liveness" => {
-            "Each fault had an effect, and no silence stayed behind it; no member ended by itself or panicked; once all was \
-             mended, every member answered and took writes, and all agreed in time."
+            "Every fault took effect and left no lasting outage. No member exited unexpectedly or panicked. After \
+             healing, all members served reads and writes and converged in time."
         }
-        "search" => {
-            "Each register is read and written at one moment, in some order; a second opinion without revisions."
-        }
-        "append" => "Transactions on lists have an order that explains what each of them read.",
-        "wr" => "Transactions of reads and blind writes have an order that explains what each of them read.",
+        "search" => "Each register is linearizable. This search ignores revisions, so it is an independent check.",
+        "append" => "List-append transactions have a serial order that explains every read.",
+        "wr" => "Read-write register transactions have a serial order that explains every read.",
         "watch" => {
-            "Streams show each event they were asked for once, in order, in whole revisions, and no other, and go on to the end."
+            "Watches deliver exactly the matching events, once, in order and in complete revisions, and do not stall."
         }
-        "reflector" => "A cache made of a list and a watch equals the store whenever the stream reports progress.",
-        "lease" => "No lease ends before its time or long after it; its keys go with it, in one revision.",
-        "lock" => "A lock has one holder at a time.",
-        "fenced-set" => "What was added under a lock is there, and nothing from a holder that had lost it.",
-        "set-full" => "An element that was added is in every later read, once; none comes from nowhere.",
-        "bank" => "The sum of all accounts is the same at every revision.",
-        "counter" => "Each increment counts once.",
-        "permissions" => "Guests do what they may, and nothing else, from the answer to a change on, at every member.",
+        "reflector" => "A list-and-watch cache matches the store at every progress notification.",
+        "lease" => "No lease expires early or long after its TTL, and its keys are deleted in one revision.",
+        "lock" => "A lock has at most one holder at a time.",
+        "fenced-set" => {
+            "Every element added under the lock is present, and none comes from a holder that had lost the lock."
+        }
+        "set-full" => "Every added element appears exactly once in all later reads, and no unexpected element appears.",
+        "bank" => "The total balance is the same at every revision.",
+        "counter" => "Each increment applies exactly once.",
+        "permissions" => {
+            "Once a permission change is acknowledged, every member allows exactly the permitted requests."
+        }
         _ => "",
     }
 }

@@ -17,7 +17,7 @@ pub fn render(runs: &[Run]) -> String {
     let (class, word) = match campaign::verdict(runs) {
         super::Verdict::Valid => ("valid", "valid"),
         super::Verdict::Invalid => ("invalid", "INVALID"),
-        super::Verdict::Inconclusive => ("inconclusive", "nothing wrong, but not all of it proves something"),
+        super::Verdict::Inconclusive => ("inconclusive", "inconclusive (no anomalies found)"),
     };
     let title = format!("{} runs: {word}", sum.runs);
     let mut page = format!(
@@ -29,11 +29,20 @@ pub fn render(runs: &[Run]) -> String {
     page.push_str(&targets(runs));
     page.push_str(&grid(&campaign::matrix(runs)));
     page.push_str(&compared(runs));
-    write!(page, "<h2>Service while things were broken, run by run</h2>{}<p>A bar is the share of seconds with an answer: green where the \
-                 run is valid, red where it is not, brown where it proves nothing.</p>", service(runs)).expect("a string");
-    write!(page, "<h2>Time without an answer after a leader was taken away</h2>{}<p>A dot is one time; it is filled where nothing else was \
-                 broken meanwhile.</p>", recoveries(runs))
-        .expect("a string");
+    write!(
+        page,
+        "<h2>Availability under faults, by run</h2>{}<p>Each bar is the fraction of seconds with a successful \
+         operation. Green: valid. Red: invalid. Brown: inconclusive.</p>",
+        service(runs)
+    )
+    .expect("a string");
+    write!(
+        page,
+        "<h2>Failover time after the loss of a leader</h2>{}<p>Each dot is one failover. It is filled if no other \
+         fault was active.</p>",
+        recoveries(runs)
+    )
+    .expect("a string");
     page.push_str(&all(runs));
     page.push_str("</body></html>\n");
     page
@@ -80,7 +89,8 @@ fn grid(matrix: &Matrix) -> String {
         rows.push_str("</tr>");
     }
     format!(
-        "<h2>Faults with an effect, by workload and kind (in brackets: runs)</h2><div class=\"scroll\"><table>{}{rows}</table></div>",
+        "<h2>Effective faults by workload and kind (runs in parentheses)</h2><div \
+         class=\"scroll\"><table>{}{rows}</table></div>",
         head(&names)
     )
 }
@@ -100,7 +110,7 @@ fn compared(runs: &[Run]) -> String {
         cells.extend(columns.iter().map(|column| escape(&column[number].1)));
         row(&mut rows, &cells.iter().map(String::as_str).collect::<Vec<_>>());
     }
-    format!("<h2>Side by side, under the plans that all targets ran</h2><table>{}{rows}</table>", head(&names))
+    format!("<h2>Comparison on the plans that all targets ran</h2><table>{}{rows}</table>", head(&names))
 }
 
 /// A bar for each run: the share of seconds with an answer; its colour is the verdict's.
@@ -126,8 +136,8 @@ fn service(runs: &[Run]) -> String {
         let high = (HEIGHT - 20.0) * share;
         write!(
             inside,
-            "<rect x=\"{:.1}\" y=\"{:.1}\" width=\"{:.1}\" height=\"{high:.1}\" fill=\"{}\"><title>{}: {silent} s of {} s without \
-             an answer</title></rect>",
+            "<rect x=\"{:.1}\" y=\"{:.1}\" width=\"{:.1}\" height=\"{high:.1}\" fill=\"{}\"><title>{}: \
+             unavailable for {silent} s of {} s</title></rect>",
             LEFT + wide * number as f64,
             HEIGHT - 10.0 - high,
             (wide - 1.0).max(0.5),
@@ -214,7 +224,7 @@ fn all(runs: &[Run]) -> String {
     }
     format!(
         "<h2>All runs</h2><div class=\"scroll\"><table>{}{rows}</table></div>",
-        head(&["run", "target", "verdict", "operations", "watch events", "faults", "pages lost", "without service"])
+        head(&["run", "target", "verdict", "operations", "watch events", "faults", "pages lost", "unavailable"])
     )
 }
 

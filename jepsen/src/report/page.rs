@@ -42,8 +42,8 @@ pub fn render(history: &History, verdict: Verdict, findings: &[Finding]) -> Stri
     ));
     let count = |of: fn(&Op) -> bool| history.ops.iter().filter(|op| of(op)).count();
     add(format!(
-        "<p>{} operations ({} answered, {} refused, {} without an outcome) of {} clients on {} members in {} s; {} revisions, \
-         {} watch streams, {} faults. Target: {}</p><h2>To run it again</h2><pre>{}</pre>",
+        "<p>{} operations ({} ok, {} failed, {} indeterminate) from {} clients on a {}-member cluster in {} s; {} \
+         revisions, {} watch streams, {} faults. Target: {}</p><h2>Command to reproduce</h2><pre>{}</pre>",
         history.ops.len(),
         count(|op| op.reply().is_some()),
         count(Op::is_refused),
@@ -66,7 +66,7 @@ pub fn render(history: &History, verdict: Verdict, findings: &[Finding]) -> Stri
     }
     add(anomalies(findings));
     let legend = if history.faults.is_empty() { "" } else { legend::FAULTS };
-    add(format!("<h2>Answers per second</h2>{legend}{}", rate(history)));
+    add(format!("<h2>Throughput</h2>{legend}{}", rate(history)));
     add(format!("<h2>Latency: median and 99th percentile</h2>{}", latency(history)));
     add(format!("<h2>Leaders and terms</h2>{}", lanes(history)));
     add(faults(history));
@@ -78,7 +78,7 @@ fn checked(findings: &[Finding]) -> String {
     let mut rows = String::new();
     for finding in findings {
         let word = match finding.judgement {
-            Judgement::Valid if !finding.undecided.is_empty() => "undecided, does not count",
+            Judgement::Valid if !finding.undecided.is_empty() => "unknown (ignored)",
             Judgement::Valid => "valid",
             Judgement::Invalid => "INVALID",
             Judgement::Unknown => "unknown",
@@ -97,8 +97,8 @@ fn checked(findings: &[Finding]) -> String {
         );
     }
     format!(
-        "<h2>What was checked</h2><table>{}{rows}</table>",
-        head(&["checker", "verdict", "checked", "anomalies", "undecided", "what it holds the run to"])
+        "<h2>Checkers</h2><table>{}{rows}</table>",
+        head(&["checker", "verdict", "checked", "anomalies", "reason if unknown", "property"])
     )
 }
 
@@ -119,12 +119,12 @@ fn first_anomaly(history: &History, anomaly: &Anomaly) -> String {
     }
     let table = match rows.is_empty() {
         true => String::new(),
-        false => format!("<table>{}{rows}</table>", head(&["operation", "client", "time", "request", "answer"])),
+        false => format!("<table>{}{rows}</table>", head(&["operation", "client", "time", "request", "response"])),
     };
     let piece = match anomaly.piece.len() {
         0 => String::new(),
         count => format!(
-            "<p>Of {} operations these {count} are enough: without any one of them the checker no longer finds it.</p>",
+            "<p>Minimal counterexample: {count} of {} operations. Removing any one of them hides the anomaly.</p>",
             history.ops.len()
         ),
     };
@@ -143,10 +143,11 @@ fn watched(history: &History, anomaly: &Anomaly) -> String {
     for stream in &anomaly.watched {
         let id = stream.id.to_string();
         let asked = serde_json::to_string(&stream.watch).unwrap_or_default();
-        let list = stream.listing.as_ref().map(|list| format!(", behind a list at {}", list.rev)).unwrap_or_default();
+        let list =
+            stream.listing.as_ref().map(|list| format!(", after a list at revision {}", list.rev)).unwrap_or_default();
         let opened = format!("{:.6} s", seconds(stream.opened));
         let node = stream.node.to_string();
-        row(&mut rows, &[&id, &node, &opened, &format!("asked for {}{list}", escape(&short(&asked)))]);
+        row(&mut rows, &[&id, &node, &opened, &format!("watch request {}{list}", escape(&short(&asked)))]);
         for message in &stream.messages {
             let said = serde_json::to_string(message).unwrap_or_default();
             row(&mut rows, &[&id, &node, &format!("{:.6} s", seconds(message.t)), &escape(&short(&said))]);
@@ -157,8 +158,8 @@ fn watched(history: &History, anomaly: &Anomaly) -> String {
     }
     let messages = |streams: &[Stream]| streams.iter().map(|stream| stream.messages.len()).sum::<usize>();
     format!(
-        "<p>Of {} messages on {} streams these {} are enough: without any one of them, or an event in it, the checker no \
-         longer finds the same.</p><table>{}{rows}</table>",
+        "<p>Minimal counterexample: {} messages on {} streams were reduced to {}. Removing any remaining message \
+         or event hides the anomaly.</p><table>{}{rows}</table>",
         messages(&history.streams),
         history.streams.len(),
         messages(&anomaly.watched),
@@ -179,8 +180,8 @@ fn anomalies(findings: &[Finding]) -> String {
     match rows.is_empty() {
         true => String::new(),
         false => format!(
-            "<h2>All anomalies: lost, stale and others</h2><table>{}{rows}</table>",
-            head(&["checker", "kind", "what", "where"])
+            "<h2>All anomalies</h2><table>{}{rows}</table>",
+            head(&["checker", "kind", "description", "involves"])
         ),
     }
 }
@@ -212,7 +213,7 @@ pub(super) fn head(names: &[&str]) -> String {
 /// A row of cells that are HTML already.
 pub(super) fn row(rows: &mut String, cells: &[&str]) {
     let cells: String = cells.iter().map(|cell| format!("<td>{cell}</td>")).collect();
-    write!(rows, "<tr>{cells}</tr>").expect("a string takes everything");
+    write!(rows, "<tr>{cells}</tr>").expect("writing to a String cannot fail");
 }
 
 fn short(text: &str) -> String {
@@ -245,7 +246,9 @@ mod tests {
         let (mut history, _) = simulate(Options { bug: Some(Bug::StaleRead), ..Options::new(Kind::Append, 1, 600) });
         history.faults.push(Fault { name: "pause <1>".into(), start: 1, end: u64::MAX, ..Fault::default() });
         let page = render(&history, Verdict::Invalid, &explained(&history));
-        for part in ["INVALID", "First anomaly", "<svg", "Cycle G", "pause &lt;1&gt;", "are enough", "<mark>"] {
+        for part in
+            ["INVALID", "First anomaly", "<svg", "Cycle G", "pause &lt;1&gt;", "Minimal counterexample", "<mark>"]
+        {
             assert!(page.contains(part), "no {part}");
         }
         for part in ["<script", "src=", "href=", "@import"] {
@@ -260,7 +263,7 @@ mod tests {
             history.streams.iter_mut().flat_map(|stream| &mut stream.messages).flat_map(|one| &mut one.events);
         events.next().unwrap().kv.value.push('<');
         let page = render(&history, Verdict::Invalid, &explained(&history));
-        assert!(page.contains("these 2 are enough") && page.contains("&lt;"), "{page}");
+        assert!(page.contains("reduced to 2.") && page.contains("&lt;"), "{page}");
     }
 
     fn explained(history: &History) -> Vec<Finding> {

@@ -67,7 +67,7 @@ fn marks(history: &History, end: u64, top: f64) -> (String, f64) {
                  <text x=\"{:.1}\" y=\"{}\">{}</text>",
                 (to - from).max(2.0),
                 MARK_HEIGHT - 2.0,
-                escape(&format!("{} of {:?}: {}", fault.name, fault.nodes, fault.evidence)),
+                escape(&format!("{} on members {:?}: {}", fault.name, fault.nodes, fault.evidence)),
                 from + 2.0,
                 y + 10.0,
                 if fits { escape(&fault.name) } else { String::new() }
@@ -211,9 +211,9 @@ pub fn rate(history: &History) -> String {
         let count = |ops: &Vec<&Op>| Some(ops.iter().filter(|op| of(op)).count() as f64);
         Curve { name, color, values: buckets.iter().map(count).collect() }
     };
-    let answered = curve("answered", "#1a7f37", |op| op.reply().is_some());
-    let refused = curve("refused", "#9a6700", Op::is_refused);
-    let unknown = curve("unknown", "#c0262d", Op::is_unknown);
+    let answered = curve("ok", "#1a7f37", |op| op.reply().is_some());
+    let refused = curve("failed", "#9a6700", Op::is_refused);
+    let unknown = curve("indeterminate", "#c0262d", Op::is_unknown);
     curves(history, "/s", Axis::Linear, &[answered, refused, unknown])
 }
 
@@ -229,7 +229,7 @@ pub fn latency(history: &History) -> String {
         };
         Curve { name, color, values: buckets.iter().map(one).collect() }
     };
-    curves(history, "ms", Axis::Logarithmic, &[curve("median", "#0969da", 0.5), curve("99 %", "#8250df", 0.99)])
+    curves(history, "ms", Axis::Logarithmic, &[curve("median", "#0969da", 0.5), curve("p99", "#8250df", 0.99)])
 }
 
 /// A lane for each member: its term over time, and who led.
@@ -271,7 +271,10 @@ pub fn lanes(history: &History) -> String {
         }
     }
     inside.push_str(&times(end, top + height + 14.0));
-    format!("{}<p>Green: it says that it leads. Grey: it does not.</p>", svg(top + height + 20.0, &inside))
+    format!(
+        "{}<p>Green: the member reports itself as the leader. Grey: any other role.</p>",
+        svg(top + height + 20.0, &inside)
+    )
 }
 
 /// What every client did round the operations of an anomaly.
@@ -316,8 +319,11 @@ pub fn timeline(history: &History, involved: &BTreeSet<u64>) -> String {
         }
     }
     let height = 20.0 * processes.len() as f64 + 26.0;
-    let label =
-        format!("{:.4} s to {:.4} s; red: involved, yellow: no outcome, grey: refused", seconds(from), seconds(to));
+    let label = format!(
+        "{:.4} s to {:.4} s; red: part of the anomaly, yellow: indeterminate, grey: failed",
+        seconds(from),
+        seconds(to)
+    );
     write!(inside, "<text x=\"{LEFT}\" y=\"{}\">{label}</text>", height - 6.0).expect("a string");
     svg(height, &inside)
 }

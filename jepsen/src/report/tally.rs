@@ -182,7 +182,7 @@ impl std::fmt::Display for Tally {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             to,
-            "{} operations ({} answered, {} unknown), {} changes, {} watch events on {} streams, {} faults",
+            "{} operations ({} ok, {} indeterminate), {} revisions, {} watch events on {} streams, {} faults",
             self.operations,
             self.answered,
             self.unknown,
@@ -193,9 +193,13 @@ impl std::fmt::Display for Tally {
         )?;
         if self.forgotten.members > 0 {
             let lost = &self.forgotten;
-            write!(to, ", {} members cut, {} of {} pages lost", lost.members, lost.pages_lost, lost.pages_unsynced)?;
+            write!(
+                to,
+                ", {} member power-offs, {} of {} unsynced pages lost",
+                lost.members, lost.pages_lost, lost.pages_unsynced
+            )?;
         }
-        write!(to, ", {} s of {} without service", self.seconds_without_service, self.seconds_loaded)
+        write!(to, ", unavailable for {} of {} s", self.seconds_without_service, self.seconds_loaded)
     }
 }
 
@@ -325,7 +329,7 @@ mod tests {
         let tally = Tally::of(&history, &judge(&history));
         assert_eq!(tally.answered + tally.refused + tally.unknown, tally.operations);
         assert!(tally.watch_events > 0 && tally.checked["watch"] >= tally.watch_events);
-        assert_eq!(tally.faults.len(), 1, "what broke by itself is no fault of ours");
+        assert_eq!(tally.faults.len(), 1, "server failures do not count as injected faults");
         assert_eq!(tally.faults["power-cut"], Count { with_effect: 1, without: 1, effect: 2 });
         assert_eq!((tally.cuts_with_loss, tally.forgotten.pages_lost), (2, 6));
         let text = serde_json::to_string(&tally).unwrap();

@@ -23,10 +23,10 @@ pub async fn run(template: &Template, mut load: load::Options) -> anyhow::Result
     let mut server = template.start(&data.path().join("data"), &log)?;
     if let Err(error) = server.ready(START_MAX).await {
         let words = server.log_tail();
-        let text = format!("the server does not start: {error}: {words}");
+        let text = format!("the server failed to start: {error}: {words}");
         // On an idle machine it might have answered in time.
         let is_busy = matches!(error, NotReady::Silent(..)) && !pulse.end().is_empty();
-        anyhow::ensure!(!is_busy, "this machine was too busy: {text}");
+        anyhow::ensure!(!is_busy, "the host was overloaded: {text}");
         return Err(ServerFailed::by_log(text, &words));
     }
     drop(pulse);
@@ -38,7 +38,7 @@ pub async fn run(template: &Template, mut load: load::Options) -> anyhow::Result
     let mut history = match (recorded, ended) {
         (Err(_), Some(status)) => {
             let words = server.log_tail();
-            return Err(ServerFailed::by_log(format!("the server ended by itself ({status}): {words}"), &words));
+            return Err(ServerFailed::by_log(format!("the server exited unexpectedly ({status}): {words}"), &words));
         }
         (recorded, _) => recorded?,
     };

@@ -109,7 +109,9 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let cluster = Arc::new(Cluster::new(options)?);
     cluster.start_all(START_MAX).await?;
     if is_poor {
-        siege::fill(cluster.client_socket(0)?, 0).await.context("filling the store for attacks")?;
+        siege::fill(cluster.client_socket(0)?, 0)
+            .await
+            .context("populating the store for the hostile-client nemeses")?;
     }
     load.credentials = cluster.credentials().cloned();
     load.endpoints = (0..members).map(|member| cluster.url(member)).collect();
@@ -126,7 +128,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let ended = cluster.ended();
     if let (Err(_), Some((member, status, log)), false) = (&recorded, ended.first(), is_on_chaosfs) {
         // That is why, and on a real disk it is no doing of ours.
-        return Err(ServerFailed::by_log(format!("member {member} ended by itself ({status}): {log}"), log));
+        return Err(ServerFailed::by_log(format!("member {member} exited unexpectedly ({status}): {log}"), log));
     }
     let mut history = recorded?;
     for (member, status, log) in ended {

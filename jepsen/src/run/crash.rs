@@ -68,7 +68,7 @@ pub struct Options {
 /// Where the server's data lies.
 enum Medium {
     /// The mount, and below it the directory that goes after it.
-    Power(ChaosFs, #[expect(dead_code, reason = "it is there to be dropped")] tempfile::TempDir),
+    Power(ChaosFs, #[expect(dead_code, reason = "held only to be dropped")] tempfile::TempDir),
     Real(tempfile::TempDir),
 }
 
@@ -149,7 +149,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let dir = RunDir::begin(options.out.as_deref(), name, options.plan.seed)?;
     dir.write_json("plan.json", &(&options.template, &options.plan))?;
     println!(
-        "{name} of {} with seed {}: {}",
+        "{name} test of {} with seed {}; output in {}",
         options.template.binary.display(),
         options.plan.seed,
         dir.path().display()
@@ -213,7 +213,7 @@ impl Run {
             let died;
             (epoch, died) = self.load(&mut server, medium.power(), cut).await?;
             if let Some(status) = died {
-                let text = format!("it ended by itself under load ({status}): {}", server.log_tail());
+                let text = format!("the server exited unexpectedly under load ({status}): {}", server.log_tail());
                 self.violations.push(Violation::new(Kind::Died, text));
                 self.keep_history(number + 1, &epoch)?;
                 self.keep_evidence(&medium)?;
@@ -227,9 +227,9 @@ impl Run {
     fn not_ready(&mut self, medium: &Medium, server: &Server, error: &NotReady) -> anyhow::Result<()> {
         let log = server.log_tail();
         if log.to_lowercase().contains("address already in use") {
-            anyhow::bail!("somebody else took port {}", self.options.template.port);
+            anyhow::bail!("port {} is in use by another process", self.options.template.port);
         }
-        self.violations.push(Violation::new(Kind::Unbootable, format!("{error}; its log ends with: {log}")));
+        self.violations.push(Violation::new(Kind::Unbootable, format!("{error}; server log: {log}")));
         self.keep_evidence(medium)
     }
 
@@ -259,7 +259,7 @@ impl Run {
                 // A server that starts and then cannot be read has lost what it held.
                 let kind = if server.ended()?.is_some() { Kind::Died } else { Kind::StateDiffers };
                 let text =
-                    format!("reading everything after the restart: {error}; its log ends with: {}", server.log_tail());
+                    format!("cannot read the state after the restart: {error}; server log: {}", server.log_tail());
                 self.violations.push(Violation::new(kind, text));
             }
         }
@@ -406,10 +406,10 @@ impl Run {
 /// those of the first start alone are worth something.
 fn proves_nothing(pages_lost: Option<u64>, crashes_under_load: u64, writes_answered: u64) -> Option<String> {
     match (pages_lost, crashes_under_load) {
-        (Some(0), _) => Some("no power cut lost a page".into()),
-        (None, 0) => Some("nothing was killed under load".into()),
+        (Some(0), _) => Some("no power cut discarded an unsynced page".into()),
+        (None, 0) => Some("the server was never killed under load".into()),
         (_, crashes) if writes_answered < WRITES_PER_CRASH_MIN * crashes => {
-            Some(format!("only {writes_answered} writes were answered"))
+            Some(format!("too few writes were acknowledged ({writes_answered})"))
         }
         _ => None,
     }
@@ -480,12 +480,14 @@ fn progress(report: &CutReport, planned: usize, ledger: &Ledger, violations: usi
     let totals = ledger.totals();
     let disk = report.keep.map_or(String::new(), |keep| {
         format!(
-            " keep {keep:<3} hold {:>2} ms, pages dirty {} lost {} torn {}, entries lost {},",
+            " page survival {keep:<3}, fsync stall {:>2} ms, pages dirty {} lost {} torn {}, directory changes \
+             lost {},",
             report.hold_ms, report.pages_dirty, report.pages_lost, report.pages_torn, report.entries_lost
         )
     });
     format!(
-        "{:>4}/{planned}: load {:>4} ms,{disk} acked {} ({} so far), unknown {}, head {}, start {} ms, check {} ms, lost {}{}",
+        "{:>4}/{planned}: load {:>4} ms,{disk} acked {} ({} total), indeterminate {}, revision {}, startup {} ms, \
+         check {} ms, lost writes {}{}",
         report.number,
         report.load_ms,
         report.acknowledged,
@@ -501,8 +503,8 @@ fn progress(report: &CutReport, planned: usize, ledger: &Ledger, violations: usi
 
 fn print_summary(summary: &Summary, dir: &RunDir) {
     println!(
-        "{:?}: {} crashes ({} power cuts), {} of {} unsynced pages lost, {} writes answered, {} unknown ({} happened), \
-         {} changes checked, {} hashes compared, {} lost, {} s{}",
+        "{:?}: {} crashes ({} power cuts), {} of {} unsynced pages lost, {} writes acknowledged, {} indeterminate \
+         ({} applied), {} events checked, {} hashes compared, {} writes lost, {} s{}",
         summary.verdict,
         summary.crashes,
         summary.power_cuts,
@@ -543,6 +545,6 @@ mod tests {
         let proves = |pages_lost, crashes, writes| proves_nothing(pages_lost, crashes, writes).is_none();
         assert!(!proves(None, 0, 0) && !proves(None, 2, 9) && proves(None, 2, 10));
         assert!(!proves(Some(0), 0, 0) && !proves(Some(0), 2, 10) && proves(Some(1), 2, 10));
-        assert!(proves(Some(7), 0, 0), "of the first start alone");
+        assert!(proves(Some(7), 0, 0), "pages lost during bootstrap count");
     }
 }

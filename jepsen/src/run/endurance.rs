@@ -91,12 +91,12 @@ impl Options {
 
 /// Runs until the time is used; the worst verdict of all that the directory has then.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
-    anyhow::ensure!(!options.members.is_empty(), "no size of clusters");
+    anyhow::ensure!(!options.members.is_empty(), "--members requires at least one cluster size");
     let dir = RunDir::create(options.out.as_deref(), "endurance", options.seed)?;
     let mut runs = campaign::read(&[dir.path().to_owned()])?;
     let mut number = next_number(dir.path())?;
     if !runs.is_empty() {
-        println!("goes on behind {} runs in {}", runs.len(), dir.path().display());
+        println!("resuming the campaign (stored runs: {}) in {}", runs.len(), dir.path().display());
     }
     let (started, mut failures) = (Instant::now(), 0);
     while started.elapsed() < options.time {
@@ -113,7 +113,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         runs.push(run);
         println!("{}", progress(&name, standing, &runs, started.elapsed(), options.time));
         store(&dir, &runs)?;
-        anyhow::ensure!(failures < FAILURES_MAX, "{failures} runs in a row failed by themselves; see {}", name);
+        anyhow::ensure!(failures < FAILURES_MAX, "the harness failed in {failures} consecutive runs; see {}", name);
         number += 1;
     }
     conclude(&dir)
@@ -145,8 +145,8 @@ fn compact(dir: &Path) -> anyhow::Result<()> {
 fn progress(name: &str, standing: Standing, runs: &[Run], elapsed: Duration, of: Duration) -> String {
     let sum = campaign::totals(runs);
     format!(
-        "== {} of {} min: {name} is {}; {} runs ({} valid, {} invalid, {} unknown, {} inconclusive), {} operations, {} watch \
-         events, {} faults, {} cuts lost {} pages",
+        "== {} of {} min: {name} is {}; {} runs ({} valid, {} invalid, {} unknown, {} inconclusive), {} \
+         operations, {} watch events, {} faults, {} power cuts discarded {} pages",
         elapsed.as_secs() / 60,
         of.as_secs() / 60,
         format!("{standing:?}").to_lowercase(),

@@ -188,38 +188,44 @@ impl Situation {
 
     fn expected(self) -> &'static str {
         match self {
-            Self::FullDisk => "writes are refused or the process ends; after more space and a restart all is there",
-            Self::OneFailedSync | Self::AllSyncsFail => {
-                "the process ends, nothing is answered after the failure; after a power cut all answered is there"
+            Self::FullDisk => {
+                "the server rejects writes or exits; no acknowledged write is lost after freeing space and restarting"
             }
-            Self::OneFailedWrite => "the process ends or refuses; after a power cut all answered is there",
-            Self::SlowSync => "writes are slow, none is answered before its sync, all is there after a power cut",
-            Self::ReadOnly => "the process ends with an error and never answers",
-            Self::TornTail => "it starts; all but the torn write is there, whole",
-            Self::TruncatedSegment => "it refuses to start and names the file",
-            Self::FlippedBit => "it refuses to start and names the file and the offset",
-            Self::BitRot => "it refuses to start, or shows everything as it was answered",
-            Self::SecondProcess => "the second never answers, the first goes on",
-            Self::AddedAtOnce => "each has an id of its own, which nobody had before",
-            Self::StoppedAlone => "it ends within seconds",
-            Self::RoomAgain => "without a restart it takes writes again, and its health has nothing to say",
-            Self::HungDisk => "every write is answered in the end, and all know the same leader throughout",
-            Self::Crowded => "it goes on, answers every write of who was there before, and logs little of it",
-            Self::Silent => "each is closed",
-            Self::SnapshotHogs => "they cost a few copies at most, and others are served",
-            Self::RestoreKilled => "what is left does not start, or has everything",
-            Self::SleptOnLeases => "each lease lasts for as long as the answer says",
-            Self::EndlessLease => "it is refused or shortened, and writes go on, after a restart too",
-            Self::LastTerm => "writes go on, after a restart too, and terms are left",
-            Self::RottenSnapshot => "it starts with everything, for it has other copies",
-            Self::RottenForLearner => "the learner gets a whole one, and no other",
-            Self::FirstStartKilled => "the next one finds nothing damaged",
-            Self::ColdLog => "no client waits for that disk",
-            Self::WaitsInWords => "its log says who is missing, and not the password",
-            Self::OddRequests => "those are done that gRPC's library for Go would let through",
-            Self::EmptyHash => "HashKV is that of etcd 3.7.3",
-            Self::Leftovers => "it removes them, and has everything",
-            Self::OtherToken => "the log names the flag",
+            Self::OneFailedSync | Self::AllSyncsFail => {
+                "the server exits and acknowledges nothing after the failure; acknowledged writes survive a power cut"
+            }
+            Self::OneFailedWrite => "the server exits or rejects the write; acknowledged writes survive a power cut",
+            Self::SlowSync => {
+                "no write is acknowledged before its fsync completes; acknowledged writes survive a power cut"
+            }
+            Self::ReadOnly => "the server exits with an error and never serves requests",
+            Self::TornTail => "the server starts, and all writes except the torn one are intact",
+            Self::TruncatedSegment => "the server refuses to start and names the file",
+            Self::FlippedBit => "the server refuses to start and names the file and the offset",
+            Self::BitRot => "the server either refuses to start or serves all acknowledged writes intact",
+            Self::SecondProcess => "the second process never serves requests, and the first is unaffected",
+            Self::AddedAtOnce => "every member gets a unique ID that was never used before",
+            Self::StoppedAlone => "the server exits within seconds",
+            Self::RoomAgain => "the server accepts writes and reports healthy again without a restart",
+            Self::HungDisk => "every write is eventually acknowledged, and the leader is stable throughout",
+            Self::Crowded => {
+                "the server stays up, acknowledges every write from existing clients, and does not flood its log"
+            }
+            Self::Silent => "the server closes every idle connection",
+            Self::SnapshotHogs => "unread snapshots hold at most a few temporary files, and other clients are served",
+            Self::RestoreKilled => "the restored directory either fails to start or is complete",
+            Self::SleptOnLeases => "every lease lasts for the TTL in its keep-alive response",
+            Self::EndlessLease => "the TTL is rejected or capped, and writes succeed before and after a restart",
+            Self::LastTerm => "writes succeed before and after a restart, and the term stays far from overflow",
+            Self::RottenSnapshot => "the server recovers all data from its other copies",
+            Self::RottenForLearner => "the learner receives only an intact snapshot",
+            Self::FirstStartKilled => "the next start finds no corrupt files",
+            Self::ColdLog => "slow WAL reads do not block clients",
+            Self::WaitsInWords => "the log names the missing members and does not contain the password",
+            Self::OddRequests => "the server applies exactly the requests that grpc-go would accept",
+            Self::EmptyHash => "HashKV matches etcd 3.7.3",
+            Self::Leftovers => "the server deletes the temporary files and loses no data",
+            Self::OtherToken => "the log names --initial-cluster-token",
         }
     }
 
@@ -273,7 +279,7 @@ struct Row {
 /// Tries these situations one after the other. Invalid if one is, else inconclusive if one is.
 pub async fn run(template: Template, situations: &[Situation], out: Option<PathBuf>) -> anyhow::Result<Verdict> {
     let dir = RunDir::create(out.as_deref(), "faults", 0)?;
-    println!("disk situations for {}: {}", template.binary.display(), dir.path().display());
+    println!("fault scenarios for {}; output in {}", template.binary.display(), dir.path().display());
     let mut rows = Vec::new();
     for situation in situations {
         let finding = match situation.check(&template, &dir).await {

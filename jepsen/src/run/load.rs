@@ -209,9 +209,9 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
     let base = clients[0].head().await?;
     let mut left = clients[0].everything_at(base).await?;
     left.retain(|kv| !kv.key.starts_with(siege::PREFIX));
-    anyhow::ensure!(left.is_empty(), "the store has {} keys; a run needs an empty one", left.len());
+    anyhow::ensure!(left.is_empty(), "a run requires an empty store, but the key count is {}", left.len());
     if users.is_some() {
-        clients[0].begin_users().await.context("making users")?;
+        clients[0].begin_users().await.context("creating users")?;
     }
     let run_state = RunState {
         started: Instant::now(),
@@ -291,7 +291,7 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
         Ok(finals) => finals,
         Err(silent) => {
             let is_busy = pulse.end().iter().any(|second| (second + 1) * SECOND > asked_from);
-            anyhow::ensure!(!is_busy, "this machine was too busy: {silent}");
+            anyhow::ensure!(!is_busy, "the host was overloaded: {silent}");
             return Err(ServerFailed(silent).into());
         }
     };
@@ -306,17 +306,20 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
         let Collected { entries: shown, compacted, behind } = done.context("a collector panicked")?;
         entries.extend(shown);
         missing.extend(
-            compacted.iter().map(|gone| format!("revisions {gone:?} were compacted before a member showed them")),
+            compacted
+                .iter()
+                .map(|gone| format!("revisions {gone:?} were compacted before they were collected from a member")),
         );
-        let late =
-            behind.iter().map(|one| format!("node {} shows none from {} on", one.node, one.watch.start_revision));
+        let late = behind
+            .iter()
+            .map(|one| format!("node {} delivered no events from revision {} on", one.node, one.watch.start_revision));
         missing.extend(late);
         streams.extend(behind);
     }
     while let Some(done) = readers.join_next().await {
-        streams.extend(done.context("a reader panicked")?);
+        streams.extend(done.context("a watcher panicked")?);
     }
-    missing.iter().for_each(|why| eprintln!("jepsen: not compared: {why}"));
+    missing.iter().for_each(|why| eprintln!("jepsen: excluded from the cross-member comparison: {why}"));
     ops.extend(windows.requests());
     ops.sort_by_key(|op| (op.end, op.id));
     settle_refusals(&mut ops, &entries);
@@ -344,7 +347,7 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
     if let Some(gap) = first_gap(base, head, &entries) {
         let is_wrong =
             entries.iter().any(|entry| entry.rev == gap) || streams.iter().any(|one| stands_still(one, &plan));
-        anyhow::ensure!(is_wrong, "the order of changes is incomplete from revision {gap} on: {}", missing.join("; "));
+        anyhow::ensure!(is_wrong, "the revision log is incomplete from revision {gap} on: {}", missing.join("; "));
     }
     Ok(History { plan, ops, streams, entries, faults: windows.faults() })
 }
@@ -402,7 +405,7 @@ async fn recover(clients: &[Client], run_state: &RunState) -> anyhow::Result<Vec
     }
     let mut ops = Vec::new();
     while let Some(done) = asked.join_next().await {
-        ops.extend(done.context("asking a member panicked")?);
+        ops.extend(done.context("a recovery probe panicked")?);
     }
     Ok(ops)
 }
@@ -457,7 +460,7 @@ async fn final_reads(clients: &[Client], kind: Kind, run_state: &RunState, heale
                 ops.push(op);
                 match silent {
                     Some(why) if healed == 0 && asked.elapsed() > FINAL_DEADLINE => {
-                        return Err(format!("node {node} does not answer in the end: {why}"));
+                        return Err(format!("node {node} did not respond to the final reads: {why}"));
                     }
                     // A leader that has just changed is no reason to give up.
                     Some(_) if healed == 0 => tokio::time::sleep(STATUS_EVERY).await,

@@ -125,7 +125,10 @@ impl Row {
 /// Runs all cases; valid when every bad target was found and every good one is valid.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let cases = options.cases();
-    anyhow::ensure!(!cases.is_empty(), "no case of these names, or no binary for it");
+    anyhow::ensure!(
+        !cases.is_empty(),
+        "no case matches the selection, or its binary was not given; see `jepsen prove --list`"
+    );
     if space::moved() {
         // Single members listen on 127.0.0.1 here, too.
         space::tool("ip", &["link", "set", "lo", "up"], "")?;
@@ -184,7 +187,7 @@ async fn prove(case: &Case, binary: &Path, dir: &RunDir) -> anyhow::Result<Row> 
             break;
         }
     }
-    row.context("a case has at least one try")
+    row.context("a case needs at least one attempt")
 }
 
 /// Whether one of the checkers that were expected to found it.
@@ -214,7 +217,7 @@ fn template(case: &Case, binary: &Path) -> anyhow::Result<Template> {
     let says = text.split_once(PLANTED).map(|(_, rest)| rest.trim());
     anyhow::ensure!(
         says == Some(planted),
-        "{}: it has {} planted, not {planted}; build it with --features mutants",
+        "{}: the binary reports {}, expected the mutant setting {planted}; build it with --features mutants",
         binary.display(),
         says.unwrap_or("no mutants")
     );

@@ -59,13 +59,17 @@ struct Trial {
 /// again.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let out = options.out.clone();
-    anyhow::ensure!(!out.exists(), "{} is there already", out.display());
+    anyhow::ensure!(
+        !out.exists(),
+        "{} already exists; remove it or choose another directory with --out",
+        out.display()
+    );
     std::fs::create_dir_all(&out)?;
     let entry = options.entry.clone();
     let mut trial = Trial { options, started: Instant::now(), candidates: 0, runs: 0, best: None };
-    println!("{}: does it fail again?", describe(&entry));
+    println!("reproducing the failure: {}", describe(&entry));
     if !trial.fails(entry).await? {
-        println!("it did not fail again in {} tries", trial.runs);
+        println!("could not reproduce the failure (attempts: {}); consider raising --tries", trial.runs);
         std::fs::remove_dir_all(&out)?;
         return Ok(Verdict::Inconclusive);
     }
@@ -83,7 +87,7 @@ impl Trial {
         // Less time first: all that follows is faster then.
         self.shorten().await?;
         let entry = self.best();
-        let steps = in_order(entry.schedule.as_ref().context("a schedule")?);
+        let steps = in_order(entry.schedule.as_ref().context("the plan has no fault schedule")?);
         ddmin(&steps, async |part: &[(LaneOf, Step)]| self.fails(with_steps(&entry, &steps, part)).await).await?;
         let entry = self.best();
         lower(u64::from(entry.clients), 1, async |clients| {
@@ -135,11 +139,11 @@ impl Trial {
                 && (self.options.checkers.is_empty()
                     || run.tally.invalid.keys().any(|checker| self.options.checkers.contains(checker)));
             println!(
-                "-- {} min, candidate {}, try {number}: {}: {}",
+                "-- {} min, candidate {}, attempt {number}: {}: {}",
                 self.started.elapsed().as_secs() / 60,
                 self.candidates,
                 describe(&entry),
-                if failed { "fails" } else { "does not fail" }
+                if failed { "reproduced" } else { "not reproduced" }
             );
             if failed {
                 if let Some((_, dir)) = self.best.replace((entry, out)) {
@@ -154,7 +158,7 @@ impl Trial {
 
     /// Brings the best run to its place.
     fn keep(self, out: &std::path::Path) -> anyhow::Result<Verdict> {
-        let (entry, dir) = self.best.context("nothing failed")?;
+        let (entry, dir) = self.best.context("no candidate reproduced the failure")?;
         for file in std::fs::read_dir(&dir)? {
             let file = file?;
             std::fs::rename(file.path(), out.join(file.file_name()))?;
@@ -169,9 +173,9 @@ impl Trial {
         out.write_json("plan.json", &plan)?;
         let before = &self.options.entry;
         println!("\nbefore: {}\nafter:  {}", describe(before), describe(&entry));
-        for (lane, step) in in_order(entry.schedule.as_ref().context("a schedule")?) {
+        for (lane, step) in in_order(entry.schedule.as_ref().context("the plan has no fault schedule")?) {
             println!(
-                "  {lane:?}: after {} ms {} of {:?}, held {} ms",
+                "  {lane:?}: wait {} ms, {} on {:?}, hold {} ms",
                 step.wait_ms,
                 step.kind.name(),
                 step.whom,
@@ -186,21 +190,21 @@ impl Trial {
 
 /// The plan of a stored run: what it is told to run again, and what called it invalid.
 pub fn checkers(dir: &std::path::Path) -> anyhow::Result<Vec<String>> {
-    let run = Run::read(dir)?.with_context(|| format!("{}: no run", dir.display()))?;
-    anyhow::ensure!(run.standing == Standing::Invalid, "{}: it is not invalid", dir.display());
+    let run = Run::read(dir)?.with_context(|| format!("{}: not a run directory", dir.display()))?;
+    anyhow::ensure!(run.standing == Standing::Invalid, "{}: only invalid runs can be shrunk", dir.display());
     Ok(run.tally.invalid.into_keys().collect())
 }
 
 fn describe(entry: &Entry) -> String {
     let faults: usize = entry.schedule.iter().flatten().map(|(_, steps)| steps.len()).sum();
     format!(
-        "{} on {} members, {faults} faults, {} clients, {} requests/s, {} s{}",
+        "{} (members: {}, faults: {faults}, clients: {}, {} requests/s, {} s{})",
         entry.workload.name(),
         entry.members,
         entry.clients,
         entry.rate,
         entry.time.as_secs(),
-        entry.keys.map_or(String::new(), |keys| format!(", {keys} keys"))
+        entry.keys.map_or(String::new(), |keys| format!(", keys: {keys}"))
     )
 }
 

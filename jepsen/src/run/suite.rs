@@ -177,7 +177,7 @@ impl Criteria {
         let mut wanted = vec![
             ("operations".to_owned(), sum.operations, self.operations),
             ("watch events".to_owned(), sum.watch_events, self.watch_events),
-            ("changes of leader".to_owned(), sum.leader_changes, self.leader_changes),
+            ("leader changes".to_owned(), sum.leader_changes, self.leader_changes),
         ];
         if kinds.contains(&Nemesis::PowerCut) {
             wanted.push(("power cuts that lost pages".to_owned(), sum.cuts_with_loss, self.cuts_with_loss));
@@ -187,7 +187,7 @@ impl Criteria {
             wanted.push((kind.name().to_owned(), count, self.each_kind));
         }
         let short = wanted.into_iter().filter(|(_, had, wanted)| had < wanted);
-        short.map(|(what, had, wanted)| format!("{what}: {had} of at least {wanted}")).collect()
+        short.map(|(what, had, wanted)| format!("{what}: got {had}, need {wanted}")).collect()
     }
 }
 
@@ -201,18 +201,18 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let kinds: BTreeSet<Nemesis> = entries.iter().flat_map(|entry| entry.kinds.iter().copied()).collect();
     for (number, entry) in chosen(entries, &options.only)? {
         let out = dir.join(&format!("{number:02}-{}-{}", entry.workload.name(), entry.members));
-        println!("\n{number} of {count}");
+        println!("\nrun {number} of {count}");
         one(&options.template, options.directories, &entry, out).await?;
     }
     let verdict = conclude(&dir)?;
     if !options.only.is_empty() {
-        println!("a part of the suite: its criteria do not count");
+        println!("coverage criteria skipped, because --only selects part of the suite");
         return Ok(verdict);
     }
     let runs = campaign::read(&[dir.path().to_owned()])?;
     let missing = options.suite.criteria().missing(&campaign::totals(&runs), &kinds);
-    missing.iter().for_each(|what| println!("not enough {what}"));
-    println!("{}", if missing.is_empty() { "the suite's criteria are met" } else { "the suite proves too little" });
+    missing.iter().for_each(|what| println!("insufficient coverage of {what}"));
+    println!("{}", if missing.is_empty() { "coverage criteria met" } else { "coverage criteria not met" });
     Ok(if missing.is_empty() { verdict } else { verdict.worse(Verdict::Inconclusive) })
 }
 
@@ -223,7 +223,7 @@ fn chosen(entries: Vec<Entry>, only: &[String]) -> anyhow::Result<Vec<(usize, En
     let all: Vec<(usize, Entry)> = (1..).zip(entries).collect();
     for word in only {
         let known = all.iter().any(|(number, entry)| is_meant(word, *number, entry));
-        anyhow::ensure!(known, "--only {word}: a number from 1 to {}, or a workload of the suite", all.len());
+        anyhow::ensure!(known, "--only {word}: expected a number from 1 to {} or a workload in the suite", all.len());
     }
     let is_chosen =
         |(number, entry): &(usize, Entry)| only.is_empty() || only.iter().any(|word| is_meant(word, *number, entry));
@@ -291,7 +291,7 @@ pub(super) async fn one(
         let dir = RunDir::create(Some(&out), "", entry.seed)?;
         dir.write_json("verdict.json", &Failed { verdict, failure, tally })?;
     }
-    Run::read(&out)?.with_context(|| format!("{}: the run left nothing", out.display()))
+    Run::read(&out)?.with_context(|| format!("{}: the run wrote no results", out.display()))
 }
 
 /// The verdict of a run that did not come to its end.
@@ -322,7 +322,7 @@ mod tests {
         assert!(Suite::Smoke.criteria().missing(&sum, &kinds(&without)).is_empty());
         assert_eq!(
             Suite::Smoke.criteria().missing(&sum, &kinds(&Nemesis::ALL)),
-            ["power-cut: 0 of at least 1", "slow-sync: 0 of at least 1"]
+            ["power-cut: got 0, need 1", "slow-sync: got 0, need 1"]
         );
     }
 

@@ -20,7 +20,7 @@ pub async fn run(victim: &Victim) {
 pub async fn run_for_peers(victim: &Victim) {
     match peers_port(victim.server()).await {
         Ok(port) => run(&victim.at(port)).await,
-        Err(error) => eprintln!("jepsen: nobody says where members listen to each other: {error:#}"),
+        Err(error) => eprintln!("jepsen: cannot determine the peer address: {error:#}"),
     }
 }
 
@@ -29,6 +29,6 @@ pub async fn peers_port(server: SocketAddr) -> anyhow::Result<SocketAddr> {
     let client = Client::connect(&format!("http://{server}"), None, DEADLINE).await?;
     let (own, members) = (client.standing().await?.member, client.members().await?);
     let url = members.iter().find(|member| member.id == own).and_then(|member| member.peer_urls.first());
-    let (_, address) = url.and_then(|url| url.split_once("://")).context("the member has no URL for peers")?;
-    tokio::net::lookup_host(address).await?.next().context("its name leads nowhere")
+    let (_, address) = url.and_then(|url| url.split_once("://")).context("the member has no peer URL")?;
+    tokio::net::lookup_host(address).await?.next().context("the peer URL resolves to no address")
 }

@@ -143,8 +143,8 @@ async fn every(interval: Duration, until: Instant, mut failures: impl AsyncFnMut
 
 async fn renew(leases: &mut LeaseClient<Channel>, id: i64) -> anyhow::Result<()> {
     let mut answers = leases.lease_keep_alive(tokio_stream::once(pb::LeaseKeepAliveRequest { id })).await?;
-    let answer = answers.get_mut().message().await?.context("no answer")?;
-    anyhow::ensure!(answer.ttl > 0, "the lease has run out");
+    let answer = answers.get_mut().message().await?.context("no keep-alive response")?;
+    anyhow::ensure!(answer.ttl > 0, "the lease has expired");
     Ok(())
 }
 

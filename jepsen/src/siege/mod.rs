@@ -184,14 +184,14 @@ pub struct Options {
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let url = format!("http://{}", options.server);
     let client = Client::connect(&url, None, DEADLINE).await.context(url)?;
-    fill(options.server, LARGE_KEYS).await.context("filling the store")?;
+    fill(options.server, LARGE_KEYS).await.context("populating the store")?;
     let rounds: Vec<Vec<Attack>> = match options.together {
         true => vec![options.attacks],
         false => std::iter::once(Vec::new()).chain(options.attacks.into_iter().map(|attack| vec![attack])).collect(),
     };
     println!(
-        "| attack | term | put p50 / p99 / max ms | get p50 / p99 / max ms | renewal, health max ms | failed | answers \
-         | memory MB |"
+        "| attack | term | put p50 / p99 / max ms | get p50 / p99 / max ms | keep-alive, health max ms | failed | \
+         attack responses | peak RSS MB |"
     );
     println!("|---|---|---:|---:|---:|---:|---:|---:|");
     let mut verdict = Verdict::Valid;
@@ -216,7 +216,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         let seen = if !served || after != before {
             Verdict::Invalid
         } else if !attacks.is_empty() && victim.connections() == 0 {
-            eprintln!("jepsen: {name} got no connection, which proves nothing");
+            eprintln!("jepsen: attack {name} could not connect; the result is inconclusive");
             Verdict::Inconclusive
         } else {
             Verdict::Valid
@@ -232,7 +232,9 @@ async fn term(client: &Client) -> anyhow::Result<u64> {
     loop {
         match client.standing().await {
             Ok(standing) => return Ok(standing.term),
-            Err(error) if started.elapsed() > RECOVERY_MAX => return Err(error).context("no answer after an attack"),
+            Err(error) if started.elapsed() > RECOVERY_MAX => {
+                return Err(error).context("the server did not recover after an attack");
+            }
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
     }

@@ -20,7 +20,7 @@ const CALLS: u64 = 100;
 pub async fn run(victim: &Victim) {
     match addressed(victim.server()).await {
         Ok((port, envelope)) => speak(&victim.at(port), envelope).await,
-        Err(error) => eprintln!("jepsen: nobody says who the members are: {error:#}"),
+        Err(error) => eprintln!("jepsen: cannot fetch the membership from the peer port: {error:#}"),
     }
 }
 

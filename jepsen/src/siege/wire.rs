@@ -89,7 +89,7 @@ impl Wire {
         for (name, value) in [(":path", path), (":authority", &authority)].iter().chain(more) {
             block.push(0);
             for text in [name, value] {
-                block.push(u8::try_from(text.len()).expect("headers of attacks are short"));
+                block.push(u8::try_from(text.len()).expect("attack headers are short"));
                 block.extend_from_slice(text.as_bytes());
             }
         }

@@ -59,7 +59,7 @@ impl Script for Lease {
         if self.plan.is_empty() {
             self.plan = self.life(id);
         }
-        self.plan.pop().expect("a life has steps")
+        self.plan.pop().expect("a lease lifecycle has at least one step")
     }
 
     fn learn(&mut self, op: &Op) {

@@ -176,7 +176,7 @@ impl Mix {
 
     fn lease(&mut self, id: u64) -> Action {
         if self.leases.len() > LEASES_MAX && self.rng.chance(0.5) {
-            let id = self.leases.pop_front().expect("it is longer than LEASES_MAX");
+            let id = self.leases.pop_front().expect("the queue holds more than LEASES_MAX leases");
             return Action::Revoke { id };
         }
         if self.leases.is_empty() || self.rng.chance(0.3) {
@@ -218,7 +218,7 @@ mod tests {
         assert!(matches!(mix.delete(), Action::Delete { end: None, .. }));
         mix.verified();
         mix.add(0);
-        let Action::Delete { end: Some(end), .. } = mix.delete() else { panic!("no sweep") };
+        let Action::Delete { end: Some(end), .. } = mix.delete() else { panic!("expected a range delete") };
         assert!(end < mix.set_key(10 * SET_KEYS_MAX));
     }
 }

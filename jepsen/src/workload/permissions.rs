@@ -157,7 +157,7 @@ mod tests {
         let mut guest = Guest { process: 7, rng: Rng::new(1) };
         let mut met = Vec::new();
         for id in 0..200 {
-            let Step::Send(request) = guest.next(id, 0) else { panic!("a guest never rests") };
+            let Step::Send(request) = guest.next(id, 0) else { panic!("a guest never waits") };
             let (door, rights) = needs(&request).unwrap();
             assert_eq!(door, "door/0/1/");
             met.push((rights.reads, rights.writes));

@@ -14,11 +14,11 @@ pub use errors::plain;
 /// Whoever answers gRPC calls.
 pub trait GrpcHandler: Send + Sync + 'static {
     /// The answer to a call, as gRPC has it on HTTP/2.
-    #[expect(dead_code, reason = "nobody calls")]
+    #[expect(dead_code, reason = "only the full gateway calls this")]
     fn call(&self, request: Request<Body>) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
     /// Takes note of a call that is none.
-    #[expect(dead_code, reason = "nobody calls")]
+    #[expect(dead_code, reason = "only the full gateway calls this")]
     fn record_rejection(&self, call: Request<()>, status: &tonic::Status);
 }
 
@@ -33,7 +33,7 @@ impl Gateway {
 
     /// Says that nobody answers here.
     pub async fn serve<B>(self: Arc<Self>, _: Request<B>) -> Response<Body> {
-        plain(StatusCode::NOT_FOUND, "the JSON gateway is left out of this build: it is in kelson's feature `full`\n")
+        plain(StatusCode::NOT_FOUND, "this build has no JSON gateway: enable kelson's `full` feature\n")
     }
 }
 

@@ -33,9 +33,10 @@ pub struct Method {
 /// The methods by their paths below `/v3/`.
 pub fn methods() -> HashMap<&'static str, Method> {
     let describe = |path: &'static str| {
-        let (service, method) = path[1..].split_once('/').expect("a service and its method");
-        let service = DESCRIPTOR_POOL.get_service_by_name(service).expect("a service of the protocol");
-        let method = service.methods().find(|candidate| candidate.name() == method).expect("a method of the service");
+        let (service, method) = path[1..].split_once('/').expect("the path has the form /service/method");
+        let service = DESCRIPTOR_POOL.get_service_by_name(service).expect("the service is in the descriptors");
+        let method =
+            service.methods().find(|candidate| candidate.name() == method).expect("the method is in the descriptors");
         Method {
             path,
             input: method.input(),
@@ -96,7 +97,7 @@ impl ObjectWriter {
         match DynamicMessage::decode(self.output.clone(), fields.clone()) {
             Ok(message) => message
                 .serialize_with_options(&mut serde_json::Serializer::new(&mut *json), &self.options)
-                .expect("a vector takes all that is written, and every name is text"),
+                .expect("serializing string keys to a Vec cannot fail"),
             // To transactions in transactions, of which this reads 50.
             Err(error) if error.to_string().ends_with("recursion limit reached") => {
                 nested_txn::write_message(&self.output, &fields, &self.options, json)?;

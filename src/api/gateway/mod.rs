@@ -337,7 +337,7 @@ mod tests {
         let (mut first, mut second) = (partial_request(), partial_request());
         assert!(first.next().now_or_never().is_none());
         assert!(second.next().now_or_never().is_none());
-        let status = first.next().now_or_never().expect("it is refused").unwrap().unwrap_err();
+        let status = first.next().now_or_never().expect("the older request is rejected").unwrap().unwrap_err();
         assert_eq!(status.message(), request_budget::too_many_requests().message());
         assert!(second.next().now_or_never().is_none());
     }
@@ -349,7 +349,7 @@ mod tests {
         let budget = RequestBudget::new(BYTES, ResponseBudget::new(0));
         let received = stream::iter([Ok::<_, Status>(Frame::data(Bytes::from_static(b"{}\n")))]);
         let mut watches = requests("watch", StreamBody::new(received.chain(stream::pending())), 1, &budget);
-        assert!(watches.next().now_or_never().expect("it has come").unwrap().is_ok());
+        assert!(watches.next().now_or_never().expect("the request is complete").unwrap().is_ok());
         assert!(watches.next().now_or_never().is_none());
         let other = budget.reserve();
         other.resize(2 * BYTES);

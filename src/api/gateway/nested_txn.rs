@@ -77,7 +77,7 @@ fn flush_scalars(
     let mut object = Vec::new();
     decoded
         .serialize_with_options(&mut serde_json::Serializer::new(&mut object), options)
-        .expect("a vector takes all that is written, and every name is text");
+        .expect("serializing string keys to a Vec cannot fail");
     if let [b'{', members @ .., b'}'] = &object[..]
         && !members.is_empty()
     {

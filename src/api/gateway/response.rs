@@ -54,7 +54,7 @@ pub async fn from_grpc(grpc_response: Response<Body>, method: &Method) -> Result
 
 /// A refusal.
 pub fn error_response(status: &Status) -> Response<Body> {
-    let text = serde_json::to_vec(&ErrorBody::new(status)).expect("a number and a text");
+    let text = serde_json::to_vec(&ErrorBody::new(status)).expect("an error body always serializes");
     json_response(http_status(status.code()), Body::new(Full::new(Bytes::from(text))))
 }
 
@@ -64,7 +64,7 @@ fn stream_error_response(status: &Status) -> Response<Body> {
 }
 
 fn error_line(status: &Status) -> Bytes {
-    let error = serde_json::to_string(&ErrorBody::new(status)).expect("a number and a text");
+    let error = serde_json::to_string(&ErrorBody::new(status)).expect("an error body always serializes");
     format!("{{\"error\":{error}}}\n").into()
 }
 
@@ -148,11 +148,11 @@ impl MessageReader {
                 return Ok(self.bytes.split_to(complete_len).freeze());
             }
             if available > FIELD_BYTES_MAX {
-                let text = "etcdserver: the answer to one operation is too large for JSON, ask for fewer keys";
+                let text = "etcdserver: the response to one operation is too large for JSON; request fewer keys";
                 return Err(Status::resource_exhausted(text));
             }
             if available == remaining || !self.read().await? {
-                return Err(Status::internal("an answer that is no message"));
+                return Err(Status::internal("malformed response message"));
             }
         }
     }
@@ -203,7 +203,8 @@ fn unary_parts(messages: MessageReader, output: MessageDescriptor) -> impl Strea
             None => return Ok(None),
             Some(State::Converting(conversion)) => conversion,
             Some(State::Start(mut messages, output)) => {
-                let remaining = messages.next_len().await?.ok_or_else(|| Status::internal("no answer"))?;
+                let remaining =
+                    messages.next_len().await?.ok_or_else(|| Status::internal("missing response message"))?;
                 Conversion { messages, writer: ObjectWriter::new(output), remaining }
             }
         };

@@ -131,10 +131,10 @@ pub fn accept(gateway: Arc<Gateway>, mut parts: Parts) -> Response<Body> {
                     .max_frame_size(Some(MESSAGE_BYTES_MAX));
                 let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
                 if let Err(error) = run_session(&gateway, request, socket, &mut inbound).await {
-                    tracing::debug!(%error, "a WebSocket ended");
+                    tracing::debug!(%error, "WebSocket closed with an error");
                 }
             }
-            Err(error) => tracing::debug!(%error, "no WebSocket"),
+            Err(error) => tracing::debug!(%error, "WebSocket upgrade failed"),
         }
     }));
     response
@@ -194,7 +194,7 @@ where
     };
     if inbound.reservation.as_ref().is_some_and(Reservation::is_rejected) {
         // What has come of the message goes at once, whether the client reads the end or not.
-        tracing::debug!("a WebSocket ends, for others need the room");
+        tracing::debug!("closing a WebSocket because the request budget is exhausted");
         return Ok(());
     }
     responses.close().await?;

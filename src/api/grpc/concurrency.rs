@@ -358,7 +358,7 @@ impl Drop for Waiter {
                 failure: vec![],
             };
             if let Err(error) = sessions.kv.access().propose_for_cluster(Command::Txn(txn)).await {
-                tracing::debug!(%error, "a place that nobody waits for is left to its lease");
+                tracing::debug!(%error, "failed to delete a cancelled waiter's key; it expires with its lease");
             }
         });
     }
@@ -385,7 +385,7 @@ async fn renew_concurrently<F: Future<Output = Result<i64, Error>>>(leases: Vec<
         async move {
             // One that cannot be renewed now ends, or is renewed the next time: it lasts four intervals.
             if let Err(error) = renewal.await {
-                tracing::debug!(lease, %error, "a client's lease was not renewed");
+                tracing::debug!(lease, %error, "failed to renew an implicit lease");
             }
         }
     });
@@ -414,7 +414,7 @@ fn owner_query(name: &[u8]) -> pb::RangeRequest {
 fn waiter_key(name: &[u8], lease: i64) -> Bytes {
     let mut id = String::new();
     let sign = if lease < 0 { "-" } else { "" };
-    write!(id, "/{sign}{:x}", lease.unsigned_abs()).expect("a string takes all that is written");
+    write!(id, "/{sign}{:x}", lease.unsigned_abs()).expect("writing to a String cannot fail");
     [name, id.as_bytes()].concat().into()
 }
 
@@ -436,6 +436,6 @@ mod tests {
             barrier.wait().await;
             Ok(60)
         });
-        tokio::time::timeout(Duration::from_secs(60), renewing).await.expect("they are renewed together");
+        tokio::time::timeout(Duration::from_secs(60), renewing).await.expect("renewals run concurrently");
     }
 }

@@ -82,7 +82,9 @@ impl Lease {
             request.id = random_id();
         }
         let ApplyResult { revision, response } = self.node.propose(Command::LeaseGrant(request)).await?;
-        let StateResponse::LeaseGrant(mut response) = response? else { unreachable!("a grant is answered as a grant") };
+        let StateResponse::LeaseGrant(mut response) = response? else {
+            unreachable!("LeaseGrant yields a LeaseGrantResponse")
+        };
         response.header = header::at(&self.node, revision);
         Ok(response)
     }
@@ -321,7 +323,7 @@ async fn until_stopped(mut serving: watch::Receiver<bool>) {
 
 /// A positive id.
 fn random_id() -> i64 {
-    let random = getrandom::u64().expect("the kernel has random numbers");
+    let random = getrandom::u64().expect("the OS random number generator is available");
     // One in 2^63 would be 0, which asks for an id.
     ((random >> 1) as i64).max(1)
 }

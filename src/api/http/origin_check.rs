@@ -102,10 +102,8 @@ impl OriginPolicy {
         }
         let host = escape::name(host);
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
-        let text = format!(
-            "the host \"{host}\" is not one of this member's: ask for it under a name that --host-whitelist holds, or \
-             add this one there"
-        );
+        let text =
+            format!("the host \"{host}\" is not allowed: use a name listed in --host-whitelist, or add this one to it");
         Some(response::error(StatusCode::MISDIRECTED_REQUEST, &text))
     }
 

@@ -35,7 +35,9 @@ pub async fn handle(endpoints: &HttpEndpoints, request: &Request<Bytes>) -> Http
         },
         _ => return response::not_found(),
     };
-    response.headers_mut().insert(CLUSTER_ID, HeaderValue::from_str(&cluster_id).expect("digits are a header's value"));
+    response
+        .headers_mut()
+        .insert(CLUSTER_ID, HeaderValue::from_str(&cluster_id).expect("hex digits are a valid header value"));
     response
 }
 

@@ -191,7 +191,7 @@ async fn member_without_quorum_is_live_but_not_ready() {
     assert!(get(&late, "/health").await.ends_with("\"reason\":\"RANGE ERROR:context deadline exceeded\"}\n"));
     let failing_backup = endpoints(FakeMember { backup_error: Some("disk full"), ..FakeMember::default() });
     assert!(get(&failing_backup, "/readyz/backup").await.ends_with("[-]backup failed: disk full\n\n"));
-    assert!(get(&failing_backup, "/readyz").await.starts_with("200"), "clients need no backup");
+    assert!(get(&failing_backup, "/readyz").await.starts_with("200"), "backups do not affect readiness");
     let learner = endpoints(FakeMember { learner: true, ..FakeMember::default() });
     assert!(get(&learner, "/readyz").await.contains("[-]non_learner failed: not supported for learner\n"));
 }
@@ -201,7 +201,7 @@ fn failed_checks_log_etcd_messages() {
     let corrupt = endpoints(member_with_alarms(&[pb::AlarmType::Corrupt]));
     let log_of = |uri: &str| {
         let request = request("GET", uri).map(|()| Bytes::new());
-        capture_logs(|| drop(corrupt.handle(request).now_or_never().expect("nothing takes long")))
+        capture_logs(|| drop(corrupt.handle(request).now_or_never().expect("the fake probe is always ready")))
     };
     assert!(log_of("/health").contains("/health error"));
     assert!(log_of("/readyz").contains("Health check error"));
@@ -276,7 +276,7 @@ async fn client_listener_checks_origin_and_host() {
     let open = HttpEndpoints::for_metrics(Arc::new(FakeMember::default()), metrics);
     assert!(
         round_trip(&open, request_from("GET", "bar.com", "http://bad")).await.starts_with("404\n"),
-        "no version page there"
+        "metrics listeners do not serve /version"
     );
     let health = round_trip(&open, request("GET", "/health")).await;
     assert_eq!(health, format!("200\n{TEXT}\n\n{{\"health\":\"true\",\"reason\":\"\"}}"));

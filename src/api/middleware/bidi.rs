@@ -41,7 +41,9 @@ impl<Q: Message + Default, B> RequestStream<Q, B> {
         let [compressed, len @ ..] = *prefix;
         let (len, available) = (u32::from_be_bytes(len) as usize, rest.len());
         if compressed != 0 || len > self.bytes_max {
-            return Err(Status::internal(format!("a message of {len} bytes, compression {compressed}")));
+            return Err(Status::internal(format!(
+                "oversized or compressed peer message: {len} bytes, compression flag {compressed}"
+            )));
         }
         if available < len {
             return Ok(None);
@@ -72,7 +74,7 @@ where
                 None if self.buffer.is_empty() => return Poll::Ready(None),
                 None => {
                     self.buffer.clear();
-                    return Poll::Ready(Some(Err(Status::internal("the last message is cut off"))));
+                    return Poll::Ready(Some(Err(Status::internal("stream ended in the middle of a message"))));
                 }
             }
         }
@@ -162,10 +164,10 @@ mod tests {
     async fn invalid_messages_are_rejected() {
         let first_error = |frames: Vec<Vec<u8>>| async { read(frames).await.into_iter().find(Result::is_err) };
         let rejected = Some(Err(Code::Internal));
-        assert_eq!(first_error(vec![numbers()[..7].to_vec()]).await, rejected, "cut off");
+        assert_eq!(first_error(vec![numbers()[..7].to_vec()]).await, rejected, "truncated");
         assert_eq!(first_error(vec![vec![1, 0, 0, 0, 0]]).await, rejected, "compressed");
         assert_eq!(first_error(vec![vec![0, 0, 0, 0, BYTES_MAX as u8 + 1]]).await, rejected, "too long");
-        assert_eq!(first_error(vec![vec![0, 0, 0, 0, 1, 0xff]]).await, rejected, "nonsense");
+        assert_eq!(first_error(vec![vec![0, 0, 0, 0, 1, 0xff]]).await, rejected, "malformed");
     }
 
     #[tokio::test]

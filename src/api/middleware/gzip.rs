@@ -150,7 +150,7 @@ pub fn inflate_to(plain: &mut Vec<u8>, mut compressed: &[u8], bytes_max: usize) 
 
 fn deflate(plain: &[u8]) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    let compressed = encoder.write_all(plain).and_then(|()| encoder.finish()).expect("memory takes any bytes");
+    let compressed = encoder.write_all(plain).and_then(|()| encoder.finish()).expect("writing to a Vec cannot fail");
     frame_message(1, &compressed)
 }
 
@@ -173,7 +173,7 @@ mod tests {
         let plain = [frame_message(0, b"one"), frame_message(0, b""), frame_message(0, &[b'x'; 1000]), large].concat();
         let compressed = transform(plain.clone(), Direction::Deflate).await.unwrap();
         assert_eq!(compressed[0], 1);
-        assert!(compressed.ends_with(&plain[1100..]), "a large message passes as it is");
+        assert!(compressed.ends_with(&plain[1100..]), "a large message is not compressed");
         let small = plain.len() - DEFLATED_BYTES_MAX - 1 - PREFIX_BYTES;
         let compressed = &compressed[..compressed.len() - DEFLATED_BYTES_MAX - 1 - PREFIX_BYTES];
         assert_eq!(transform(compressed.to_vec(), INFLATE).await.unwrap(), plain[..small]);
@@ -183,7 +183,7 @@ mod tests {
     #[tokio::test]
     async fn decompression_errors_match_grpc_go() {
         let bomb = deflate(&vec![0; 10 << 20]);
-        assert!(bomb.len() > 1000, "its own size is judged first");
+        assert!(bomb.len() > 1000, "the compressed size alone exceeds the limit");
         let error_for = |bytes: Vec<u8>| async {
             let error = transform(bytes, INFLATE).await.unwrap_err();
             (error.code(), error.message().to_owned())

@@ -81,14 +81,15 @@ pub fn strip_unused<B>(mut request: Request<B>) -> Request<B> {
         return request;
     }
     // Copies, for all parts of a head share one piece of memory.
-    let copied = |value: &HeaderValue| HeaderValue::from_bytes(value.as_bytes()).expect("it was a value before");
+    let copied =
+        |value: &HeaderValue| HeaderValue::from_bytes(value.as_bytes()).expect("copied from a valid header value");
     let needed = [&[HAS_LEADER][..], &authn::CREDENTIAL_HEADERS].concat().into_iter();
     let retained = needed.filter_map(|name| {
         let value = request.headers().get(&name).filter(|value| value.len() < CREDENTIAL_BYTES_MAX).map(copied)?;
         Some((name, value))
     });
     *request.headers_mut() = retained.collect();
-    *request.uri_mut() = Uri::try_from(request.uri().path()).expect("it was a path before");
+    *request.uri_mut() = Uri::try_from(request.uri().path()).expect("copied from a valid path");
     request
 }
 

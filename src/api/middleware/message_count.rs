@@ -158,7 +158,7 @@ mod tests {
 
     /// Whether its next frame is one; `None` while there is none.
     fn next(body: &mut (impl http_body::Body<Data = Bytes, Error = StdError> + Unpin)) -> Option<bool> {
-        Some(body.frame().now_or_never()?.expect("none of them ends").is_ok())
+        Some(body.frame().now_or_never()?.expect("the body has not ended").is_ok())
     }
 
     /// Each held up to 64 MiB at the peers' port, whoever had sent it.
@@ -186,7 +186,7 @@ mod tests {
         for chunk_bytes in 1..=body.len() {
             let mut counter = MessageCounter::default();
             let started: u64 = body.chunks(chunk_bytes).map(|chunk| counter.count(chunk)).sum();
-            assert_eq!(started, 4, "in pieces of {chunk_bytes} bytes");
+            assert_eq!(started, 4, "chunks of {chunk_bytes} bytes");
         }
         let mut counter = MessageCounter::default();
         assert_eq!([&body[..4], &body[4..6], &body[6..]].map(|chunk| counter.count(chunk)), [0, 1, 3]);

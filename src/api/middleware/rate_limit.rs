@@ -86,13 +86,13 @@ mod tests {
         assert!(take(1000, "10.0.0.1", None) && take(1900, "10.0.0.1", None));
         assert!(!take(1999, "10.0.0.1", None));
         assert!(take(1999, "10.0.0.2", Some("alice")));
-        assert!(!take(1999, "10.0.0.3", Some("alice")), "wherever she is");
+        assert!(!take(1999, "10.0.0.3", Some("alice")), "the user limit spans addresses");
         assert!(take(2000, "10.0.0.1", Some("alice")));
     }
 
     #[test]
     fn user_is_not_resolved_without_a_limit() {
         let limiter = RateLimiter::new(RateLimits::default());
-        assert!(limiter.admit(Duration::ZERO, None, || panic!("nobody asks")).is_ok());
+        assert!(limiter.admit(Duration::ZERO, None, || panic!("the user must not be resolved")).is_ok());
     }
 }

@@ -28,7 +28,7 @@ pub async fn monitor_leader(node: Arc<Node>, hub: Arc<Hub>, leader_lost: channel
             Ok(Err(_)) => return,
             Err(_) => {}
         }
-        tracing::warn!(?grace_period, "no leader for so long: streams that need one end");
+        tracing::warn!(?grace_period, "still no leader; closing streams that require one");
         leader_lost.send_replace(true);
         hub.leader_lost();
         if leadership.wait_for(|state| state.leader.is_some()).await.is_err() {

@@ -101,7 +101,7 @@ fn append_txn(mut response: pb::TxnResponse, lengths: &mut vec::IntoIter<usize>,
                 deleted.append_to(segments);
             }
             Some(Op::ResponseTxn(nested)) => {
-                segments.push_op_prefix(4, lengths.next().expect("each of them was measured"));
+                segments.push_op_prefix(4, lengths.next().expect("every nested transaction has a length"));
                 append_txn(nested, lengths, segments);
             }
             Some(Op::ResponsePut(_)) | None => {
@@ -152,7 +152,7 @@ impl Segments {
         }
         match self.0.back_mut() {
             Some(Segment::Encoded(bytes)) => bytes,
-            _ => unreachable!("it was added just now"),
+            _ => unreachable!("the last segment is a buffer"),
         }
     }
 
@@ -261,7 +261,9 @@ impl UnaryBody {
     pub fn new(response: impl UnaryResponse, response_budget: &ResponseBudget) -> Result<Self, Status> {
         let len = response.encoded_len();
         let Ok(len_field) = u32::try_from(len) else {
-            return Err(Status::resource_exhausted(format!("the answer has {len} bytes, more than gRPC can carry")));
+            return Err(Status::resource_exhausted(format!(
+                "response of {len} bytes exceeds the maximum gRPC message size"
+            )));
         };
         let is_small = len <= FRAME_BYTES;
         let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + if is_small { len } else { 0 });
@@ -295,7 +297,7 @@ impl UnaryBody {
         });
         match next {
             Some(frame) => frame.map(Ok),
-            None => Some(Err(Status::aborted("etcdserver: the answer was not read for too long"))),
+            None => Some(Err(Status::aborted("etcdserver: response aborted because the client read too slowly"))),
         }
     }
 }

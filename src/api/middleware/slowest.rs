@@ -118,7 +118,7 @@ mod tests {
         call(95, 60);
         call(7, 61);
         assert_eq!(list(61)[..6], [99, 98, 97, 96, 95, 95]);
-        assert_eq!(list(120), [95, 7], "of the minute before");
+        assert_eq!(list(120), [95, 7], "calls of the previous minute");
         assert!(list(240).is_empty());
         call(1, 240);
         assert_eq!(list(240), [1]);

@@ -109,7 +109,7 @@ impl Tracer {
             status: Some(pb::Status { code: if is_server_error { STATUS_CODE_ERROR } else { 0 } }),
         };
         if self.queue.try_send(span).is_err() {
-            tracing::warn!("more spans than the collector takes; some are dropped");
+            tracing::warn!("trace export queue is full; dropping spans");
         }
     }
 }
@@ -138,7 +138,8 @@ impl Exporter {
             "service-instance-id" = instance_id,
             "distributed tracing enabled"
         );
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("the configuration was checked");
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .expect("the address was validated with the configuration");
         let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(EXPORT_TIMEOUT).connect_lazy();
         let mut collector = TraceServiceClient::new(channel);
         let mut attributes = vec![string_attribute("service.name", service_name)];
@@ -153,7 +154,7 @@ impl Exporter {
                 scope_spans: vec![pb::ScopeSpans { scope: Some(scope), spans }],
             }];
             if let Err(error) = collector.export(pb::ExportTraceServiceRequest { resource_spans }).await {
-                tracing::warn!(%error, address, "the collector did not take the traces");
+                tracing::warn!(%error, address, "failed to export spans to the collector");
             }
         }
     }
@@ -161,7 +162,7 @@ impl Exporter {
 
 fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).expect("the kernel has random numbers");
+    getrandom::fill(&mut bytes).expect("the OS random number generator is available");
     bytes
 }
 
@@ -233,7 +234,7 @@ mod tests {
         ] {
             assert_eq!(parse_traceparent(text), None, "{text}");
         }
-        assert!(parse_traceparent(&SAMPLED.replacen("00", "01", 1)).is_some(), "a later version may say more");
+        assert!(parse_traceparent(&SAMPLED.replacen("00", "01", 1)).is_some(), "future versions are accepted");
     }
 
     #[tokio::test]

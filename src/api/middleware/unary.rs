@@ -236,7 +236,7 @@ mod tests {
         for frames in [vec![encoded()], vec![left, right], vec![encoded(), vec![]]] {
             match read_frames(frames).await {
                 Ok(message) => assert_eq!(message, request()),
-                Err(_) => panic!("the usual shape"),
+                Err(_) => panic!("expected the fast path"),
             }
         }
     }
@@ -247,7 +247,7 @@ mod tests {
         let truncated = &encode(&message)[..50_000];
         let mut body = Frames(truncated.iter().map(|byte| Frame::data(Bytes::copy_from_slice(&[*byte]))).collect());
         let UnaryRequest::<pb::RangeRequest, _>::Fallback(buffered) = read(&mut body, 1 << 20).await else {
-            panic!("it is cut off")
+            panic!("a truncated message must fall back")
         };
         assert!(buffered.frames.len() < 10, "{} frames", buffered.frames.len());
         assert_eq!(buffered.chain(body).collect().await.unwrap().to_bytes(), truncated);
@@ -271,7 +271,7 @@ mod tests {
             vec![large.clone()],
         ];
         for frames in cases {
-            let Err(replayed) = read_frames(frames.clone()).await else { panic!("taken: {frames:?}") };
+            let Err(replayed) = read_frames(frames.clone()).await else { panic!("expected a fallback: {frames:?}") };
             assert_eq!(replayed.is_end_stream(), frames.is_empty());
             assert_eq!(replayed.collect().await.unwrap().to_bytes(), frames.concat(), "{frames:?}");
         }

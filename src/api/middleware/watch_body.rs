@@ -68,7 +68,10 @@ fn encode(response: &pb::WatchResponse) -> Result<Bytes, Status> {
 /// deletion may be of any length.
 fn grpc_prefix(len: usize) -> Result<[u8; PREFIX_BYTES], Status> {
     let Ok(bytes) = u32::try_from(len) else {
-        return Err(Status::resource_exhausted(format!("events of one revision have {len} bytes: ask for fragments")));
+        return Err(Status::resource_exhausted(format!(
+            "the events of one revision total {len} bytes, which exceeds the gRPC message limit: create the watch \
+             with fragment=true"
+        )));
     };
     let [a, b, c, d] = bytes.to_be_bytes();
     Ok([0, a, b, c, d])

@@ -74,7 +74,7 @@ impl fmt::Debug for Bucket {
 /// What is wrong with the URL or with the environment. Nobody is asked yet.
 pub fn open(url: &str, staging_dir: PathBuf, reserve: DiskReserve) -> Result<Arc<dyn BackupStore>, String> {
     let with_url = |error: &dyn fmt::Display| format!("{url}: {error}");
-    let (scheme, rest) = url.split_once("://").ok_or_else(|| with_url(&"is no URL"))?;
+    let (scheme, rest) = url.split_once("://").ok_or_else(|| with_url(&"not a valid URL"))?;
     let prefix = rest.split_once('/').map_or("", |(_, prefix)| prefix.trim_matches('/'));
     let (store, identity) = store::build(scheme, url, Environment::of_process()).map_err(|error| with_url(&error))?;
     tracing::info!(source = identity.source, "backup: selected object-store credentials");
@@ -111,7 +111,7 @@ impl Bucket {
 
     /// Waits for the store; not for a thread that turns a runtime.
     fn block_on<T>(&self, name: &str, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
-        let runtime = self.runtime.as_ref().expect("it is there until the end");
+        let runtime = self.runtime.as_ref().expect("the runtime is taken only on drop");
         runtime.block_on(request).map_err(|error| {
             let is_missing = matches!(error, object_store::Error::NotFound { .. });
             let kind = if is_missing { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
@@ -165,7 +165,7 @@ impl Bucket {
         if sent.is_err()
             && let Err(error) = self.block_on(name, upload.abort())
         {
-            tracing::warn!(%error, "backup: parts of an object stay until the store's own rules remove them");
+            tracing::warn!(%error, "backup: cannot abort a multipart upload; its parts remain until a lifecycle rule removes them");
         }
         sent
     }
@@ -187,7 +187,9 @@ impl Bucket {
         let failed_uploads = std::mem::take(&mut *self.failed_uploads.lock());
         let remaining = failed_uploads.into_iter().filter(|name| {
             let removed = self.remove(name);
-            removed.inspect_err(|error| tracing::debug!(%error, "backup: a damaged object stays for now")).is_err()
+            removed
+                .inspect_err(|error| tracing::debug!(%error, "backup: cannot delete a failed upload; will retry"))
+                .is_err()
         });
         let remaining: Vec<_> = remaining.filter(|name| Some(name.as_str()) != retrying).collect();
         self.failed_uploads.lock().extend(remaining);
@@ -300,8 +302,8 @@ mod tests {
     #[test]
     fn retried_upload_is_no_longer_pending_deletion() {
         let bucket = unreachable();
-        bucket.failed_uploads.lock().extend(["anew", "torn"].map(str::to_owned));
-        bucket.remove_failed_uploads(Some("anew"));
+        bucket.failed_uploads.lock().extend(["retried", "torn"].map(str::to_owned));
+        bucket.remove_failed_uploads(Some("retried"));
         assert_eq!(*bucket.failed_uploads.lock(), BTreeSet::from(["torn".to_owned()]));
     }
 }

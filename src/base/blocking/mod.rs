@@ -103,7 +103,7 @@ impl<T: Send + 'static> DeferredDrop<T> {
 
     /// Gives it back.
     pub fn into_inner(mut self) -> T {
-        self.0.take().expect("it is there until it is taken or dropped")
+        self.0.take().expect("value is present until taken or dropped")
     }
 }
 
@@ -111,7 +111,7 @@ impl<T: Send + 'static> std::ops::Deref for DeferredDrop<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_ref().expect("it is there until it is taken or dropped")
+        self.0.as_ref().expect("value is present until taken or dropped")
     }
 }
 
@@ -135,7 +135,7 @@ pub fn lower_priority(nice: i32) {
     // Of the main thread: whoever started this one may be a helper.
     let nice = getpriority_process(Some(getpid())).map(|base_nice| base_nice + nice);
     if let Err(error) = nice.and_then(|nice| setpriority_process(Some(rustix::thread::gettid()), nice)) {
-        tracing::debug!(%error, "a thread in the background keeps its priority");
+        tracing::debug!(%error, "failed to lower the priority of a background thread");
     }
 }
 
@@ -155,10 +155,10 @@ pub struct Pool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
     /// Too much waits already.
-    #[error("too much is waiting")]
+    #[error("too many queued jobs")]
     Full,
     /// The runtime ends.
-    #[error("the member stops")]
+    #[error("the member is shutting down")]
     ShuttingDown,
 }
 
@@ -241,7 +241,7 @@ impl Pool {
             lower_priority(nice);
             (work(), permits)
         });
-        let (result, _) = job.await.map_err(|_| PoolError::Full)?.expect("the work did not panic");
+        let (result, _) = job.await.map_err(|_| PoolError::Full)?.expect("job should not panic");
         Ok(result)
     }
 
@@ -286,7 +286,7 @@ mod tests {
         release.send(()).unwrap();
         assert_eq!(first.await.unwrap(), Ok(true));
         assert_eq!(second.await.unwrap(), Ok(2));
-        assert_eq!(pool.run(|| 5).await, Ok(5), "there is room again");
+        assert_eq!(pool.run(|| 5).await, Ok(5), "the pool accepts work again");
     }
 
     #[tokio::test]

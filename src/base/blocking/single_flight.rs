@@ -83,7 +83,7 @@ mod tests {
         drop(cancelled);
         semaphore.add_permits(1);
         let permit = tokio::time::timeout(std::time::Duration::from_secs(60), semaphore.acquire()).await;
-        drop(permit.expect("the place in the queue is free").unwrap());
+        drop(permit.expect("the cancelled flight left the queue").unwrap());
         assert_eq!(join().await, 7);
     }
 

@@ -18,7 +18,7 @@ impl WorkerLoop {
     /// # Errors
     /// When there is no thread to be had.
     pub fn start(name: &str, body: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
-        let run = move || body.now_or_never().expect("a bell blocks whoever waits for it");
+        let run = move || body.now_or_never().expect("a worker only awaits notifiers, which block instead of yielding");
         std::thread::Builder::new().name(name.to_owned()).spawn(run).map(Self)
     }
 

@@ -76,7 +76,7 @@ const ETCD_COMMANDS: [&str; 2] = ["gateway", "grpc-proxy"];
 /// What people ask of running clusters. Endpoints, TLS and users are as for `ctl`.
 const DIAGNOSTICS: args::Command = args::Command {
     name: "kelson",
-    footer: "\nEndpoints, TLS and users are given as to kelson ctl, as flags or ETCDCTL_ variables: see kelson ctl options.",
+    footer: "\nEndpoints, TLS and credentials use the flags and ETCDCTL_ variables of kelson ctl; see kelson ctl options.",
     persistent_flags: etcdctl::FLAGS,
     commands: &[&explain::EXPLAIN, &top::TOP],
     ..args::Command::EMPTY
@@ -130,7 +130,9 @@ fn main() -> ExitCode {
     let is_explicit_server = args.first().is_some_and(|first| first == "server");
     match take_command(&program, &mut args) {
         Ok(Command::Server) => serve(args, if is_explicit_server { help::server } else { help::text }),
-        Ok(Command::Version) => print(&format!("kelson {}, as etcd {ETCD_VERSION}\n", help::display_version())),
+        Ok(Command::Version) => {
+            print(&format!("kelson {}, compatible with etcd {ETCD_VERSION}\n", help::display_version()))
+        }
         Ok(Command::Dev) => dev::run(args),
         Ok(Command::CheckConfig) => check_config::run(args),
         Ok(Command::Snapshot) => snapshot::run(args),
@@ -149,7 +151,7 @@ fn main() -> ExitCode {
         Err(unknown) => {
             let unknown = unknown.to_string_lossy();
             report_config_error(&config::Error::Usage(match etcdctl::has_command(&unknown) {
-                true => format!("{unknown} is a command of etcdctl: kelson ctl {unknown} …"),
+                true => format!("{unknown} is an etcdctl command; use kelson ctl {unknown} …"),
                 false => format!("unknown command: {unknown}{}", suggest::did_you_mean(&unknown, COMMANDS)),
             }))
         }
@@ -225,7 +227,7 @@ fn start_proxy(
         Ok(None) => return print_help(),
         Ok(Some(given)) if given.positional.first().is_some_and(|first| first == "start") => run(&given),
         // Whoever gives flags wants more than to read about them.
-        Ok(Some(_)) if has_flags => Err(format!("flags without a command: kelson {name} start …")),
+        Ok(Some(_)) if has_flags => Err(format!("missing subcommand; use kelson {name} start …")),
         Ok(Some(_)) => return print_help(),
         Err(reason) => Err(reason),
     };
@@ -295,7 +297,7 @@ async fn run_member(
                 log_removal(&reason);
                 std::process::exit(0);
             }
-            tracing::error!(reason, "the member failed and ends at once");
+            tracing::error!(reason, "the member failed; exiting immediately");
             std::process::exit(1);
         }
     }
@@ -320,10 +322,10 @@ fn init_log(log: &config::Log) -> Result<(), logging::Error> {
 /// What an operator should not be able to forget.
 fn log_production_warnings(config: &Config) {
     if cfg!(debug_assertions) {
-        tracing::warn!("this program is not optimised, and slow: `cargo build --release` makes the one to use");
+        tracing::warn!("this is an unoptimized debug build; use `cargo build --release` for production");
     }
     if config.unsafe_no_fsync {
-        tracing::warn!("--unsafe-no-fsync: acknowledged writes are lost when the machine stops");
+        tracing::warn!("--unsafe-no-fsync: acknowledged writes can be lost if the machine crashes");
     }
 }
 
@@ -331,7 +333,7 @@ fn log_production_warnings(config: &Config) {
 fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, current = limit.current, maximum = limit.maximum, "the limit of open files stays");
+        tracing::warn!(%error, current = limit.current, maximum = limit.maximum, "cannot raise the open file limit");
     }
 }
 
@@ -353,7 +355,7 @@ fn block_on(member: impl Future<Output = Result<(), String>>) -> ExitCode {
 
 fn notify_service_manager(state: &str) {
     if let Err(error) = notify::send(state) {
-        tracing::warn!(%error, state, "the service manager could not be told");
+        tracing::warn!(%error, state, "cannot notify the service manager");
     }
 }
 

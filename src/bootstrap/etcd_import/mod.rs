@@ -74,7 +74,7 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
     let migration_error = |reason: String| Error::Migration { dir: data_dir.clone(), reason };
     let db = data_dir.join(ETCD_DB);
     if !disk.exists(&db)? {
-        return Err(migration_error(format!("{} is not there", db.display())));
+        return Err(migration_error(format!("{} does not exist", db.display())));
     }
     // etcd holds the same lock for as long as it runs.
     let Some(_lock) = disk.lock(&db)? else {
@@ -97,7 +97,7 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
         "cluster-id" = format!("{:x}", files.wal.cluster_id),
         "consistent-index" = files.consistent_index,
         "log-entries" = files.wal.entries.len(),
-        "taking over the data of an etcd member"
+        "importing the data of an etcd member"
     );
     let imported = ImportedState::read(&files).map_err(migration_error)?;
     let HashKv { hash, revision, compact_revision } = imported.hash;
@@ -121,7 +121,7 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
         "hash-of-database" = hash,
         "hash-revision" = revision,
         "compact-revision" = compact_revision,
-        "took over the data of an etcd member, whose data is kept; --migrate-from-etcd has no effect any more"
+        "imported the data of an etcd member; etcd's files are kept, and --migrate-from-etcd has no further effect"
     );
     Ok(())
 }
@@ -133,10 +133,10 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
 pub(crate) fn expect_etcd(data_dir: &Path) -> Result<(), String> {
     let path = data_dir.display();
     if !data_dir.exists() {
-        return Err(format!("there is no directory {path}"));
+        return Err(format!("directory {path} does not exist"));
     }
     match data_dir::classify(&RealDisk, data_dir, None) {
-        Ok(Contents::Empty) => Err(format!("{path} is no data directory of a member")),
+        Ok(Contents::Empty) => Err(format!("{path} is not a member's data directory")),
         // Its WAL may be in a --wal-dir.
         Ok(Contents::Etcd | Contents::Member) | Err(data_dir::Error::BareDatabase(_)) => Ok(()),
         Err(error) => Err(error.to_string()),
@@ -247,7 +247,7 @@ impl EtcdSource {
         // A leader has sent its database, and etcd ended before that took the place of its own.
         let received_db = data_dir.join(format!("member/snap/{after:016x}.snap.db"));
         if after > state.commit {
-            return Err(format!("it ended while it received {}", received_db.display()).into());
+            return Err(format!("etcd exited while it was receiving {}", received_db.display()).into());
         }
         Self::read(disk, received_db, wal_dir)
     }
@@ -300,7 +300,7 @@ impl ImportedState {
             let hashing = scope.spawn(|| files.file.hash_kv(0).map_err(|error| error.to_string()));
             (
                 restore::read(&files.file, &source),
-                hashing.join().unwrap_or_else(|_| Err("hashing it has failed".into())),
+                hashing.join().unwrap_or_else(|_| Err("the hashing thread panicked".into())),
             )
         });
         let etcd_hash = etcd_hash?;
@@ -314,7 +314,9 @@ impl ImportedState {
         if (imported_hash.hash, imported_hash.revision, imported_hash.compact_revision)
             != (hash, revision, compact_revision)
         {
-            return Err(format!("its hash is {etcd_hash:?}, and became {imported_hash:?}"));
+            return Err(format!(
+                "hash mismatch: the database has {etcd_hash:?}, but the imported state has {imported_hash:?}"
+            ));
         }
         let cluster = files.cluster.clone();
         // Who has a name here has taken part. `etcdutl` names members that never ran; URLs for clients they tell themselves.
@@ -351,7 +353,7 @@ impl ImportedState {
                 }
             }
             Entry::CONF_CHANGE => self.cluster.apply(data)?,
-            kind => return Err(format!("a change of the membership of kind {kind}, which etcd never makes")),
+            kind => return Err(format!("unsupported entry type {kind}, which etcd never writes")),
         }
         self.applied = log_id(entry.term.unwrap_or_default(), entry.index.unwrap_or_default());
         Ok(())
@@ -362,7 +364,7 @@ impl ImportedState {
         let Self { store, cluster, applied, uncommitted, .. } = self;
         if !cluster.members.contains_key(&wal.member_id) {
             return Err(format!(
-                "member {:x} is none of its cluster's: it was removed, or never started",
+                "member {:x} is not in its cluster's membership: it was removed, or never started",
                 wal.member_id
             ));
         }
@@ -385,7 +387,7 @@ fn decode_command(data: &Bytes) -> Result<Option<Command>, String> {
 fn convert_entry(entry: Entry, cluster_id: u64) -> Result<raft_types::Entry, String> {
     let (index, term) = (entry.index.unwrap_or_default(), entry.term.unwrap_or_default());
     if entry.kind.unwrap_or_default() != 0 {
-        return Err(format!("entry {index} changes the membership, and this member does not know whether it counts"));
+        return Err(format!("entry {index} changes the membership, but is not known to be committed"));
     }
     let command =
         decode_command(&entry.data.unwrap_or_default()).map_err(|reason| format!("entry {index}: {reason}"))?;
@@ -432,7 +434,7 @@ impl EtcdMembership {
         let history = match etcd_wal::Members::read(disk, snap_dir, wal_dir, meta.consistent_index) {
             Ok(history) => history,
             Err(error) => {
-                tracing::warn!(%error, "etcd's log does not tell who was in the cluster; what its database says counts");
+                tracing::warn!(%error, "cannot read the membership from etcd's WAL; using the membership in its database");
                 return Ok(cluster);
             }
         };
@@ -468,8 +470,7 @@ impl EtcdMembership {
             #[serde(default, rename = "isPromote")]
             is_promotion: bool,
         }
-        let decode_error =
-            |error: &dyn std::fmt::Display| format!("a change of the membership cannot be read: {error}");
+        let decode_error = |error: &dyn std::fmt::Display| format!("cannot decode a membership change: {error}");
         let change = <ConfChange as prost::Message>::decode(change).map_err(|error| decode_error(&error))?;
         let id = change.member_id.unwrap_or_default();
         let context = || {
@@ -496,7 +497,7 @@ impl EtcdMembership {
                     existing.peer_urls = member.peer_urls;
                 }
             }
-            kind => return Err(format!("a change of the membership of unknown kind {kind}")),
+            kind => return Err(format!("unknown membership change type {kind}")),
         }
         Ok(())
     }
@@ -573,7 +574,7 @@ mod tests {
         write_wal(&entries[2..]);
         assert!(
             read(&[1, 2]).members.values().all(|member| !member.is_learner),
-            "without it, the database has a list of voters"
+            "without a snapshot, the database's voter list applies"
         );
         let snapshot = etcd_wal::encode_members(&[member(1, "http://old", false), member(2, "http://b", true)]);
         std::fs::write(dir.path().join("0000000000000001-0000000000000002.snap"), snapshot).unwrap();

@@ -131,7 +131,7 @@ fn publish_command(id: u64, name: String, client_ur_ls: Vec<String>) -> Command 
 /// # Errors
 /// When it is no request, or one that only etcd can carry out.
 pub fn decode_command(data: &Bytes) -> Result<Option<Command>, String> {
-    let decode_error = |error: prost::DecodeError| format!("it is no request of etcd's: {error}");
+    let decode_error = |error: prost::DecodeError| format!("not a valid etcd request: {error}");
     let v2_request = V2Request::decode(data.clone()).map_err(decode_error)?;
     if !v2_request.method.is_empty() {
         return Ok(v2_request.to_publish_command());
@@ -188,9 +188,9 @@ fn hash_password(password: &mut String, hashed: &mut String, request_id: u64) ->
     }
     // No other request has this id. Everybody may know a salt, so the password is not in it.
     let seed = Sha256::digest(request_id.to_be_bytes());
-    let salt: [u8; 16] = *seed.first_chunk().expect("it has 32 bytes");
+    let salt: [u8; 16] = *seed.first_chunk().expect("a SHA-256 digest has 32 bytes");
     let parts = bcrypt::hash_with_salt(std::mem::take(password), BCRYPT_COST, salt)
-        .map_err(|error| format!("its password cannot be hashed: {error}"))?;
+        .map_err(|error| format!("cannot hash the password: {error}"))?;
     *hashed = BASE64.encode(parts.format_for_version(bcrypt::Version::TwoA));
     Ok(())
 }
@@ -210,7 +210,7 @@ mod tests {
         let operation = || Some(Operation::Put(put.clone()));
         assert_eq!(decode_command(&request(header(""), operation())), Ok(Some(Command::Put(put.clone()))));
         let Ok(Some(Command::WithCaller(command))) = decode_command(&request(header("alice"), operation())) else {
-            panic!("for nobody")
+            panic!("the command has no caller")
         };
         assert_eq!((command.0.name(), command.0.revision(), &command.1), ("alice", 7, &Command::Put(put)));
     }
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(decode_command(&request(None, None)), Ok(None));
         let v2_request = [&[0x12, 3][..], b"PUT", &[0x1a, 2], b"/0", &[0x22, 0]].concat();
         assert_eq!(decode_command(&v2_request.into()), Ok(None));
-        assert!(decode_command(&Bytes::from_static(b"\x22\x05x")).unwrap_err().contains("no request"));
+        assert!(decode_command(&Bytes::from_static("not a valid etcd request")).unwrap_err().contains("no request"));
     }
 
     #[test]
@@ -240,7 +240,9 @@ mod tests {
         let header = Header { id: 5, ..Header::default() };
         let user = pb::AuthUserAddRequest { name: "a".into(), password: "secret".into(), ..Default::default() };
         let data = request(Some(header), Some(Operation::UserAdd(user)));
-        let Ok(Some(Command::Auth(Change::UserAdd(user)))) = decode_command(&data) else { panic!("another command") };
+        let Ok(Some(Command::Auth(Change::UserAdd(user)))) = decode_command(&data) else {
+            panic!("unexpected command")
+        };
         let hash = String::from_utf8(BASE64.decode(&user.hashed_password).unwrap()).unwrap();
         assert!(user.password.is_empty() && bcrypt::verify("secret", &hash).unwrap(), "{hash}");
         assert_eq!(decode_command(&data), Ok(Some(Command::Auth(Change::UserAdd(user)))));

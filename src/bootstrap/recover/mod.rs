@@ -179,7 +179,7 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
 fn warn_about_plaintext_etcd_files(dir: &Path) {
     let snap_dir = dir.join("member/snap");
     if snap_dir.read_dir().is_ok_and(|mut files| files.next().is_some()) {
-        tracing::warn!(file = %snap_dir.display(), "etcd's own files are here still, in clear: remove the files in member/snap and the .wal files");
+        tracing::warn!(file = %snap_dir.display(), "etcd's unencrypted files are still present; remove the files in member/snap and the .wal files");
     }
 }
 
@@ -239,7 +239,7 @@ fn commit(
         applied_index,
         entries_left = span.last.saturating_sub(applied_index),
         from_image = origin.is_some(),
-        "state read; what the log has behind it is applied next"
+        "loaded state; replaying the WAL"
     );
     let disk_space = Arc::new(DiskSpace::new(data_dir.disk().clone(), vec![data_dir.state_dir()], DiskReserve::Usual));
     let store = Arc::new(store);
@@ -307,7 +307,7 @@ fn open_checkpoint(
     });
     let open::OpenedBackend { backend, is_replaced } = match opened {
         Err(error) if error.is_disk_full() => {
-            tracing::warn!(%error, "the checkpoint is not opened; snapshot and log have to do");
+            tracing::warn!(%error, "cannot open the checkpoint on a full disk; recovering from the snapshot and the WAL");
             return Ok((None, None));
         }
         opened => opened?,
@@ -329,7 +329,7 @@ fn load_checkpoint(
     let mut loaded = checkpoint::load(backend, blob_store.as_ref())?;
     if let Some(stale) = loaded.take_if(|loaded| span.is_superseded(&loaded.applied_state, snapshot_index)) {
         let index = stale.applied_state.log_id.map_or(0, |id| id.index);
-        tracing::info!(index, snapshot_index, "the checkpoint had not followed the snapshot that was installed");
+        tracing::info!(index, snapshot_index, "ignoring the checkpoint, which is older than the installed snapshot");
     }
     let proves_wal_loss = |state| span.has_lost_entries(state) && !planted(Mutant::LostWalTailAccepted);
     if let Some(state) = loaded.as_ref().map(|loaded| &loaded.applied_state).filter(|state| !proves_wal_loss(state)) {
@@ -380,7 +380,7 @@ fn from_snapshot(snapshots: &Snapshots, span: &Span) -> Result<Option<LoadedStat
     let Some(loaded) = snapshots.load()? else { return Ok(None) };
     span.check_continues(&loaded.applied_state).map_err(|reason| {
         let reasons = [vec![reason], snapshots.corruption_errors()].concat().join("; ");
-        let reason = format!("the snapshot file does not fit the log: {reasons}");
+        let reason = format!("the snapshot file does not match the WAL: {reasons}");
         match loaded.applied_state.log_id.map_or(0, |id| id.index) < span.purged {
             true => Error::StateLost { index: span.purged, reason },
             false => Error::Recovery(reason),

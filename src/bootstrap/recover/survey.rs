@@ -175,8 +175,8 @@ pub(super) fn state_lost(data_dir: &DataDir, span: &Span, snapshots: &Snapshots,
     let causes: String =
         checkpoint.into_iter().chain(snapshots.corruption_errors()).map(|cause| format!(" ({cause})")).collect();
     let reason = format!(
-        "the log in {} begins behind entry {}, but neither checkpoint nor snapshot reaches that far{causes}; restore \
-         this member from a backup, or remove it from the cluster and add it anew",
+        "the WAL in {} begins after entry {}, but neither checkpoint nor snapshot reaches that far{causes}; \
+         restore this member from a backup, or remove it from the cluster and add it again",
         data_dir.wal_dir().display(),
         span.purged
     );

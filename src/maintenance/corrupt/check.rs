@@ -39,7 +39,7 @@ pub async fn run_periodic(node: &Node, interval: Duration) -> Infallible {
             continue;
         }
         if let Err(error) = check_all(node).await {
-            tracing::warn!(%error, "corruption check not made");
+            tracing::warn!(%error, "cannot run the periodic corruption check");
         }
     }
 }
@@ -76,7 +76,7 @@ pub async fn run_compaction(node: &Node, interval: Duration) -> Infallible {
             match check_compaction(node).await {
                 // Whoever was not heard is asked again.
                 Ok(revision) => checked = revision.unwrap_or(checked),
-                Err(error) => tracing::warn!(%error, "compaction hash check not made"),
+                Err(error) => tracing::warn!(%error, "cannot run the compaction hash check"),
             }
         }
         tracing::info!("number-of-hashes-checked" = u64::from(is_new), "finished compaction hash check");
@@ -96,7 +96,7 @@ async fn check_compaction(node: &Node) -> Result<Option<i64>, Error> {
 fn log_skipped(report: &HashReport) {
     for (id, reason) in report.skipped() {
         let revision = report.local.revision;
-        tracing::warn!(member = format!("{id:x}"), reason, revision, "a member's hash is not compared");
+        tracing::warn!(member = format!("{id:x}"), reason, revision, "skipping a member in the hash check");
     }
 }
 
@@ -108,7 +108,7 @@ fn log_mismatch(report: &HashReport) {
             members = format_ids(&members),
             revision,
             compact_revision,
-            "members differ in their data"
+            "hash mismatch between members"
         );
     }
 }
@@ -132,7 +132,7 @@ async fn raise_alarm(node: &Node, report: &HashReport, members: Vec<u64>) {
         };
         if let Err(error) = node.propose(Command::Alarm(request)).await {
             // The next check finds the same and tries again.
-            tracing::warn!(member = format!("{member_id:x}"), %error, "alarm CORRUPT not raised");
+            tracing::warn!(member = format!("{member_id:x}"), %error, "cannot raise alarm CORRUPT");
         }
     }
 }

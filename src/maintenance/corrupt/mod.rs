@@ -21,9 +21,10 @@ use crate::state::{self, HashKv};
 pub enum Error {
     /// Other members have other data: this member must not serve.
     #[error(
-        "member {me:x} found data inconsistency with peers: at revision {revision}, compacted at {compact_revision}, its \
-         hash is not that of {}; find out which of them is wrong (etcdctl endpoint hashkv), then remove that member from \
-         the cluster and add it anew, or start without --feature-gates=InitialCorruptCheck=true to look at its data",
+        "member {me:x} found data inconsistency with peers: at revision {revision}, compacted at \
+         {compact_revision}, its hash differs from that of {}; identify the corrupt member with `etcdctl endpoint \
+         hashkv`, then remove it from the cluster and add it again, or start without \
+         --feature-gates=InitialCorruptCheck=true to inspect its data",
         format_ids(differing)
     )]
     Inconsistent {
@@ -258,16 +259,24 @@ mod tests {
         let compacted = || PeerHash::Hash(hash(7, 6), 10);
         assert_eq!(verdict(&[ahead(), peer_hash(7)]), Verdict::Corrupt(vec![2]));
         assert_eq!(verdict(&[peer_hash(7), compacted()]), Verdict::Corrupt(vec![3]));
-        assert_eq!(verdict(&[ahead(), ahead()]), Verdict::Corrupt(vec![1]), "this member has less than it should");
-        assert_eq!(report(&[ahead(), peer_hash(7)]).verdict(11, 5), Verdict::Consistent, "it had come there meanwhile");
+        assert_eq!(
+            verdict(&[ahead(), ahead()]),
+            Verdict::Corrupt(vec![1]),
+            "the local member is missing committed changes"
+        );
+        assert_eq!(
+            report(&[ahead(), peer_hash(7)]).verdict(11, 5),
+            Verdict::Consistent,
+            "the local member has caught up"
+        );
     }
 
     #[test]
     fn inconsistency_error_names_members_and_revision() {
         let error = Error::Inconsistent { me: 0xa, differing: vec![0xb, 0xc], revision: 7, compact_revision: -1 };
         let text = error.to_string();
-        let start = "member a found data inconsistency with peers: at revision 7, compacted at -1, its hash is not that of \
-                     b, c;";
+        let start = "member a found data inconsistency with peers: at revision 7, compacted at -1, its hash differs from \
+             that of b, c;";
         assert!(text.starts_with(start), "{text}");
     }
 }

@@ -52,7 +52,7 @@ impl AlarmMarker {
         let marker = self.clone();
         let result = crate::base::blocking::spawn(move || marker.set_blocking(present)).await;
         if let Err(error) = result.map_err(io::Error::other).and_then(|result| result) {
-            tracing::warn!(%error, path = %self.path.display(), "whose alarm NOSPACE is will not be known after a restart");
+            tracing::warn!(%error, path = %self.path.display(), "cannot update the NOSPACE marker file; after a restart, the alarm may have to be disarmed manually");
         }
     }
 
@@ -81,12 +81,12 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
         let is_raised = node.store().alarms().contains(&alarm);
         let transition = match &shortage {
             Some(shortage) if !is_raised => {
-                tracing::warn!(%shortage, "raising alarm NOSPACE: writes are refused until there is room");
+                tracing::warn!(%shortage, "raising alarm NOSPACE: writes are rejected until space is freed");
                 Some((member_id, AlarmAction::Activate))
             }
             // Also one that is not raised yet: this member may have proposed it and ended, or have had no answer.
             None if owns_alarm => {
-                tracing::info!("there is room again, lowering alarm NOSPACE");
+                tracing::info!("space is available again; clearing alarm NOSPACE");
                 Some((member_id, AlarmAction::Deactivate))
             }
             Some(_) | None => None,
@@ -101,7 +101,7 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
             owns_alarm = true;
         }
         if let Err(error) = propose(&node, member_id, action).await {
-            tracing::warn!(%error, "the alarm NOSPACE is not changed yet");
+            tracing::warn!(%error, "cannot update alarm NOSPACE; will retry");
             tokio::time::sleep(RETRY_INTERVAL).await;
         } else if is_clearing {
             marker.set(false).await;
@@ -119,10 +119,7 @@ fn orphaned_alarm(node: &Node) -> Option<(u64, AlarmAction)> {
     let mut alarms = node.store().alarms().into_iter();
     let orphan =
         alarms.find(|alarm| alarm.alarm == pb::AlarmType::Nospace as i32 && node.is_removed(alarm.member_id))?;
-    tracing::info!(
-        member_id = format!("{:x}", orphan.member_id),
-        "lowering alarm NOSPACE of a member that was removed"
-    );
+    tracing::info!(member_id = format!("{:x}", orphan.member_id), "clearing alarm NOSPACE of a removed member");
     Some((orphan.member_id, AlarmAction::Deactivate))
 }
 

@@ -383,8 +383,8 @@ mod tests {
         ] {
             assert_eq!(decode_huffman(&from_hex(hex)).unwrap(), text.as_bytes());
         }
-        assert_eq!(decode_huffman(&[0xff; 4]), Err(DecodeError), "the end is no character");
-        assert_eq!(decode_huffman(&from_hex("f1e3c2e5f23a6ba0ab90f400")), Err(DecodeError), "padding is ones");
+        assert_eq!(decode_huffman(&[0xff; 4]), Err(DecodeError), "EOS is invalid in a string");
+        assert_eq!(decode_huffman(&from_hex("padding must be all ones")), Err(DecodeError), "padding is ones");
         assert_eq!(HUFFMAN_COUNTS.iter().sum::<u32>(), EOS + 1);
     }
 
@@ -416,9 +416,9 @@ mod tests {
         assert_eq!(headers.process(&from_hex("82868481")), Ok(Some(from_hex("828684"))));
         let rewritten = headers.process(&from_hex("828785c0be")).unwrap().unwrap();
         assert_eq!(rewritten, from_hex("828785008825a849e95ba97d7f8925a849e95bb8e8b4bf"));
-        assert_eq!(headers.process(&from_hex("c1")), Err(DecodeError), "nothing is at that place");
+        assert_eq!(headers.process(&from_hex("c1")), Err(DecodeError), "the index is out of range");
         assert_eq!(headers.process(&from_hex("20")), Ok(Some(Vec::new())));
-        assert_eq!(headers.table_bytes, 0, "the client wants no table");
+        assert_eq!(headers.table_bytes, 0, "the client set the table size to 0");
     }
 
     /// It took three hundred megabytes.
@@ -432,10 +432,7 @@ mod tests {
         assert!(headers.process(&first).unwrap().unwrap().len() > 3000);
         for times in [10, 100_000] {
             let rewritten = headers.process(&vec![0xbe; times]).unwrap().unwrap();
-            assert!(
-                rewritten.len() > (times * 3000).min(LIST_BYTES_MAX - 3000),
-                "HTTP/2 has to see that it is too much"
-            );
+            assert!(rewritten.len() > (times * 3000).min(LIST_BYTES_MAX - 3000), "h2 must still see an oversized list");
             assert!(rewritten.len() < 2 * LIST_BYTES_MAX, "{} bytes", rewritten.len());
         }
     }
@@ -450,7 +447,7 @@ mod tests {
         headers.process(&first).unwrap();
         let name = |headers: &HeaderRewriter| match &headers.table[0].name {
             EntryName::Text(text) => text.as_ptr(),
-            EntryName::Static(index) => panic!("it is no {}", STATIC_NAMES[index - 1]),
+            EntryName::Static(index) => panic!("unexpected static name {}", STATIC_NAMES[index - 1]),
         };
         let before = name(&headers);
         headers.process(&[0x7e, 0]).unwrap();

@@ -8,7 +8,7 @@ use super::*;
 
 /// A literal string, not compressed.
 fn string(text: &[u8]) -> Vec<u8> {
-    let len = u8::try_from(text.len()).ok().filter(|len| *len < 127).expect("short");
+    let len = u8::try_from(text.len()).ok().filter(|len| *len < 127).expect("the length fits in one byte");
     [&[len], text].concat()
 }
 
@@ -91,7 +91,7 @@ fn read(bytes: &[u8], chunk_len: usize) -> io::Result<Vec<u8>> {
     let mut socket = AuthorityFilter::new(bytes, Arc::default());
     let (mut all, mut buffer) = (Vec::new(), vec![0; chunk_len]);
     loop {
-        let count = socket.read(&mut buffer).now_or_never().expect("it is all there")?;
+        let count = socket.read(&mut buffer).now_or_never().expect("reading a slice never blocks")?;
         if count == 0 {
             return Ok(all);
         }
@@ -104,7 +104,7 @@ fn settings_ack_or_request_establishes_connection() {
     let is_established = |bytes: &[u8]| {
         let is_established = Arc::<AtomicBool>::default();
         let mut socket = AuthorityFilter::new(bytes, is_established.clone());
-        socket.read_to_end(&mut Vec::new()).now_or_never().expect("it is all there").unwrap();
+        socket.read_to_end(&mut Vec::new()).now_or_never().expect("reading a slice never blocks").unwrap();
         is_established.load(Ordering::Relaxed)
     };
     assert!(!is_established(b"") && !is_established(&PREFACE[..23]) && !is_established(&preface_and_settings()));
@@ -147,7 +147,7 @@ fn oversized_header_block_is_not_buffered() {
     }
     let mut socket = AuthorityFilter::new(&bytes[..], Arc::default());
     let mut seen = vec![0; bytes.len()];
-    socket.read_exact(&mut seen).now_or_never().expect("it is all there").unwrap();
+    socket.read_exact(&mut seen).now_or_never().expect("reading a slice never blocks").unwrap();
     assert_eq!((seen == bytes, socket.partial.len()), (true, 0));
 }
 

@@ -145,7 +145,7 @@ pub async fn accept<H: Handler>(
             Ok(accepted) => {
                 let Some(mut permit) = options.conn_limit.try_acquire(accepted.address().map(|address| address.ip()))
                 else {
-                    tracing::warn!(max = options.conn_limit.capacity, "too many connections; more are turned away");
+                    tracing::warn!(max = options.conn_limit.capacity, "too many connections; rejecting new ones");
                     continue;
                 };
                 let (handler, options, draining) = (handler.clone(), options.clone(), draining.clone());
@@ -157,12 +157,12 @@ pub async fn accept<H: Handler>(
                     let _guards = (guard, permit);
                     let connection = match serve_accepted(accepted, context) {
                         Ok(connection) => connection,
-                        Err(error) => return tracing::warn!(%error, "connection could not be taken over"),
+                        Err(error) => return tracing::warn!(%error, "cannot register the connection with the runtime"),
                     };
                     let Some(evicted) = evicted else { return connection.await };
                     tokio::select! {
                         () = connection => {}
-                        _ = evicted => tracing::warn!(max, "too many connections; whoever has most makes room"),
+                        _ = evicted => tracing::warn!(max, "too many connections; evicted one from the address with the most"),
                     }
                 });
             }
@@ -180,7 +180,7 @@ fn serve_accepted<H: Handler>(accepted: AcceptedSocket, context: ConnContext<H>)
         AcceptedSocket::Tcp(stream, _) => {
             let stream = TcpStream::from_std(stream)?;
             if let Err(error) = stream.set_nodelay(true) {
-                tracing::debug!(%error, "no TCP_NODELAY");
+                tracing::debug!(%error, "cannot set TCP_NODELAY");
             }
             serve_stream(stream, context)
         }
@@ -402,7 +402,7 @@ where
         if preface_deadline.as_mut().is_some_and(|preface_deadline| preface_deadline.as_mut().poll(cx).is_ready())
             && !planted(Mutant::SilentKept)
         {
-            return Poll::Ready(Err("the client has not begun to speak HTTP".into()));
+            return Poll::Ready(Err("timed out waiting for the client to start HTTP".into()));
         }
         // The end of the turn: what it wrote goes to the kernel. A full socket wakes this task when it is not.
         let drained = socket.drain(cx);
@@ -417,18 +417,16 @@ where
                 .poll(cx)
                 .is_ready()
         {
-            return Poll::Ready(Err("the client does not read, and others wait for the room".into()));
+            return Poll::Ready(Err("the client is not reading and the response budget is exhausted".into()));
         }
         if backlog.as_mut().is_some_and(|backlog| backlog.poll_over_budget(cx).is_ready()) {
-            return Poll::Ready(
-                Err("the client sends more than it lets anybody read, and others need the room".into()),
-            );
+            return Poll::Ready(Err("the client's unprocessed requests exceed the request budget".into()));
         }
         match drained {
             Poll::Ready(Err(error)) if polled.is_pending() => Poll::Ready(Err(error.into())),
             // HTTP/1 looks no more once a request has broken off, and would serve it for ever.
             Poll::Ready(Ok(())) if polled.is_pending() && socket.is_eof() => {
-                Poll::Ready(Err("the client has gone".into()))
+                Poll::Ready(Err("the client closed the connection".into()))
             }
             Poll::Ready(_) | Poll::Pending => polled,
         }

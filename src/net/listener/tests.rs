@@ -135,7 +135,7 @@ async fn full_listener_evicts_for_another_address() {
     let connect = |from: [u8; 4]| connect_from(Some(from.into()), &url);
     let mut idle = [connect([127, 0, 0, 2]).await.unwrap(), connect([127, 0, 0, 2]).await.unwrap()];
     assert_eq!(http_get(connect([127, 0, 0, 3]).await.unwrap()).await, "encrypted false, name None");
-    assert_eq!(idle[1].read(&mut [0]).await.unwrap(), 0, "it has made room");
+    assert_eq!(idle[1].read(&mut [0]).await.unwrap(), 0, "the newest connection is evicted");
 
     drop(idle);
     drain.send_replace(true);
@@ -159,7 +159,7 @@ async fn preface_timeout_closes_only_silent_connections() {
         silent.write_all(sent).await.unwrap();
         let mut received = Vec::new();
         let closed = tokio::time::timeout(Duration::from_secs(60), silent.read_to_end(&mut received));
-        assert!(closed.await.is_ok(), "still there after {sent:?}");
+        assert!(closed.await.is_ok(), "still open after sending {sent:?}");
     }
     slow.write_all(b"Host: h\r\nConnection: close\r\n\r\n").await.unwrap();
     let mut response = String::new();
@@ -195,7 +195,7 @@ async fn header_timeout_closes_stalled_requests_but_not_idle_connections() {
         slow.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
         let mut received = Vec::new();
         let closed = tokio::time::timeout(Duration::from_secs(60), slow.read_to_end(&mut received));
-        assert!(closed.await.is_ok(), "it is still there");
+        assert!(closed.await.is_ok(), "the connection is still open");
     }
 
     drain.send_replace(true);

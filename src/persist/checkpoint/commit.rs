@@ -265,7 +265,7 @@ fn write_blob_file(
 ) -> Result<Option<(u32, Bytes)>, backend::Error> {
     let Some((file, path)) = backend.allocate_blob_file(builder.as_bytes().len())? else { return Ok(None) };
     let written = blob_store.put_at(&path, builder.as_bytes()).inspect_err(|error| {
-        tracing::warn!(%error, path = %path.display(), "records are written to the checkpoint one by one");
+        tracing::warn!(%error, path = %path.display(), "cannot write a blob file; storing its records inline in the checkpoint");
     });
     Ok(written.ok().map(|bytes| (file, bytes)))
 }

@@ -268,7 +268,7 @@ impl Writer {
             &mut flush,
         )?;
         if store.generation() != replacements {
-            return Err(io::Error::other("a snapshot was installed meanwhile"));
+            return Err(io::Error::other("a snapshot was installed during the write"));
         }
         let bytes =
             index_image::write(blob_store, &image, &applied_state, &self.backend_state(inner, is_same_state), proceed)?;

@@ -35,7 +35,7 @@ pub fn load(backend: &dyn Backend, blob_store: Option<&Arc<BlobStore>>) -> io::R
     let meta = backend
         .get(&backend::meta_key(META_KEY))
         .map_err(io::Error::other)?
-        .ok_or_else(|| invalid("it has an applied index but no state"))?;
+        .ok_or_else(|| invalid("found an applied index but no store metadata"))?;
     let meta = Meta::decode(&meta).map_err(io::Error::other)?;
     let restore = StoreBuilder::new(meta, blob_sink(blob_store.cloned()));
     let (files, group, inline, external, open, opened) = Default::default();
@@ -180,7 +180,8 @@ impl Loader<'_> {
             match blob_ref {
                 None => record_group::read(key, value, &mut self.inline)?,
                 Some(blob_ref) => {
-                    let key = RevisionKey::decode(key).ok_or_else(|| invalid("a page lies in a file"))?;
+                    let key =
+                        RevisionKey::decode(key).ok_or_else(|| invalid("a record group refers to a blob file"))?;
                     self.external.push((Revision { main: key.main, sub: key.sub }, key.tombstone, blob_ref));
                 }
             }
@@ -269,7 +270,10 @@ impl Loader<'_> {
                         _ => self.map_file(blob_ref.file)?,
                     };
                     let value = blob_ref.read(&bytes).ok_or_else(|| {
-                        invalid(&format!("byte {} of file {} is not as it was written", blob_ref.offset, blob_ref.file))
+                        invalid(&format!(
+                            "checksum mismatch at byte {} of blob file {}",
+                            blob_ref.offset, blob_ref.file
+                        ))
                     })?;
                     let record = Record::from_bytes(value).map_err(io::Error::other)?;
                     recent = Some((blob_ref.file, bytes));
@@ -287,7 +291,7 @@ impl Loader<'_> {
 
     fn map_file(&self, number: u32) -> io::Result<Bytes> {
         let (Some(blob_store), Some(path)) = (self.blob_store, self.files.get(&number).cloned().flatten()) else {
-            return Err(invalid("it has no such file"));
+            return Err(invalid("a referenced blob file is missing"));
         };
         let shared = blob_store.map_shared(&path);
         shared.map_err(|source| io::Error::other(backend::Error::Io { what: "read", path, source }))

@@ -196,7 +196,7 @@ impl Checkpoint {
     /// When it is in use already.
     #[must_use]
     pub fn with_pauses(mut self, pauses: Option<CompactionPauses>) -> Self {
-        Arc::get_mut(&mut self.0).expect("nobody has it yet").pauses = pauses;
+        Arc::get_mut(&mut self.0).expect("the checkpoint is not shared yet").pauses = pauses;
         self
     }
 
@@ -227,7 +227,7 @@ impl Checkpoint {
             inner.run(&mut writer).await;
         };
         let running = WorkerLoop::start("checkpoint", run);
-        *self.0.thread.lock() = Some(running.expect("a thread can be started"));
+        *self.0.thread.lock() = Some(running.expect("cannot spawn the checkpoint thread"));
     }
 
     /// Index of the last entry that the engine holds durably.

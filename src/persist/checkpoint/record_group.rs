@@ -70,12 +70,12 @@ pub(super) fn read(key: &[u8], value: &[u8], records: &mut Vec<(Revision, bool, 
     if let Some(RevisionKey { main, sub, tombstone }) = RevisionKey::decode(key) {
         return decode_record(Revision { main, sub }, tombstone, value);
     }
-    let group = PageKey::decode(key).ok_or_else(|| invalid("a key is neither a revision nor a page"))?;
+    let group = PageKey::decode(key).ok_or_else(|| invalid("a key is neither a revision nor a record group"))?;
     for item in items(value) {
-        let (tag, bytes) = item.ok_or_else(|| invalid("a page is cut short"))?;
+        let (tag, bytes) = item.ok_or_else(|| invalid("a record group is truncated"))?;
         let main = group.first_revision() + i64::from(sort_key(tag) >> 2);
         if main < 1 || sort_key(tag) >> 2 >> MAIN_BITS != 0 {
-            return Err(invalid("a place in a page is none"));
+            return Err(invalid("a record group has an invalid item tag"));
         }
         decode_record(Revision { main, sub: i64::from(tag & 3) }, tag & TOMBSTONE != 0, bytes)?;
     }
@@ -243,7 +243,7 @@ impl DirtyGroups {
                 let bytes = backend.get(&key.encode())?.unwrap_or_default();
                 self.bytes += bytes.len();
                 let truncated =
-                    || backend::Error::Corrupt { path: "checkpoint".into(), reason: format!("{key:?} is cut short") };
+                    || backend::Error::Corrupt { path: "checkpoint".into(), reason: format!("{key:?} is truncated") };
                 Ok(vacant.insert(RecordGroup::read(bytes).ok_or_else(truncated)?))
             }
         }
@@ -379,7 +379,7 @@ mod tests {
                     (entry.key().to_vec(), value)
                 })
                 .collect();
-            prop_assert_eq!(laid_out, entries, "changed step by step or laid out at once, it is the same");
+            prop_assert_eq!(laid_out, entries, "incremental and bulk layouts must be identical");
         }
     }
 
@@ -416,7 +416,7 @@ mod tests {
             assert!(RecordGroup::read(group[..cut].to_vec()).is_none());
         }
         group[0] |= 1 << 6;
-        assert!(read(&key, &group, &mut records).is_err(), "a place beyond the page");
-        assert!(read(&key[..8], &group, &mut records).is_err(), "no key");
+        assert!(read(&key, &group, &mut records).is_err(), "the tag is out of range");
+        assert!(read(&key[..8], &group, &mut records).is_err(), "the key is truncated");
     }
 }

@@ -99,7 +99,7 @@ impl Writer {
             self.reopen = Some(reopen);
             return Err(backend::Error::Io { what: "start a thread for", path: "checkpoint".into(), source });
         }
-        opener_tx.send(reopen).expect("the thread waits for it");
+        opener_tx.send(reopen).expect("the opening thread is waiting to receive");
         loop {
             match result_rx.recv_timeout(OPEN_POLL_INTERVAL) {
                 Ok((reopen, backend)) => {
@@ -127,7 +127,7 @@ impl Writer {
         drop(self.backend.take());
         self.open(inner)?;
         if self.needs_rebuild {
-            let reason = "it was damaged, and is rebuilt".to_owned();
+            let reason = "verification failed; rebuilding it".to_owned();
             return Err(backend::Error::Corrupt { path: "checkpoint".into(), reason });
         }
         Ok(bytes)

@@ -145,7 +145,7 @@ impl Inner {
         let succeeded = match writer.commit(self) {
             Ok(()) => {
                 if self.last_error.lock().take().is_some() {
-                    tracing::info!("the checkpoint follows the log again");
+                    tracing::info!("checkpoint commits have resumed");
                 }
                 true
             }
@@ -157,7 +157,7 @@ impl Inner {
         };
         for waiter in waiters {
             if waiter.send(succeeded).is_err() {
-                tracing::debug!("whoever asked for a checkpoint has gone");
+                tracing::debug!("a checkpoint flush request was cancelled");
             }
         }
         self.memory_bytes.store(writer.memory_bytes(), Ordering::Relaxed);
@@ -171,7 +171,7 @@ impl Inner {
             self.requests.lock().commit_soon = true;
         }
         if done.send(result).is_err() {
-            tracing::debug!("whoever had the checkpoint counted has gone");
+            tracing::debug!("a checkpoint verification request was cancelled");
         }
     }
 
@@ -196,7 +196,7 @@ impl Inner {
 
     /// After an error of the engine: the next round opens it anew.
     pub(super) fn fail(&self, writer: &mut Writer, error: &backend::Error) {
-        tracing::error!(%error, "checkpoint round failed; the log keeps everything until one succeeds");
+        tracing::error!(%error, "checkpoint commit failed; the WAL is retained until a retry succeeds");
         self.failures.fetch_add(1, Ordering::Relaxed);
         *self.last_error.lock() = Some(format!("checkpoint: {error}"));
         let durable = self.revision.load(Ordering::Acquire);
@@ -277,7 +277,7 @@ impl Requests {
     fn reject_flushes(&mut self) {
         for waiter in self.flush_waiters.drain(..) {
             if waiter.send(false).is_err() {
-                tracing::debug!("whoever asked for a checkpoint has gone");
+                tracing::debug!("a checkpoint flush request was cancelled");
             }
         }
     }

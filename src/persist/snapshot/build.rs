@@ -42,7 +42,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                     return Err(error);
                 }
                 if error.kind() != io::ErrorKind::Interrupted {
-                    tracing::warn!(%error, "no snapshot can be written now; it is tried again");
+                    tracing::warn!(%error, "cannot write a snapshot; will retry");
                 }
                 snapshots.register_placeholder(&state.applied_state)
             })

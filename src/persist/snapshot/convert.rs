@@ -110,7 +110,7 @@ impl RecordSource<'_> {
         mut filter: impl FnMut(usize, &[u8], &[u8]) -> Option<bool>,
     ) -> Result<(), Error> {
         let records = self.file.bucket(Bucket::Key)?;
-        let (mut records, mut index) = (records.ok_or_else(|| self.file.corrupt("no bucket key"))?, 0);
+        let (mut records, mut index) = (records.ok_or_else(|| self.file.corrupt("the key bucket is missing"))?, 0);
         let (mut bytes, total) = (0, self.file.used_bytes());
         while let Some((key, value)) = records.advance()? {
             let bad = || self.file.corrupt(format!("key/{}", key.escape_ascii()));

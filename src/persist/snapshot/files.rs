@@ -173,7 +173,7 @@ impl Drop for Handle {
 /// Removes a file that is worth nothing. If it stays, the next start or the next snapshot removes it.
 fn remove(dir: &SnapshotDir, path: &Path) {
     if let Err(error) = dir.disk.remove(path) {
-        tracing::warn!(path = %path.display(), %error, "a snapshot file that is not needed stays");
+        tracing::warn!(path = %path.display(), %error, "cannot remove an obsolete snapshot file");
     }
 }
 
@@ -185,8 +185,8 @@ fn quarantine(dir: &SnapshotDir, path: &Path, reason: &dyn std::fmt::Display) {
     let moved = dir.disk.rename(path, Path::new(&name)).and_then(|()| dir.disk.sync_dir(&dir.path));
     let moved_to = Path::new(&name).display();
     match moved {
-        Ok(()) => tracing::error!(path = %path.display(), %moved_to, %reason, "a damaged snapshot is set aside"),
-        Err(error) => tracing::error!(path = %path.display(), %reason, %error, "a snapshot is damaged"),
+        Ok(()) => tracing::error!(path = %path.display(), %moved_to, %reason, "quarantined a corrupt snapshot"),
+        Err(error) => tracing::error!(path = %path.display(), %reason, %error, "cannot quarantine a corrupt snapshot"),
     }
 }
 
@@ -674,7 +674,7 @@ impl Snapshots {
     /// Ends what a member that ends need not finish.
     fn check_running(&self) -> io::Result<()> {
         match self.0.has_stopped.load(Ordering::Acquire) {
-            true => Err(io::Error::new(io::ErrorKind::Interrupted, "the member ends")),
+            true => Err(io::Error::new(io::ErrorKind::Interrupted, "the member is stopping")),
             false => Ok(()),
         }
     }
@@ -733,7 +733,11 @@ impl Snapshots {
         let read = file.0.state.lock().take();
         let loaded = read.map_or_else(|| load(&*file.0.dir.disk, file.path(), self.record_sink()), Ok)?;
         if meta_of(&loaded.applied_state) != *meta {
-            let reason = format!("{}: holds {}, not {meta}", file.path().display(), meta_of(&loaded.applied_state));
+            let reason = format!(
+                "{}: contains snapshot {}, expected {meta}",
+                file.path().display(),
+                meta_of(&loaded.applied_state)
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         let dir = self.dir()?;
@@ -836,7 +840,7 @@ fn read_and_check_name(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState>
     let applied_state = read_applied_state(disk, path)?;
     let name = name_of(&applied_state);
     if path.file_name().is_none_or(|actual| *actual != *name) {
-        let reason = format!("{}: holds the applied index of {name}", path.display());
+        let reason = format!("{}: the file name does not match its applied index; expected {name}", path.display());
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     Ok(applied_state)

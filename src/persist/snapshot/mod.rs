@@ -127,7 +127,7 @@ impl StateView {
             let read_error = etcd_snapshot::io_error("read", Path::new("records"));
             self.write_to(&mut file, RecordAccess::Bytes, |record, _| on_record(record).map_err(&read_error))?;
             let written = file.finish_stream()?;
-            assert_eq!(written, layout, "the same records were measured");
+            assert_eq!(written, layout, "the written layout must match the measured one");
             Ok(())
         };
         (layout.bytes(), write)
@@ -138,7 +138,7 @@ impl StateView {
         let mut measured = SnapshotWriter::measuring();
         let layout =
             self.write_to(&mut measured, RecordAccess::Sizes, |_, _| Ok(())).and_then(|()| measured.finish_stream());
-        layout.expect("nothing is written yet")
+        layout.expect("measuring does no I/O")
     }
 }
 

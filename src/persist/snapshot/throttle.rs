@@ -62,7 +62,7 @@ impl<'a> Throttle<'a> {
         }
         self.checked_bytes = self.bytes;
         if (self.has_stopped)() {
-            return Err(io::Error::new(io::ErrorKind::Interrupted, "the member ends"));
+            return Err(io::Error::new(io::ErrorKind::Interrupted, "the member is stopping"));
         }
         disk_space::require_free_space(self.disk, self.dir, WAL_HEADROOM_BYTES)?;
         let ahead = (self.started_at + time_for(self.bytes)).saturating_sub(self.clock.now());

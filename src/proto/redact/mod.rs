@@ -24,7 +24,7 @@ const DEPTH_MAX: usize = 16;
 
 /// What the messages' fields are called; made for the first request that is logged, or comes as JSON.
 pub(crate) static DESCRIPTOR_POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("they were encoded by prost"));
+    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the embedded descriptors are valid"));
 
 /// An encoded message of the type `name`, such as `etcdserverpb.PutRequest`: `key:"a" value_size:3`. Empty when it is none.
 pub fn to_text(name: &str, encoded: &[u8]) -> String {
@@ -89,7 +89,7 @@ fn write_field(text: &mut String, field: &FieldDescriptor, value: &Value) {
         Value::F64(value) => write!(text, "{name}:{value}"),
         Value::List(_) | Value::Map(_) => write!(text, "{name}:<…>"),
     };
-    written.expect("a string takes any text");
+    written.expect("writing to a String cannot fail");
 }
 
 fn is_secret(field: &str) -> bool {

@@ -37,7 +37,7 @@ pub fn restore_term_gap(unix_millis: u64) -> u64 {
 
 /// This member and a leader do not go on from the same past.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("member {leader:x} leads with another entry {index} than this one has applied")]
+#[error("leader {leader:x} has a different entry {index} than this member has applied")]
 pub struct Divergence {
     /// Who leads.
     pub leader: u64,

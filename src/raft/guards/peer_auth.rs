@@ -75,7 +75,7 @@ impl Node {
             Ok(true) => return Ok(sender),
             Ok(false) => {}
             Err(failure) => {
-                tracing::debug!(%failure, "a member does not say whether a message is its own");
+                tracing::debug!(%failure, "failed to verify a peer's secret");
                 self.refresh_peer_urls(sender.id).await;
             }
         }
@@ -124,15 +124,15 @@ impl Node {
             *next_query = now + MEMBER_QUERY_INTERVAL;
             // On its own, for whoever speaks may give up before the slowest has answered, and nobody would learn anything.
             if let Err(error) = tokio::spawn(self.query_member_lists(id)).await {
-                tracing::warn!(%error, "asking who is in the cluster ended early");
+                tracing::warn!(%error, "member list query was aborted");
             }
         }
         let peer = self.peers.get(id);
         if peer.is_none() {
             tracing::warn!(
                 from = format!("{id:x}"),
-                "somebody speaks as a member that nobody here knows, and is refused; if it is one, start this member again \
-                 with an --initial-cluster that names a member that runs"
+                "rejecting a message from an unknown member; if the sender belongs to the cluster, restart this \
+                 member with an --initial-cluster that names a running member"
             );
         }
         peer

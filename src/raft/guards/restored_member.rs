@@ -60,7 +60,7 @@ mod tests {
         let guard = RestoreGuard::armed();
         assert!(!guard.is_disarmed() && guard.disarm() && guard.is_disarmed());
         guard.trip(7);
-        assert!(guard.tripped_by().is_none() && guard.disarm(), "by then everybody knows its name");
+        assert!(guard.tripped_by().is_none() && guard.disarm(), "a disarmed guard does not trip");
         let guard = RestoreGuard::armed();
         guard.trip(7);
         guard.trip(8);

@@ -100,7 +100,7 @@ impl Node {
             let request = peer::ConfirmRequest { envelope: peer.envelope(), ..request.clone() };
             async move {
                 if let Err(failure) = peer.call_control(peer.response_timeout * 2, &request).await {
-                    tracing::debug!(%failure, "acknowledgements were not passed on");
+                    tracing::debug!(%failure, "failed to send acknowledgements");
                 }
             }
         });
@@ -151,7 +151,7 @@ impl Node {
         let mut request = VoteRequest::new(Vote::new(next, member), Some(log_id(next, 0)));
         request.leadership_transfer = true;
         if let Err(error) = self.raft.vote(request).await {
-            tracing::debug!(%error, "raft has ended before it stepped down");
+            tracing::debug!(%error, "raft stopped before it stepped down");
         }
     }
 }

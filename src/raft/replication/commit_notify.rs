@@ -98,7 +98,7 @@ mod tests {
         next_request.await;
         assert!(poll!(&mut next_read).is_pending());
         assert!(activity.needs_entries(second * 9) && !activity.needs_entries(second * 11));
-        assert!(!activity.needs_commit_index(second * 9), "it has them from the answer");
+        assert!(!activity.needs_commit_index(second * 9), "a write's response carries the commit index");
         activity.record_read(second * 9);
         next_read.await;
         assert!(activity.needs_commit_index(second * 9) && !activity.needs_commit_index(second * 11));

@@ -198,11 +198,11 @@ mod tests {
         let ((_disk, streams), now) = (trackers(&[&[1, 2, 3]]), MS * 100);
         acknowledge(&streams[0], 5, MS, now);
         acknowledge(&streams[1], 5, MS * 2, now);
-        assert!(!streams[0].should_delay(false, now), "the other one may be behind");
+        assert!(!streams[0].should_delay(false, now), "the other follower may be catching up");
         assert!(streams[1].should_delay(false, now));
-        assert!(!streams[0].should_delay(false, now), "the other one rests");
-        assert!(!streams[1].should_delay(true, now), "its clients wait");
-        assert!(!streams[0].should_delay(false, now), "it is quicker");
+        assert!(!streams[0].should_delay(false, now), "the other follower is lazy");
+        assert!(!streams[1].should_delay(true, now), "clients are waiting");
+        assert!(!streams[0].should_delay(false, now), "this follower is faster");
         assert!(streams[1].should_delay(false, now));
     }
 
@@ -214,9 +214,9 @@ mod tests {
         }
         assert!(!streams[0].should_delay(false, now) && streams[1].should_delay(false, now));
         streams[0].on_sent(log_id(1, 6), now);
-        assert!(streams[1].should_delay(false, now + MS), "it has yet to answer");
+        assert!(streams[1].should_delay(false, now + MS), "the acknowledgement is not overdue yet");
         assert!(!streams[1].should_delay(false, now + MS * 5));
-        assert!(streams[0].should_delay(false, now + MS * 5), "now the other one gets everything at once");
+        assert!(streams[0].should_delay(false, now + MS * 5), "the followers have swapped roles");
         acknowledge(&streams[0], 6, MS, now + MS * 6);
         assert!(!streams[1].should_delay(false, now + MS * 6));
 
@@ -243,7 +243,7 @@ mod tests {
         (0..50).for_each(|index| acknowledge(&disk, 6 + index, MS, now));
         assert!(streams[1].should_delay(false, now));
         disk.on_sent(log_id(1, 60), now);
-        assert!(!streams[1].should_delay(false, now + MS * 5), "it has yet to write");
+        assert!(!streams[1].should_delay(false, now + MS * 5), "the leader's write is overdue");
     }
 
     #[test]
@@ -260,7 +260,7 @@ mod tests {
         assert_eq!(count_lazy(&[&[1, 2, 3]]), 1);
         assert_eq!(count_lazy(&[&[1, 2, 3, 4]]), 1);
         assert_eq!(count_lazy(&[&[1, 2, 3, 4, 5]]), 2);
-        assert_eq!(count_lazy(&[&[2, 3, 4]]), 1, "the leader has no vote any more");
-        assert_eq!(count_lazy(&[&[1, 2, 3], &[1, 2, 3, 4]]), 0, "while the membership changes");
+        assert_eq!(count_lazy(&[&[2, 3, 4]]), 1, "the leader is no longer a voter");
+        assert_eq!(count_lazy(&[&[1, 2, 3], &[1, 2, 3, 4]]), 0, "joint configuration");
     }
 }

@@ -98,7 +98,7 @@ mod tests {
         let acks = LocalAcks::default();
         assert_eq!(acks.set_needs_followers(true), None);
         assert_eq!(acks.on_vote(3), None);
-        assert_eq!(acks.on_flushed(log_id(3, 5), 5), Some(5), "nobody has shown yet that this member leads");
+        assert_eq!(acks.on_flushed(log_id(3, 5), 5), Some(5), "no follower has acknowledged yet");
         assert_eq!(acks.on_follower_ack(Some(log_id(3, 5))), None);
         acks
     }
@@ -107,7 +107,7 @@ mod tests {
     fn local_ack_waits_for_next_follower_ack() {
         let acks = leader_acks();
         assert_eq!(acks.on_flushed(log_id(3, 6), 6), None);
-        assert_eq!(acks.on_follower_ack(Some(log_id(3, 5))), None, "the second follower's, of the entry before");
+        assert_eq!(acks.on_follower_ack(Some(log_id(3, 5))), None, "the second follower acknowledges entry 5");
         assert_eq!(acks.on_follower_ack(Some(log_id(3, 6))), Some(6));
         assert_eq!(acks.on_follower_ack(Some(log_id(3, 6))), None);
     }
@@ -117,7 +117,7 @@ mod tests {
         let acks = leader_acks();
         assert_eq!(acks.on_follower_ack(Some(log_id(3, 7))), None);
         assert_eq!(acks.on_flushed(log_id(3, 6), 6), Some(6));
-        assert_eq!(acks.on_flushed(log_id(3, 9), 9), Some(9), "it has entry 7");
+        assert_eq!(acks.on_flushed(log_id(3, 9), 9), Some(9), "may commit entry 7");
         assert_eq!(acks.on_flushed(log_id(3, 10), 10), None);
     }
 
@@ -138,9 +138,9 @@ mod tests {
         assert_eq!(acks.on_flushed(log_id(3, 7), 7), Some(7));
         let acks = leader_acks();
         assert_eq!(acks.on_flushed(log_id(3, 6), 6), None);
-        assert_eq!(acks.on_vote(4), Some(6), "somebody else may lead");
+        assert_eq!(acks.on_vote(4), Some(6), "leadership may have changed");
         assert_eq!(acks.on_flushed(log_id(4, 7), 7), Some(7));
-        assert_eq!(acks.on_flushed(log_id(3, 7), 8), Some(8), "what a later leader has of this one's term");
+        assert_eq!(acks.on_flushed(log_id(3, 7), 8), Some(8), "an old entry from the new leader");
     }
 
     /// In whatever order disk and answers come, as much is committed as if Raft heard of each receipt at once, and never more.
@@ -166,7 +166,7 @@ mod tests {
                         logs.sort_unstable();
                         logs[(members - 1) / 2]
                     };
-                    assert!(delivered <= logs[0], "only what is on the disk counts");
+                    assert!(delivered <= logs[0], "only durable entries are acknowledged");
                     assert_eq!(committed(delivered), committed(logs[0]), "order {order}: {delivered}, {logs:?}");
                 }
             }

@@ -114,7 +114,7 @@ impl AckBaseline {
             Ok(matching) => peer.acks.record(peer.id, self.term, matching),
             Err(StreamAppendError::Conflict(at)) if Some(at) <= self.matching => {
                 peer.acks.mark_rolled_back(peer.id);
-                return Err(RPCError::Unreachable(unreachable(&"it has lost entries that it acknowledged")));
+                return Err(RPCError::Unreachable(unreachable(&"the follower has lost entries that it acknowledged")));
             }
             Err(_) => {}
         }
@@ -150,7 +150,7 @@ fn validate_response(
     };
     if reported > newest {
         return Err(malformed(Malformed(format!(
-            "an answer about {reported:?}, when the newest entry sent is {newest:?}"
+            "the response refers to {reported:?}, but the newest entry sent is {newest:?}"
         ))));
     }
     Ok(result)
@@ -449,19 +449,19 @@ async fn next_response(
             Err(_) if has_in_flight => {
                 peer.metrics.sent_failures.inc();
                 return Some(Err(RPCError::Unreachable(unreachable(&format!(
-                    "member {:x} answered nothing for {APPEND_TIMEOUT:?}",
+                    "member {:x} did not respond for {APPEND_TIMEOUT:?}",
                     peer.id
                 )))));
             }
             Err(_) => continue,
         };
         if !peer.is_inbound_open() {
-            return Some(Err(RPCError::Unreachable(unreachable(&"the answers are cut off"))));
+            return Some(Err(RPCError::Unreachable(unreachable(&"the inbound link is cut"))));
         }
         if peer.needs_snapshot.swap(false, Ordering::Relaxed) {
             let member = format!("{:x}", peer.id);
-            tracing::info!(member, "it takes entries more slowly than they come, and gets a snapshot");
-            return Some(Err(RPCError::Unreachable(unreachable(&"the log is not kept for it any longer"))));
+            tracing::info!(member, "follower cannot keep up with the log; switching to a snapshot");
+            return Some(Err(RPCError::Unreachable(unreachable(&"the log is no longer retained for this follower"))));
         }
         return Some(match response {
             Ok(response) => {
@@ -813,7 +813,8 @@ mod tests {
         let peers = Peers::new(identity, Arc::new(TcpDialer), None, metrics, Clock::system(), Duration::from_secs(60));
         let mut connection = Network(Arc::new(peers), log_store.clone()).new_client(2, &MemberInfo::default()).await;
         log_store.save_vote(&Vote::new_committed(5, 3)).await.unwrap();
-        let input = stream::poll_fn(|_| -> Poll<Option<AppendEntriesRequest<TypeConfig>>> { panic!("it is polled") });
+        let input =
+            stream::poll_fn(|_| -> Poll<Option<AppendEntriesRequest<TypeConfig>>> { panic!("unexpected poll") });
         let mut responses = connection.stream_append(input, RPCOption::new(Duration::from_secs(60))).await.unwrap();
         assert!(responses.next().await.is_none());
     }
@@ -838,12 +839,12 @@ mod tests {
         let (in_flight, id) = (InFlight::default(), |index| Some(log_id(1, index)));
         assert!(!in_flight.expects_more(None));
         in_flight.on_sent(&peer::AppendRequest { committed: id(4).map(codec::encode_log_id), ..Default::default() });
-        assert!(in_flight.expects_more(id(4)), "to this one");
+        assert!(in_flight.expects_more(id(4)), "a request is in flight");
         in_flight.on_response();
         assert!(!in_flight.expects_more(id(4)));
-        assert!(in_flight.expects_more(id(5)), "it does not know of that");
+        assert!(in_flight.expects_more(id(5)), "the commit is not announced yet");
         in_flight.close();
-        assert!(!in_flight.expects_more(id(5)), "nor will it by this stream");
+        assert!(!in_flight.expects_more(id(5)), "the stream is closed");
     }
 
     #[tokio::test]
@@ -858,6 +859,6 @@ mod tests {
         });
         assert_eq!(next_within_yields(&mut requests, 6).await, Some(1));
         drop(producer.await.unwrap());
-        assert_eq!(next_within_yields(&mut requests, 6).await, None, "it has ended");
+        assert_eq!(next_within_yields(&mut requests, 6).await, None, "the stream has ended");
     }
 }

@@ -78,16 +78,16 @@ async fn raft_thread_makes_no_directory_changes() {
     let header = peer::SnapshotHead { vote, bytes: 8, ..peer::SnapshotHead::default() };
     let truncated = futures_util::stream::iter([bytes::Bytes::from_static(b"half")]);
     node.handle_snapshot(header, Box::pin(truncated)).await.unwrap_err();
-    wait_until("what broke off is gone", || disk.read_dir(Path::new("/snapshots")).unwrap().is_empty()).await;
+    wait_until("the partial file is removed", || disk.read_dir(Path::new("/snapshots")).unwrap().is_empty()).await;
 
     node.propose(put("k", "v")).await.unwrap();
     node.snapshot_now().await.unwrap();
-    wait_until("one is written", || snapshots.finished().is_some()).await;
+    wait_until("a snapshot is written", || snapshots.finished().is_some()).await;
     let corrupt_path = snapshots.finished().unwrap().snapshot.path().to_owned();
     disk.disk.flip_bit(&corrupt_path, 9000, 3).unwrap();
     node.scrub().await;
     let names = || disk.read_dir(Path::new("/snapshots")).unwrap();
-    wait_until("it is set aside", || names().iter().any(|name| name.ends_with(".bad"))).await;
+    wait_until("the snapshot is quarantined", || names().iter().any(|name| name.ends_with(".bad"))).await;
     node.shutdown().await;
     let changed = disk.changed.lock();
     assert!(changed.is_empty(), "{changed:?}");

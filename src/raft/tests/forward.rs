@@ -39,7 +39,7 @@ async fn await_calls(mut methods: mpsc::Receiver<String>, expected: &[&str]) {
     let mut missing: BTreeSet<&str> = expected.iter().copied().collect();
     while !missing.is_empty() {
         let next = tokio::time::timeout(Duration::from_secs(60), methods.recv()).await;
-        let method = next.unwrap_or_else(|_| panic!("nobody asks for {missing:?}")).unwrap();
+        let method = next.unwrap_or_else(|_| panic!("timed out waiting for calls to {missing:?}")).unwrap();
         missing.remove(&*method);
     }
 }
@@ -59,7 +59,7 @@ async fn requests_fail_over_from_hung_leader() {
     let set_leader = async |term: u64, member_id: u64| {
         let vote = Some(peer::Ballot { term, member_id, committed: true });
         node.handle_heartbeat(peer::AppendRequest { vote, ..Default::default() }).await.unwrap();
-        wait_until("it follows", || node.leadership().leader == Some(member_id)).await;
+        wait_until("the node follows the leader", || node.leadership().leader == Some(member_id)).await;
     };
     set_leader(1, 5).await;
     let (writer, reader) = (node.clone(), node.clone());
@@ -110,11 +110,11 @@ async fn follower_applies_commit_index_from_leader_response() {
     node.advance_commit(5, None);
     node.advance_commit(5, id(2, 1));
     node.advance_commit(6, id(1, 1));
-    assert_eq!(committed().await, None, "of another term, and of somebody who does not lead");
+    assert_eq!(committed().await, None, "wrong term or wrong leader");
     node.advance_commit(5, id(1, 1));
     assert_eq!(committed().await, Some(1));
-    wait_until("it is applied", || node.applier.applied_index() == 1).await;
+    wait_until("the entry is applied", || node.applier.applied_index() == 1).await;
     node.advance_commit(5, id(1, u64::MAX));
-    assert_eq!(committed().await, Some(1), "no log comes so far");
+    assert_eq!(committed().await, Some(1), "the index is out of range");
     node.shutdown().await;
 }

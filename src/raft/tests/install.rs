@@ -163,7 +163,7 @@ async fn installed_state_matches_sender_and_keeps_applying() {
 
         assert_eq!(follower.machine.applied_state().await.unwrap(), leader.machine.applied_state().await.unwrap());
         assert_eq!(follower.applier.applied_index.load(Ordering::Acquire), 8);
-        assert!(!follower.applier.sole_voter.load(Ordering::Acquire), "member 1 is that");
+        assert!(!follower.applier.sole_voter.load(Ordering::Acquire), "member 1 is the sole voter");
         assert_eq!(follower.store().meta(), leader.store().meta(), "alarms, leases and members too");
         assert_eq!(follower.store().hash_kv(0), leader.store().hash_kv(0));
         assert_eq!(follower.store().lease(5), leader.store().lease(5));
@@ -171,7 +171,7 @@ async fn installed_state_matches_sender_and_keeps_applying() {
         assert_eq!(keys(follower.store()), keys(leader.store()));
         assert_eq!(follower.store().sizes().put_bytes, put_bytes);
         assert_eq!(follower.applier.hub.published(), leader.store().revision());
-        assert_eq!(pinned.count(b"lost", b""), 1, "who reads the old state reads on");
+        assert_eq!(pinned.count(b"lost", b""), 1, "an existing view still sees the old state");
         assert_eq!(follower.leases.try_iter().collect::<Vec<_>>(), [LeaseChange::Replaced { leases: vec![(5, 60)] }]);
 
         for member in [&mut leader, &mut follower] {
@@ -181,10 +181,10 @@ async fn installed_state_matches_sender_and_keeps_applying() {
         assert_eq!(follower.store().meta(), leader.store().meta());
         assert_eq!(follower.store().hash_kv(0), leader.store().hash_kv(0));
         let installed = follower.machine.get_current_snapshot().await.unwrap().unwrap();
-        assert_eq!(installed.meta, meta, "whoever was sent a snapshot can send it on");
+        assert_eq!(installed.meta, meta, "an installed snapshot can be sent on");
         assert_eq!(send(&installed, &Snapshots::memory_only()).unwrap().meta, meta);
     }
-    assert_eq!(file_names(follower_dir.path()), [file_name(8)], "under its final name, and nothing beside it");
+    assert_eq!(file_names(follower_dir.path()), [file_name(8)], "only the final file remains");
     assert_eq!(file_names(leader_dir.path()), [file_name(8)]);
 }
 
@@ -208,7 +208,7 @@ fn large_snapshot_is_stored_compressed_and_sent_uncompressed() {
     let loaded = follower.install(&sent.meta, &sent.snapshot).unwrap();
     assert_eq!((sent.meta, loaded.store.hash_kv(0)), (saved.meta, store.hash_kv(0)));
     let reopened = on_disk(leader_dir.path()).load().unwrap().unwrap();
-    assert_eq!(reopened.store.hash_kv(0), store.hash_kv(0), "a start reads it, too");
+    assert_eq!(reopened.store.hash_kv(0), store.hash_kv(0), "the file loads at startup");
 }
 
 #[tokio::test]
@@ -222,7 +222,7 @@ async fn in_flight_proposals_have_unknown_outcome_after_install() {
     let Snapshot { meta, snapshot } = send(&built, &follower.snapshots).unwrap();
     follower.machine.install_snapshot(&meta, snapshot).await.unwrap();
     assert_eq!(in_flight.try_recv().unwrap(), Err(Error::LeaderChanged));
-    assert!(queued.try_recv().is_err(), "what was not proposed yet waits on");
+    assert!(queued.try_recv().is_err(), "a queued command keeps waiting");
 }
 
 #[tokio::test]
@@ -263,14 +263,14 @@ async fn corrupt_or_truncated_transfer_is_rejected_on_receipt() {
     for length in [0, 1, 4096, intact.len() / 2, intact.len() - 33, intact.len() - 32, intact.len() - 1] {
         assert!(receive(&intact[..length]).is_err(), "{length} of {} bytes", intact.len());
     }
-    assert_eq!(file_names(dir.path()), [""; 0], "what was refused is gone");
+    assert_eq!(file_names(dir.path()), [""; 0], "rejected files are removed");
     let finished = receive(&intact).unwrap();
     assert_eq!(finished.meta().unwrap(), built.meta);
     assert_eq!(file_names(dir.path()).len(), 1);
     drop(finished);
-    assert_eq!(file_names(dir.path()), [""; 0], "and so is what Raft did not want");
+    assert_eq!(file_names(dir.path()), [""; 0], "an uninstalled file is removed");
     drop(snapshots.receive().unwrap());
-    assert_eq!(file_names(dir.path()), [""; 0], "and what was given up");
+    assert_eq!(file_names(dir.path()), [""; 0], "an aborted transfer is removed");
 }
 
 /// What failed once the file had come and fitted its hash was an error of Raft's, and the end of the member.
@@ -293,14 +293,14 @@ async fn read_error_rejects_snapshot_and_retry_succeeds() {
         let install = || node.handle_snapshot(header, Box::pin(stream::iter([sent.clone()])));
         disk.set_faults(Faults { fail_read_after: Some(reads), ..Faults::default() });
         if install().await.is_err() {
-            assert!(install().await.is_ok(), "ended by read {reads}");
+            assert!(install().await.is_ok(), "the failure of read {reads} was fatal");
         }
         assert_eq!((node.status().applied_index, node.store().revision()), (8, 4));
         node.shutdown().await;
         let other = disk.open(Path::new("/other"), OpenMode::Create).unwrap();
         let fault_is_unused = (0..=reads).any(|_| other.read_at(0, &mut [0]).is_err());
         if fault_is_unused {
-            return assert!(reads > 3, "it is hashed, and read");
+            return assert!(reads > 3, "the file is both hashed and loaded");
         }
     }
 }
@@ -331,7 +331,7 @@ fn superseded_file_is_removed_with_last_reference() {
     drop(sending);
     assert_eq!(file_names(dir.path()), [file_name(7), file_name(8)]);
     save(&snapshots, 9);
-    assert_eq!(file_names(dir.path()), [file_name(7), file_name(9)], "nobody read the one in between");
+    assert_eq!(file_names(dir.path()), [file_name(7), file_name(9)], "snapshot 8 had no reader");
     drop(sending_too);
     assert_eq!(file_names(dir.path()), [file_name(9)]);
 
@@ -345,7 +345,7 @@ fn superseded_file_is_removed_with_last_reference() {
     assert_eq!(file_names(dir.path()), [file_name(10)]);
     save(&reopened, 10);
     drop(reopened);
-    assert_eq!(file_names(dir.path()), [file_name(10)], "the current one outlives the process, written twice or not");
+    assert_eq!(file_names(dir.path()), [file_name(10)], "the current snapshot is kept, even if rewritten");
 }
 
 /// As a member does whose encryption has changed. What had become of the old file cost it the new one, and it relied on what was not there.
@@ -361,7 +361,7 @@ fn rewritten_snapshot_exists_or_is_due() {
     save(&snapshots, 7);
     let corruption = loop {
         match check.step(1 << 20) {
-            Ok(is_done) => assert!(!is_done, "it is damaged"),
+            Ok(is_done) => assert!(!is_done, "the file is corrupt"),
             Err(error) => break error,
         }
     };
@@ -374,7 +374,7 @@ fn rewritten_snapshot_exists_or_is_due() {
     let same = StateView { applied_state: applied_state(7), meta: store.meta(), view: store.view() };
     snapshots.stop();
     assert_eq!(snapshots.save(&same).unwrap_err().kind(), io::ErrorKind::Interrupted);
-    assert_eq!(names(), [file_name(7)], "nobody had time to read it");
+    assert_eq!(names(), [file_name(7)], "an interrupted verification keeps the file");
 
     let snapshots = open();
     snapshots.adopt_newest(&applied_state(7), 0).unwrap();
@@ -384,7 +384,7 @@ fn rewritten_snapshot_exists_or_is_due() {
     assert!(names().is_empty() && snapshots.is_missing());
     assert!(
         snapshots.stale_files(0).unwrap().needs_snapshot,
-        "the checkpoint, which is all there is, is not renewed before"
+        "the snapshot is due before the checkpoint, the only copy, is rewritten"
     );
 }
 

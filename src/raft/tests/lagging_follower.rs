@@ -37,7 +37,7 @@ async fn snapshot_is_not_read_for_unreachable_member() {
     let path = snapshot.snapshot.path().to_owned();
     std::fs::write(&path, "damaged").unwrap();
     assert!(!send(&mut client, &snapshot).await);
-    assert!(path.exists(), "whoever reads it sets it aside");
+    assert!(path.exists(), "a read would have quarantined the file");
 }
 
 /// The same for as long as it had no room.
@@ -51,7 +51,7 @@ async fn snapshot_is_not_reread_for_member_with_full_disk() {
     assert!(offers.load(Ordering::Relaxed) > 0);
     std::fs::write(&path, "damaged").unwrap();
     assert!(!send(&mut client, &snapshot).await);
-    assert!(path.exists(), "whoever reads it sets it aside");
+    assert!(path.exists(), "a read would have quarantined the file");
 }
 
 /// A leader sent one eighteen times, 1.2 GB in all, and was refused each time.
@@ -67,7 +67,7 @@ async fn corrupt_snapshot_is_not_sent() {
     std::fs::write(&path, bytes).unwrap();
     assert!(!send(&mut client, &snapshot).await);
     assert_eq!(offers.load(Ordering::Relaxed), 0);
-    assert!(!path.exists(), "it is set aside");
+    assert!(!path.exists(), "the file is quarantined");
 }
 
 /// A member that has no room for a snapshot, and else says yes; gives its URL, and how often it was offered one.
@@ -125,12 +125,12 @@ async fn lazy_replication_tracks_pending_local_writes() {
     let entry = raft_types::Entry { log_id: first, payload: openraft::EntryPayload::Blank };
     log_store.append([entry], IOFlushed::noop()).await.unwrap();
     clock.skew(5000 * SECOND);
-    assert!(!other.should_delay(false, clock.now()), "the log's thread is held up");
+    assert!(!other.should_delay(false, clock.now()), "the WAL thread is blocked");
     clock.skew(-5000 * SECOND);
     drop(unblock);
     log_store::save_self_vote(&wal, 1, 1).unwrap();
     clock.skew(5000 * SECOND);
-    assert!(other.should_delay(false, clock.now()), "it has written the entry");
+    assert!(other.should_delay(false, clock.now()), "the entry is written");
 }
 
 /// The last entry that the slow member takes.

@@ -215,7 +215,7 @@ async fn concurrent_proposals_are_batched_and_applied() {
     let mut revisions: Vec<i64> = results.into_iter().map(|result| result.unwrap().revision).collect();
     revisions.sort_unstable();
     assert_eq!(revisions, (2..1002).collect::<Vec<_>>());
-    assert!(node.status().applied_index < 500, "commands that wait together share log entries");
+    assert!(node.status().applied_index < 500, "concurrent commands share log entries");
     assert_eq!(node.proposals_pending(), 0);
     assert_eq!(node.meter().metrics.mvcc.put.get(), 1000);
     node.read_barrier().await.unwrap();
@@ -231,7 +231,7 @@ async fn pending_reads_fail_on_shutdown() {
     let mut waiting = Box::pin(node.await_applied_index(u64::MAX));
     assert!(futures_util::poll!(&mut waiting).is_pending());
     node.shutdown().await;
-    let result = tokio::time::timeout(Duration::from_secs(30), waiting).await.expect("nothing comes any more");
+    let result = tokio::time::timeout(Duration::from_secs(30), waiting).await.expect("the read fails promptly");
     assert_eq!(result, Err(Error::Stopped));
 }
 
@@ -262,7 +262,7 @@ async fn forwarded_lease_ttl_is_clamped_across_restart() {
     let request = peer::ProposeRequest { envelope: None, proposal: proposal.bytes().clone() };
     assert!(first.handle_propose(request).await.unwrap().accepted);
     drop(waiting);
-    wait_until("it is granted", || !first.store().leases().is_empty()).await;
+    wait_until("the lease is granted", || !first.store().leases().is_empty()).await;
     let longest = [(5, crate::state::TTL_SECONDS_MAX)];
     assert_eq!(first.store().leases(), longest);
     first.shutdown().await;
@@ -295,7 +295,7 @@ async fn restarted_leader_starts_new_term() {
 async fn raft_panic_fails_node() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
     drop(node.raft.with_raft_state(|_| -> () { panic!("planted") }).await);
-    let reason = tokio::time::timeout(Duration::from_secs(30), node.failed()).await.expect("it fails");
+    let reason = tokio::time::timeout(Duration::from_secs(30), node.failed()).await.expect("the node fails");
     assert!(reason.contains("panicked"), "{reason}");
     node.shutdown().await;
 }
@@ -308,8 +308,8 @@ async fn wal_failure_on_idle_member_fails_node() {
     // The put's own write passes; the one behind it says how far the log is durable and committed.
     disk.set_faults(Faults { fail_write_after: Some(1), ..Faults::default() });
     drop(node.propose(put("k", "v")).await);
-    let reason = tokio::time::timeout(Duration::from_secs(30), node.failed()).await.expect("it fails");
-    assert!(reason.contains("the log has failed"), "{reason}");
+    let reason = tokio::time::timeout(Duration::from_secs(30), node.failed()).await.expect("the node fails");
+    assert!(reason.contains("the WAL has failed"), "{reason}");
     node.shutdown().await;
 }
 
@@ -333,7 +333,7 @@ async fn few_large_entries_trigger_snapshot_and_purge() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), purged).await.expect("it is purged");
+    tokio::time::timeout(Duration::from_secs(60), purged).await.expect("the log is purged");
     assert!(wal.state().first_index > 0 && wal.state().last.unwrap().0 < 5_000);
     member.shutdown().await;
 }
@@ -407,7 +407,7 @@ async fn snapshot_count_triggers_snapshot_of_small_state() {
     for n in 0..12 {
         member.propose(put("k", &n.to_string())).await.unwrap();
     }
-    wait_until("it is written", || member.snapshot_index() > 10).await;
+    wait_until("a snapshot is written", || member.snapshot_index() > 10).await;
     wait_until("the log is purged", || member.wal().state().first_index > 5).await;
     member.shutdown().await;
 }
@@ -421,11 +421,11 @@ async fn maximum_snapshot_count_disables_automatic_snapshots() {
     for n in 0..2 {
         member.propose(put("k", &n.to_string())).await.unwrap();
         member.snapshot_now().await.unwrap();
-        wait_until("the one that was asked for is written", || member.snapshot_index() > written).await;
+        wait_until("the requested snapshot is written", || member.snapshot_index() > written).await;
         written = member.snapshot_index();
         member.propose(put("k", "more")).await.unwrap();
         tokio::time::sleep(Duration::from_millis(1500)).await;
-        assert_eq!(member.snapshot_index(), written, "nobody asked for another");
+        assert_eq!(member.snapshot_index(), written, "no further snapshot was requested");
     }
     member.shutdown().await;
 }
@@ -451,9 +451,9 @@ async fn first_snapshots_are_staggered_across_members() {
     };
     write_up_to(LOG_BYTES * 5 / 4).await;
     member.enforce_retention(&mut retention::RetentionState::default(), false).await;
-    assert_eq!(member.snapshot_index(), 0, "its time has not come");
+    assert_eq!(member.snapshot_index(), 0, "the snapshot is not due yet");
     write_up_to(LOG_BYTES * 7 / 4).await;
-    wait_until("it is written", || member.snapshot_index() > 0).await;
+    wait_until("a snapshot is written", || member.snapshot_index() > 0).await;
     member.shutdown().await;
 }
 
@@ -488,7 +488,9 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), poll).await.unwrap_or_else(|_| panic!("{description}"));
+    tokio::time::timeout(Duration::from_secs(60), poll)
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting until {description}"));
 }
 
 /// openraft takes an error of its builder for the end: the member ended, and again a second after each start.
@@ -500,15 +502,15 @@ async fn snapshot_succeeds_after_disk_space_is_freed() {
     member.propose(put("k", "v")).await.unwrap();
     disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
     member.snapshot_now().await.unwrap();
-    wait_until("it is noticed", || !member.warnings().is_empty()).await;
+    wait_until("the member warns", || !member.warnings().is_empty()).await;
     assert!(member.warnings()[0].contains("disk full: the file system of /snapshots"), "{:?}", member.warnings());
-    wait_until("it is counted", || member.meter().metrics.disk.snapshot_failures.get() == 1).await;
+    wait_until("the failure is counted", || member.meter().metrics.disk.snapshot_failures.get() == 1).await;
     member.propose(put("k", "w")).await.unwrap();
 
     disk.set_faults(Faults::default());
     member.snapshot_now().await.unwrap();
-    wait_until("it is written", || snapshots.finished().is_some()).await;
-    wait_until("it is well again", || member.warnings().is_empty()).await;
+    wait_until("a snapshot is written", || snapshots.finished().is_some()).await;
+    wait_until("the warning clears", || member.warnings().is_empty()).await;
     member.shutdown().await;
 }
 
@@ -521,9 +523,9 @@ async fn disk_full_warning_clears_without_new_snapshot() {
     member.propose(put("k", "v")).await.unwrap();
     disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
     member.snapshot_now().await.unwrap();
-    wait_until("it is noticed", || !member.warnings().is_empty()).await;
+    wait_until("the member warns", || !member.warnings().is_empty()).await;
     disk.set_faults(Faults::default());
-    wait_until("it is well again", || member.warnings().is_empty()).await;
+    wait_until("the warning clears", || member.warnings().is_empty()).await;
     assert!(snapshots.finished().is_none());
     member.shutdown().await;
 }
@@ -536,7 +538,7 @@ async fn corrupt_snapshot_is_detected_and_rewritten() {
     let member = node_with(Arc::new(SimDisk::new()), 1, snapshots.clone(), |_| ()).await;
     member.propose(put("k", "v")).await.unwrap();
     member.snapshot_now().await.unwrap();
-    wait_until("it is written", || snapshots.finished().is_some()).await;
+    wait_until("a snapshot is written", || snapshots.finished().is_some()).await;
     for corruptions in 1..=2 {
         let first = snapshots.finished().unwrap().snapshot;
         first.verify().unwrap();
@@ -548,7 +550,7 @@ async fn corrupt_snapshot_is_detected_and_rewritten() {
         member.scrub().await;
         assert_eq!(member.meter().metrics.disk.scrub_corruptions.get(), corruptions);
         assert!(first.verify().is_err());
-        wait_until("there is another", || snapshots.finished().is_some()).await;
+        wait_until("the snapshot is rewritten", || snapshots.finished().is_some()).await;
         snapshots.finished().unwrap().snapshot.verify().unwrap();
     }
     member.shutdown().await;
@@ -580,7 +582,7 @@ async fn purge_corrupt_entries(corrupt: impl FnOnce(&SimDisk)) -> u64 {
     let corruptions = member.meter().metrics.disk.scrub_corruptions.get();
     let corrupt_index = member.corrupt_index.load(Ordering::Acquire);
     assert!(corrupt_index > 0);
-    wait_until("it is purged", || member.wal().state().first_index > corrupt_index).await;
+    wait_until("the corrupt entry is purged", || member.wal().state().first_index > corrupt_index).await;
     assert!(snapshots.finished().is_some() && member.wal().failure().is_none());
     member.shutdown().await;
     member.wal().close();
@@ -617,7 +619,7 @@ async fn transfer_to_unpromoted_member_is_rejected() {
         .unwrap()
         .added
         .unwrap();
-    assert!(!added.is_learner, "to clients it is a voter");
+    assert!(!added.is_learner, "clients see a voter");
     let moved = node.change_membership(Change::MoveLeader(added.id)).await;
     assert!(matches!(moved, Err(ChangeError::Refused(Refusal::BadTransferee))), "{moved:?}");
     node.propose(put("a", "1")).await.unwrap();
@@ -644,7 +646,7 @@ async fn removed_member_id_is_not_reused() {
 fn implausible_term_jump_is_rejected() {
     let identity = Identity::new(1, 2);
     let check = |term| identity.check_term(Some(&peer::Ballot { term, ..Default::default() }));
-    assert!(check(0).is_ok() && check(1 << 40).is_ok(), "whoever was away for long has much to learn");
+    assert!(check(0).is_ok() && check(1 << 40).is_ok(), "a long absence is plausible");
     assert!(check(1 << 41).is_err() && check(u64::MAX).is_err());
     identity.term.store(1 << 41, Ordering::Release);
     assert!(check(1 << 40).is_ok() && check((1 << 41) + 1).is_ok() && check(1 << 42).is_err());
@@ -659,7 +661,7 @@ async fn slow_command_blocks_only_later_commands() {
     let on_lease = Box::new(move |change| {
         if matches!(change, crate::state::LeaseChange::Revoked { .. }) {
             started_tx.try_send(()).unwrap();
-            finish_rx.lock().recv_timeout(Duration::from_secs(60)).expect("the others go on meanwhile");
+            finish_rx.lock().recv_timeout(Duration::from_secs(60)).expect("the runtime is not blocked");
         }
     });
     let node =
@@ -679,7 +681,7 @@ async fn slow_command_blocks_only_later_commands() {
     started_rx.recv().await.unwrap();
     let queued = tokio::spawn(async move { queued.propose(put("a", "1")).await });
     for _ in 0..20 {
-        node.raft.with_raft_state(|_| ()).await.expect("raft answers");
+        node.raft.with_raft_state(|_| ()).await.expect("raft responds");
         assert_eq!((node.members().len(), node.status().term, node.is_leader()), (1, term, true));
         assert!(node.store().view().revision() >= revision);
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -697,7 +699,7 @@ async fn heartbeat_response_does_not_wait_for_disk() {
     // It cannot elect itself.
     let add_voter = |options: &mut Options| drop(options.initial_members.insert(9, MemberInfo::default()));
     let node = start_node(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), add_voter).await;
-    wait_until("the log begins", || node.wal().state().last.is_some()).await;
+    wait_until("the log has an entry", || node.wal().state().last.is_some()).await;
     let (index, term) = node.wal().state().last.unwrap();
     let leader_term = term + 1;
     let vote = Some(peer::Ballot { term: leader_term, member_id: 9, committed: true });
@@ -716,9 +718,9 @@ async fn heartbeat_response_does_not_wait_for_disk() {
     wait_until("Raft has the entry", || node.log_store.last_index() == index + 2).await;
     let response =
         tokio::time::timeout(Duration::from_secs(30), node.handle_heartbeat(request(index + 1, leader_term, false)));
-    let response = response.await.expect("it waits for no disk").unwrap();
+    let response = response.await.expect("the heartbeat does not wait for the disk").unwrap();
     assert_eq!(response.matching, Some(peer::LogId { term: leader_term, index: index + 1 }));
-    assert!(!entry.is_finished(), "an entry is answered when the disk has it");
+    assert!(!entry.is_finished(), "an entry is acknowledged only when durable");
     drop(unblock);
     assert_eq!(entry.await.unwrap().unwrap().matching, Some(peer::LogId { term: leader_term, index: index + 2 }));
     node.shutdown().await;
@@ -739,10 +741,7 @@ async fn diverged_leader_fails_node() {
     };
     let other = peer::LogId { term: term + 1, index };
     let response = node.handle_heartbeat(request(0, other)).await.unwrap();
-    assert!(
-        response.higher.is_some() && node.divergence_guard.divergence().is_none(),
-        "nobody follows one that was deposed"
-    );
+    assert!(response.higher.is_some() && node.divergence_guard.divergence().is_none(), "a deposed leader is ignored");
 
     let error = node.handle_heartbeat(request(term + 1, other)).await.unwrap_err();
     assert!(matches!(error, RequestError::Rejected(Rejection::Diverged(_))), "{error}");
@@ -753,8 +752,8 @@ async fn diverged_leader_fails_node() {
     };
     let error = node.handle_snapshot(header, Box::pin(futures_util::stream::empty())).await.unwrap_err();
     assert!(matches!(error, RequestError::Rejected(Rejection::Diverged(_))), "{error}");
-    let reason = tokio::time::timeout(Duration::from_secs(30), node.failed()).await.expect("it fails");
-    assert!(reason.starts_with("member 9 leads with another entry") && node.has_diverged(), "{reason}");
+    let reason = tokio::time::timeout(Duration::from_secs(30), node.failed()).await.expect("the node fails");
+    assert!(reason.starts_with("leader 9 has a different entry") && node.has_diverged(), "{reason}");
     node.shutdown().await;
 }
 
@@ -769,7 +768,7 @@ fn snapshot_ahead_of_checkpoint_is_ignored() {
 
     let lagging = snapshots();
     lagging.adopt_newest(&applied_state(6), 0).unwrap();
-    assert!(lagging.current().is_none(), "the log holds what lies between");
+    assert!(lagging.current().is_none(), "the log holds the entries in between");
     let caught_up = snapshots();
     caught_up.adopt_newest(&applied_state(7), 0).unwrap();
     assert_eq!(caught_up.current().unwrap().meta.last_log_id, applied_state(7).log_id);

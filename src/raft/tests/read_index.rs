@@ -24,7 +24,7 @@ async fn commit_index_covers_every_acknowledged_write() {
     for n in 0..100 {
         node.propose(put("k", &n.to_string())).await.unwrap();
         let applied = node.applier.applied_index();
-        let leader_state = node.leader_state().await.expect("it leads");
+        let leader_state = node.leader_state().await.expect("the node is the leader");
         assert!(leader_state.committed >= applied, "{leader_state:?} {applied}");
     }
     node.shutdown().await;
@@ -57,7 +57,10 @@ async fn leadership_ends_on_voting_for_another_member() {
     request.leadership_transfer = true;
     assert!(node.raft.vote(request).await.unwrap().vote_granted);
     // As the only voter it may have been elected again by now.
-    assert!(node.leader_term().is_none_or(|leader_term| leader_term > term + 1), "somebody else may have been elected");
+    assert!(
+        node.leader_term().is_none_or(|leader_term| leader_term > term + 1),
+        "another member may have been elected"
+    );
     assert!(node.leader_state().await.is_none_or(|leader_state| leader_state.term > term + 1));
     node.shutdown().await;
 }
@@ -76,10 +79,7 @@ async fn follower_vote_in_request_confirms_leadership() {
     let mut request = VoteRequest::new(Vote::new(term + 1, 3), Some(raft_types::log_id(term + 1, 1000)));
     request.leadership_transfer = true;
     assert!(node.raft.vote(request).await.unwrap().vote_granted);
-    assert!(
-        !node.is_leadership_confirmed_by(8, vote(term, 7)),
-        "somebody else may have been elected, whatever that one knew"
-    );
+    assert!(!node.is_leadership_confirmed_by(8, vote(term, 7)), "another member may have been elected since");
     node.shutdown().await;
 }
 
@@ -101,8 +101,8 @@ async fn leadership_does_not_survive_restart() {
     while newest().await.voter_ids().all(|id| id != 8) {
         tokio::task::yield_now().await;
     }
-    let leader_state = first.leader_state().await.expect("it leads on");
-    assert!(leader_state.membership.voter_ids().any(|id| id == 8), "the newest counts, though nobody has committed it");
+    let leader_state = first.leader_state().await.expect("the node is still the leader");
+    assert!(leader_state.membership.voter_ids().any(|id| id == 8), "the uncommitted membership is in effect");
     assert!(!is_quorum(leader_state.membership.membership(), &BTreeSet::from([7])));
     write.abort();
     first.shutdown().await;
@@ -110,7 +110,7 @@ async fn leadership_does_not_survive_restart() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 
     let restarted = start_node(disk, 2, Snapshots::memory_only(), |_| ()).await;
-    assert!(restarted.log_store.vote().unwrap().is_committed(), "so says its log");
+    assert!(restarted.log_store.vote().unwrap().is_committed(), "the WAL records a won election");
     assert!(restarted.leader_state().await.is_none());
     let state = restarted.raft.with_raft_state(|state| state.server_state).await.unwrap();
     assert_ne!(state, ServerState::Leader);
@@ -121,7 +121,7 @@ async fn leadership_does_not_survive_restart() {
 #[tokio::test]
 async fn read_index_is_required_once_second_member_is_in_log() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
-    wait_until("it leads", || node.can_skip_read_index()).await;
+    wait_until("the node is the leader", || node.can_skip_read_index()).await;
     node.read_barrier().await.unwrap();
     // The other is nowhere, so that this is never committed.
     let both = BTreeSet::from([7, 8]);
@@ -129,10 +129,10 @@ async fn read_index_is_required_once_second_member_is_in_log() {
     let joint = Membership::new(vec![BTreeSet::from([7]), both], nodes).unwrap();
     let raft = node.raft.clone();
     let write = tokio::spawn(async move { raft.append_membership(joint, openraft::EntryPayload::Blank, []).await });
-    wait_until("it is in the log", || node.log_store.has_other_members()).await;
+    wait_until("the membership is in the log", || node.log_store.has_other_members()).await;
     assert!(
         node.is_sole_voter_leader() && node.applier.is_only_member.load(Ordering::Acquire),
-        "nothing of it is applied"
+        "the membership is not applied"
     );
     assert!(!node.can_skip_read_index());
     let mut read = Box::pin(node.read_barrier());

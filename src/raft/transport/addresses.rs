@@ -77,9 +77,9 @@ mod tests {
         addresses.set_advertised(&urls(&["a"]));
         assert_eq!(addresses.dial_order(), urls(&["a", "b"]));
         addresses.record_miss();
-        assert_eq!(addresses.dial_order(), urls(&["b", "a"]), "somebody else is at the first");
+        assert_eq!(addresses.dial_order(), urls(&["b", "a"]), "the first URL reached the wrong member");
         addresses.record_miss();
-        assert_eq!(addresses.dial_order(), urls(&["a", "b"]), "a name may lead elsewhere by now");
+        assert_eq!(addresses.dial_order(), urls(&["a", "b"]), "the name may resolve differently by now");
         addresses.record_miss();
         addresses.set_advertised(&urls(&["c", "d"]));
         assert_eq!(addresses.dial_order(), urls(&["c", "d"]));

@@ -24,7 +24,7 @@ pub fn encode_vote(vote: &Vote) -> peer::Ballot {
 pub fn decode_vote(ballot: Option<peer::Ballot>) -> Result<Vote, Malformed> {
     let ballot = ballot.ok_or_else(|| Malformed("no vote".to_owned()))?;
     if ballot.term > INDEX_MAX && !planted(Mutant::TermUnbounded) {
-        return Err(Malformed(format!("a vote in term {}", ballot.term)));
+        return Err(Malformed(format!("a vote in term {} is out of range", ballot.term)));
     }
     Ok(if ballot.committed {
         Vote::new_committed(ballot.term, ballot.member_id)
@@ -45,7 +45,7 @@ pub fn decode_log_id(id: peer::LogId) -> LogId {
 fn check_ids(ids: impl IntoIterator<Item = Option<LogId>>) -> Result<(), Malformed> {
     let is_out_of_range = |id: &LogId| id.index > INDEX_MAX || id.leader_id.term > INDEX_MAX;
     match ids.into_iter().flatten().find(is_out_of_range) {
-        Some(id) => Err(Malformed(format!("a log that has come to {id}"))),
+        Some(id) => Err(Malformed(format!("log ID {id} is out of range"))),
         None => Ok(()),
     }
 }
@@ -65,7 +65,7 @@ pub fn encode_append(
 }
 
 fn encode_entry(entry: Entry) -> peer::Entry {
-    let LogEntry { index, term, kind, payload } = to_wal_entry(entry).expect("memberships are numbers and texts");
+    let LogEntry { index, term, kind, payload } = to_wal_entry(entry).expect("a membership always serializes");
     peer::Entry { term, index, kind: u32::from(kind), payload }
 }
 
@@ -82,7 +82,7 @@ pub fn decode_append(request: peer::AppendRequest) -> Result<AppendEntriesReques
     let are_consecutive =
         entries.windows(2).all(|pair| pair[0].log_id.index.checked_add(1) == Some(pair[1].log_id.index));
     if !are_consecutive {
-        return Err(Malformed("entries do not follow each other".to_owned()));
+        return Err(Malformed("entries are not consecutive".to_owned()));
     }
     Ok(AppendEntriesRequest {
         vote: decode_vote(request.vote)?,
@@ -94,7 +94,7 @@ pub fn decode_append(request: peer::AppendRequest) -> Result<AppendEntriesReques
 
 fn decode_entry(entry: peer::Entry) -> Result<Entry, Malformed> {
     let peer::Entry { term, index, kind, payload } = entry;
-    let kind = u8::try_from(kind).map_err(|_| Malformed(format!("entry {index} is of kind {kind}")))?;
+    let kind = u8::try_from(kind).map_err(|_| Malformed(format!("entry {index} has unknown kind {kind}")))?;
     from_wal_entry(LogEntry { index, term, kind, payload }).map_err(|error| Malformed(error.to_string()))
 }
 
@@ -215,10 +215,10 @@ mod tests {
         assert!(decode_append(request(vec![entry(1, 0), entry(3, 0)])).is_err(), "a gap");
         assert!(decode_append(request(vec![entry(1, 9)])).is_err(), "an unknown kind");
         assert!(decode_append(request(vec![entry(1, 1)])).is_err(), "a proposal without header");
-        assert!(decode_append(request(vec![entry(1, 1000)])).is_err(), "a kind that is no byte");
+        assert!(decode_append(request(vec![entry(1, 1000)])).is_err(), "a kind above 255");
         assert!(decode_append(peer::AppendRequest::default()).is_err(), "no vote");
-        assert!(decode_append(request(vec![entry(u64::MAX, 0), entry(0, 0)])).is_err(), "behind the last number");
-        assert!(decode_append(request(vec![entry(u64::MAX, 0)])).is_err(), "nothing can follow");
+        assert!(decode_append(request(vec![entry(u64::MAX, 0), entry(0, 0)])).is_err(), "an index that wraps");
+        assert!(decode_append(request(vec![entry(u64::MAX, 0)])).is_err(), "an index out of range");
         assert!(decode_vote(Some(peer::Ballot { term: u64::MAX, member_id: 2, committed: true })).is_err());
         let last = Some(peer::LogId { term: 1, index: u64::MAX });
         assert!(decode_vote_request(peer::VoteRequest { vote, last, ..Default::default() }).is_err());

@@ -122,7 +122,7 @@ pub(super) async fn dial_any(dial: &dyn Dial, urls: &[String]) -> io::Result<Box
         match result {
             Ok(Ok(io)) => return Ok(io),
             Ok(Err(error)) => last_error = io::Error::new(error.kind(), format!("{text}: {error}")),
-            Err(_) => last_error = io::Error::new(io::ErrorKind::TimedOut, format!("{text}: no connection in time")),
+            Err(_) => last_error = io::Error::new(io::ErrorKind::TimedOut, format!("{text}: connection timed out")),
         }
     }
     Err(last_error)

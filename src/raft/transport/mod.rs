@@ -172,7 +172,7 @@ impl Peers {
             tracing::warn!(
                 removal_reports,
                 asked = others.len(),
-                "some say that this member was removed from the cluster, which is believed when most do"
+                "some peers report that this member was removed from the cluster; waiting for a majority to confirm"
             );
         }
     }
@@ -205,7 +205,7 @@ impl Peers {
             let started = self.clock.now();
             match peer.call_control(peer.response_timeout * 2, &request).await {
                 Ok(_) => peer.record_round_trip(started),
-                Err(failure) => tracing::debug!(%failure, "no answer to a probe"),
+                Err(failure) => tracing::debug!(%failure, "peer probe failed"),
             }
         });
         futures_util::future::join_all(probes).await;
@@ -348,20 +348,20 @@ mod tests {
         let held = peers.get_or_add(2, &MemberInfo::default());
         drop(peers.get_or_add(3, &MemberInfo::default()));
         peers.update(&Membership::default(), |_| false);
-        assert_eq!(peers.all().len(), 2, "the cluster has not begun");
+        assert_eq!(peers.all().len(), 2, "the cluster is not initialized");
         peers.update(&membership(&[1]), |_| false);
         assert!(peers.get(3).is_none() && peers.get(2).is_some_and(|peer| Arc::ptr_eq(&peer, &held)));
         let info = MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() };
         peers.get_or_add(2, &info);
-        assert_eq!(*held.urls(), info.peer_urls, "whoever holds it hears of its URLs");
+        assert_eq!(*held.urls(), info.peer_urls, "the holder sees the new URLs");
         drop(held);
         peers.update(&membership(&[1]), |_| false);
         assert!(peers.get(2).is_none());
         peers.add_discovered(2, info.peer_urls, false);
         peers.update(&membership(&[1]), |_| false);
-        assert!(peers.get(2).is_some(), "others know it; this member's log will");
+        assert!(peers.get(2).is_some(), "a discovered peer is kept until the log catches up");
         peers.update(&membership(&[1]), |id| id == 2);
-        assert!(peers.get(2).is_none(), "it was added and removed again");
+        assert!(peers.get(2).is_none(), "the member was removed");
     }
 
     /// Somebody at a dead member's address had each member keep as many as he told of, with three connections' worth of memory each.
@@ -374,12 +374,12 @@ mod tests {
         peers.get(100).unwrap().record_response();
         (1000..1000 + 2 * UNCONFIRMED_PEERS_MAX as u64).for_each(|id| {
             peers.add_discovered(id, Vec::new(), true);
-            assert!(peers.get(id).is_some(), "whoever speaks is looked for");
+            assert!(peers.get(id).is_some(), "a sender is always added");
         });
         assert_eq!(peers.all().len(), 1 + UNCONFIRMED_PEERS_MAX);
-        assert!(peers.get(2).is_some() && peers.get(100).is_some(), "members stay, and whoever answers");
+        assert!(peers.get(2).is_some() && peers.get(100).is_some(), "members and responsive peers are kept");
         peers.update(&membership(&[1, 2, 100]), |_| false);
         peers.add_discovered(3, Vec::new(), false);
-        assert!(peers.get(3).is_some(), "a member takes no place from those");
+        assert!(peers.get(3).is_some(), "a confirmed peer frees its slot");
     }
 }

@@ -174,7 +174,7 @@ impl Peer {
         // On its own, for others wait for the same answer, and whoever has shown this one may give up.
         let peer = self.clone();
         let task = tokio::spawn(async move { peer.verify_queued_secrets(secret).await });
-        task.await.unwrap_or_else(|_| Err(CallError::NotSent("this member stops".to_owned())))
+        task.await.unwrap_or_else(|_| Err(CallError::NotSent("this member is stopping".to_owned())))
     }
 
     /// Asks about everything that was shown by now, unless somebody has asked about this secret meanwhile.
@@ -386,7 +386,7 @@ impl Peer {
     ) -> Result<A, CallError> {
         let response = self.guarded_call(timeout, response).await.and_then(|response| match self.is_inbound_open() {
             true => Ok(response),
-            false => Err(CallError::Unknown(Status::deadline_exceeded("the answer is cut off"))),
+            false => Err(CallError::Unknown(Status::deadline_exceeded("the inbound link is cut"))),
         });
         match &response {
             Ok(_) => self.record_response(),
@@ -407,12 +407,12 @@ impl Peer {
             // Boxed: it is seldom, and would make every call's future larger.
             let checked = Box::pin(tokio::time::timeout(timeout, self.check_restore_guard())).await;
             checked.unwrap_or_else(|_| {
-                Err(CallError::NotSent(format!("member {:x} does not say whom it knows", self.id)))
+                Err(CallError::NotSent(format!("member {:x} did not send its member list in time", self.id)))
             })?;
         }
         tokio::time::timeout(timeout, response).await.unwrap_or_else(|_| {
             Err(CallError::Unknown(Status::deadline_exceeded(format!(
-                "member {:x} did not answer within {timeout:?}",
+                "member {:x} did not respond within {timeout:?}",
                 self.id
             ))))
         })
@@ -433,7 +433,9 @@ impl Peer {
             self.is_restore_checked.store(is_expected_peer, Ordering::Release);
         }
         match restore_guard.tripped_by() {
-            Some(other) => Err(CallError::NotSent(format!("member {other:x} remembers what this one has forgotten"))),
+            Some(other) => {
+                Err(CallError::NotSent(format!("member {other:x} knows this member from before its restore")))
+            }
             None => Ok(()),
         }
     }
@@ -448,7 +450,7 @@ impl Peer {
             && self.try_redial()
         {
             let (member, reason) = (format!("{:x}", self.id), status.message());
-            tracing::warn!(member, urls = self.urls().join(","), reason, "a member refuses to listen to this one");
+            tracing::warn!(member, urls = self.urls().join(","), reason, "a peer rejects messages from this member");
         }
     }
 
@@ -482,7 +484,7 @@ fn new_connection(
         Box::pin(async move {
             let io = dial_any(&*dial, &urls).await.map_err(|error| {
                 if !is_quiet {
-                    tracing::warn!(%error, "no connection to a member");
+                    tracing::warn!(%error, "failed to connect to a peer");
                 }
                 error.to_string()
             })?;
@@ -507,9 +509,9 @@ pub async fn fetch_members(
     quiet_links.set_quiet(true);
     let connection = new_connection(dial, Arc::new(Addresses::new(urls)), None, Some(quiet_links));
     let request = members_request(linearizable);
-    tokio::time::timeout(timeout, connection.unary(&request))
-        .await
-        .unwrap_or_else(|_| Err(CallError::Unknown(Status::deadline_exceeded(format!("no answer within {timeout:?}")))))
+    tokio::time::timeout(timeout, connection.unary(&request)).await.unwrap_or_else(|_| {
+        Err(CallError::Unknown(Status::deadline_exceeded(format!("no response within {timeout:?}"))))
+    })
 }
 
 /// A connection to the member behind `urls`, for one that does not take part yet.
@@ -619,10 +621,7 @@ mod tests {
         let peers = peers(HighLatencyDialer);
         let member =
             peers.get_or_add(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() });
-        assert!(
-            matches!(member.verify_secret(7).await, Ok(false)),
-            "it has answered, though it knows nothing of that secret"
-        );
+        assert!(matches!(member.verify_secret(7).await, Ok(false)), "the peer responds in time and denies the secret");
         assert_eq!(response_timeout(&TcpDialer), RESPONSE_TIMEOUT_MIN);
     }
 

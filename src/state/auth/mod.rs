@@ -33,7 +33,7 @@ const PENDING_LOGINS_MAX: usize = 1 << 16;
 
 /// Why a change of users or roles was refused, or a caller. In etcd's words, which `rpc` completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the texts say it")]
+#[expect(missing_docs, reason = "the messages document the variants")]
 pub enum Error {
     #[error("root user does not exist")]
     RootUserMissing,

@@ -121,7 +121,7 @@ mod tests {
             seeks.set(0);
             assert_eq!((ranges.covers_all(seek), seeks.get()), (are_covered, expected_seeks), "{ranges:?}");
         }
-        assert!(RangeSet::default().covers_all(|_| None), "no keys need no permission");
+        assert!(RangeSet::default().covers_all(|_| None), "an empty key set needs no permission");
     }
 
     /// Keys of up to so many bytes, each 0 or 1.

@@ -154,7 +154,7 @@ impl BlobBuilder {
 
     /// The volume, where these bytes now lie elsewhere.
     pub fn finish_mapped(self, bytes: Bytes) -> BlobFile {
-        assert_eq!(bytes.len(), self.bytes.len(), "the bytes of another volume");
+        assert_eq!(bytes.len(), self.bytes.len(), "mapped file differs in size from the builder's content");
         let block = Block::new(bytes);
         block.set_checksums(self.index_builder.index.checksums(&self.bytes));
         BlobFile { block, index: self.index_builder.finish() }

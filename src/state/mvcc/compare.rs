@@ -229,7 +229,7 @@ impl<'a> Intervals<'a> {
                 }
                 ControlFlow::<()>::Continue(())
             });
-            debug_assert!(flow.is_continue(), "nothing breaks the walk");
+            debug_assert!(flow.is_continue(), "the scan never stops early");
         }
         summary.extremes.iter_mut().for_each(MinMaxTree::build);
         summary

@@ -95,7 +95,7 @@ mod tests {
             Some(builder.finish_mapped(bytes))
         };
         assert!(store.flush_all(WINDOW_BYTES / 4, &mut flush));
-        assert!(!files.take_eviction_counts().contains(&0), "to put records away reads their keys");
+        assert!(!files.take_eviction_counts().contains(&0), "flushing reads the keys of all records");
         let view = store.view();
         assert_eq!(view.iter_by_revision(RecordAccess::Sizes).count(), 160);
         assert!(files.take_eviction_counts().iter().all(|count| *count == 0), "nothing was read");

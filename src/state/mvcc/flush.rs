@@ -263,7 +263,7 @@ mod tests {
         let (_, revision) = (put(), put());
         store.apply(&Command::Compact(pb::CompactionRequest { revision, physical: false }));
         while !store.compact_slice(revision, 100).done {}
-        assert!(was_unlocked.try_recv().is_err(), "it is there until the next one is settled");
+        assert!(was_unlocked.try_recv().is_err(), "the file is kept until the next one is installed");
 
         store.install_flushed(store.prepare_flush_after(0, put(), 1 << 20).finish_in_memory(), store.generation());
         assert_eq!(was_unlocked.try_recv(), Ok(true));

@@ -82,7 +82,7 @@ mod tests {
         let unflushed = store.memory_usage().record_bytes;
         assert!(store.flush_all(1 << 14, &mut |builder| Some(builder.finish_in_memory())));
         let flushed = store.memory_usage().record_bytes;
-        assert!((unflushed / 2..unflushed * 2).contains(&flushed), "{unflushed} alone, {flushed} together");
+        assert!((unflushed / 2..unflushed * 2).contains(&flushed), "{unflushed} unflushed, {flushed} flushed");
         let in_files = Store::new();
         (0..1000).for_each(|key| put(&in_files, format!("{key:05}")));
         let mut flush = |builder: BlobBuilder| {
@@ -108,7 +108,7 @@ mod tests {
         };
         let (first, _) = (write_all(), write_all());
         let before = store.memory_usage().history_bytes;
-        assert!(before < 500_000, "{before}: the index has them");
+        assert!(before < 500_000, "{before}: the records are still shared with the index");
         store.install_flushed(store.prepare_flush_after(0, first, 4 << 20).finish_in_memory(), store.generation());
         let after = store.memory_usage().history_bytes;
         assert!((1_000_000..1_500_000).contains(&after), "{after}");

@@ -84,7 +84,7 @@ fn get_or_insert_default<'a, V: Default>(values: &'a mut BTreeMap<Vec<u8>, V>, n
     if !values.contains_key(name) {
         values.insert(name.to_vec(), V::default());
     }
-    values.get_mut(name).expect("it is there by now")
+    values.get_mut(name).expect("inserted above")
 }
 
 #[cfg(test)]

@@ -211,7 +211,10 @@ impl Reader<'_> {
             if records.len() >= fetch_limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         let is_exhausted = self.budget.is_some_and(ReadBudget::is_exhausted);
-        debug_assert!(flow.is_continue() || records.len() == fetch_limit || is_exhausted, "only a limit ends the walk");
+        debug_assert!(
+            flow.is_continue() || records.len() == fetch_limit || is_exhausted,
+            "only a limit or the budget stops the scan"
+        );
         records
     }
 

@@ -177,7 +177,7 @@ mod tests {
             assert!(costs_more_than(&view, &request, 900), "{request:?}");
             assert!(!costs_more_than(&view, &request, 1 << 40), "{request:?}");
         }
-        assert!(costs_more_than(&view, &sorted_by(SortTarget::Value), 20_000), "values are long to compare");
+        assert!(costs_more_than(&view, &sorted_by(SortTarget::Value), 20_000), "large values are expensive to compare");
     }
 
     #[test]
@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(
             view.txn_with_budget(&txn, &budget),
             view.txn(&txn),
-            "it takes more steps than there are between two looks"
+            "the budget refills at each cancellation check"
         );
         assert!(!budget.is_exhausted());
         drop(waiter);

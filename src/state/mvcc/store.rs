@@ -114,7 +114,7 @@ impl Store {
     ///
     /// # Panics
     /// When the other state is older: clients would see revisions go back.
-    #[must_use = "freeing the old state takes long; drop it where nobody waits"]
+    #[must_use = "freeing the old state is slow; drop it in the background"]
     pub fn replace(&self, other: Self) -> Self {
         let (other_cursor, other_leases, mut other_data) =
             (other.writer.into_inner(), other.leases.into_inner(), other.data.into_inner());
@@ -124,7 +124,7 @@ impl Store {
         let mut data = self.data.write();
         assert!(
             other_data.revision >= data.revision && other_data.compact_revision >= data.compact_revision,
-            "a state at revision {}, compacted at {}, in place of one at {}, compacted at {}",
+            "a state at revision {}, compacted at {}, cannot replace one at {}, compacted at {}",
             other_data.revision,
             other_data.compact_revision,
             data.revision,
@@ -184,7 +184,7 @@ impl Store {
     /// the checkpoint.
     pub fn backlog(&self, after: i64, revisions_max: usize, bytes_max: usize) -> Vec<SharedBatch> {
         let limits = ReadLimits { up_to: i64::MAX, revisions_max, bytes_max };
-        self.batches_after(after, limits, |_| 0).expect("nothing lies before the beginning")
+        self.batches_after(after, limits, |_| 0).expect("no revision is below 0")
     }
 
     /// See [`Store::history`]; `first` says before which revision nothing may be asked for.

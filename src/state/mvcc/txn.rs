@@ -178,7 +178,7 @@ fn validate(
     request: &pb::TxnRequest,
     path: &mut dyn Iterator<Item = bool>,
 ) -> Result<(), Error> {
-    let succeeded = path.next().expect("the path was decided for this transaction");
+    let succeeded = path.next().expect("the path covers this transaction");
     for op in branch_ops(request, succeeded).flatten() {
         match op {
             Request::RequestRange(range) => write_txn.reader().check_txn_revision(range.revision)?,
@@ -195,7 +195,7 @@ fn execute_path(
     request: &pb::TxnRequest,
     path: &mut dyn Iterator<Item = bool>,
 ) -> Result<pb::TxnResponse, Error> {
-    let succeeded = path.next().expect("the path was decided for this transaction");
+    let succeeded = path.next().expect("the path covers this transaction");
     let responses = branch_ops(request, succeeded).map(|op| {
         let response = match op {
             None => None,

@@ -226,7 +226,7 @@ impl<'a> WriteTxn<'a> {
             written = Some(record.clone());
             Version::new(record, revision, false)
         });
-        let record = written.expect("the index asks for a version");
+        let record = written.expect("the index always calls the closure");
         self.record_lease_move(&record, lease_change);
         self.bytes.put += size(&record);
         self.bytes.live += size(&record);

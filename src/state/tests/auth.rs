@@ -202,7 +202,7 @@ fn unauthorized_commands_are_rejected_on_apply() {
         assert_eq!(apply_as("u", revision, command.clone()), denied(Error::Denied), "{command:?}");
     }
     assert_eq!(apply_as("u", revision, txn(pb::request_op::Request::RequestRange(range("a", "c")))), Ok(()));
-    assert_eq!(apply_as("", 0, revoke(5)), Ok(()), "the cluster's own");
+    assert_eq!(apply_as("", 0, revoke(5)), Ok(()), "the cluster has all permissions");
     assert_eq!(apply_as(ROOT, revision, Command::Auth(disable())), Ok(()));
     apply_ok(&store, &put("b", "2"));
 }
@@ -224,7 +224,7 @@ fn using_a_lease_requires_write_access_to_all_its_keys() {
     }
     assert_eq!(apply("u", put_leased("a", "2", 5)), Ok(()));
     assert_eq!(apply(ROOT, put_leased("b", "2", 5)), Ok(()));
-    assert_eq!(apply("u", revoke(5)), denied, "b lies between the others");
+    assert_eq!(apply("u", revoke(5)), denied, "b is in a gap between permitted ranges");
     assert_eq!(apply(ROOT, delete("b", "")), Ok(()));
     assert_eq!(apply("u", revoke(5)), Ok(()));
 }
@@ -248,10 +248,10 @@ fn users_and_roles_survive_a_restart() {
     assert_eq!((meta.format, &restarted.meta()), (crate::state::meta::FORMAT_WITH_AUTH, &meta));
     assert!(restarted.auth().is_enabled() && restarted.auth().load().is_login_valid("u", 4));
     assert_eq!(restarted.apply(&put("a", "2")).0.response, Err(super::Error::Auth(Error::UserEmpty)));
-    assert_eq!(Store::new().meta().format, crate::state::meta::FORMAT, "which older versions read");
+    assert_eq!(Store::new().meta().format, crate::state::meta::FORMAT, "older versions can read a store without auth");
     let empty = Store::new();
     drop(empty.replace(restarted));
-    assert!(empty.auth().is_enabled(), "a snapshot brings them, too");
+    assert!(empty.auth().is_enabled(), "installing a snapshot replaces the auth state");
 }
 
 /// What this version writes is read by all that follow.

@@ -15,7 +15,7 @@ fn get_all(store: &Store) -> String {
 fn apply_err(store: &Store, command: &Command) -> Error {
     let before = store.meta();
     let (applied, effects) = store.apply(command);
-    assert_eq!(store.meta(), before, "a refused command changes nothing");
+    assert_eq!(store.meta(), before, "a rejected command changes nothing");
     assert_eq!((effects.events, effects.lease), (None, None));
     applied.response.unwrap_err()
 }
@@ -25,7 +25,7 @@ fn op(command: Command) -> pb::RequestOp {
         Command::Put(request) => Request::RequestPut(request),
         Command::DeleteRange(request) => Request::RequestDeleteRange(request),
         Command::Txn(request) => Request::RequestTxn(request),
-        other => panic!("{other:?} is no operation of a transaction"),
+        other => panic!("{other:?} is not a transaction operation"),
     };
     pb::RequestOp { request: Some(request) }
 }
@@ -89,7 +89,7 @@ fn comparison_cost_grows_with_operand_and_value_size() {
     };
     assert_eq!(cost(100), 1 + 100 / 16);
     assert!(cost(10_000) > 5 * cost(100), "{}", cost(10_000));
-    assert!(cost(1_000_000) < 2 * cost(10_000), "{}: they are no longer than they are", cost(1_000_000));
+    assert!(cost(1_000_000) < 2 * cost(10_000), "{}: the stored values bound the cost", cost(1_000_000));
 }
 
 /// Thousands of them are applied one after the other, while nobody else has the thread.
@@ -116,7 +116,7 @@ fn txn_cost_includes_reads() {
         ..range(key, range_end)
     };
     assert!(!is_deferred(range("a", "d")) && !is_deferred(sorted("a", "b")));
-    assert!(is_deferred(sorted("a", "d")), "to sort them takes longer than to find them");
+    assert!(is_deferred(sorted("a", "d")), "sorting costs more than scanning");
 }
 
 fn alarm(action: pb::alarm_request::AlarmAction, alarm: pb::AlarmType) -> Command {
@@ -228,7 +228,7 @@ fn txn_sees_its_own_writes_and_revision() {
     );
     assert_eq!(apply_err(&store, &txn(vec![op(put("a", "3")), read("a", 5)])), Error::FutureRevision);
     assert_eq!(run_txn(&store, &txn(vec![read("a", 0), op(delete("zz", ""))])).responses.len(), 2);
-    assert_eq!(store.revision(), 4, "a transaction that changes nothing has no revision");
+    assert_eq!(store.revision(), 4, "a transaction without changes does not advance the revision");
 }
 
 #[test]
@@ -269,7 +269,7 @@ fn missing_key_compares_as_zero_except_by_value() {
     for result in 0..4 {
         assert!(!holds("missing", "", 3, result));
     }
-    assert!(holds("a", "", 3, 1), "an absent value to compare with is empty");
+    assert!(holds("a", "", 3, 1), "a missing operand counts as empty");
     assert!(holds("a", "", 77, 0) && !holds("a", "", 77, 3), "an unknown target is equal to anything");
     assert!(holds("a", "", 2, 99), "an unknown result holds");
 }
@@ -416,7 +416,7 @@ fn revoking_a_lease_removes_its_keys_in_order_in_one_revision() {
     assert_eq!((store.lease_ttl(5), store.lease_key_count(5)), (None, 0));
     assert_eq!(apply_err(&store, &revoke(5)), Error::LeaseNotFound);
     apply_ok(&store, &grant(6, 60));
-    assert_eq!(apply_ok(&store, &revoke(6)), 6, "a lease without keys has no revision");
+    assert_eq!(apply_ok(&store, &revoke(6)), 6, "revoking a lease without keys does not advance the revision");
 }
 
 #[test]
@@ -438,7 +438,7 @@ fn nospace_alarm_rejects_writes_that_add_data() {
     assert_eq!(apply_err(&store, &put_leased("a", "2", 99)), Error::NoSpace);
     assert_eq!(apply_err(&store, &grant(5, 60)), Error::NoSpace);
     let with_put = pb::TxnRequest { failure: vec![op(txn(vec![op(put("a", "2"))]))], ..Default::default() };
-    assert_eq!(apply_err(&store, &Command::Txn(with_put)), Error::NoSpace, "in whichever branch");
+    assert_eq!(apply_err(&store, &Command::Txn(with_put)), Error::NoSpace, "a put in any branch counts");
     apply_ok(&store, &txn(vec![op(delete("a", ""))]));
     apply_ok(&store, &delete("b", ""));
     apply_ok(&store, &compact(3));
@@ -612,7 +612,7 @@ fn hot_key_versions_are_compacted_and_freed() {
     apply_ok(&store, &compact(100_001));
     assert_eq!(compact_fully(&store, i64::MAX).len(), 70_001);
     let request = pb::RangeRequest { revision: 60_000, ..range("hot", "") };
-    assert_eq!(middle.range(&request).unwrap().kvs[0].mod_revision(), 60_000, "a view keeps what it saw");
+    assert_eq!(middle.range(&request).unwrap().kvs[0].mod_revision(), 60_000, "a view is unaffected by compaction");
     assert_eq!((pinned.count(b"hot", b""), store.sizes().history_bytes), (0, 0));
 }
 
@@ -639,29 +639,37 @@ fn replace_installs_the_entire_state() {
     assert_eq!(follower.sizes(), Sizes { put_bytes, ..restore_from_snapshot(&leader).sizes() });
     assert_eq!(follower.alarms(), [pb::AlarmMember { member_id: 1, alarm: Nospace as i32 }]);
     assert_eq!(follower.members(), [member]);
-    assert_eq!((follower.lease(1), follower.lease(2).unwrap().keys.len()), (None, 0), "b was put anew without a lease");
+    assert_eq!(
+        (follower.lease(1), follower.lease(2).unwrap().keys.len()),
+        (None, 0),
+        "b was overwritten without a lease"
+    );
     assert_eq!(follower.history(3, 10, 10, usize::MAX), Err(CompactedAt(5)));
     let revisions = |store: &Store, after| {
         let batches = store.history(after, 10, 10, usize::MAX).unwrap();
         batches.iter().map(|batch| (batch.revision, batch.changes.len())).collect::<Vec<_>>()
     };
-    assert_eq!(revisions(&follower, 4), revisions(&leader, 4), "history has all from the compacted revision on");
-    assert_eq!(follower.history(5, 10, 10, usize::MAX), leader.history(5, 10, 10, usize::MAX), "values before, too");
-    assert_eq!(pinned.count(b"a", b"c"), 2, "a pinned view stays");
+    assert_eq!(revisions(&follower, 4), revisions(&leader, 4), "history is complete from the compacted revision on");
+    assert_eq!(
+        follower.history(5, 10, 10, usize::MAX),
+        leader.history(5, 10, 10, usize::MAX),
+        "previous values match too"
+    );
+    assert_eq!(pinned.count(b"a", b"c"), 2, "a pinned view is unaffected");
 
-    assert_eq!(follower.apply(&put("d", "1")).0.response, Err(Error::NoSpace), "the alarm is heeded");
+    assert_eq!(follower.apply(&put("d", "1")).0.response, Err(Error::NoSpace), "the alarm is enforced");
     let deactivate = alarm(pb::alarm_request::AlarmAction::Deactivate, Nospace);
     for command in [deactivate, put("d", "1"), compact(7)] {
         apply_ok(&leader, &command);
         apply_ok(&follower, &command);
     }
     compact_fully(&follower, 7);
-    assert_eq!(follower.hash_kv(0), leader.hash_kv(0), "it goes on as the other does, compaction too");
+    assert_eq!(follower.hash_kv(0), leader.hash_kv(0), "the stores agree after further writes and compaction");
     assert!(follower.sizes().put_bytes > put_bytes);
 }
 
 #[test]
-#[should_panic(expected = "a state at revision 1, compacted at 0, in place of one at 2")]
+#[should_panic(expected = "a state at revision 1, compacted at 0, cannot replace one at 2")]
 fn replace_with_an_older_state_panics() {
     let store = Store::new();
     apply_ok(&store, &put("a", "1"));
@@ -677,7 +685,7 @@ fn deferred_ranges_per_txn_are_bounded() {
     let all = pb::RequestOp { request: Some(Request::RequestRange(range("a", "e"))) };
     let ops = (0..5000).flat_map(|n| [all.clone(), op(put(&format!("k{n}"), ""))]).collect();
     let (applied, _) = store.apply_with_mode(&txn(ops), crate::state::ResponseMode::Deferred);
-    let Ok(Response::DeferredTxn(response)) = applied.response else { panic!("its ranges are read at once") };
+    let Ok(Response::DeferredTxn(response)) = applied.response else { panic!("the ranges were not deferred") };
     let budget = crate::state::ReadBudget::new(u64::MAX);
     budget.limit_records(1 << 20);
     drop(response.resolve(Some(&budget)));

@@ -107,7 +107,7 @@ impl Model {
             | Command::Login(_)
             | Command::Downgrade(_)
             | Command::WithCaller(_) => {
-                unreachable!("the property tests do not make these")
+                unreachable!("the property tests do not generate these commands")
             }
         };
         if !pending.events.is_empty() {

@@ -256,9 +256,9 @@ impl Harness {
                 let generation = self.lagging.generation();
                 let before = (self.lagging.view(), self.lagging.meta(), self.lagging.hash_kv(0));
                 let old = self.lagging.replace(restore_from_snapshot(&self.store));
-                assert_eq!((old.meta(), old.hash_kv(0)), (before.1, before.2), "the old state comes out whole");
-                assert_eq!(before.0.records(), old.view().records(), "a pinned view stays");
-                assert_eq!(self.lagging.sizes().put_bytes, put_bytes, "bytes put are counted on");
+                assert_eq!((old.meta(), old.hash_kv(0)), (before.1, before.2), "the old state is returned intact");
+                assert_eq!(before.0.records(), old.view().records(), "a pinned view is unaffected");
+                assert_eq!(self.lagging.sizes().put_bytes, put_bytes, "put_bytes carries over");
                 assert_eq!(self.lagging.generation(), generation + 1);
                 assert_eq!(self.lagging.meta(), self.store.meta());
                 std::mem::swap(&mut self.store, &mut self.lagging);
@@ -363,7 +363,7 @@ impl Harness {
         for (view, model) in &self.pins {
             view.index.check_invariants();
             assert_eq!(view.revision(), model.revision());
-            assert_eq!(view.range(&range("\0", "\0")), model.range(&range("\0", "\0")), "a pinned view stays");
+            assert_eq!(view.range(&range("\0", "\0")), model.range(&range("\0", "\0")), "a pinned view is unaffected");
             assert_eq!(view.count(b"\0", b"\0"), model.newest().len() as i64);
         }
     }
@@ -401,7 +401,7 @@ impl Harness {
         let blob_files = self.store.blob_files();
         for block in self.store.view().index.blocks() {
             let is_known = blob_files.iter().any(|blob_file| std::sync::Arc::ptr_eq(blob_file.block(), block));
-            assert!(is_known, "the index keeps a volume alive that is gone");
+            assert!(is_known, "the index keeps a dropped blob file alive");
         }
     }
 
@@ -464,7 +464,7 @@ impl Harness {
             assert!(self.dropped.insert(revision), "{revision:?} is dropped once");
         }
         self.check();
-        assert_eq!(self.store.hash_kv(0), hash, "physical compaction does not show");
+        assert_eq!(self.store.hash_kv(0), hash, "physical compaction does not change the hash");
         let records = self.store.view().records();
         let retained: std::collections::BTreeSet<_> =
             records.iter().map(|(revision, _, record)| (revision.main, record.key().to_vec())).collect();
@@ -517,8 +517,8 @@ fn generated_sequences_cover_every_packed_representation() {
             }
         }
     }
-    assert!(packed.iter().all(|steps| *steps >= 20), "steps that made each form: {packed:?}");
-    assert!(compacted.iter().all(|steps| *steps > 0), "slices that did away with it: {compacted:?}");
+    assert!(packed.iter().all(|steps| *steps >= 20), "steps that created each representation: {packed:?}");
+    assert!(compacted.iter().all(|steps| *steps > 0), "slices that removed each representation: {compacted:?}");
 }
 
 proptest! {

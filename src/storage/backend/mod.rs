@@ -44,7 +44,7 @@ pub enum Error {
         reason: String,
     },
     /// The library below panicked.
-    #[error("the store panicked while it should {what}: {message}")]
+    #[error("the backend panicked during {what}: {message}")]
     Panicked {
         /// The thing tried, as a verb.
         what: &'static str,
@@ -52,7 +52,7 @@ pub enum Error {
         message: String,
     },
     /// It did not answer in time.
-    #[error("{path}: no answer within {seconds} s", path = path.display())]
+    #[error("{path}: timed out after {seconds} s", path = path.display())]
     Deadline {
         /// The directory.
         path: PathBuf,
@@ -60,10 +60,10 @@ pub enum Error {
         seconds: u64,
     },
     /// The member is about to end, and nobody waits for the store.
-    #[error("the member is about to end")]
+    #[error("the member is shutting down")]
     Ending,
     /// An earlier call failed.
-    #[error("the store failed before and does nothing more")]
+    #[error("the backend is unusable after an earlier error")]
     Failed,
     /// The disk is too full; nothing was tried, and the engine is as good as before.
     #[error("disk full: the file system of {path} has {free} bytes left, {needed} are needed", path = path.display())]
@@ -447,7 +447,7 @@ impl PageKey {
 
 /// Panics when a key is one that no caller may write: a broken invariant of ours.
 pub(super) fn assert_key(key: &[u8]) {
-    assert!(!key.is_empty() && !is_reserved(key), "the engine's own key {key:?} in a batch");
+    assert!(!key.is_empty() && !is_reserved(key), "empty or reserved key {key:?} in a write batch");
 }
 
 #[cfg(test)]

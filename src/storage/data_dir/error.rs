@@ -26,7 +26,7 @@ pub enum Error {
     },
     /// Another process has it open.
     #[error(
-        "{} is in use by another process{}: stop that one, or choose another directory",
+        "{} is in use by another process{}: stop that process, or choose another directory",
         .dir.display(), .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
     )]
     InUse {
@@ -37,31 +37,31 @@ pub enum Error {
     },
     /// An etcd member lives there.
     #[error(
-        "{dir} is the data directory of an etcd member. To go on with its data, as the same member of the same cluster, \
-         stop etcd and start kelson with --migrate-from-etcd (or KELSON_MIGRATE_FROM_ETCD=true); etcd's data is \
-         kept. For a new cluster: `etcdctl snapshot save FILE`, then `kelson snapshot restore FILE --data-dir \
-         NEW_DIRECTORY`",
+        "{dir} is the data directory of an etcd member. To continue with its data, as the same member of the same \
+         cluster, stop etcd and start kelson with --migrate-from-etcd (or KELSON_MIGRATE_FROM_ETCD=true); etcd's \
+         data is kept. For a new cluster: `etcdctl snapshot save FILE`, then `kelson snapshot restore FILE \
+         --data-dir NEW_DIRECTORY`",
         dir = .0.display()
     )]
     Etcd(PathBuf),
     /// A restore has begun and not ended there.
     #[error(
-        "{} is not finished: `kelson migrate` is filling it, and ends that with --finish, or `kelson snapshot restore` was cut \
-         off: then remove the directory and restore again",
+        "{} is incomplete. If `kelson migrate` is populating it, complete the migration with --finish. If `kelson \
+         snapshot restore` was interrupted, remove the directory and restore again",
         .0.display()
     )]
     Restoring(PathBuf),
     /// What was damaged is set aside, and what replaces it is not all there.
     #[error(
-        "the data in {} was damaged, and is only partly replaced by that of the other members: start with \
-         --resync-from-peers once more",
+        "the data in {} was corrupt, and the resync from the other members did not finish: start with \
+         --resync-from-peers again",
         .0.display()
     )]
     Refetching(PathBuf),
     /// A later version wrote it.
     #[error(
         "{} has format {found}, this version reads up to {FORMAT}: start the version that wrote it, or save a \
-         snapshot with that one and restore it with `kelson snapshot restore`",
+         snapshot with that version and restore it with `kelson snapshot restore`",
         .dir.display()
     )]
     Newer {
@@ -72,15 +72,16 @@ pub enum Error {
     },
     /// The version file holds no number.
     #[error(
-        "{} does not hold a format number: if the rest of the directory is intact, write \"{FORMAT}\" into it; else \
-         restore a snapshot into a new directory",
+        "{} does not hold a format number: if the rest of the directory is intact, write \"{FORMAT}\" into the \
+         file; otherwise restore a snapshot into a new directory",
         .0.display()
     )]
     BadVersion(PathBuf),
     /// The member exists, its WAL directory does not.
     #[error(
-        "{data_dir} has a member whose log should be in {log_dir}, where there is no directory: check --wal-dir, or \
-         that its file system is mounted. If the WAL is lost, `kelson recover` saves what the state holds",
+        "{data_dir} has a member whose WAL should be in {log_dir}, but that directory does not exist: check \
+         --wal-dir, and that its file system is mounted. If the WAL is lost, `kelson recover` salvages the \
+         remaining state",
         data_dir = .data_dir.display(), log_dir = .log_dir.display()
     )]
     NoLog {
@@ -91,8 +92,8 @@ pub enum Error {
     },
     /// The member exists, and its WAL directory has no segment.
     #[error(
-        "there is no log in {}, but the data directory says that there was one: check --wal-dir, or that its file \
-         system is mounted. If the WAL is lost, `kelson recover` saves what the state holds",
+        "there is no WAL in {}, but the data directory shows that there was one: check --wal-dir, and that its \
+         file system is mounted. If the WAL is lost, `kelson recover` salvages the remaining state",
         .0.display()
     )]
     EmptyLog(PathBuf),
@@ -116,8 +117,9 @@ pub enum Error {
     },
     /// `--wal-dir` and the member each have a WAL, and the two are unrelated.
     #[error(
-        "--wal-dir {log_dir} holds another WAL than the one in {own}, as after a restore without --wal-dir. To serve \
-         the restored data, empty {log_dir} and move everything in {own} into it, or omit --wal-dir",
+        "--wal-dir {log_dir} holds a different WAL from the one in {own}, which happens after a restore without \
+         --wal-dir. To serve the restored data, empty {log_dir} and move everything in {own} into it, or omit \
+         --wal-dir",
         own = .own.display(), log_dir = .log_dir.display()
     )]
     TwoWals {
@@ -140,8 +142,8 @@ pub enum Error {
     },
     /// The WAL or the state belongs to another incarnation than `member/`.
     #[error(
-        "{dir} belongs to another member than {member}, or to this one before or after a restore: put this member's \
-         own directory there, or check --wal-dir and --data-dir",
+        "{dir} belongs to a different member than {member}, or to the same member before or after a restore: put \
+         this member's own directory there, or check --wal-dir and --data-dir",
         dir = .dir.display(), member = .member.display()
     )]
     Foreign {
@@ -182,8 +184,8 @@ pub enum Error {
     },
     /// etcd's files carry kelson's guard, and kelson's data is gone.
     #[error(
-        "kelson has served here since etcd last did, but its WAL and state are missing from {member}: put them back. To \
-         go on with etcd's older data instead, remove {guard}",
+        "kelson has served here since etcd last did, but its WAL and state are missing from {member}: put them \
+         back. To continue with etcd's older data instead, remove {guard}",
         member = .member.display(), guard = .guard.display()
     )]
     Superseded {
@@ -214,7 +216,7 @@ pub enum Error {
     )]
     BadIdentity(PathBuf),
     /// The directory was to hold a member of kelson, or of etcd for an import, and does not.
-    #[error("{} is no data directory of a member", .0.display())]
+    #[error("{} is not a member's data directory", .0.display())]
     NoMember(PathBuf),
     /// The keys are not there with which the member's files are encrypted.
     #[error("{}: {source}", .data_dir.display())]

@@ -184,7 +184,7 @@ pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
             disk.rename(&db, &frozen).map_err(io_error("rename", &db))?;
         }
         disk.sync_dir(&snap).map_err(io_error("sync", &snap))?;
-        tracing::info!(file = %frozen.display(), "renamed member/snap/db, which is no longer written and is no backup");
+        tracing::info!(file = %frozen.display(), "renamed member/snap/db, which is no longer updated and must not be used as a backup");
         // Restoring the same snapshot again gives the same files, and must not be ignored.
         if tail.is_some_and(|tail| tail.is_fresh_restore()) {
             record.database = None;
@@ -210,7 +210,7 @@ fn keep_superseded(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
             return disk.rename(path, &target).map_err(io_error("rename", path));
         }
     }
-    Err(io_error("rename", path)(io::Error::other("remove the files superseded-*.db beside it")))
+    Err(io_error("rename", path)(io::Error::other("too many superseded-*.db files in the same directory; remove them")))
 }
 
 /// Explains that `file` is no backup, if it is the `member/snap/db` of a kelson member.
@@ -242,7 +242,7 @@ fn read_record(disk: &dyn Disk, paths: &Paths) -> Result<Option<ImportRecord>, E
 
 fn write_record(disk: &dyn Disk, paths: &Paths, record: &ImportRecord) -> Result<(), Error> {
     let path = paths.member.join(IMPORTED);
-    let text = serde_json::to_vec(record).expect("numbers, strings and lists of them have JSON");
+    let text = serde_json::to_vec(record).expect("the import record serializes to JSON");
     fs::replace(disk, &path, &text).map_err(io_error("write", &path))
 }
 

@@ -76,7 +76,7 @@ pub fn begin_restore(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
         // An interrupted attempt leaves the marker at most; anything else is the operator's.
         if list(disk, staging)?.iter().any(|name| name != RESTORING) {
             let reason = io::Error::other(format!("{} is in the way: move it away", staging.display()));
-            return Err(io_error("make", data_dir)(reason));
+            return Err(io_error("create", data_dir)(reason));
         }
         ensure_dir(disk, staging)?;
         set_marker(disk, &staging.join(RESTORING), true)?;

@@ -32,7 +32,7 @@ impl DataDir {
     /// Records the ids durably.
     pub fn set_ids(&self, member_id: u64, cluster_id: u64) -> Result<(), Error> {
         let identity = IdentityFile { member_id: format!("{member_id:x}"), cluster_id: format!("{cluster_id:x}") };
-        let text = serde_json::to_vec_pretty(&identity).expect("two strings have JSON");
+        let text = serde_json::to_vec_pretty(&identity).expect("two strings serialize to JSON");
         for path in IDENTITY.map(|name| self.paths.member.join(name)) {
             if !fs::read(&*self.disk, &path).is_ok_and(|existing| existing == text) {
                 fs::replace(&*self.disk, &path, &text).map_err(io_error("write", &path))?;

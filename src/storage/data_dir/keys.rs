@@ -81,10 +81,10 @@ impl DataDir {
                 continue;
             }
             match fs::replace(&*self.disk, &path, &list) {
-                Ok(()) => tracing::info!(path = %path.display(), "the list of data keys is there twice again"),
+                Ok(()) => tracing::info!(path = %path.display(), "repaired a copy of the data key list"),
                 // On a full disk, say; the next start tries again.
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "the list of data keys is there only once");
+                    tracing::warn!(path = %path.display(), %error, "cannot repair a copy of the data key list; only one copy remains");
                 }
             }
         }

@@ -58,7 +58,7 @@ impl Locks {
             let path = dir.join(LOCK);
             match self.acquire(disk, &path, dir, false).and_then(|()| write_pid(disk, &path)) {
                 Err(error) if error.is_disk_full() || matches!(error, Error::NotWritable { .. }) => {
-                    tracing::info!(%error, "the lock file does not hold this process's pid");
+                    tracing::info!(%error, "cannot write the PID to the lock file");
                 }
                 written => written?,
             }
@@ -93,7 +93,7 @@ impl Locks {
             }
             if attempts == SILENT_ATTEMPTS {
                 // In another container that may be another process.
-                tracing::info!(dir = %dir.display(), "waiting for the lock, which a process with this one's pid still has");
+                tracing::info!(dir = %dir.display(), "waiting for the lock, which is held by a process with the same PID");
             }
             attempts += 1;
             std::thread::sleep(RETRY_DELAY);

@@ -219,13 +219,13 @@ impl DataDir {
     /// Every step leaves a directory that opens. A full disk does not stop an existing member: the
     /// next start repeats the steps.
     pub fn commit(&mut self) -> Result<(), Error> {
-        assert!(!self.purpose.is_read_only(), "{} was opened to be read", self.paths.root.display());
+        assert!(!self.purpose.is_read_only(), "{} was opened read-only", self.paths.root.display());
         self.locks.create_files(&*self.disk, &self.paths)?;
         self.write_deferred_keys()?;
         self.set_marker(UNSTARTED, false)?;
         match self.write_layout() {
             Err(error) if error.is_disk_full() && !self.is_new => {
-                tracing::warn!(%error, "the data directory keeps its earlier layout until a start finds free space");
+                tracing::warn!(%error, "the disk is full; postponing the upgrade of the data directory layout to a later start");
             }
             written => written?,
         }
@@ -256,11 +256,11 @@ impl DataDir {
     fn guard_against_etcd(&self) {
         for dir in self.paths.etcd_wal_dirs() {
             if let Err(error) = etcd_wal::write_guard(&*self.disk, &dir) {
-                tracing::warn!(%error, dir = %dir.display(), "nothing keeps etcd from starting on this data directory");
+                tracing::warn!(%error, dir = %dir.display(), "cannot write the guard file that keeps etcd from starting on this data directory");
             }
         }
         if let Err(error) = etcd_files::freeze(&*self.disk, &self.paths) {
-            tracing::warn!(%error, "member/snap/db keeps its name, although it is not written and is no backup");
+            tracing::warn!(%error, "cannot rename member/snap/db; the file is stale and must not be used as a backup");
         }
     }
 
@@ -270,7 +270,7 @@ impl DataDir {
         if !fs::read(&*self.disk, &path).is_ok_and(|existing| existing == text.as_bytes())
             && let Err(error) = fs::replace(&*self.disk, &path, text.as_bytes())
         {
-            tracing::info!(%error, file = %path.display(), "not written; only an earlier release needs this file");
+            tracing::info!(%error, file = %path.display(), "cannot write the version file; only earlier releases need it");
         }
     }
 

@@ -32,17 +32,17 @@ impl DataDir {
                 let is_free =
                     |name: &String| dirs.iter().all(|dir| matches!(kind(&*self.disk, &dir.join(name)), Ok(None)));
                 let limit_message =
-                    "too much damaged data is kept: remove damaged-1 and so on below member/log and member/state";
+                    "too many quarantine directories: remove the damaged-* directories in member/log and member/state";
                 let name = names
                     .find(is_free)
-                    .ok_or_else(|| io_error("set aside", self.root())(io::Error::other(limit_message)))?;
+                    .ok_or_else(|| io_error("quarantine", self.root())(io::Error::other(limit_message)))?;
                 fs::replace(&*self.disk, &path, name.as_bytes()).map_err(io_error("write", &path))?;
                 name
             }
         };
         for dir in &dirs {
             ensure_dir(&*self.disk, dir)?;
-            quarantine_contents(&*self.disk, dir, &name).map_err(io_error("set aside", dir))?;
+            quarantine_contents(&*self.disk, dir, &name).map_err(io_error("quarantine", dir))?;
         }
         Ok(name)
     }

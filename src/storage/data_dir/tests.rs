@@ -10,7 +10,7 @@ use crate::storage::wal::{Wal, WalOptions};
 
 fn open_error(disk: &SimDisk, wal_dir: Option<&str>) -> String {
     let opened = DataDir::open(Arc::new(disk.clone()), Path::new("/data"), wal_dir.map(Path::new));
-    opened.err().expect("must be refused").to_string()
+    opened.err().expect("open must fail").to_string()
 }
 
 fn open(disk: &SimDisk) -> DataDir {
@@ -77,17 +77,17 @@ fn creation_survives_power_failure_at_any_point() {
             };
             let committed = make().is_some();
             disk.crash(keep, boundary);
-            let again = make().expect("opens after the cut");
+            let again = make().expect("opens after the power failure");
             drop(again);
             disk.crash(0.0, boundary);
-            let durable = make().expect("opens after the second cut");
+            let durable = make().expect("opens after the second power failure");
             assert!(!durable.is_new());
             if committed {
                 return;
             }
         }
     }
-    panic!("never sealed");
+    panic!("the directory was never committed");
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn corrupt_key_list_is_repaired_from_its_copy() {
     };
     let before = files(&disk);
     drop(open(&disk).unlock(&encryption).unwrap());
-    assert_eq!(files(&disk), before, "a new key is written only when the start is certain");
+    assert_eq!(files(&disk), before, "a new key is written only on commit");
     let id = unlock(None);
     let copies = ["keys", "keys.copy"].map(|name| Path::new("/data/member").join(name));
     for corrupt in &copies {
@@ -170,7 +170,7 @@ fn corrupt_key_list_is_repaired_from_its_copy() {
         let [one, other] = copies.each_ref().map(|path| fs::read(&disk, path).unwrap());
         assert_eq!(one, other);
     }
-    assert_eq!(unlock(Some(0)), id, "the first cannot be read at all");
+    assert_eq!(unlock(Some(0)), id, "the first copy is unreadable");
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn existing_member_without_wal_directory_is_rejected() {
     let mut dir = DataDir::open(Arc::new(disk.clone()), Path::new("/data"), Some(Path::new("/wal"))).unwrap();
     initialize(&mut dir);
     drop(dir);
-    assert!(open_error(&disk, Some("/mistyped")).contains("log should be in /mistyped"));
+    assert!(open_error(&disk, Some("/mistyped")).contains("WAL should be in /mistyped"));
     assert!(!disk.exists(Path::new("/mistyped")).unwrap());
 }
 

@@ -85,7 +85,7 @@ impl DataKey {
         out.extend_from_slice(&counter.to_be_bytes());
         out.extend_from_slice(plaintext);
         let tag = self.subkey.seal_in_place_separate_tag(nonce(counter), Aad::from(aad), &mut out[HEADER_BYTES..]);
-        out.extend_from_slice(tag.expect("no text has 64 GiB").as_ref());
+        out.extend_from_slice(tag.expect("the plaintext is below GCM's 64 GiB limit").as_ref());
         out
     }
 
@@ -119,7 +119,9 @@ impl DataKey {
 
 fn derive_subkey(root: &hmac::Key, salt: &Salt) -> LessSafeKey {
     let derived = hmac::sign(root, &[KDF_LABEL, salt].concat());
-    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, derived.as_ref()).expect("it has the length of a key"))
+    LessSafeKey::new(
+        UnboundKey::new(&AES_256_GCM, derived.as_ref()).expect("an HMAC-SHA256 tag is as long as an AES-256 key"),
+    )
 }
 
 fn nonce(counter: u64) -> Nonce {
@@ -146,7 +148,7 @@ mod tests {
             assert_eq!(encrypted.len(), plaintext.len() + OVERHEAD_BYTES);
             assert_eq!(original.decrypt(b"a", &encrypted).as_deref(), Some(plaintext));
             assert_eq!(reopened.decrypt(b"a", &encrypted).as_deref(), Some(plaintext));
-            assert_eq!(original.decrypt(b"b", &encrypted), None, "it is about something else");
+            assert_eq!(original.decrypt(b"b", &encrypted), None, "the associated data differs");
             assert_eq!(other.decrypt(b"a", &encrypted), None);
         }
         let encrypted = original.encrypt(b"a", b"secret");
@@ -154,7 +156,7 @@ mod tests {
             let mut flipped = encrypted.clone();
             flipped[offset] ^= 1;
             assert_eq!(original.decrypt(b"a", &flipped), None, "byte {offset}");
-            assert_eq!(original.decrypt(b"a", &encrypted[..offset]), None, "cut at {offset}");
+            assert_eq!(original.decrypt(b"a", &encrypted[..offset]), None, "truncated at {offset}");
         }
     }
 

@@ -15,7 +15,8 @@ pub enum Error {
     },
     /// There is something else in it.
     #[error(
-        "--encryption-key-file: line {line} of {} is no key, which is 32 bytes in base64 (openssl rand -base64 32)",
+        "--encryption-key-file: line {line} of {} is not a valid key; expected 32 bytes in base64 (openssl rand \
+         -base64 32)",
         .path.display()
     )]
     Line {
@@ -28,7 +29,7 @@ pub enum Error {
     #[error("--encryption-key-file: there is no key in {}", .0.display())]
     NoKey(PathBuf),
     /// The address of a KMS is none.
-    #[error("--encryption-kms: \"{0}\" is no address such as unix:///run/kms.sock")]
+    #[error("--encryption-kms: invalid address \"{0}\"; expected a socket such as unix:///run/kms.sock")]
     Address(String),
     /// The KMS did not do it.
     #[error("the KMS at {address} {reason}")]
@@ -39,7 +40,7 @@ pub enum Error {
         reason: String,
     },
     /// Nobody has the key.
-    #[error("the data is encrypted with {what} {id}, which is not there: {there}")]
+    #[error("the data is encrypted with {what} {id}, which is not available: {there}")]
     Missing {
         /// What kind of key it is.
         what: &'static str,
@@ -49,19 +50,19 @@ pub enum Error {
         there: String,
     },
     /// There is a key of this name, and it is not the one.
-    #[error("key {id} does not decrypt the data keys: it is another one, or they are damaged")]
+    #[error("key {id} does not decrypt the data keys: either it is the wrong key or the data keys are corrupt")]
     Wrong {
         /// Which.
         id: String,
     },
     /// The list of data keys is damaged.
-    #[error("the list of data keys is damaged")]
+    #[error("the list of data keys is corrupt")]
     Damaged,
     /// A file was encrypted with a data key that is not in the list.
-    #[error("it is encrypted with data key {0:016x}, which this member does not have")]
+    #[error("the data is encrypted with data key {0:016x}, which this member does not have")]
     Unknown(u64),
     /// The KMS names one key and uses another.
-    #[error("the KMS says that it encrypts with its key {says}, and uses {uses}")]
+    #[error("the KMS reports key {says} as current but encrypted with key {uses}")]
     Changing {
         /// The one that it names.
         says: String,

@@ -41,7 +41,7 @@ enum KeyProvider {
 
 /// Why a data key cannot be had where no keeper was named at all.
 pub fn missing_key_error(wrapped: &WrappedKey) -> Error {
-    KeyProviders(Vec::new()).unwrap(wrapped).expect_err("nobody has no keys")
+    KeyProviders(Vec::new()).unwrap(wrapped).expect_err("unwrapping fails without a provider")
 }
 
 /// All of them, in their order.
@@ -96,7 +96,7 @@ impl KeyProviders {
                     Aad::from(id.to_be_bytes()),
                     &mut wrapped,
                 )
-                .expect("a key is short");
+                .expect("a key is below GCM's size limit");
                 Some(WrappedKey {
                     id,
                     keeper: Kind::File.into(),
@@ -131,7 +131,7 @@ impl KeyProviders {
                 Err(error) => last_error = Some(error),
             }
         }
-        Err(last_error.unwrap_or_else(|| Error::Missing { what: "the KMS's key", id, there: self.describe() }))
+        Err(last_error.unwrap_or_else(|| Error::Missing { what: "KMS key", id, there: self.describe() }))
     }
 
     fn describe(&self) -> String {
@@ -143,11 +143,11 @@ impl KeyProviders {
                 KeyProvider::Key { id, .. } => write!(configured, "{separator}key {id}"),
                 KeyProvider::Kms(kms) => write!(configured, "{separator}the KMS at {}", kms.address()),
             };
-            written.expect("a text takes what is written to it");
+            written.expect("writing to a String cannot fail");
         }
         match configured.is_empty() {
-            true => "give it with --encryption-key-file or --encryption-kms".to_owned(),
-            false => format!("--encryption-key-file and --encryption-kms name only {configured}"),
+            true => "provide it with --encryption-key-file or --encryption-kms".to_owned(),
+            false => format!("--encryption-key-file and --encryption-kms provide only {configured}"),
         }
     }
 }
@@ -213,7 +213,7 @@ mod tests {
         assert_eq!(both.unwrap(&wrapped).unwrap(), [9; KEY_BYTES]);
         assert_ne!(both.primary().unwrap(), old.primary().unwrap());
         let missing = from_lines(&line(2)).unwrap().unwrap(&wrapped).unwrap_err().to_string();
-        assert!(missing.contains(&wrapped.wrapped_by) && missing.contains("name only key"), "{missing}");
+        assert!(missing.contains(&wrapped.wrapped_by) && missing.contains("provide only key"), "{missing}");
         let nothing = KeyProviders::load(&Encryption::default()).unwrap().unwrap(&wrapped).unwrap_err().to_string();
         assert!(nothing.contains("--encryption-key-file"), "{nothing}");
         let moved = WrappedKey { id: 6, ..wrapped };

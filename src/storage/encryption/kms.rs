@@ -48,7 +48,7 @@ impl Kms {
         match status.healthz == HEALTHY {
             true if status.key_id.is_empty() => Err(self.error("returned an empty key ID from Status")),
             true => Ok(status.key_id),
-            false => Err(self.error(format!("is not well: {}", status.healthz))),
+            false => Err(self.error(format!("is unhealthy: {}", status.healthz))),
         }
     }
 
@@ -112,12 +112,13 @@ impl Kms {
                 let response = call(self.connect().await?).await;
                 response
                     .map(Response::into_inner)
-                    .map_err(|status| self.error(format!("refuses: {}", status.message())))
+                    .map_err(|status| self.error(format!("rejected the request: {}", status.message())))
             };
             let response = runtime.block_on(async { tokio::time::timeout(TIMEOUT, rpc).await });
-            response.unwrap_or_else(|_| Err(self.error("does not answer")))
+            response.unwrap_or_else(|_| Err(self.error("did not respond in time")))
         };
-        std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|_| Err(self.error("could not be asked")))
+        std::thread::scope(|scope| scope.spawn(run).join())
+            .unwrap_or_else(|_| Err(self.error("could not be called: the client thread panicked")))
     }
 
     async fn connect(&self) -> Result<Client<Channel>, Error> {

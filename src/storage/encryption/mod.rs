@@ -226,16 +226,16 @@ fn decode(bytes: &[u8]) -> Option<Vec<WrappedKey>> {
 /// Bytes that nobody can guess.
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).expect("the system has random numbers");
+    SystemRandom::new().fill(&mut bytes).expect("the system's random number generator is available");
     bytes
 }
 
 /// Keys for the tests of those who use them.
 #[cfg(test)]
 pub fn for_test(lines: &str, list: &Arc<parking_lot::Mutex<Vec<u8>>>) -> Cipher {
-    let dir = tempfile::tempdir().expect("there is room");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let path = dir.path().join("keys");
-    std::fs::write(&path, lines).expect("there is room");
+    std::fs::write(&path, lines).expect("write the key file");
     let encryption = Encryption { key_file: Some(path), ..Encryption::default() };
     let (shared_list, previous) = (list.clone(), list.lock().clone());
     let persist = Box::new(move |bytes: &[u8]| {
@@ -243,7 +243,9 @@ pub fn for_test(lines: &str, list: &Arc<parking_lot::Mutex<Vec<u8>>>) -> Cipher 
         Ok(())
     });
     let previous = Some(&previous[..]).filter(|previous| !previous.is_empty());
-    Cipher::open(&encryption, previous, persist).expect("the keys fit").expect("there are keys")
+    Cipher::open(&encryption, previous, persist)
+        .expect("the key file unwraps the list")
+        .expect("encryption is configured")
 }
 
 #[cfg(test)]
@@ -276,7 +278,7 @@ mod tests {
         let first = for_test(&line(1), &list);
         let old = first.current().unwrap();
         let ciphertext = old.encrypt(b"", b"secret");
-        assert_eq!(for_test(&line(1), &list).current_id(), old.id(), "the same key, the same data key");
+        assert_eq!(for_test(&line(1), &list).current_id(), old.id(), "an unchanged KEK keeps its data key");
         let second = for_test(&(line(2) + &line(1)), &list);
         assert_ne!(second.current_id(), old.id());
         assert_eq!(second.key(old.id()).unwrap().decrypt(b"", &ciphertext).as_deref(), Some(&b"secret"[..]));

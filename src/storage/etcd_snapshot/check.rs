@@ -30,7 +30,7 @@ impl HashCheck {
         let file = disk.open(path, OpenMode::Read).and_then(compressed::reader).map_err(io_error("open", path))?;
         let bytes = file.len().map_err(io_error("stat", path))?;
         let Some(image_bytes) = bytes.checked_sub(HASH_BYTES as u64) else {
-            return Err(Error::corrupt(path, format!("{bytes} bytes are no snapshot")));
+            return Err(Error::corrupt(path, format!("the file is too short to be a snapshot ({bytes} bytes)")));
         };
         Ok(Self { file, path: path.to_owned(), offset: 0, image_bytes, hash: Context::new(&SHA256) })
     }
@@ -46,7 +46,7 @@ impl HashCheck {
         if remaining > 0 {
             let image = &buffer[..read.min(remaining)];
             if image.is_empty() {
-                return Err(Error::corrupt(&self.path, "it ends too early"));
+                return Err(Error::corrupt(&self.path, "unexpected end of file"));
             }
             self.hash.update(image);
             self.offset += image.len() as u64;

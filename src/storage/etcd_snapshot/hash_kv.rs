@@ -104,6 +104,6 @@ impl SnapshotReader {
     }
 
     fn bad_revision(&self, key: &[u8]) -> Error {
-        self.corrupt(format!("key/{}", key.escape_ascii()))
+        self.corrupt(format!("invalid entry key/{}", key.escape_ascii()))
     }
 }

@@ -370,7 +370,7 @@ impl SnapshotWriter {
     }
 
     fn bolt(&mut self) -> &mut BoltWriter {
-        self.bolt.as_mut().expect("only finish takes it, and the writer with it")
+        self.bolt.as_mut().expect("the writer is not used after it has finished")
     }
 
     /// Ends the bucket before and starts this one.
@@ -490,7 +490,7 @@ impl SnapshotWriter {
                 self.start_bucket(bucket)?;
             }
         }
-        Ok(self.bolt.take().expect("it was just written to"))
+        Ok(self.bolt.take().expect("the writer has not finished yet"))
     }
 
     /// Ends what is no file.
@@ -510,7 +510,7 @@ impl SnapshotWriter {
     /// When it is no file.
     pub fn finish(mut self) -> Result<FileSummary, Error> {
         let bolt = self.complete()?;
-        let Destination { disk, path, tmp } = self.destination.as_ref().expect("only a file is finished");
+        let Destination { disk, path, tmp } = self.destination.as_ref().expect("finish requires a file writer");
         let (bytes, sha256) = bolt.finish().inspect_err(|_| remove(&**disk, tmp))?;
         disk.rename(tmp, path).map_err(io_error("rename", tmp))?;
         let dir = parent_of(path);
@@ -530,12 +530,12 @@ impl Drop for SnapshotWriter {
 /// Removes a file that is worth nothing; if it stays, the next writer replaces it.
 fn remove(disk: &dyn Disk, path: &Path) {
     if let Err(error) = disk.remove(path) {
-        tracing::warn!(path = %path.display(), %error, "unfinished snapshot file stays");
+        tracing::warn!(path = %path.display(), %error, "cannot delete an unfinished snapshot file");
     }
 }
 
 fn json(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("numbers, strings and lists of them have JSON")
+    serde_json::to_vec(value).expect("snapshot metadata serializes to JSON")
 }
 
 /// Reads a snapshot, ours or etcd's, also a bare bbolt file without the hash. Nothing of it is kept in memory.
@@ -594,7 +594,7 @@ impl SnapshotReader {
             let verifier = scope.spawn(|| file.verify_hash());
             let output = action();
             let verified =
-                verifier.join().unwrap_or_else(|_| Err(self.corrupt("comparing it with its hash has failed")));
+                verifier.join().unwrap_or_else(|_| Err(self.corrupt("the hash verification thread panicked")));
             (verified.map(drop), output)
         }))
     }
@@ -646,7 +646,7 @@ impl SnapshotReader {
     /// # Errors
     /// [`Error`]; later ones come as items.
     pub fn records(&self) -> Result<Records<'_>, Error> {
-        let Some(cursor) = self.bucket(Bucket::Key)? else { return Err(self.corrupt("no bucket key")) };
+        let Some(cursor) = self.bucket(Bucket::Key)? else { return Err(self.corrupt("the \"key\" bucket is missing")) };
         Ok(Records { reader: self, cursor: Some(cursor) })
     }
 
@@ -656,7 +656,7 @@ impl SnapshotReader {
     /// [`Error`]
     pub fn meta(&self) -> Result<Meta, Error> {
         let mut meta = Meta::default();
-        let invalid = |name: &[u8]| self.corrupt(format!("meta/{}", name.escape_ascii()));
+        let invalid = |name: &[u8]| self.corrupt(format!("invalid entry meta/{}", name.escape_ascii()));
         self.for_each_entry(Bucket::Meta, |key, value| {
             let number = || value.try_into().map(u64::from_be_bytes).map_err(|_| invalid(key));
             let revision = || RevisionKey::decode(value).map(Some).ok_or_else(|| invalid(key));
@@ -702,7 +702,7 @@ impl SnapshotReader {
             match key {
                 b"authEnabled" => auth.enabled = value == [1],
                 b"authRevision" => {
-                    let invalid = |_| self.corrupt("auth/authRevision");
+                    let invalid = |_| self.corrupt("invalid entry auth/authRevision");
                     auth.revision = value.try_into().map(u64::from_be_bytes).map_err(invalid)?;
                 }
                 // Later versions may add what we need not know.
@@ -742,7 +742,10 @@ impl SnapshotReader {
         let mut list = Vec::new();
         self.for_each_entry(bucket, |key, value| {
             let name = bucket.name();
-            list.push(decode(key, value).ok_or_else(|| self.corrupt(format!("{name}/{}", key.escape_ascii())))?);
+            list.push(
+                decode(key, value)
+                    .ok_or_else(|| self.corrupt(format!("invalid entry {name}/{}", key.escape_ascii())))?,
+            );
             Ok(())
         })?;
         Ok(list)
@@ -780,7 +783,7 @@ impl Iterator for Records<'_> {
             Ok(None) => None,
             Ok(Some((key, value))) => {
                 let revision = RevisionKey::decode(key);
-                let invalid = || self.reader.corrupt(format!("key/{}", key.escape_ascii()));
+                let invalid = || self.reader.corrupt(format!("invalid entry key/{}", key.escape_ascii()));
                 let record = revision.and_then(|revision| Some((revision, Record::from_bytes(value).ok()?)));
                 Some(record.ok_or_else(invalid))
             }

@@ -55,14 +55,17 @@ impl BoltFile {
                 .filter(|meta| offset == 0 || offset == u64::from(meta.page_bytes))
         });
         let Some(meta) = metas.max_by_key(|meta| meta.transaction) else {
-            return Err(Error::corrupt(path, "no valid meta page; this is no bbolt file of version 2"));
+            return Err(Error::corrupt(path, "no valid meta page; this is not a bbolt version 2 file"));
         };
         let page_bytes = u64::from(meta.page_bytes);
         if !page_bytes.is_power_of_two() || !(PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes) {
-            return Err(Error::corrupt(path, format!("a page size of {page_bytes}")));
+            return Err(Error::corrupt(path, format!("invalid page size {page_bytes}")));
         }
         if meta.pages.checked_mul(page_bytes).is_none_or(|used| used > image_bytes) {
-            let reason = format!("cut: {} pages of {page_bytes} in {image_bytes} bytes", meta.pages);
+            let reason = format!(
+                "the file is truncated: expected {} pages of {page_bytes} bytes, found {image_bytes} bytes",
+                meta.pages
+            );
             return Err(Error::corrupt(path, reason));
         }
         Ok(Self { file, path: path.to_owned(), meta, image_bytes, has_hash })
@@ -93,7 +96,7 @@ impl BoltFile {
     /// [`Error::Corrupt`] also when there is none behind it.
     pub fn hashes(&self) -> Result<[[u8; HASH_BYTES]; 2], Error> {
         if !self.has_hash {
-            return Err(self.corrupt("there is no hash behind the image"));
+            return Err(self.corrupt("there is no hash at the end of the file"));
         }
         let mut image = Stream::new(self.file.clone(), 0, self.image_bytes);
         let computed = sha256(&mut image).map_err(io_error("read", &self.path))?;
@@ -130,11 +133,11 @@ impl BoltFile {
             return match page {
                 Some(0) => {
                     let leaf = Node::new(header[BUCKET_HEADER_BYTES..].to_vec());
-                    let leaf = leaf.filter(|leaf| leaf.is_leaf).ok_or_else(|| self.corrupt("inline bucket"))?;
+                    let leaf = leaf.filter(|leaf| leaf.is_leaf).ok_or_else(|| self.corrupt("invalid inline bucket"))?;
                     Ok(Some(Cursor::new(self, leaf, 0)))
                 }
                 Some(page) => Cursor::at_page(self, page, 0).map(Some),
-                None => Err(self.corrupt("bucket header")),
+                None => Err(self.corrupt("invalid bucket header")),
             };
         }
         Ok(None)
@@ -149,22 +152,23 @@ impl BoltFile {
         let corrupt = |reason: &str| self.corrupt(format!("page {page}: {reason}"));
         let page_bytes = u64::from(self.meta.page_bytes);
         if page < 2 || page >= self.meta.pages {
-            return Err(corrupt("outside of the file"));
+            return Err(corrupt("page ID out of range"));
         }
         let read = page_bytes as usize;
         bytes.resize(bytes.len().max(read), 0);
         read_ahead.read(self, &mut bytes[..read], page * page_bytes)?;
         if u64_at(&bytes, 0) != Some(page) {
-            return Err(corrupt("bears another number"));
+            return Err(corrupt("the header has a different page ID"));
         }
-        let overflow = u64::from(u32_at(&bytes, 12).ok_or_else(|| corrupt("header"))?);
+        let overflow = u64::from(u32_at(&bytes, 12).ok_or_else(|| corrupt("truncated header"))?);
         if overflow >= self.meta.pages - page {
-            return Err(corrupt("overflows the file"));
+            return Err(corrupt("overflow pages extend past the end of the file"));
         }
         let node_bytes = (1 + overflow) * page_bytes;
-        let node_bytes = usize::try_from(node_bytes.min(NODE_BYTES_MAX + 1)).map_err(|_| corrupt("too long"))?;
+        let node_bytes =
+            usize::try_from(node_bytes.min(NODE_BYTES_MAX + 1)).map_err(|_| corrupt("exceeds the node size limit"))?;
         if node_bytes as u64 > NODE_BYTES_MAX {
-            return Err(corrupt("too long"));
+            return Err(corrupt("exceeds the node size limit"));
         }
         bytes.resize(node_bytes, 0);
         if node_bytes > read {
@@ -175,7 +179,7 @@ impl BoltFile {
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<(), Error> {
         let read = self.file.read_at(offset, buffer).map_err(io_error("read", &self.path))?;
-        if read == buffer.len() { Ok(()) } else { Err(self.corrupt("cut while it was read")) }
+        if read == buffer.len() { Ok(()) } else { Err(self.corrupt("the file was truncated while it was being read")) }
     }
 
     fn corrupt(&self, reason: impl Into<String>) -> Error {
@@ -321,7 +325,7 @@ impl<'a> Cursor<'a> {
             if node.is_leaf {
                 break;
             }
-            let child = node.child(*next).ok_or_else(|| self.file.corrupt("branch element"))?;
+            let child = node.child(*next).ok_or_else(|| self.file.corrupt("invalid branch element"))?;
             self.descend(child, depth)?;
         }
         Ok(if self.step()? { Some(self.current().0.to_vec()) } else { None })
@@ -341,7 +345,7 @@ impl<'a> Cursor<'a> {
             if node.is_leaf {
                 return self.check(index).map(|()| true);
             }
-            let child = node.child(index).ok_or_else(|| self.file.corrupt("branch element"))?;
+            let child = node.child(index).ok_or_else(|| self.file.corrupt("invalid branch element"))?;
             self.descend(child, depth)?;
         }
     }
@@ -353,7 +357,7 @@ impl<'a> Cursor<'a> {
         let pages = node.bytes.len() as u64 / u64::from(self.file.meta.page_bytes);
         let remaining = self.pages_left.checked_sub(pages).filter(|_| depth < DEPTH_MAX);
         self.pages_left =
-            remaining.ok_or_else(|| self.file.corrupt(format!("the pages above page {page} form a circle")))?;
+            remaining.ok_or_else(|| self.file.corrupt(format!("the ancestors of page {page} form a cycle")))?;
         self.path.push((node, 0));
         Ok(())
     }
@@ -365,11 +369,15 @@ impl<'a> Cursor<'a> {
             return Err(self.file.corrupt("an element points outside of its page"));
         };
         if flags != self.flags {
-            return Err(self.file.corrupt(format!("an element with flags {flags}")));
+            return Err(self.file.corrupt(format!("unexpected element flags {flags}")));
         }
         match &mut self.last_key {
             Some(last) if last[..].cmp(key) != Ordering::Less => {
-                return Err(self.file.corrupt(format!("{} follows {}", key.escape_ascii(), last.escape_ascii())));
+                return Err(self.file.corrupt(format!(
+                    "keys out of order: {} follows {}",
+                    key.escape_ascii(),
+                    last.escape_ascii()
+                )));
             }
             Some(last) => {
                 last.clear();

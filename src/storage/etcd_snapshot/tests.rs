@@ -128,7 +128,7 @@ fn dropped_writer_cleans_up_and_keeps_existing_file() {
 }
 
 #[test]
-#[should_panic(expected = "keys ascend")]
+#[should_panic(expected = "keys must ascend")]
 fn out_of_order_key_panics() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = SnapshotWriter::create(&dir.path().join("snapshot")).unwrap();
@@ -205,7 +205,7 @@ fn all_write_modes_produce_the_same_dense_image() {
         let uncompressed = entries();
         assert_eq!(write(true), summary);
         assert!(fs::metadata(&path).unwrap().len() < summary.bytes / 10);
-        assert!(entries() == uncompressed, "it reads as the other");
+        assert!(entries() == uncompressed, "the compressed file has the same content");
     }
     assert_eq!(streamed.len() as u64, layout.bytes());
     assert!(layout.bytes() < 3000 * 2100 * 11 / 10, "{} bytes", layout.bytes());
@@ -283,7 +283,7 @@ fn hash_detects_bit_flip() {
     assert!(matches!(SnapshotReader::open(&path).unwrap().verify_hash(), Err(Error::Corrupt { .. })));
     let (_dir, path) = temp_file(&ETCD_SNAPSHOT[..ETCD_SNAPSHOT.len() - 32]);
     assert!(SnapshotReader::open(&path).unwrap().verify_hash().is_err(), "there is no hash");
-    assert!(read_all(&path).is_ok(), "a bare image is read all the same");
+    assert!(read_all(&path).is_ok(), "an image without a hash is still readable");
 }
 
 fn entries() -> impl Strategy<Value = std::collections::BTreeMap<Vec<u8>, Vec<u8>>> {
@@ -342,6 +342,6 @@ proptest! {
     #[test]
     fn random_bytes_are_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..10_000)) {
         let (_dir, path) = temp_file(&bytes);
-        prop_assert!(matches!(read_all(&path), Err(Error::Corrupt { .. })), "noise was read");
+        prop_assert!(matches!(read_all(&path), Err(Error::Corrupt { .. })), "random bytes were accepted");
     }
 }

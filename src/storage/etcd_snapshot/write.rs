@@ -112,7 +112,7 @@ impl Drop for ParallelWriter {
 }
 
 fn incomplete_write() -> std::io::Error {
-    std::io::Error::other("not all of it was written")
+    std::io::Error::other("the snapshot was not written completely")
 }
 
 impl Write for Output {
@@ -240,8 +240,9 @@ impl Node {
         let mut header = Vec::with_capacity(PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES);
         header.extend_from_slice(&id.to_le_bytes());
         header.extend_from_slice(&flags.to_le_bytes());
-        header
-            .extend_from_slice(&u16::try_from(self.elements.len()).expect("a page's worth of elements").to_le_bytes());
+        header.extend_from_slice(
+            &u16::try_from(self.elements.len()).expect("a node has fewer than 65,536 elements").to_le_bytes(),
+        );
         header.extend_from_slice(&as_u32(self.pages() - 1).to_le_bytes());
         for (index, element) in self.elements.iter().enumerate() {
             let offset = as_u32((self.elements.len() - index) * ELEMENT_BYTES + element.start).to_le_bytes();
@@ -326,7 +327,7 @@ impl BoltWriter {
     /// # Panics
     /// When there is a bucket of this name.
     pub fn start_bucket(&mut self, name: &[u8]) -> Result<(), Error> {
-        assert!(!self.has_bucket(name), "bucket {} twice", name.escape_ascii());
+        assert!(!self.has_bucket(name), "bucket {} was started twice", name.escape_ascii());
         self.finish_bucket()?;
         self.open = Some(OpenBucket { name: name.to_owned(), ..OpenBucket::default() });
         Ok(())
@@ -341,17 +342,20 @@ impl BoltWriter {
     /// When no bucket is open, the key is not greater than the one before, or an entry is longer than bbolt allows.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         let open = self.open.as_mut().expect("a bucket was started");
-        assert!(!key.is_empty() && key.len() <= KEY_BYTES_MAX && value.len() <= VALUE_BYTES_MAX, "bbolt's limits");
+        assert!(
+            !key.is_empty() && key.len() <= KEY_BYTES_MAX && value.len() <= VALUE_BYTES_MAX,
+            "the entry is outside bbolt's size limits"
+        );
         match &mut open.last_key {
             Some(last) => {
-                assert!(&last[..] < key, "keys ascend: {} after {}", key.escape_ascii(), last.escape_ascii());
+                assert!(&last[..] < key, "keys must ascend: {} after {}", key.escape_ascii(), last.escape_ascii());
                 last.clear();
                 last.extend_from_slice(key);
             }
             last => *last = Some(key.to_owned()),
         }
         if !open.leaf.elements.is_empty() && !open.leaf.can_append(key.len() + value.len()) {
-            let mut open = self.open.take().expect("it was looked at just now");
+            let mut open = self.open.take().expect("a bucket is open");
             self.write_leaf(&mut open)?;
             self.open.insert(open).leaf.push(key, value, 0, self.out.is_none());
         } else {
@@ -389,7 +393,7 @@ impl BoltWriter {
         let layout = self.finish_image()?;
         let (bytes, path) = (layout.bytes(), self.path);
         if self.measured.is_some_and(|measured| measured != layout) {
-            return Err(Error::corrupt(&path, "what is to be written has changed meanwhile"));
+            return Err(Error::corrupt(&path, "the snapshot content changed between measuring and writing"));
         }
         let out = self.out.map(|out| out.into_inner().map_err(|error| io_error("write", &path)(error.into_error())));
         let (file, hash) = match out.transpose()? {
@@ -398,7 +402,7 @@ impl BoltWriter {
                 let (file, hash) = file.finish().map_err(io_error("write", &path))?;
                 (file, Some(hash))
             }
-            Some(Output::Stream(_)) | None => panic!("only a file is finished"),
+            Some(Output::Stream(_)) | None => panic!("finish requires a file writer"),
         };
         let hash = match hash {
             Some(hash) => hash,
@@ -491,5 +495,5 @@ pub fn sha256(reader: &mut impl Read) -> std::io::Result<[u8; HASH_BYTES]> {
 }
 
 fn as_u32(value: usize) -> u32 {
-    u32::try_from(value).expect("entries are below 2 GiB, and a page holds little beside one such")
+    u32::try_from(value).expect("entries are below 2 GiB, so offsets within a node fit in u32")
 }

@@ -77,7 +77,7 @@ fn read_conf_changes(disk: &dyn Disk, dir: &Path, after: u64, until: u64) -> Res
     let is_change = |entry: &Entry| entry.kind == Some(Entry::CONF_CHANGE);
     let wal = read_filtered(disk, dir, after, is_change)?;
     if wal.after != after || after.saturating_add(wal.entries.len() as u64) < until {
-        return Err(Error::corrupt(dir, format!("it does not lead from entry {after} to entry {until}")));
+        return Err(Error::corrupt(dir, format!("the WAL does not cover entries {after} to {until}")));
     }
     Ok(wal.entries.into_iter().filter(is_change).collect())
 }
@@ -96,7 +96,7 @@ fn read_filtered(disk: &dyn Disk, dir: &Path, after: u64, keep_data: fn(&Entry) 
     };
     let files = &files[first..];
     if let Some(gap) = files.windows(2).find(|pair| pair[0].0.0 + 1 != pair[1].0.0) {
-        return Err(Error::corrupt(dir, format!("between {} and {} a file is missing", gap[0].1, gap[1].1)));
+        return Err(Error::corrupt(dir, format!("a file is missing between {} and {}", gap[0].1, gap[1].1)));
     }
     let mut decoder =
         WalDecoder { dir, keep_data, crc: 0, metadata: None, wal: WalContents { after, ..WalContents::default() } };
@@ -109,7 +109,7 @@ fn read_filtered(disk: &dyn Disk, dir: &Path, after: u64, keep_data: fn(&Entry) 
         }
     }
     let Some(Metadata { member_id, cluster_id }) = decoder.metadata else {
-        return Err(Error::corrupt(dir, "the log does not say whose it is"));
+        return Err(Error::corrupt(dir, "the WAL has no metadata record"));
     };
     let ids = (member_id.unwrap_or_default(), cluster_id.unwrap_or_default());
     Ok(WalContents { member_id: ids.0, cluster_id: ids.1, ..decoder.wal })
@@ -134,20 +134,23 @@ impl WalDecoder<'_> {
             CRC => {
                 let previous = crc.unwrap_or_default();
                 if self.crc != 0 && self.crc != previous {
-                    return Err(Error::corrupt(path, "it does not follow the file before it"));
+                    return Err(Error::corrupt(path, "the CRC does not continue from the previous WAL file"));
                 }
                 self.crc = previous;
             }
             METADATA => {
-                let metadata = Metadata::decode(data).map_err(|_| corrupt("no metadata"))?;
+                let metadata = Metadata::decode(data).map_err(|_| corrupt("invalid metadata"))?;
                 if self.metadata.is_some_and(|previous| previous != metadata) {
-                    return Err(Error::corrupt(path, "it belongs to another member than the file before it"));
+                    return Err(Error::corrupt(
+                        path,
+                        "the member or cluster ID differs from that of the previous WAL file",
+                    ));
                 }
                 self.metadata = Some(metadata);
             }
-            STATE => self.wal.state = HardState::decode(data).map_err(|_| corrupt("no hard state"))?,
-            SNAPSHOT => self.apply_snapshot(Snapshot::decode(data).map_err(|_| corrupt("no snapshot"))?),
-            ENTRY => self.apply_entry(Entry::decode(data).map_err(|_| corrupt("no entry"))?)?,
+            STATE => self.wal.state = HardState::decode(data).map_err(|_| corrupt("invalid hard state"))?,
+            SNAPSHOT => self.apply_snapshot(Snapshot::decode(data).map_err(|_| corrupt("invalid snapshot marker"))?),
+            ENTRY => self.apply_entry(Entry::decode(data).map_err(|_| corrupt("invalid entry"))?)?,
             kind => return Err(corrupt(&format!("unknown kind {kind}"))),
         }
         Ok(())

@@ -37,7 +37,7 @@ impl Segment {
     pub fn next(&mut self, crc: &mut u32) -> Result<Option<Record>, Error> {
         let rest = &self.bytes[self.offset..];
         let Some(length) = rest.first_chunk::<LENGTH_BYTES>().map(|bytes| u64::from_le_bytes(*bytes)) else {
-            return if rest.is_empty() { Ok(None) } else { self.on_truncated("ends in the middle of a length") };
+            return if rest.is_empty() { Ok(None) } else { self.on_truncated("truncated length field") };
         };
         if length == 0 {
             return Ok(None);
@@ -47,15 +47,15 @@ impl Segment {
         let start = self.offset + LENGTH_BYTES;
         let end = record_bytes.checked_add(padding).and_then(|bytes| bytes.checked_add(start));
         let Some(end) = end.filter(|&end| end <= self.bytes.len()) else {
-            return self.on_truncated("ends in the middle of a record");
+            return self.on_truncated("truncated record");
         };
         let Ok(record) = Record::decode(self.bytes.slice(start..start + record_bytes)) else {
-            return self.on_invalid_record(start..end, "no record");
+            return self.on_invalid_record(start..end, "an invalid record");
         };
         if record.kind != Some(CRC) {
             let computed = crc32c::crc32c_append(*crc, record.data.as_deref().unwrap_or_default());
             if record.crc.unwrap_or_default() != computed {
-                return self.on_invalid_record(start..end, "a checksum that does not match");
+                return self.on_invalid_record(start..end, "a checksum mismatch");
             }
             *crc = computed;
         }
@@ -78,7 +78,7 @@ impl Segment {
             }
             from = to;
         }
-        Err(self.corrupt(&format!("has {problem}")))
+        Err(self.corrupt(&format!("found {problem}")))
     }
 
     fn corrupt(&self, problem: &str) -> Error {

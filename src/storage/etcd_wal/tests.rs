@@ -121,7 +121,7 @@ fn guard_is_idempotent_and_not_read_as_a_segment() {
     let mut guard = Segment { path: DIR.into(), bytes: bytes.into(), offset: 0, is_last: true };
     assert!(
         guard.next(&mut 0).unwrap_err().to_string().contains("checksum"),
-        "etcd takes it for damage, not for an end"
+        "etcd must see the guard as corruption, not as a torn tail"
     );
 }
 

@@ -100,7 +100,7 @@ pub fn decode(cipher: Option<&Cipher>, bytes: Vec<u8>) -> io::Result<Vec<u8>> {
 }
 
 fn corrupt() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "an encrypted file is not as it was written")
+    io::Error::new(io::ErrorKind::InvalidData, "an encrypted file is corrupt")
 }
 
 /// What stands before the pieces.
@@ -143,8 +143,10 @@ impl Header {
             u32::from_le_bytes([fixed[offset], fixed[offset + 1], fixed[offset + 2], fixed[offset + 3]])
         };
         if int(0) != FORMAT {
-            let reason =
-                format!("it is encrypted in format {}, this version reads {FORMAT}: use a newer kelson", int(0));
+            let reason = format!(
+                "the file is encrypted in format {}, but this version reads format {FORMAT}: use a newer kelson",
+                int(0)
+            );
             return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
         }
         let end = FIXED_HEADER_BYTES + (int(4) as usize).min(KEY_BYTES_MAX);
@@ -214,7 +216,7 @@ impl EncryptedFile {
             };
             *cache = Some((number, plaintext));
         }
-        Ok(&mut cache.as_mut().expect("it was just put there").1)
+        Ok(&mut cache.as_mut().expect("the chunk was cached above").1)
     }
 }
 
@@ -239,7 +241,7 @@ impl File for EncryptedFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let end = self.len()?;
         if offset > end {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "an encrypted file has no holes"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot write past the end of an encrypted file"));
         }
         let mut cache = self.cache.lock();
         let mut written = 0;

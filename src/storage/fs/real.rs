@@ -213,7 +213,7 @@ impl File for RealFile {
         self.0.sync_all()
     }
 
-    #[expect(unsafe_code, reason = "a file as memory saves a copy of all that is stored; there is no safe way to it")]
+    #[expect(unsafe_code, reason = "mmap avoids copying all stored data, and has no safe API")]
     fn map(&self) -> io::Result<Arc<dyn Mapping>> {
         let permit = MappingPermit::new()?;
         // SAFETY: the bytes must not change while somebody reads them. By the contract of `File::map` nobody writes to the
@@ -232,19 +232,19 @@ impl Mapping for RealMapping {
         &self.map
     }
 
-    #[expect(unsafe_code, reason = "the only way to give back memory of a file that is still being read")]
+    #[expect(unsafe_code, reason = "MADV_DONTNEED is the only way to release the pages of a live mapping")]
     fn evict(&self) {
         // SAFETY: of a shared mapping of a file that nobody changes, the same bytes are there again at the next look.
         let result = unsafe { self.map.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
         if let Err(error) = result {
-            tracing::debug!(%error, "memory of a mapped file was not given back");
+            tracing::debug!(%error, "cannot evict the pages of a mapped file");
         }
     }
 
     fn set_read_ahead(&self, enabled: bool) {
         let advice = if enabled { memmap2::Advice::Normal } else { memmap2::Advice::Random };
         if let Err(error) = self.map.advise(advice) {
-            tracing::debug!(%error, "the system reads a mapped file as it likes");
+            tracing::debug!(%error, "cannot set read-ahead for a mapped file");
         }
     }
 }

@@ -554,7 +554,10 @@ impl File for SimFile {
 /// Past the cache there is nothing smaller than a page.
 fn assert_page_aligned(offset: u64, bytes: &[u8]) {
     let numbers = [offset as usize, bytes.len(), bytes.as_ptr().addr()];
-    assert!(numbers.iter().all(|number| number.is_multiple_of(PAGE_BYTES)), "whole pages, not {numbers:x?}");
+    assert!(
+        numbers.iter().all(|number| number.is_multiple_of(PAGE_BYTES)),
+        "direct I/O is not page-aligned: {numbers:x?}"
+    );
 }
 
 /// A copy, for nobody changes the file.

@@ -24,7 +24,7 @@ fn page_buffer_is_aligned_and_zero_padded() {
         assert_eq!((padded.len(), padded.as_ptr().addr() % PAGE_BYTES), (len, 0));
         let input = parts.concat();
         assert_eq!(padded[..input.len()], input);
-        assert!(padded[input.len()..].iter().all(|byte| *byte == 0), "nothing of what was there before");
+        assert!(padded[input.len()..].iter().all(|byte| *byte == 0), "the padding contains stale bytes");
     }
     pages.shrink_to(PAGE_BYTES);
     assert_eq!(pages.bytes.capacity(), 0);
@@ -43,7 +43,7 @@ fn unsynced_writes_survive_a_crash_with_the_given_probability() {
     file.write_at(0, b"new").unwrap();
     disk.crash(1.0, 1);
     assert_eq!(read(&disk, path).unwrap(), b"new");
-    assert!(file.write_at(0, b"x").is_err(), "a handle from before the crash must be dead");
+    assert!(file.write_at(0, b"x").is_err(), "a crash must invalidate open handles");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn crash_tears_or_garbles_unsynced_pages() {
         disk.open(path, OpenMode::Write).unwrap().write_at(0, &[2; PAGE_BYTES]).unwrap();
         disk.crash(0.5, seed);
         let bytes = read(&disk, path).unwrap();
-        assert_eq!(bytes[PAGE_BYTES..], [1; PAGE_BYTES], "nobody wrote there");
+        assert_eq!(bytes[PAGE_BYTES..], [1; PAGE_BYTES], "a clean page changed");
         if bytes.chunks(512).all(|sector| sector == [1; 512] || sector == [2; 512]) {
             torn += u32::from(bytes[..PAGE_BYTES].contains(&1) && bytes.contains(&2));
         } else {

@@ -152,10 +152,10 @@ pub struct SegmentHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
     /// Other magic, other CRC or too short.
-    #[error("it has no valid segment header")]
+    #[error("invalid segment header")]
     Corrupt,
     /// Written by a version with another format.
-    #[error("it has log format {0}, this version reads up to {ENCRYPTED_FORMAT}")]
+    #[error("the segment has format {0}, but this version supports only formats up to {ENCRYPTED_FORMAT}")]
     Format(u32),
 }
 
@@ -227,11 +227,7 @@ impl SegmentHeader {
         let mut page = Vec::with_capacity(PAGE_BYTES);
         let tail_page = Record { index: offset as u64, ..Record::plain(Kind::TailPage, partial) };
         tail_page.encode(self.epoch, durable, &mut page);
-        assert!(
-            page.len() <= PAGE_BYTES,
-            "no record begins so near to a page's end that {} bytes precede it",
-            partial.len()
-        );
+        assert!(page.len() <= PAGE_BYTES, "a partial page of {} bytes does not fit in a tail page", partial.len());
         page.resize(PAGE_BYTES, 0);
         page
     }
@@ -307,7 +303,7 @@ impl<'a> Record<'a> {
     /// Appends the record's bytes to `out`, whose length must be a multiple of [`RECORD_ALIGN`].
     pub fn encode(&self, epoch: u64, durable: Position, out: &mut Vec<u8>) {
         let start = out.len();
-        let length = u32::try_from(self.payload.len()).expect("the log refuses payloads of 4 GiB");
+        let length = u32::try_from(self.payload.len()).expect("the WAL rejects payloads of 4 GiB or more");
         let mut header = [0; RECORD_HEADER_BYTES];
         header[4..8].copy_from_slice(&length.to_le_bytes());
         header[8] = FORMAT;

@@ -224,10 +224,10 @@ pub enum Error {
     },
     /// Bytes that were acknowledged are not there, or not as they were written.
     #[error(
-        "log file {file} is damaged at byte {offset}: {reason}. This member can no longer keep what it promised. \
-         In a cluster: start it with --resync-from-peers, which replaces its data by that of the others. \
-         A single member: restore its last snapshot into a new data directory with `kelson snapshot restore`, or see what \
-         `kelson recover` can still read",
+        "WAL segment {file} is corrupt at byte {offset}: {reason}. This member may have lost acknowledged writes. \
+         In a cluster, restart it with --resync-from-peers to replace its data with a copy from the other members. \
+         For a single member, restore the latest snapshot into a new data directory with `kelson snapshot \
+         restore`, or salvage the readable data with `kelson recover`",
         file = .file.display()
     )]
     Damaged {
@@ -240,7 +240,8 @@ pub enum Error {
     },
     /// Another version wrote the log.
     #[error(
-        "log file {file} has format {found}, this version reads up to {}: start the version that wrote it",
+        "WAL segment {file} has format {found}, but this version supports only formats up to {}: start the \
+         version that wrote it",
         format::ENCRYPTED_FORMAT,
         file = .file.display()
     )]
@@ -252,8 +253,8 @@ pub enum Error {
     },
     /// A log must be there, and none is.
     #[error(
-        "there is no log in {dir}, but the data directory says that there was one: \
-         check --wal-dir, or that the file system is mounted",
+        "no WAL found in {dir}, but the data directory shows that this member had one: check --wal-dir and that \
+         the file system is mounted",
         dir = .dir.display()
     )]
     Missing {
@@ -261,13 +262,13 @@ pub enum Error {
         dir: PathBuf,
     },
     /// The entries asked for are purged.
-    #[error("entries before {first} are purged")]
+    #[error("entries before index {first} have been purged")]
     Purged {
         /// Index of the oldest entry there is.
         first: u64,
     },
     /// The log failed earlier.
-    #[error("the log has failed and takes no more: {0}")]
+    #[error("the WAL has failed and accepts no more writes: {0}")]
     Failed(String),
 }
 
@@ -279,7 +280,7 @@ fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl FnOnce(io::Erro
 /// For `map_err` of a read from `offset` on: what the disk cannot read any more is damaged like what it has changed.
 fn read_error<'a>(path: &'a Path, offset: u64) -> impl FnOnce(io::Error) -> Error + 'a {
     move |source| match Errno::from_io_error(&source) {
-        Some(Errno::IO) => recover::corrupt_at(path, offset, format!("the disk cannot read it any more ({source})")),
+        Some(Errno::IO) => recover::corrupt_at(path, offset, format!("the disk cannot read it ({source})")),
         _ => io_error("read", path)(source),
     }
 }
@@ -395,7 +396,7 @@ impl Wal {
             Some(scan) => scan,
             None if options.must_exist => return Err(Error::Missing { dir: dir.to_owned() }),
             None => {
-                writer::create(&*disk, dir, &options).map_err(io_error("create a log in", dir))?;
+                writer::create(&*disk, dir, &options).map_err(io_error("create a WAL in", dir))?;
                 recover::scan(&*disk, dir, &options)?.ok_or_else(|| Error::Missing { dir: dir.to_owned() })?
             }
         };
@@ -491,7 +492,7 @@ impl Wal {
         let from = index.map_or(0, |index| index + 1);
         self.submit(done, |state| {
             let first = state.index.first();
-            assert!(from >= first || index.is_none(), "truncate after {index:?}, but {first} is the first");
+            assert!(from >= first || index.is_none(), "cannot truncate after {index:?}: the first index is {first}");
             state.index.truncate_from(from.max(first));
             Request::Truncate(from.max(first))
         });
@@ -531,7 +532,7 @@ impl Wal {
             && patches.is_none()
             && let Err(error) = segment_index::remove(&*self.0.disk, file)
         {
-            tracing::warn!(%error, file = %file.display(), "the outline of a damaged log segment stays");
+            tracing::warn!(%error, file = %file.display(), "cannot remove the index of a corrupt WAL segment");
         }
         read?;
         entries.extend(in_memory);
@@ -750,7 +751,7 @@ fn decode_entry(location: &EntryLocation, segment: &Segment, bytes: &Bytes, star
             Ok(LogEntry { index: entry.index, term: entry.term, kind: entry.tag, payload })
         }
         _ => {
-            let reason = format!("entry {} is not there as it was written", location.index);
+            let reason = format!("the record of entry {} is invalid", location.index);
             Err(recover::corrupt_at(&segment.path, u64::from(location.position.offset()), reason))
         }
     }
@@ -761,13 +762,13 @@ impl Handle {
         let Some(writer_thread) = self.writer_thread.lock().take() else { return };
         let mut state = self.shared.state.lock();
         state.closing = true;
-        state.failed.get_or_insert_with(|| "the member has ended".to_owned());
+        state.failed.get_or_insert_with(|| "the member has stopped".to_owned());
         drop(state);
         self.shared.work_ready.notify();
         self.shared.queue_not_full.notify_all();
         // A completion may have held the last handle, and is called by the log itself.
         if !writer_thread.join() {
-            tracing::error!("the log thread panicked");
+            tracing::error!("the WAL writer thread panicked");
         }
     }
 }

@@ -90,7 +90,7 @@ impl OffsetTable {
 
     /// Adds an entry, which must have the next index.
     pub fn push(&mut self, location: EntryLocation) {
-        assert_eq!(location.index, self.next(), "entries come without gaps");
+        assert_eq!(location.index, self.next(), "entry indexes must be contiguous");
         let EntryLocation { term, position, payload_bytes, generation, .. } = location;
         let slot = Slot { term, position, bytes_before: self.bytes_end, payload_bytes, generation };
         match self.chunks.back_mut() {
@@ -244,7 +244,7 @@ mod tests {
                     .sum()
             };
             for from in [0, table.first(), table.first() + 1, index - 2, index] {
-                assert_eq!(table.bytes_after(from), model_bytes_after(from), "behind {from}");
+                assert_eq!(table.bytes_after(from), model_bytes_after(from), "after index {from}");
             }
         }
         while table.pop().is_some() {}

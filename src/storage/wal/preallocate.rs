@@ -179,7 +179,7 @@ impl Drop for Preallocator {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that prepares log segments panicked");
+            tracing::error!("the WAL preallocation thread panicked");
         }
     }
 }
@@ -224,7 +224,7 @@ impl SegmentPool {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
                 state.failed = Some(number);
-                tracing::warn!(%error, number, "log segment not prepared ahead");
+                tracing::warn!(%error, number, "cannot preallocate the next WAL segment");
             }
         }
         drop(state);
@@ -259,7 +259,7 @@ impl SegmentPool {
         for Spare { path, .. } in stale {
             // The next start removes what stays.
             if let Err(error) = self.disk.remove(&path) {
-                tracing::warn!(%error, file = %path.display(), "a purged log segment with an old key is not removed");
+                tracing::warn!(%error, file = %path.display(), "cannot remove a spare WAL segment that uses an old key");
             }
         }
         let header = SegmentHeader::new(number, epoch, bytes, key_id);
@@ -275,7 +275,7 @@ impl SegmentPool {
     fn retire(&self, paths: Vec<PathBuf>) {
         for path in paths {
             if let Err(error) = self.retire_one(&path) {
-                tracing::warn!(%error, file = %path.display(), "purged log segment not removed");
+                tracing::warn!(%error, file = %path.display(), "cannot remove a purged WAL segment");
             }
         }
     }
@@ -285,7 +285,7 @@ impl SegmentPool {
         let spares = std::mem::take(&mut self.state.lock().spares);
         for Spare { path, .. } in spares {
             if let Err(error) = self.disk.remove(&path) {
-                tracing::warn!(%error, file = %path.display(), "purged log segment not removed");
+                tracing::warn!(%error, file = %path.display(), "cannot remove a spare WAL segment");
             }
         }
     }

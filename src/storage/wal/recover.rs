@@ -130,7 +130,7 @@ pub(super) fn scan(disk: &dyn Disk, dir: &Path, options: &WalOptions) -> Result<
     let headers = segments.iter().map(|segment| segment.header.epoch).chain(files.spare_epochs);
     let last_epoch = headers.max().unwrap_or(0);
     if last_epoch >= u64::MAX / 2 {
-        return Err(corrupt_at(dir, 0, "a segment has the last epoch there is".to_owned()));
+        return Err(corrupt_at(dir, 0, "a segment's epoch is out of range".to_owned()));
     }
     let inventory = SegmentInventory {
         dir: dir.to_owned(),
@@ -201,7 +201,7 @@ fn replay(disk: &dyn Disk, segments: &[Arc<Segment>], options: &WalOptions) -> R
         match replay.run(segments, &|segment| SegmentIndex::read(disk, segment)) {
             Ok(used) if replay.last_skipped != Some(segments[used - 1].number()) => return Ok((replay, used)),
             Err(error) if replay.last_skipped.is_none() => return Err(error),
-            Ok(_) | Err(_) => tracing::warn!("the log is not as its outlines say, and is read whole"),
+            Ok(_) | Err(_) => tracing::warn!("the segment indexes do not match the WAL; scanning all segments"),
         }
     }
     let mut replay = Replay::new(options.cache_bytes_max, use_indexes);
@@ -281,13 +281,17 @@ fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, cipher: Option<&Cipher
         }
     };
     if header.segment != number {
-        return Err(corrupt_at(&path, 0, format!("it is segment {}, under another's name", header.segment)));
+        return Err(corrupt_at(
+            &path,
+            0,
+            format!("the header belongs to segment {}, which does not match the file name", header.segment),
+        ));
     }
     if header.bytes > u64::from(u32::MAX) {
-        return Err(corrupt_at(&path, 0, format!("it says that it was made with {} bytes", header.bytes)));
+        return Err(corrupt_at(&path, 0, format!("the header has an invalid file size of {} bytes", header.bytes)));
     }
     if len < header.bytes {
-        return Err(corrupt_at(&path, len, format!("the file ends there, but was made with {} bytes", header.bytes)));
+        return Err(corrupt_at(&path, len, format!("the file is truncated; expected {} bytes", header.bytes)));
     }
     let key = cipher.and_then(|cipher| cipher.key(header.key));
     Ok(OpenOutcome::Segment(Segment { header, path, file, key }))
@@ -458,7 +462,7 @@ impl Replay {
                     self.begin_segment(segment, previous, start, (record.bytes(), durable))?
                 }
                 None if used == 0 => {
-                    let reason = "the first record is bad, and no older segment is there".to_owned();
+                    let reason = "the start record is invalid and there is no older segment".to_owned();
                     return Err(corrupt_at(&segment.path, u64::from(FIRST_OFFSET), reason));
                 }
                 None => return Ok(used),
@@ -514,12 +518,13 @@ impl Replay {
         if let Some(previous) = previous {
             if start.previous_end != self.end {
                 let reason =
-                    format!("the next segment says that this one has valid records up to {}", start.previous_end);
+                    format!("the next segment shows that this one had valid records up to {}", start.previous_end);
                 return Err(corrupt_at(&previous.path, u64::from(self.end.offset()), reason));
             }
             if start.next_index != self.index.next() {
                 let (next, start_index) = (self.index.next(), start.next_index);
-                let reason = format!("it goes on at entry {start_index}, but the segment before ends before {next}");
+                let reason =
+                    format!("the segment starts at entry {start_index}, but the previous one ends before entry {next}");
                 return Err(corrupt_at(&segment.path, u64::from(FIRST_OFFSET), reason));
             }
         } else {
@@ -559,7 +564,7 @@ impl Replay {
     /// Notes what the record at `position` states as durable, which was written before it.
     fn track_durable(&mut self, segment: &Segment, position: Position, durable: Position) -> Result<(), Error> {
         if durable > position {
-            let reason = format!("the record there says that {durable} was reached before it");
+            let reason = format!("the record's durable position {durable} is after the record itself");
             return Err(corrupt_at(&segment.path, u64::from(position.offset()), reason));
         }
         self.recorded_durable = self.recorded_durable.max(durable);
@@ -570,7 +575,7 @@ impl Replay {
         if index <= INDEX_MAX {
             return Ok(());
         }
-        let reason = format!("the record there speaks of entry {index}");
+        let reason = format!("the record's index or term {index} is out of range");
         Err(corrupt_at(&segment.path, u64::from(position.offset()), reason))
     }
 
@@ -578,15 +583,15 @@ impl Replay {
         let payload = || Bytes::copy_from_slice(record.payload);
         match record.kind {
             Kind::Start => {
-                let reason = "a segment begins again in its middle".to_owned();
+                let reason = "unexpected start record in the middle of the segment".to_owned();
                 return Err(corrupt_at(&segment.path, u64::from(self.end.offset()), reason));
             }
             Kind::TailPage => {
-                let reason = "the beginning of a page stands among the records".to_owned();
+                let reason = "unexpected tail page in the record area".to_owned();
                 return Err(corrupt_at(&segment.path, u64::from(self.end.offset()), reason));
             }
             Kind::Entry if record.index != self.index.next() => {
-                let reason = format!("entry {} stands where {} must", record.index, self.index.next());
+                let reason = format!("found entry {}, expected entry {}", record.index, self.index.next());
                 return Err(corrupt_at(&segment.path, u64::from(self.end.offset()), reason));
             }
             // A key is forgotten when what it has encrypted is purged, though the files may be there still: `finish` looks.
@@ -661,8 +666,7 @@ impl Replay {
         if durable <= self.end {
             return Ok(());
         }
-        let reason =
-            format!("no valid record stands there, but a later one says that {durable} was reached and synced");
+        let reason = format!("invalid record, although a later record shows that the WAL was synced up to {durable}");
         Err(corrupt_at(path, offset as u64, reason))
     }
 
@@ -701,7 +705,7 @@ impl Replay {
         if self.index.first() > needed_from {
             let oldest = &segments[0];
             let missing = oldest.path.with_file_name(format!("{:010}.{LOG}", oldest.number().saturating_sub(1)));
-            let reason = format!("the file is missing, with entries {} to {}", needed_from, self.index.first() - 1);
+            let reason = format!("the file is missing; it held entries {} to {}", needed_from, self.index.first() - 1);
             return Err(corrupt_at(&missing, 0, reason));
         }
         self.index.purge_before(needed_from);

@@ -36,7 +36,7 @@ pub(super) fn repair(
             .map_err(io_error("write", path))?;
     }
     for path in &stale_indexes {
-        segment_index::remove(disk, path).map_err(io_error("remove the outline of", path))?;
+        segment_index::remove(disk, path).map_err(io_error("remove the segment index of", path))?;
     }
     if !stale_indexes.is_empty() {
         // An outline proves that the next segment exists, and that one may be removed below.
@@ -82,9 +82,9 @@ fn repair_tail(
     let end = tail.end.offset() as usize;
     if is_torn {
         if planted(Mutant::TornTailFatal) {
-            return Err(corrupt_at(&segment.path, end as u64, "no valid record stands there".to_owned()));
+            return Err(corrupt_at(&segment.path, end as u64, "invalid record".to_owned()));
         }
-        tracing::warn!(file = %segment.path.display(), offset = end, "torn tail of the log cut");
+        tracing::warn!(file = %segment.path.display(), offset = end, "discarding the torn tail of the WAL");
     }
     bytes.truncate(end);
     if segment.header.has_tail_pages() && !end.is_multiple_of(PAGE_BYTES) {
@@ -98,7 +98,7 @@ fn repair_tail(
         bytes.extend_from_slice(&filler);
     }
     if is_torn || tail.recorded_durable < tail.content_end {
-        let dir = segment.path.parent().expect("a file lies in a directory");
+        let dir = segment.path.parent().expect("a segment path has a parent directory");
         let builder = SegmentBuilder { disk, dir, header: segment.header, key: segment.key.clone() };
         let mut rewritten = builder.rewrite(&bytes);
         let is_full = rewritten.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
@@ -108,11 +108,11 @@ fn repair_tail(
         match rewritten {
             Ok(rewritten) => tail.segment = Arc::new(rewritten),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                tracing::warn!(%error, file = %segment.path.display(), "no room to write the log's tail anew: it is written over");
+                tracing::warn!(%error, file = %segment.path.display(), "not enough disk space to copy the last WAL segment; repairing it in place");
                 repair_in_place(disk, &segment, &bytes, tail.recorded_durable)
                     .map_err(io_error("write", &segment.path))?;
             }
-            Err(error) => return Err(io_error("write anew", &segment.path)(error)),
+            Err(error) => return Err(io_error("rewrite", &segment.path)(error)),
         }
     } else {
         // These pages are not good at their place, and the stubs stay until the log has gone on.
@@ -206,12 +206,12 @@ fn clean_up_segments(
             continue;
         }
         if has_records {
-            tracing::warn!(file = %segment.path.display(), "torn tail of the log cut: segment not used");
+            tracing::warn!(file = %segment.path.display(), "discarding the torn tail of the WAL: removing an unacknowledged segment");
         }
         disk.remove(&segment.path).map_err(io_error("remove", &segment.path))?;
     }
     for path in unusable {
-        tracing::warn!(file = %path.display(), "log segment removed, its entries are purged or never were");
+        tracing::warn!(file = %path.display(), "removing a WAL segment that holds no live entries");
         disk.remove(&path).map_err(io_error("remove", &path))?;
     }
     disk.sync_dir(&dir).map_err(io_error("sync", &dir))

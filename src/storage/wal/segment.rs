@@ -91,7 +91,7 @@ impl Segment {
             return Err(crate::storage::encryption::Error::Unknown(self.header.key).to_string());
         };
         let plaintext = key.decrypt(&associated_data(entry.tag, entry.index, entry.term), entry.payload);
-        plaintext.map(Some).ok_or_else(|| format!("entry {} is not as it was encrypted", entry.index))
+        plaintext.map(Some).ok_or_else(|| format!("cannot decrypt entry {}: authentication failed", entry.index))
     }
 }
 
@@ -111,7 +111,7 @@ fn associated_data(kind: u8, index: u64, term: u64) -> [u8; 17] {
 /// A file past the cache, where the disk has that.
 pub(super) fn open_direct(disk: &dyn Disk, path: &Path) -> Option<Arc<dyn File>> {
     disk.open(path, OpenMode::Direct)
-        .inspect_err(|error| tracing::debug!(%error, file = %path.display(), "the log is written through the cache"))
+        .inspect_err(|error| tracing::debug!(%error, file = %path.display(), "direct I/O is unavailable; writing the WAL through the page cache"))
         .ok()
 }
 

@@ -380,7 +380,7 @@ impl Writer {
         let payload = self.stream.encode();
         let records = record_bytes(payload.len()) + RECORD_HEADER_BYTES + record_bytes_min;
         let bytes_min = FIRST_OFFSET as usize + records.next_multiple_of(PAGE_BYTES) + TAIL_PAGES * PAGE_BYTES;
-        let number = self.segment.number().checked_add(1).expect("2^32 segments last longer than any disk");
+        let number = self.segment.number().checked_add(1).expect("no disk outlasts 2^32 segments");
         let next = Arc::new(self.next_segment(number, bytes_min as u64)?);
         self.is_rekeyed |= next.header.key != self.segment.header.key;
         let index_builder =
@@ -410,7 +410,7 @@ impl Writer {
                         && self.wait_for_space() =>
                 {
                     if !has_logged {
-                        tracing::error!(%error, "the log waits for room on its disk, and writes with it");
+                        tracing::error!(%error, "the WAL disk is full; writes are blocked until space is freed");
                         has_logged = true;
                     }
                 }
@@ -459,7 +459,7 @@ impl Writer {
                 // Nothing that was acknowledged lies there.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull && self.wait_for_space() => {
                     if !has_logged {
-                        tracing::error!(%error, "the log waits for room on its disk, and writes with it");
+                        tracing::error!(%error, "the WAL disk is full; writes are blocked until space is freed");
                         has_logged = true;
                     }
                 }
@@ -475,7 +475,7 @@ impl Writer {
             self.pages.shrink_to(BUFFER_RETAINED_BYTES);
             match written {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                    tracing::debug!(%error, file = %self.segment.path.display(), "the log is written through the cache");
+                    tracing::debug!(%error, file = %self.segment.path.display(), "direct I/O is unavailable; writing the WAL through the page cache");
                     self.direct_file = None;
                 }
                 written => written?,
@@ -549,9 +549,9 @@ impl Writer {
         let reason = format!("{}: {error}", self.segment.path.display());
         // Only a disk in memory outlasts the power, and a member there is killed by cutting it: nothing is wrong then.
         if self.disk.boot_id().zip(self.boot_id.as_ref()).is_some_and(|(now, then)| now != *then) {
-            tracing::debug!(file = %self.segment.path.display(), "the log ends with its disk's power");
+            tracing::debug!(file = %self.segment.path.display(), "WAL writer stopped by a simulated power failure");
         } else {
-            tracing::error!(file = %self.segment.path.display(), %error, "the log has failed and takes no more");
+            tracing::error!(file = %self.segment.path.display(), %error, "the WAL has failed and accepts no more writes");
         }
         let queued = {
             let mut state = self.shared.state.lock();
@@ -569,7 +569,7 @@ impl Drop for Writer {
     /// A thread that died of a broken invariant must not leave callers waiting for it.
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.fail(&io::Error::other("the log thread panicked"));
+            self.fail(&io::Error::other("the WAL writer thread panicked"));
         }
     }
 }

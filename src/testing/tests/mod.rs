@@ -153,7 +153,7 @@ async fn leader_completes_own_pending_removal_before_next_change() {
     tokio::select! {
         reason = cluster.failed() => assert!(reason.contains("permanently removed"), "{reason}"),
         // Whoever leads next has done it.
-        _ = async { drop(removal.await); std::future::pending::<()>().await } => unreachable!("for ever"),
+        _ = async { drop(removal.await); std::future::pending::<()>().await } => unreachable!("the future never completes"),
     }
     cluster.kill(leader).await;
     let new_leader = cluster.leader_among(&[victim, last]).await;
@@ -192,7 +192,7 @@ async fn removal_is_retried_if_leader_dies() {
     let removal = tokio::spawn(async move { node.change_membership(Change::Remove(id)).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
     cluster.kill(leader).await;
-    removal.await.unwrap().expect("the next leader does it");
+    removal.await.unwrap().expect("the next leader completes the removal");
     assert!(follower.members().iter().all(|member| member.id != id));
     cluster.shutdown().await;
 }
@@ -231,7 +231,7 @@ async fn removed_leader_makes_no_further_membership_changes() {
         tokio::select! {
             reason = cluster.failed() => reason,
             // Its turn comes right behind the removal; by whom it is done in the end does not matter.
-            _ = async { drop(addition.await); std::future::pending::<()>().await } => unreachable!("for ever"),
+            _ = async { drop(addition.await); std::future::pending::<()>().await } => unreachable!("the future never completes"),
         }
     });
     removed.unwrap();
@@ -417,7 +417,7 @@ async fn directory_is_reusable_only_by_a_configured_member() {
     cluster.restart_all(&[0, 1, 2]).await.unwrap();
     assert_eq!(cluster.client().get("k").await.unwrap().unwrap().value, "v");
     cluster.shutdown().await;
-    let error = three().start().await.err().expect("its members had other addresses").to_string();
+    let error = three().start().await.err().expect("the directory belongs to the first cluster").to_string();
     assert!(error.contains("member-0") && error.contains("choose a new directory"), "{error}");
 
     let single = || {

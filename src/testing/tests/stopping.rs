@@ -49,7 +49,7 @@ async fn lost_leadership_transfer_is_retried() {
         cluster.heal();
     };
     let (moved, ()) = tokio::join!(node.change_membership(Change::MoveLeader(cluster.member(target).id())), healing);
-    moved.expect("it hears of it in the end");
+    moved.expect("a retry reaches the target");
     assert_eq!(cluster.leader().await, target);
     cluster.shutdown().await;
 }
@@ -71,7 +71,7 @@ async fn leadership_transfer_ends_when_all_peers_stop() {
     };
     let transfer = tokio::time::timeout(WAIT_TIMEOUT, server.transfer_leadership(2 * WAIT_TIMEOUT));
     let (transferred, ()) = tokio::join!(transfer, stopping);
-    transferred.expect("nobody is left");
+    transferred.expect("the transfer ends when no peer is left");
     server.stop().await;
 }
 
@@ -135,7 +135,7 @@ async fn stopping_member_replicates_until_clients_drain() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(WAIT_TIMEOUT, following).await.expect("it is still let in");
+    tokio::time::timeout(WAIT_TIMEOUT, following).await.expect("the peer port still accepts the leader");
     drop((requests, responses, reflection, node));
     stopping.await.unwrap();
     cluster.shutdown().await;

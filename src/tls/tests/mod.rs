@@ -111,7 +111,7 @@ async fn connect_as(acceptor: &Acceptor, authority: &Authority, leaf: Option<&Le
     let name = rustls::pki_types::ServerName::try_from("127.0.0.1").unwrap();
     let connecting = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, connected);
     let (_connected, accepted) = tokio::join!(connecting, accept(acceptor, accepted));
-    Ok(ClientIdentity::from_stream(&accepted?).expect("it was asked for its certificate"))
+    Ok(ClientIdentity::from_stream(&accepted?).expect("the acceptor requires a certificate"))
 }
 
 #[tokio::test]
@@ -379,7 +379,7 @@ async fn self_signed_certificate_is_reused_and_accepted_by_peers() {
     assert!(directory.path().join("data/fixtures/client/cert.pem").exists() && transports.client.is_some());
     let generated = std::fs::read(path("cert.pem")).unwrap();
     open(&config).unwrap();
-    assert_eq!(std::fs::read(path("cert.pem")).unwrap(), generated, "kept over a restart");
+    assert_eq!(std::fs::read(path("cert.pem")).unwrap(), generated, "reused after a restart");
     // Half a pair, as after a crash, and one that has expired, are made anew.
     std::fs::remove_file(path("key.pem")).unwrap();
     open(&config).unwrap();
@@ -521,7 +521,10 @@ async fn leaf_with_ca_flag_or_any_key_usage_is_accepted() {
     assert!(connect_as(&acceptor, &files.authority, Some(&for_servers)).await.is_err(), "as with Go");
     // One that might be an authority vouches for nobody unless it says that it is one.
     let untrusted = Authority::new("ours").issue_with("someone", &[], as_ca);
-    assert!(connect_as(&acceptor, &files.authority, Some(&untrusted)).await.is_err(), "the same name, another key");
+    assert!(
+        connect_as(&acceptor, &files.authority, Some(&untrusted)).await.is_err(),
+        "same issuer name, different key"
+    );
 }
 
 #[tokio::test]

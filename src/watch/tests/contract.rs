@@ -41,7 +41,7 @@ fn created_response_comes_first_with_current_revision() {
     assert_eq!((response.watch_id, format_events(&response)), (1, vec!["PUT a=1 @2".to_owned()]));
     assert!(client.poll().is_pending());
     write(&history, &hub, &[("a", Some("2"))]);
-    assert!(client.woken(), "news wake a sleeping stream");
+    assert!(client.woken(), "new events wake a parked stream");
     let responses = client.drain();
     assert_eq!(responses.len(), 2);
     for response in responses {
@@ -56,7 +56,7 @@ fn write_visible_before_create_is_not_delivered() {
     let mut client = Client::new(&hub);
     let batch = history.apply(&[("a", Some("1"))]).unwrap();
     client.watch(key("a"));
-    assert_eq!(client.next().header, Some(header(2)), "reads show it before the hub has it");
+    assert_eq!(client.next().header, Some(header(2)), "the write is readable before it is published");
     hub.publish(&[batch], 2);
     assert!(client.poll().is_pending());
     write(&history, &hub, &[("a", Some("2"))]);
@@ -82,7 +82,7 @@ fn auto_assigned_ids_increase_and_are_not_reused() {
     client.cancel(1);
     assert!(client.next().canceled);
     assert_eq!(id(&mut client, 0), Ok(4));
-    assert_eq!(id(&mut client, 1), Ok(1), "the client may use it again");
+    assert_eq!(id(&mut client, 1), Ok(1), "the client may reuse a cancelled ID");
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn empty_range_and_negative_start_are_rejected() {
     client.watch(starting_at(-1, key("b")));
     assert_eq!(rejection_reason(&client.next()), "etcdserver: mvcc: required revision has been compacted");
     client.watch(range("b", "\0"));
-    assert_eq!(client.next().watch_id, 0, "a refusal uses no id up");
+    assert_eq!(client.next().watch_id, 0, "a rejected request consumes no ID");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn prev_kv_is_included_only_on_request() {
         responses.sort_by_key(|response| response.watch_id);
         responses.iter().map(|response| format_events(response).join(", ")).collect::<Vec<_>>()
     };
-    assert_eq!(events_after(&[("a", Some("1"))]), ["PUT a=1 @2", "PUT a=1 @2"], "a create has nothing before it");
+    assert_eq!(events_after(&[("a", Some("1"))]), ["PUT a=1 @2", "PUT a=1 @2"], "a new key has no previous value");
     assert_eq!(events_after(&[("a", Some("2"))]), ["PUT a=2 @3", "PUT a=2 @3 was 1"]);
     assert_eq!(events_after(&[("a", None)]), ["DELETE a= @4", "DELETE a= @4 was 2"]);
 }
@@ -166,7 +166,7 @@ fn prev_kv_ignores_writes_in_the_same_revision() {
     client.watch(pb::WatchCreateRequest { prev_kv: true, ..key("a") });
     client.drain();
     write(&history, &hub, &[("a", Some("1")), ("a", None)]);
-    assert_eq!(format_events(&client.next()), ["PUT a=1 @2", "DELETE a= @2"], "there was none");
+    assert_eq!(format_events(&client.next()), ["PUT a=1 @2", "DELETE a= @2"], "the key did not exist before");
     write(&history, &hub, &[("a", Some("2"))]);
     write(&history, &hub, &[("a", Some("3")), ("a", None)]);
     assert_eq!(format_events(&client.next()), ["PUT a=2 @3", "PUT a=3 @4 was 2", "DELETE a= @4 was 2"]);
@@ -216,7 +216,7 @@ fn future_start_revision_skips_earlier_events() {
         assert!(client.poll().is_pending());
     }
     write(&history, &hub, &[("b", Some("1"))]);
-    assert!(client.woken(), "the progress asked for can be told now");
+    assert!(client.woken(), "the progress request can now be served");
     let progress = pb::WatchResponse { header: Some(header(4)), watch_id: -1, ..Default::default() };
     assert_eq!(client.drain(), [progress]);
     write(&history, &hub, &[("a", Some("2"))]);
@@ -344,10 +344,10 @@ fn progress_requests_wait_for_delivery_and_coalesce() {
     let progress = pb::WatchResponse { header: Some(header(4)), watch_id: -1, ..Default::default() };
     assert_eq!(responses[..2].iter().filter(|response| response.created).count(), 2);
     assert_eq!(format_events(&responses[2]), ["PUT a=1 @2", "PUT a=1 @3", "PUT a=1 @4"]);
-    assert_eq!(responses[3..], std::slice::from_ref(&progress)[..], "those who wait together share an answer");
+    assert_eq!(responses[3..], std::slice::from_ref(&progress)[..], "waiting requests share one response");
     client.request_progress();
     client.request_progress();
-    assert_eq!(client.drain(), [progress.clone(), progress], "nobody has to wait: each has its answer");
+    assert_eq!(client.drain(), [progress.clone(), progress], "requests that need not wait each get a response");
 }
 
 #[test]
@@ -596,7 +596,7 @@ fn revision_gap_is_filled_from_history() {
     hub.publish(&[], 4);
     assert!(client.woken());
     assert_eq!(format_events(&client.next()), ["PUT a=1 @2", "PUT a=1 @3", "PUT a=1 @4"]);
-    assert!(client.poll().is_pending(), "the one that starts at 9 is told nothing");
+    assert!(client.poll().is_pending(), "the watcher starting at revision 9 gets no events");
     write(&history, &hub, &[("a", Some("1"))]);
     assert_eq!(format_events(&client.next()), ["PUT a=1 @5"]);
 }
@@ -722,7 +722,7 @@ fn response_queue_shrinks_when_idle() {
     let mut client = Client::new(&hub);
     (0..100).for_each(|n| client.watch(key(&format!("k{n}"))));
     assert_eq!(client.drain().len(), 100);
-    assert!(client.stream.response_capacity() < 10, "room for {} responses", client.stream.response_capacity());
+    assert!(client.stream.response_capacity() < 10, "capacity for {} responses", client.stream.response_capacity());
 }
 
 #[test]
@@ -736,5 +736,5 @@ fn self_waking_request_stream_yields() {
     let wake_flag = Arc::<WakeFlag>::default();
     let waker = Waker::from(wake_flag.clone());
     assert!(Pin::new(&mut stream).poll_next(&mut Context::from_waker(&waker)).is_pending());
-    assert!(wake_flag.0.load(Ordering::SeqCst), "it is asked again");
+    assert!(wake_flag.0.load(Ordering::SeqCst), "the stream schedules another poll");
 }

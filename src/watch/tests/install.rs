@@ -72,8 +72,8 @@ fn events(client: &mut Client) -> Vec<String> {
 fn compacted_at(client: &mut Client) -> i64 {
     let response = client.next();
     assert!(response.canceled && response.events.is_empty(), "{response:?}");
-    assert_eq!(response.header, Some(header(0)), "as etcd");
-    assert!(client.poll().is_pending(), "it is the last of this watch");
+    assert_eq!(response.header, Some(header(0)), "etcd sends revision 0");
+    assert!(client.poll().is_pending(), "nothing follows the cancellation");
     response.compact_revision
 }
 
@@ -135,8 +135,8 @@ fn watcher_is_cancelled_if_snapshot_compacts_its_next_revision() {
     fixture.compact_on_leader(6);
     fixture.install();
     assert_eq!(compacted_at(&mut synced), 6);
-    assert_eq!(compacted_at(&mut slow), 6, "also of what it had not taken before");
-    assert_eq!(compacted_at(&mut near_future), 6, "a start that lay in the future is now in the past");
+    assert_eq!(compacted_at(&mut slow), 6, "undelivered events are compacted too");
+    assert_eq!(compacted_at(&mut near_future), 6, "the future start revision is now compacted");
     assert!(far_future.poll().is_pending());
     fixture.put("a", "8");
     fixture.put("a", "9");
@@ -156,7 +156,7 @@ fn watcher_at_compact_revision_continues_without_prev_kv() {
     assert_eq!(
         events(&mut client),
         ["PUT a=2 @3", "PUT a=3 @4 was 2"],
-        "as etcd, which would read it at the compacted revision"
+        "as in etcd, there is no prev_kv at the compacted revision"
     );
 }
 
@@ -178,7 +178,7 @@ fn progress_never_precedes_snapshot_events() {
     assert_eq!(client.next().header, Some(header(1)));
     fixture.replace_store();
     client.request_progress();
-    assert!(client.poll().is_pending(), "the state shows revision 2, the hub has not handed it out");
+    assert!(client.poll().is_pending(), "revision 2 is in the store but not yet published");
     fixture.hub.publish(&[], fixture.follower.revision());
     let responses = client.drain();
     assert_eq!(format_events(&responses[0]), ["PUT a=1 @2"]);

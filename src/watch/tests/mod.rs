@@ -218,7 +218,7 @@ impl Client {
     fn next(&mut self) -> pb::WatchResponse {
         match self.poll() {
             Poll::Ready(Some(Ok(response))) => response,
-            other => panic!("no response but {other:?}"),
+            other => panic!("expected a response, got {other:?}"),
         }
     }
 
@@ -237,7 +237,7 @@ impl Client {
                 assert!(matches!(self.poll(), Poll::Ready(None)), "nothing follows an error");
                 status
             }
-            other => panic!("not ended but {other:?}"),
+            other => panic!("expected an error, got {other:?}"),
         }
     }
 }

@@ -178,13 +178,16 @@ impl Watch {
                 return Ok(());
             };
             let kind = if change.kind == ChangeKind::Put { EventType::Put } else { EventType::Delete };
-            check!(event.r#type() == kind && event.kv.as_ref() == Some(&change.record), "not {change:?} but {event:?}");
+            check!(
+                event.r#type() == kind && event.kv.as_ref() == Some(&change.record),
+                "expected {change:?}, got {event:?}"
+            );
             let at_compacted = change.record.mod_revision() <= model.compacted && event.prev_kv.is_none();
             // What the key had before the revision, which may have written it before.
             let first = batch.changes.iter().find(|first| first.record.key() == change.record.key()).unwrap();
             let expects_prev_kv = self.request.prev_kv && change.previous.is_some();
             let previous = first.previous.as_ref().filter(|_| expects_prev_kv);
-            check!(event.prev_kv.as_ref() == previous || at_compacted, "previous of {change:?} in {event:?}");
+            check!(event.prev_kv.as_ref() == previous || at_compacted, "wrong prev_kv for {change:?} in {event:?}");
         }
         match received.next() {
             Some(event) => Err(format!("{event:?} is not expected up to {up_to} in {self:?}")),
@@ -197,12 +200,12 @@ impl Watch {
         let last_revision = self.received.last().map_or(0, revision);
         let first = revision(&response.events[0]);
         check!(first > last_revision || (first == last_revision && self.in_fragments), "revision {first} was split");
-        check!(!response.fragment || self.request.fragment, "fragments not asked for");
+        check!(!response.fragment || self.request.fragment, "fragments were not requested");
         let is_oversized = response.encoded_len() >= FRAGMENT_BYTES && response.events.len() > 1;
         check!(!is_oversized || !self.request.fragment, "a fragment of {} bytes", response.encoded_len());
         check!(
             response.events.iter().map(revision).max() <= Some(response.header.unwrap().revision),
-            "header is behind"
+            "header revision is older than an event"
         );
         self.in_fragments = response.fragment;
         self.received.extend(response.events);
@@ -234,14 +237,14 @@ impl Checker {
         }
         let id = response.watch_id;
         if response.created {
-            let request = self.pending_creates.pop_front().ok_or("created what nobody asked for")?;
+            let request = self.pending_creates.pop_front().ok_or("created response without a request")?;
             return self.on_created(request, response);
         }
         if response.events.is_empty() && !response.canceled {
             if fault == Fault::ProgressAhead {
                 header_revision += 1;
             }
-            check!(id != -1 || !self.watches.is_empty(), "progress of nothing");
+            check!(id != -1 || !self.watches.is_empty(), "progress response without any watch");
             for (_, watch) in self.watches.iter().filter(|&(&watch, _)| id == -1 || id == watch) {
                 check!(!watch.in_fragments, "progress within fragments");
                 check!(
@@ -257,13 +260,13 @@ impl Checker {
         if response.canceled && self.ended.remove(&id) {
             return Ok(());
         }
-        let watch = self.watches.get_mut(&id).ok_or(format!("{response:?} for no watch"))?;
+        let watch = self.watches.get_mut(&id).ok_or(format!("{response:?} for an unknown watch"))?;
         if !response.events.is_empty() {
             check!(!response.canceled && response.cancel_reason.is_empty(), "canceled with events");
             return watch.receive(response);
         }
         check!(!watch.in_fragments, "canceled within fragments");
-        let watch = self.watches.remove(&id).expect("just seen");
+        let watch = self.watches.remove(&id).expect("the watch was looked up above");
         if response.compact_revision != 0 {
             check!(
                 header_revision == 0 && response.compact_revision <= model.compacted,
@@ -282,11 +285,11 @@ impl Checker {
         let id = request.watch_id;
         let duplicate = id != 0 && (self.watches.contains_key(&id) || self.ended.contains(&id));
         let (true, Ok(range)) = (!duplicate && request.start_revision >= 0, range) else {
-            check!(response.canceled && response.watch_id == -1, "{request:?} was not refused");
+            check!(response.canceled && response.watch_id == -1, "{request:?} was not rejected");
             return Ok(());
         };
-        check!(!response.canceled && response.events.is_empty(), "refused {request:?} with {response:?}");
-        check!(request.watch_id == 0 || response.watch_id == request.watch_id, "not the id of {request:?}");
+        check!(!response.canceled && response.events.is_empty(), "rejected {request:?} with {response:?}");
+        check!(request.watch_id == 0 || response.watch_id == request.watch_id, "wrong watch ID for {request:?}");
         let start = match request.start_revision {
             0 => response.header.unwrap().revision + 1,
             start => start,
@@ -401,10 +404,13 @@ fn run(actions: &[Action], options: Options, fault: Fault) -> CheckResult {
     for checker in &mut checkers {
         drain_and_check(checker, &model, history.revision(), fault)?;
     }
-    check!(hub.watchers() == checkers.iter().map(|checker| checker.watches.len()).sum::<usize>(), "counted watchers");
-    check!(hub.unsynced_watchers() == 0 && hub.pending_batches() == 0, "all was delivered");
+    check!(
+        hub.watchers() == checkers.iter().map(|checker| checker.watches.len()).sum::<usize>(),
+        "wrong watcher count"
+    );
+    check!(hub.unsynced_watchers() == 0 && hub.pending_batches() == 0, "undelivered events remain");
     drop(checkers);
-    check!(hub.watchers() == 0 && hub.streams() == 0, "all is gone");
+    check!(hub.watchers() == 0 && hub.streams() == 0, "watchers or streams leaked");
     Ok(())
 }
 
@@ -421,7 +427,7 @@ fn compact(history: &FakeHistory, model: &mut Model, compacted: i64, fault: Faul
 /// Reads to the end: then everything was told, and asking for progress is answered.
 fn drain_and_check(checker: &mut Checker, model: &Model, revision: i64, fault: Fault) -> CheckResult {
     checker.read(usize::MAX, model, revision, fault)?;
-    check!(checker.pending_creates.is_empty(), "unanswered {:?}", checker.pending_creates);
+    check!(checker.pending_creates.is_empty(), "no response to {:?}", checker.pending_creates);
     for watch in checker.watches.values() {
         watch.check(model, revision, true)?;
     }
@@ -430,7 +436,7 @@ fn drain_and_check(checker: &mut Checker, model: &Model, revision: i64, fault: F
     checker.read(usize::MAX, model, revision, fault)?;
     let future = checker.watches.values().any(|watch| watch.request.start_revision > revision);
     let notified = checker.header_revision_max == revision;
-    check!(notified == (!future && !checker.watches.is_empty()), "progress told: {notified}, {:?}", checker.watches);
+    check!(notified == (!future && !checker.watches.is_empty()), "progress sent: {notified}, {:?}", checker.watches);
     Ok(())
 }
 

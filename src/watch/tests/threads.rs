@@ -109,7 +109,7 @@ fn run_round(round: u64) {
             batches.range(watch.start..).filter(|(_, batch)| watch.range.contains(batch.changes[0].record.key()));
         let expected: Vec<i64> = expected.map(|(&revision, _)| revision).collect();
         let mismatch = expected.iter().zip(&watch.revisions).find(|(expected, actual)| expected != actual);
-        assert_eq!(mismatch, None, "wanted and told, from {} in round {round}", watch.start);
+        assert_eq!(mismatch, None, "(expected, actual) revision, from {} in round {round}", watch.start);
         assert_eq!(watch.revisions.len(), expected.len());
     }
     assert_eq!((hub.watchers(), hub.unsynced_watchers(), hub.pending_batches()), (0, 0, 0));

@@ -127,7 +127,7 @@ async fn recover_replays_a_separate_wal_with_two_keys_and_changes_nothing() {
     file.set(&[KEYS[2], KEYS[1], KEYS[0]]);
     let [data, wal, target] = [&member.data, &wal, &new].map(|path| path.to_str().unwrap());
     let (is_made, output) = run(&["recover", data, "--from-wal-dir", wal, "--data-dir", target, &file.flag()]);
-    assert!(is_made && output.contains("damaged: ") && !output.contains("LOST"), "{output}");
+    assert!(is_made && output.contains("corrupt: ") && !output.contains("LOST"), "{output}");
     assert!(files(&old) == before, "recover changed the directory that it read");
     file.set(&KEYS[2..]);
     assert!(open_recovered(&new, &[&file.flag()]).await == expected);

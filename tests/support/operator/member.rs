@@ -98,7 +98,7 @@ impl Process {
     /// Returns the last error in the output, or else its last line.
     pub fn message(&self) -> String {
         let output = self.output();
-        let marks = [r#""level":"fatal""#, r#""level":"error""#, "panicked", "DAMAGED", "error:"];
+        let marks = [r#""level":"fatal""#, r#""level":"error""#, "panicked", "CORRUPT  ", "error:"];
         let error = output.lines().rfind(|line| marks.iter().any(|mark| line.contains(mark)));
         let line = error.or(output.lines().next_back()).unwrap_or_default();
         let line = line.split_once(r#""msg":"#).map_or(line, |(_, message)| message);

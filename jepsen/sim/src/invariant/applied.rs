@@ -35,7 +35,7 @@ impl Progress {
         if place.index <= committed {
             return Ok(());
         }
-        Err(broken(format!("{node} starts at {place:?}, but only {committed} is committed")))
+        Err(broken(format!("node {node} started at {place:?}, past commit index {committed}")))
     }
 
     /// A member applies the next entry.
@@ -48,7 +48,7 @@ impl Progress {
         if (first || to.index == from.index + 1) && to.revision >= from.revision {
             return Ok(());
         }
-        Err(broken(format!("{node} goes from {from:?} to {to:?}")))
+        Err(broken(format!("node {node} applied out of order: {from:?}, then {to:?}")))
     }
 
     /// A member's state is replaced by a snapshot's.
@@ -60,7 +60,7 @@ impl Progress {
         if to.index >= from.index && to.revision >= from.revision {
             return Ok(());
         }
-        Err(broken(format!("{node} goes back from {from:?} to {to:?} by a snapshot")))
+        Err(broken(format!("a snapshot rolled node {node} back from {from:?} to {to:?}")))
     }
 
     /// A client was answered at a revision.
@@ -81,7 +81,9 @@ impl Progress {
         if revision >= acknowledged {
             return Ok(());
         }
-        Err(broken(format!("{node} is ready at revision {revision}, but {acknowledged} was acknowledged before")))
+        Err(broken(format!(
+            "node {node} became ready at revision {revision}, but revision {acknowledged} was already acknowledged"
+        )))
     }
 }
 
@@ -99,12 +101,12 @@ mod tests {
         assert_eq!(progress.starts(0, place(0, 1), 0), Ok(()));
         assert_eq!(progress.applies(0, place(0, 1)), Ok(()));
         assert_eq!(progress.applies(0, place(1, 2)), Ok(()));
-        assert!(progress.applies(0, place(1, 2)).is_err(), "twice");
+        assert!(progress.applies(0, place(1, 2)).is_err(), "applied twice");
         assert!(progress.applies(0, place(3, 2)).is_err(), "a gap");
-        assert!(progress.applies(0, place(4, 1)).is_err(), "the revision falls");
+        assert!(progress.applies(0, place(4, 1)).is_err(), "revision decreased");
         assert_eq!(progress.installs(0, place(9, 5)), Ok(()));
         assert!(progress.installs(0, place(8, 5)).is_err());
-        assert!(progress.starts(1, place(10, 5), 9).is_err(), "from nowhere");
+        assert!(progress.starts(1, place(10, 5), 9).is_err(), "past the commit index");
         progress.acknowledges(5);
         assert!(progress.is_ready(1, 4, progress.acknowledged()).is_err());
         assert_eq!(progress.is_ready(1, 5, progress.acknowledged()), Ok(()));

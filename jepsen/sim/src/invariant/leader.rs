@@ -18,7 +18,7 @@ impl Leaders {
         if leader == member {
             return Ok(());
         }
-        Err(Broken { invariant: "leader", text: format!("{leader:x} and {member:x} lead in term {term}") })
+        Err(Broken { invariant: "leader", text: format!("term {term} has two leaders: {leader:x} and {member:x}") })
     }
 
     /// Terms that had a leader.

@@ -56,7 +56,7 @@ impl Leases {
         if lasted >= least {
             return Ok(());
         }
-        let text = format!("lease {id:x} of {} s ended {lasted} ns after its last renewal was sent", life.ttl);
+        let text = format!("lease {id:x} (TTL {} s) expired {lasted} ns after its last keep-alive was sent", life.ttl);
         Err(Broken { invariant: "lease", text })
     }
 }
@@ -76,6 +76,6 @@ mod tests {
         leases.granted(3, 2, SECOND);
         leases.asked_to_end(3);
         assert_eq!(leases.ends(3, SECOND), Ok(()));
-        assert_eq!(leases.ends(4, 0), Ok(()), "whose grant was never answered");
+        assert_eq!(leases.ends(4, 0), Ok(()), "unacknowledged grant");
     }
 }

@@ -32,7 +32,7 @@ impl Logs {
         if sum == entry.sum {
             return Ok(());
         }
-        let text = format!("{entry:?} on {node}, but {sum:08x} on {by}");
+        let text = format!("node {node} has {entry:?}, but the checksum on node {by} is {sum:08x}");
         Err(Broken { invariant: "log", text })
     }
 
@@ -46,7 +46,7 @@ impl Logs {
         if committed == entry {
             return Ok(());
         }
-        let text = format!("{node} applies {entry:?}, but {by} applied {committed:?}");
+        let text = format!("node {node} applied {entry:?}, but node {by} applied {committed:?}");
         Err(Broken { invariant: "log", text })
     }
 
@@ -73,7 +73,7 @@ mod tests {
     fn other_bytes_under_one_id_are_found() {
         let mut logs = Logs::default();
         assert_eq!(logs.appended(0, entry(5, 1, 9)), Ok(()));
-        assert_eq!(logs.appended(1, entry(5, 2, 8)), Ok(()), "of another term, and perhaps void later");
+        assert_eq!(logs.appended(1, entry(5, 2, 8)), Ok(()), "uncommitted entries of different terms may conflict");
         assert!(logs.appended(1, entry(5, 1, 8)).is_err());
     }
 

@@ -18,7 +18,7 @@ impl States {
         if known == hash {
             return Ok(());
         }
-        let text = format!("after entry {index} the state is {hash:016x} on {node}, but {known:016x} on {by}");
+        let text = format!("state hash at index {index} is {hash:016x} on node {node} but {known:016x} on node {by}");
         Err(Broken { invariant: "state", text })
     }
 

@@ -27,7 +27,7 @@ impl Watches {
         let (node, rev) = (entry.node, entry.rev);
         match self.order.get(&rev) {
             Some(known) if known.events == entry.events => Ok(()),
-            Some(known) => Err(broken(format!("revision {rev} is not the same on {node} and {}", known.node))),
+            Some(known) => Err(broken(format!("revision {rev} differs between nodes {node} and {}", known.node))),
             None => {
                 self.order.insert(rev, entry);
                 Ok(())
@@ -57,17 +57,22 @@ impl Watches {
             let (whole, later) = rest.split_at(rest.iter().take_while(|event| event.kv.mod_revision == rev).count());
             rest = later;
             if rev != *next {
-                return Err(broken(format!("stream {stream} shows revision {rev} where {next} comes next")));
+                return Err(broken(format!("stream {stream} delivered revision {rev}, expected {next}")));
             }
             let known = self.order.get(&rev).map(|entry| &entry.events);
             if known.is_none_or(|events| !same(events, whole)) {
-                return Err(broken(format!("stream {stream} shows revision {rev} as {whole:?}, not {known:?}")));
+                return Err(broken(format!(
+                    "stream {stream} delivered revision {rev} as {whole:?}, expected {known:?}"
+                )));
             }
             *next = rev + 1;
         }
         let is_progress = message.is_progress();
         if is_progress && message.rev >= *next {
-            return Err(broken(format!("stream {stream} says it is at {}, but has not shown {next}", message.rev)));
+            return Err(broken(format!(
+                "stream {stream} reported progress to revision {} before delivering revision {next}",
+                message.rev
+            )));
         }
         Ok(())
     }
@@ -113,14 +118,17 @@ mod tests {
     #[test]
     fn gaps_duplicates_halves_and_false_progress_are_found() {
         assert!(watches().shows(1, &message(vec![event("a", 3), event("b", 3)])).is_err(), "a gap");
-        assert!(watches().shows(1, &message(vec![event("a", 2)])).is_err(), "half a revision");
-        assert!(watches().shows(1, &message(vec![event("b", 2), event("a", 2)])).is_err(), "another order");
-        assert!(watches().shows(1, &Message { rev: 2, ..Message::default() }).is_err(), "progress past what was shown");
+        assert!(watches().shows(1, &message(vec![event("a", 2)])).is_err(), "partial revision");
+        assert!(watches().shows(1, &message(vec![event("b", 2), event("a", 2)])).is_err(), "reordered events");
+        assert!(
+            watches().shows(1, &Message { rev: 2, ..Message::default() }).is_err(),
+            "progress past undelivered events"
+        );
         let mut twice = watches();
         let both = message(vec![event("a", 2), event("b", 2)]);
         assert_eq!(twice.shows(1, &both), Ok(()));
-        assert!(twice.shows(1, &both).is_err(), "twice");
+        assert!(twice.shows(1, &both).is_err(), "duplicate revision");
         let other = Entry { rev: 2, events: vec![event("c", 2)], ..Entry::default() };
-        assert!(twice.applied(other).is_err(), "members that differ");
+        assert!(twice.applied(other).is_err(), "diverged members");
     }
 }

@@ -268,7 +268,7 @@ fn keys_that_stay_when_their_lease_has_run_out_are_found() {
     server.leases.remove(&5);
     let seen = Observation { time: 9 * SECOND, ..server.observe() };
     let mut ledger = Ledger::new();
-    assert_eq!(ledger.judge(&server.operations, &seen), [], "it may have run out while it was looked at");
+    assert_eq!(ledger.judge(&server.operations, &seen), [], "the lease may have expired during the observation");
     assert_eq!(kinds(ledger.judge(&[], &seen)), [Kind::Lease]);
 }
 
@@ -421,7 +421,7 @@ fn an_early_expiry_is_found_although_the_ttl_has_passed_at_the_observation() {
         let seen = Observation { time: 9 * SECOND, head_time: Some(head_time), ..server.observe() };
         kinds(Ledger::new().judge(&server.operations, &seen))
     };
-    assert_eq!(judged(&server, SECOND), [Kind::EarlyExpiry], "the observation took long");
+    assert_eq!(judged(&server, SECOND), [Kind::EarlyExpiry], "slow observation");
     for (acknowledged, expected) in [(SECOND, &[Kind::EarlyExpiry][..]), (3 * SECOND, &[])] {
         let mut server = server.clone();
         server.next = acknowledged / 10;
@@ -443,10 +443,14 @@ fn a_lease_may_have_run_out_before_a_revocation_without_an_answer() {
     let judged_at = |server: &Server, time| {
         kinds(Ledger::new().judge(&server.operations, &Observation { time, ..server.observe() }))
     };
-    assert_eq!(judged_at(&server, 3 * SECOND), [Kind::WrongOrder], "it was said to be there still");
+    assert_eq!(
+        judged_at(&server, 3 * SECOND),
+        [Kind::WrongOrder],
+        "a successful revoke implies that the lease still existed"
+    );
     server.make_last_unknown();
     assert_eq!(judged_at(&server, 3 * SECOND), []);
-    assert_eq!(judged_at(&server, SECOND), [Kind::WrongOrder], "it had not run out");
+    assert_eq!(judged_at(&server, SECOND), [Kind::WrongOrder], "the lease had not expired");
 }
 
 #[test]

@@ -47,12 +47,12 @@ pub async fn crowded(template: &Template, log: PathBuf) -> anyhow::Result<Findin
         let put = Action::Put { key: format!("crowd/{}", operation % 4), value, lease: 0 };
         answered += u64::from(matches!(client.perform(&put).await, Outcome::Acknowledged(_)));
         if let Some(status) = server.ended()? {
-            return Ok(Finding::invalid(format!("the process ended ({status}): {}", server.log_tail())));
+            return Ok(Finding::invalid(format!("the server exited ({status}): {}", server.log_tail())));
         }
     }
     let lines = server.log_text()?.lines().filter(|line| line.contains("connections")).count();
     let how = format!(
-        "{answered} of {PUTS} puts were answered beside {} connections, of which {lines} lines of the log speak",
+        "{answered} of {PUTS} puts acknowledged with {} other connections open; log lines about connections: {lines}",
         crowd.len()
     );
     Ok(if answered == PUTS && lines <= LINES_MAX { Finding::valid(how) } else { Finding::invalid(how) })
@@ -65,8 +65,9 @@ pub async fn silent(template: &Template, log: PathBuf) -> anyhow::Result<Finding
     let closed =
         tokio::try_join!(is_closed(port, b"", b""), is_closed(port, PREFACE, b""), is_closed(port, b"", PREFACE))?;
     let (nothing, preface, slow) = closed;
-    let how =
-        format!("closed within {SILENCE_MAX:?}: nothing sent {nothing}, the preface {preface}, byte by byte {slow}");
+    let how = format!(
+        "closed within {SILENCE_MAX:?}? no data: {nothing}, preface only: {preface}, preface byte by byte: {slow}"
+    );
     Ok(if nothing && preface && slow { Finding::valid(how) } else { Finding::invalid(how) })
 }
 

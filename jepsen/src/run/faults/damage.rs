@@ -50,7 +50,9 @@ pub async fn torn_tail(template: &Template, log: PathBuf) -> anyhow::Result<Find
         operation.outcome = Outcome::Unknown("torn".into());
     }
     Ok(match stage.restart_and_judge().await? {
-        None => Finding::valid(format!("{damage}; it started, {} writes are there", stage.answered())),
+        None => {
+            Finding::valid(format!("{damage}; the server started with all {} acknowledged writes", stage.answered()))
+        }
         Some(wrong) => Finding::invalid(format!("{damage}; {wrong}")),
     })
 }
@@ -87,7 +89,7 @@ pub async fn bit_rot(template: &Template, log: PathBuf) -> anyhow::Result<Findin
     let (mut stage, _) = written(template, log).await?;
     // Once more, so that whatever is written at a start or a stop is there as well.
     if let Some(wrong) = stage.restart_and_judge().await? {
-        return Ok(Finding::invalid(format!("before any damage: {wrong}")));
+        return Ok(Finding::invalid(format!("before any corruption: {wrong}")));
     }
     tokio::time::sleep(SETTLE).await;
     stage.kill()?;
@@ -107,7 +109,9 @@ pub async fn bit_rot(template: &Template, log: PathBuf) -> anyhow::Result<Findin
         match stage.start().await? {
             Ok(client) => {
                 if let Some(wrong) = stage.judge(&client).await? {
-                    return Ok(Finding::invalid(format!("{damage}: it started, but {wrong}")));
+                    return Ok(Finding::invalid(format!(
+                        "{damage}: the server started, but the check failed: {wrong}"
+                    )));
                 }
                 unnoticed += 1;
             }
@@ -115,14 +119,16 @@ pub async fn bit_rot(template: &Template, log: PathBuf) -> anyhow::Result<Findin
                 refused += 1;
                 unnamed += u32::from(lines_about(&stage.server()?.log_text()?, &name).is_empty());
             }
-            Err(error) => return Ok(Finding::invalid(format!("{damage}: it neither ends nor answers: {error}"))),
+            Err(error) => {
+                return Ok(Finding::invalid(format!("{damage}: the server neither exited nor responded: {error}")));
+            }
         }
         stage.kill()?;
         restore(&stage.data_dir(), &files)?;
     }
     Ok(Finding::valid(format!(
-        "{ROT_TRIALS} flips in {} files: {refused} refused ({unnamed} without naming the file), {unnoticed} started with \
-         everything there",
+        "{ROT_TRIALS} bit flips in {} files: {refused} prevented startup ({unnamed} without naming the file), \
+         {unnoticed} left all data intact",
         files.len()
     )))
 }
@@ -164,18 +170,20 @@ async fn refuses(stage: &mut Stage, name: &str, offset: Option<usize>, damage: &
     let named = !words.is_empty() && offset.is_none_or(|offset| names_offset(&words, offset, OFFSET_WITHIN));
     Ok(match (started, ended) {
         (Ok(client), _) => match stage.judge(&client).await? {
-            None => {
-                Finding::invalid(format!("{damage}; it started and everything is there: the damage went unnoticed"))
+            None => Finding::invalid(format!(
+                "{damage}; the server started with all data, but did not detect the corruption"
+            )),
+            Some(wrong) => {
+                Finding::invalid(format!("{damage}; the server started with missing or wrong data: {wrong}"))
             }
-            Some(wrong) => Finding::invalid(format!("{damage}; it started without it: {wrong}")),
         },
-        (Err(_), Some(status)) if named => Finding::valid(format!("{damage}; it ended ({status}): {words}")),
+        (Err(_), Some(status)) if named => Finding::valid(format!("{damage}; the server exited ({status}): {words}")),
         (Err(_), Some(status)) => Finding::invalid(format!(
-            "{damage}; it ended ({status}), but does not name the {}: {}",
+            "{damage}; the server exited ({status}) without naming the {}: {}",
             if offset.is_some() { "file and the offset" } else { "file" },
             stage.last_words()
         )),
-        (Err(error), None) => Finding::invalid(format!("{damage}; it neither ends nor answers: {error}")),
+        (Err(error), None) => Finding::invalid(format!("{damage}; the server neither exited nor responded: {error}")),
     })
 }
 
@@ -189,17 +197,20 @@ pub async fn second_process(template: &Template, log: PathBuf) -> anyhow::Result
     let words = second.log_tail().lines().last().unwrap_or_default().to_owned();
     second.kill(|| ())?;
     if ready.is_ok() {
-        return Ok(Finding::invalid("the second process answers, too"));
+        return Ok(Finding::invalid("the second process also serves requests"));
     }
     if !stage.put(&client, 200).await {
-        return Ok(Finding::invalid(format!("the first one no longer writes: {:?}", stage.operations.last())));
+        return Ok(Finding::invalid(format!(
+            "the first process no longer accepts writes: {:?}",
+            stage.operations.last()
+        )));
     }
     let how = match ended {
-        Some(status) => format!("the second ended ({status}): {words}"),
-        None => format!("the second waits: {words}"),
+        Some(status) => format!("the second process exited ({status}): {words}"),
+        None => format!("the second process is blocked: {words}"),
     };
     Ok(match stage.restart_and_judge().await? {
         None => Finding::valid(how),
-        Some(wrong) => Finding::invalid(format!("{how}; then {wrong}")),
+        Some(wrong) => Finding::invalid(format!("{how}; after a restart: {wrong}")),
     })
 }

@@ -29,7 +29,7 @@ pub async fn full_disk(template: &Template, log: PathBuf) -> anyhow::Result<Find
     }
     let hit = stage.fs()?.counters().faults_hit;
     if hit == 0 {
-        return Ok(Finding::inconclusive(format!("{puts} puts and the disk is not full")));
+        return Ok(Finding::inconclusive(format!("the disk is not full after {puts} puts")));
     }
     // A few more: whatever is answered now must be there, too.
     for _ in 0..20 {
@@ -40,11 +40,11 @@ pub async fn full_disk(template: &Template, log: PathBuf) -> anyhow::Result<Find
     stage.fs()?.faults(|faults| faults.capacity_bytes = None);
     stage.power_cut()?;
     let how = match ended {
-        Some(status) => format!("the process ended ({status}) after {puts} large puts; {}", stage.last_words()),
-        None => format!("the process stayed; put {puts} ended with {last}"),
+        Some(status) => format!("the server exited ({status}) after {puts} large puts; {}", stage.last_words()),
+        None => format!("the server stayed up; put {puts} returned {last}"),
     };
     Ok(match stage.restart_and_judge().await? {
-        None => Finding::valid(format!("{how}; all {} answered writes are there", stage.answered())),
+        None => Finding::valid(format!("{how}; all {} acknowledged writes survived", stage.answered())),
         Some(wrong) => Finding::invalid(format!("{how}; after the restart: {wrong}")),
     })
 }
@@ -74,7 +74,7 @@ pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Fin
     let said = stage.health().await.unwrap_or_else(|error| error.to_string());
     stage.fs()?.faults(|faults| faults.capacity_bytes = None);
     if let Some(status) = stage.server()?.ended()? {
-        let how = format!("the process ended ({status}): {}", stage.last_words());
+        let how = format!("the server exited ({status}): {}", stage.last_words());
         return Ok(if template.is_kelson() { Finding::invalid(how) } else { Finding::valid(how) });
     }
     if refused == 0 {
@@ -82,7 +82,7 @@ pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Fin
     }
     let says_why = |line: &str| line.contains("NOSPACE") && line.contains("disk full: the file system of");
     if template.is_kelson() && !stage.server()?.log_text()?.lines().any(says_why) {
-        return Ok(Finding::invalid(format!("its alarm does not say which disk is full: {}", stage.last_words())));
+        return Ok(Finding::invalid(format!("the NOSPACE alarm does not name the full disk: {}", stage.last_words())));
     }
     let free = Instant::now();
     loop {
@@ -92,14 +92,20 @@ pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Fin
             break;
         }
         if free.elapsed() > WELL_AGAIN_MAX {
-            let wrong = format!("{WELL_AGAIN_MAX:?} after there was room again, written: {is_written}, health: {says}");
+            let wrong = format!(
+                "not recovered {WELL_AGAIN_MAX:?} after space was freed; put acknowledged: {is_written}, health: \
+                 {says}"
+            );
             return Ok(Finding::invalid(wrong));
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    let how = format!("{refused} refused, health: {said}; well {:.1} s after", free.elapsed().as_secs_f64());
+    let how = format!(
+        "{refused} puts rejected, health: {said}; recovered {:.1} s after space was freed",
+        free.elapsed().as_secs_f64()
+    );
     Ok(match stage.judge(&client).await? {
-        None => Finding::valid(format!("{how}; all {} answered writes are there", stage.answered())),
+        None => Finding::valid(format!("{how}; all {} acknowledged writes survived", stage.answered())),
         Some(wrong) => Finding::invalid(format!("{how}; {wrong}")),
     })
 }
@@ -124,22 +130,24 @@ pub async fn failed_sync(template: &Template, log: PathBuf, every: bool) -> anyh
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     if stage.fs()?.counters().faults_hit == 0 {
-        return Ok(Finding::inconclusive("no sync was asked for"));
+        return Ok(Finding::inconclusive("the server never called fsync"));
     }
     stage.fs()?.faults(|faults| faults.fail_all_syncs = false);
     stage.power_cut()?;
     let words = stage.last_words();
     let wrong = stage.restart_and_judge().await?;
     let how = match ended {
-        Some(status) => format!("the process ended ({status}): {words}"),
-        None => format!("the process went on for {END_MAX:?} and answered {after} writes"),
+        Some(status) => format!("the server exited ({status}): {words}"),
+        None => format!("the server kept running for {END_MAX:?} and acknowledged {after} writes"),
     };
     Ok(match wrong {
         None if ended.is_some() && after == 0 => {
-            Finding::valid(format!("{how}; all {} answered writes are there", stage.answered()))
+            Finding::valid(format!("{how}; all {} acknowledged writes survived", stage.answered()))
         }
-        None => Finding::invalid(format!("{how}; {after} answered after the failure; nothing is lost")),
-        Some(wrong) => Finding::invalid(format!("{how}; {after} answered after the failure; then {wrong}")),
+        None => Finding::invalid(format!("{how}; {after} acknowledged after the failure; no data was lost")),
+        Some(wrong) => {
+            Finding::invalid(format!("{how}; {after} acknowledged after the failure; after a power cut: {wrong}"))
+        }
     })
 }
 
@@ -158,15 +166,15 @@ pub async fn failed_write(template: &Template, log: PathBuf) -> anyhow::Result<F
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     if stage.fs()?.counters().faults_hit == 0 {
-        return Ok(Finding::inconclusive("nothing was written"));
+        return Ok(Finding::inconclusive("the server never wrote to the disk"));
     }
     stage.power_cut()?;
     let how = match ended {
-        Some(status) => format!("the process ended ({status}): {}", stage.last_words()),
-        None => "the process went on".to_owned(),
+        Some(status) => format!("the server exited ({status}): {}", stage.last_words()),
+        None => "the server kept running".to_owned(),
     };
     Ok(match stage.restart_and_judge().await? {
-        None => Finding::valid(format!("{how}; all {} answered writes are there", stage.answered())),
+        None => Finding::valid(format!("{how}; all {} acknowledged writes survived", stage.answered())),
         Some(wrong) => Finding::invalid(format!("{how}; after a power cut: {wrong}")),
     })
 }
@@ -190,8 +198,10 @@ pub async fn slow_sync(template: &Template, log: PathBuf) -> anyhow::Result<Find
     let wrong = stage.restart_and_judge().await?;
     let how = format!("the fastest put took {} ms", fastest.as_millis());
     Ok(match wrong {
-        None if fastest >= SLOW => Finding::valid(format!("{how}; all {} answered writes are there", stage.answered())),
-        None => Finding::invalid(format!("{how}, less than a sync")),
+        None if fastest >= SLOW => {
+            Finding::valid(format!("{how}; all {} acknowledged writes survived", stage.answered()))
+        }
+        None => Finding::invalid(format!("{how}, less than one fsync")),
         Some(wrong) => Finding::invalid(format!("{how}; after a power cut: {wrong}")),
     })
 }
@@ -223,7 +233,7 @@ pub async fn cold_log(template: &Template, log: PathBuf) -> anyhow::Result<Findi
     stage.fs()?.faults(|faults| faults.slow_read = None);
     let (reads, has_all) = (stage.fs()?.counters().faults_hit, learner.reaches(revision).await?);
     let how =
-        format!("{reads} reads took {COLD_READ:?}; the longest get {longest:.1?}; the learner has all: {has_all}");
+        format!("{reads} disk reads took {COLD_READ:?} each; slowest get: {longest:.1?}; learner caught up: {has_all}");
     Ok(match (reads, has_all && longest < COLD_READ / 2) {
         (0, _) => Finding::inconclusive(how),
         (_, true) => Finding::valid(how),
@@ -242,12 +252,14 @@ pub async fn read_only(template: &Template, log: PathBuf) -> anyhow::Result<Find
     let words = stage.last_words();
     stage.fs()?.faults(|faults| faults.read_only = false);
     let how = match (started, ended) {
-        (Ok(_), _) => return Ok(Finding::invalid("it started and answers on a read-only file system")),
-        (Err(_), Some(status)) if !status.success() => format!("the process ended ({status}): {words}"),
-        (Err(error), _) => return Ok(Finding::invalid(format!("it did not end with an error: {error}; {words}"))),
+        (Ok(_), _) => return Ok(Finding::invalid("the server started and serves requests on a read-only file system")),
+        (Err(_), Some(status)) if !status.success() => format!("the server exited ({status}): {words}"),
+        (Err(error), _) => {
+            return Ok(Finding::invalid(format!("the server did not exit with an error: {error}; {words}")));
+        }
     };
     Ok(match stage.restart_and_judge().await? {
         None => Finding::valid(how),
-        Some(wrong) => Finding::invalid(format!("{how}; writable again: {wrong}")),
+        Some(wrong) => Finding::invalid(format!("{how}; after the disk became writable again: {wrong}")),
     })
 }

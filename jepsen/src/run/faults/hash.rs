@@ -23,7 +23,7 @@ pub async fn of_empty(template: &Template, log: PathBuf) -> anyhow::Result<Findi
     kv.compact(CompactionRequest { revision: 3, physical: true }).await?;
     kv.delete_range(DeleteRangeRequest { key: "a".into(), range_end: "c".into(), prev_kv: false }).await?;
     Ok(match client.hash_at(0).await?.map(|answer| answer.hash) {
-        Some(ETCD_HASH) => Finding::valid(format!("{ETCD_HASH}")),
-        other => Finding::invalid(format!("{other:?}, and etcd has {ETCD_HASH}")),
+        Some(ETCD_HASH) => Finding::valid(format!("hash {ETCD_HASH}")),
+        other => Finding::invalid(format!("hash {other:?}, but etcd returns {ETCD_HASH}")),
     })
 }

@@ -27,21 +27,21 @@ pub async fn added_at_once(template: &Template, log: PathBuf) -> anyhow::Result<
         let url = |one: u32| format!("http://127.0.0.1:{}", 1 + 2 * pair + one);
         let ids = match (client.add_member(&url(0), true).await, client.add_member(&url(1), true).await) {
             (Ok(first), Ok(second)) => [first, second],
-            (first, second) => return Ok(Finding::invalid(format!("one is refused: {first:x?}, {second:x?}"))),
+            (first, second) => return Ok(Finding::invalid(format!("adding a member failed: {first:x?}, {second:x?}"))),
         };
         if ids[0] == ids[1] || ids.iter().any(|id| gone.contains(id)) {
-            return Ok(Finding::invalid(format!("ids {ids:x?}; removed were {gone:x?}")));
+            return Ok(Finding::invalid(format!("duplicate or reused member IDs {ids:x?}; removed IDs: {gone:x?}")));
         }
         gone.extend(remove(&client, &ids).await?);
         // To refuse it until the second is over is right, too.
         if let Ok(again) = client.add_member(&url(0), true).await {
             if gone.contains(&again) {
-                return Ok(Finding::invalid(format!("a new member has the id {again:x} of a removed one")));
+                return Ok(Finding::invalid(format!("a new member reuses the ID {again:x} of a removed member")));
             }
             gone.extend(remove(&client, &[again]).await?);
         }
     }
-    Ok(Finding::valid(format!("{} members, each with an id of its own", gone.len())))
+    Ok(Finding::valid(format!("{} members, each with a unique ID", gone.len())))
 }
 
 async fn remove(client: &Client, ids: &[u64]) -> anyhow::Result<Vec<u64>> {
@@ -66,12 +66,15 @@ pub async fn stopped_alone(template: &Template, log: PathBuf) -> anyhow::Result<
     let mut server = template.start_as(&one_of_three(template), &dir.path().join("data"), &log)?;
     tokio::time::sleep(WAITS).await;
     if let Some(status) = server.ended()? {
-        return Ok(Finding::invalid(format!("it did not wait for the others ({status}): {}", server.log_tail())));
+        return Ok(Finding::invalid(format!(
+            "the server exited instead of waiting for its peers ({status}): {}",
+            server.log_tail()
+        )));
     }
     server.terminate()?;
     let told = Instant::now();
     Ok(match server.wait_end(END_MAX).await? {
         Some(status) => Finding::valid(format!("{status} after {} ms", told.elapsed().as_millis())),
-        None => Finding::invalid(format!("it still runs {END_MAX:?} after SIGTERM")),
+        None => Finding::invalid(format!("the server is still running {END_MAX:?} after SIGTERM")),
     })
 }

@@ -22,11 +22,11 @@ pub async fn endless_lease(template: &Template, log: PathBuf) -> anyhow::Result<
     let outcome = client.perform(&Action::Grant { id: 1, ttl: i64::MAX }).await;
     let client = match goes_on(&mut stage, client).await? {
         Ok(client) => client,
-        Err(wrong) => return Ok(Finding::invalid(format!("{wrong}; the grant: {outcome:?}"))),
+        Err(wrong) => return Ok(Finding::invalid(format!("{wrong}; the grant returned {outcome:?}"))),
     };
     Ok(match client.lease(1).await? {
         Some((ttl, _)) if ttl > TTL_MAX => Finding::invalid(format!("the lease has a TTL of {ttl}")),
-        _ => Finding::valid(format!("the grant: {outcome:?}")),
+        _ => Finding::valid(format!("the grant returned {outcome:?}")),
     })
 }
 
@@ -38,9 +38,11 @@ pub async fn last_term(template: &Template, log: PathBuf) -> anyhow::Result<Find
     // A member that takes the answer ill may not get to its own.
     let added = client.add_member(&format!("http://{}", learner.address), true).await;
     let outcome = goes_on(&mut stage, client).await?;
-    let how = format!("the learner said so {} times", learner.answers());
+    let how = format!("learner responses with the extreme term: {}", learner.answers());
     Ok(match outcome {
-        _ if learner.answers() == 0 => Finding::inconclusive(format!("nobody spoke to the learner: {added:x?}")),
+        _ if learner.answers() == 0 => {
+            Finding::inconclusive(format!("the leader never contacted the learner: {added:x?}"))
+        }
         Err(wrong) => Finding::invalid(format!("{how}; {wrong}")),
         Ok(client) => match client.standing().await?.term {
             term if term > u64::MAX / 2 => Finding::invalid(format!("{how}; the term is {term}")),
@@ -52,12 +54,12 @@ pub async fn last_term(template: &Template, log: PathBuf) -> anyhow::Result<Find
 /// Writes for a while, kills the member, and writes again. The inner error says what went wrong with that.
 async fn goes_on(stage: &mut Stage, client: Client) -> anyhow::Result<Result<Client, String>> {
     if !writes(stage, &client).await {
-        return Ok(Err(format!("a put fails: {}", stage.last_words())));
+        return Ok(Err(format!("a put failed: {}", stage.last_words())));
     }
     stage.kill()?;
     Ok(match stage.start().await? {
         Ok(client) if writes(stage, &client).await => Ok(client),
-        _ => Err(format!("after a restart it takes no writes: {}", stage.last_words())),
+        _ => Err(format!("the server accepts no writes after a restart: {}", stage.last_words())),
     })
 }
 

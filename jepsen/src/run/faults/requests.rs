@@ -51,14 +51,17 @@ pub async fn odd(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     for put in HEADS.into_iter().chain(AUTHORITIES.map(|authority| Odd { authority, ..USUAL })) {
         let before = client.head().await?;
         if !matches!(tokio::time::timeout(ANSWER_MAX, send(put, template.port)).await, Ok(Ok(()))) {
-            return Ok(Finding::invalid(format!("no answer to {put:?}")));
+            return Ok(Finding::invalid(format!("no response to {put:?}")));
         }
         let is_done = client.head().await? > before;
         if is_done != put.is_done {
-            return Ok(Finding::invalid(format!("{}: {put:?}", if is_done { "done" } else { "not done" })));
+            return Ok(Finding::invalid(format!(
+                "{}: {put:?}",
+                if is_done { "unexpectedly applied" } else { "unexpectedly rejected" }
+            )));
         }
     }
-    Ok(Finding::valid(format!("{} puts, each as by etcd", HEADS.len() + AUTHORITIES.len())))
+    Ok(Finding::valid(format!("all {} puts were handled as in etcd", HEADS.len() + AUTHORITIES.len())))
 }
 
 /// On a connection of its own, until the answer has ended.

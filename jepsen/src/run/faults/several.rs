@@ -89,7 +89,8 @@ async fn judge(fs: &ChaosFs, servers: &mut [Server]) -> anyhow::Result<Finding> 
     }
     let after = clients[0].standing().await?;
     let how = format!(
-        "{hung} syncs took {HANG:?}; {failed} of {count} puts failed; {leaderless} times a member knew no leader; term {}, then {}",
+        "{hung} fsyncs took {HANG:?} each; {failed} of {count} puts failed; {leaderless} status polls showed no \
+         leader; term {} before, {} after",
         before.term, after.term
     );
     Ok(match (hung, failed + leaderless, after.term == before.term) {
@@ -114,7 +115,7 @@ pub async fn slept_on_leases(template: &Template, log: PathBuf) -> anyhow::Resul
         let standing = client.standing().await?;
         if standing.leader == standing.member { leader = Some(&*server) } else { follower = Some(client) }
     }
-    let (leader, follower) = leader.zip(follower).context("nobody leads")?;
+    let (leader, follower) = leader.zip(follower).context("the cluster has no leader")?;
     let mut streams = Vec::new();
     for id in 1..=LEASES {
         let mut leases = LeaseClient::new(Endpoint::from_shared(leader.url().to_owned())?.connect().await?);
@@ -143,7 +144,7 @@ pub async fn slept_on_leases(template: &Template, log: PathBuf) -> anyhow::Resul
     let there = follower.leases().await?;
     let gone = renewed.iter().filter(|id| !there.contains(id)).count();
     let looked = sent.elapsed();
-    let how = format!("of {} leases that were renewed for {TTL:?}, {gone} were gone after {looked:.1?}", renewed.len());
+    let how = format!("{gone} of {} leases renewed for {TTL:?} had expired after {looked:.1?}", renewed.len());
     Ok(match (gone, renewed.len()) {
         (0, 1..) => Finding::valid(how),
         (1.., _) if looked < TTL => Finding::invalid(how),

@@ -30,7 +30,7 @@ const SMALL_PUTS: usize = 200;
 /// and for how long the files stay the same when none is due any more.
 const SETTLED: Duration = Duration::from_secs(4);
 /// What kelson says of a file that it cannot take.
-const REFUSED: &str = "snapshot is refused";
+const REFUSED: &str = "rejecting a peer's snapshot";
 
 pub async fn hogged(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, false)?;
@@ -46,7 +46,7 @@ pub async fn hogged(template: &Template, log: PathBuf) -> anyhow::Result<Finding
         most = most.max(nameless_files(pid)?.saturating_sub(before));
     }
     let is_served = stage.put(&client, 200).await;
-    let how = format!("{HOGS} snapshots that nobody reads took {most} files; a put was answered: {is_served}");
+    let how = format!("temporary files held by {HOGS} unread snapshots: {most}; put acknowledged: {is_served}");
     Ok(if most <= COPIES_MAX && is_served { Finding::valid(how) } else { Finding::invalid(how) })
 }
 
@@ -61,7 +61,9 @@ pub async fn rotten(template: &Template, log: PathBuf) -> anyhow::Result<Finding
     stage.kill()?;
     let damage = rot(&file)?;
     Ok(match stage.restart_and_judge().await? {
-        None => Finding::valid(format!("{damage}; it started, {} writes are there", stage.answered())),
+        None => {
+            Finding::valid(format!("{damage}; the server started with all {} acknowledged writes", stage.answered()))
+        }
         Some(wrong) => Finding::invalid(format!("{damage}; {wrong}")),
     })
 }
@@ -72,9 +74,9 @@ pub async fn rotten_for_learner(template: &Template, log: PathBuf) -> anyhow::Re
     let learner = stage.join(&client).await?;
     let has_all = learner.reaches(revision).await?;
     Ok(match learner.server.log_text()?.matches(REFUSED).count() {
-        0 if has_all => Finding::valid(format!("{damage}; the learner has revision {revision}")),
-        0 => Finding::invalid(format!("{damage}; the learner stays behind: {}", learner.server.log_tail())),
-        refused => Finding::invalid(format!("{damage}; the learner was sent {refused} damaged ones")),
+        0 if has_all => Finding::valid(format!("{damage}; the learner reached revision {revision}")),
+        0 => Finding::invalid(format!("{damage}; the learner did not catch up: {}", learner.server.log_tail())),
+        refused => Finding::invalid(format!("{damage}; corrupt snapshots sent to the learner: {refused}")),
     })
 }
 
@@ -89,8 +91,11 @@ pub async fn leftovers(template: &Template, log: PathBuf) -> anyhow::Result<Find
         return Ok(Finding::invalid(wrong));
     }
     Ok(match [sending, receiving].iter().find(|path| path.exists()) {
-        None => Finding::valid(format!("they are gone, {} writes are there", stage.answered())),
-        Some(left) => Finding::invalid(format!("{} is still there", left.display())),
+        None => Finding::valid(format!(
+            "the temporary files were deleted; all {} acknowledged writes survived",
+            stage.answered()
+        )),
+        Some(left) => Finding::invalid(format!("{} was not deleted", left.display())),
     })
 }
 
@@ -109,7 +114,7 @@ async fn with_snapshot(template: &Template, log: PathBuf) -> anyhow::Result<(Sta
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
-    anyhow::bail!("no snapshot stays in member/state/snapshot")
+    anyhow::bail!("timed out waiting for a stable snapshot in member/state/snapshot")
 }
 
 /// Flips a bit in each sector of a file, so that whoever reads any of it meets one.
@@ -131,7 +136,7 @@ pub async fn restore_killed(template: &Template, log: PathBuf) -> anyhow::Result
     std::fs::remove_dir_all(&data_dir)?;
 
     let started = Instant::now();
-    anyhow::ensure!(restore(template, &file, &data_dir).status()?.success(), "a whole snapshot is not restored");
+    anyhow::ensure!(restore(template, &file, &data_dir).status()?.success(), "restoring an intact snapshot failed");
     let takes = started.elapsed();
     let (mut refused, mut whole) = (0, 0);
     for kill in 0..KILLS {
@@ -150,13 +155,18 @@ pub async fn restore_killed(template: &Template, log: PathBuf) -> anyhow::Result
             Ok(client) => match client.head().await? {
                 found if found == revision => whole += 1,
                 found => {
-                    return Ok(Finding::invalid(format!("kill {kill}: it serves at revision {found}, not {revision}")));
+                    return Ok(Finding::invalid(format!(
+                        "kill {kill}: the server started at revision {found}, expected {revision}"
+                    )));
                 }
             },
         }
         stage.kill()?;
     }
-    let how = format!("of {KILLS} restores {refused} left what does not start, {whole} everything, the others nothing");
+    let how = format!(
+        "{KILLS} killed restores: {refused} left a directory that fails to start, {whole} completed, the rest \
+         left nothing"
+    );
     Ok(if refused > 0 { Finding::valid(how) } else { Finding::inconclusive(how) })
 }
 

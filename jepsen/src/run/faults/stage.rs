@@ -47,7 +47,7 @@ impl Stage {
     }
 
     pub fn fs(&self) -> anyhow::Result<&ChaosFs> {
-        self.fs.as_ref().context("this check has no chaosfs")
+        self.fs.as_ref().context("this scenario does not run on chaosfs")
     }
 
     pub fn data_dir(&self) -> PathBuf {
@@ -65,7 +65,7 @@ impl Stage {
     /// Starts it where nothing is wrong yet.
     pub async fn start_well(&mut self) -> anyhow::Result<Client> {
         let ready = self.start().await?;
-        ready.map_err(|error| anyhow::anyhow!("the server did not start on a good disk: {error}"))
+        ready.map_err(|error| anyhow::anyhow!("the server failed to start on a healthy disk: {error}"))
     }
 
     /// A server of its own ports on the same directory.
@@ -96,9 +96,9 @@ impl Stage {
         socket.write_all(request).await?;
         let mut answer = String::new();
         socket.read_to_string(&mut answer).await?;
-        let (_, body) = answer.split_once("\r\n\r\n").context("no answer of HTTP")?;
+        let (_, body) = answer.split_once("\r\n\r\n").context("malformed HTTP response from /health")?;
         let body: serde_json::Value = serde_json::from_str(body)?;
-        Ok(body["reason"].as_str().context("no reason")?.to_owned())
+        Ok(body["reason"].as_str().context("the /health response has no `reason` field")?.to_owned())
     }
 
     /// SIGKILL.
@@ -141,7 +141,7 @@ impl Stage {
         for _ in 0..count {
             anyhow::ensure!(
                 self.put(client, length).await,
-                "a put on a good disk failed: {:?}",
+                "a put failed on a healthy disk: {:?}",
                 self.operations.last()
             );
         }
@@ -164,11 +164,15 @@ impl Stage {
         Ok(match observe(&client, &ledger, 0, || self.now()).await {
             Ok(seen) => {
                 let violations = ledger.judge(&self.operations, &seen);
-                violations
-                    .first()
-                    .map(|first| format!("{} violations, {} lost: {first}", violations.len(), ledger.totals().lost))
+                violations.first().map(|first| {
+                    format!(
+                        "violations: {}, lost writes: {}; first violation: {first}",
+                        violations.len(),
+                        ledger.totals().lost
+                    )
+                })
             }
-            Err(error) => Some(format!("it cannot be read: {error}")),
+            Err(error) => Some(format!("cannot read the server's state: {error}")),
         })
     }
 
@@ -177,7 +181,7 @@ impl Stage {
         self.kill()?;
         match self.start().await? {
             Ok(client) => self.judge(&client).await,
-            Err(error) => Ok(Some(format!("it does not start again: {error}; {}", self.last_words()))),
+            Err(error) => Ok(Some(format!("the server failed to restart: {error}; {}", self.last_words()))),
         }
     }
 
@@ -192,7 +196,7 @@ impl Stage {
     pub fn log_files(&self) -> anyhow::Result<Vec<LogFile>> {
         let member = self.data_dir().join("member");
         let dir = ["log", "wal"].map(|name| member.join(name)).into_iter().find(|dir| dir.is_dir());
-        let dir = dir.with_context(|| format!("no log below {}", member.display()))?;
+        let dir = dir.with_context(|| format!("no WAL directory in {}", member.display()))?;
         let mut files = Vec::new();
         for entry in std::fs::read_dir(&dir)? {
             let path = entry?.path();
@@ -204,7 +208,7 @@ impl Stage {
         }
         files.retain(|file| file.used > 0);
         files.sort_by(|a, b| a.path.cmp(&b.path));
-        anyhow::ensure!(!files.is_empty(), "no log file with content in {}", dir.display());
+        anyhow::ensure!(!files.is_empty(), "no non-empty WAL file in {}", dir.display());
         Ok(files)
     }
 }

@@ -33,14 +33,22 @@ pub async fn killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding
         kills += 1;
         let client = match stage.start().await? {
             Ok(client) => client,
-            Err(error) => return Ok(Finding::invalid(format!("at {files} files: {error}; {}", stage.last_words()))),
+            Err(error) => {
+                return Ok(Finding::invalid(format!(
+                    "restart failed after a kill at file {files}: {error}; {}",
+                    stage.last_words()
+                )));
+            }
         };
         stage.put_well(&client, 1, 200).await?;
         if let Some(aside) = paths_below(&dir).iter().find(|path| path.to_string_lossy().contains(SET_ASIDE)) {
-            return Ok(Finding::invalid(format!("killed at {files} files, it leaves {}", aside.display())));
+            return Ok(Finding::invalid(format!(
+                "after a kill at file {files}, the restart quarantined {}",
+                aside.display()
+            )));
         }
     }
-    Ok(Finding::valid(format!("killed {kills} times while it made {all} files; each next start took writes")))
+    Ok(Finding::valid(format!("killed {kills} times while creating {all} files; every restart accepted writes")))
 }
 
 /// Starts a member and writes to it; kills it when it has so many files, or [`FIRST_FILES`] is over. Says how many it has.
@@ -72,12 +80,12 @@ pub async fn in_words(template: &Template, log: PathBuf) -> anyhow::Result<Findi
     let started = Instant::now();
     while !server.log_text()?.lines().any(names_them) {
         if started.elapsed() > START_MAX {
-            return Ok(Finding::invalid(format!("no line says who is missing within {START_MAX:?}")));
+            return Ok(Finding::invalid(format!("the log did not name the missing members within {START_MAX:?}")));
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
     Ok(match server.log_text()?.lines().find(|line| line.contains(PASSWORD.1)) {
-        None => Finding::valid(format!("it named them after {:.1?}", started.elapsed())),
+        None => Finding::valid(format!("the log named the missing members after {:.1?}", started.elapsed())),
         Some(line) => Finding::invalid(format!("the password is in the log: {line}")),
     })
 }
@@ -96,10 +104,10 @@ pub async fn other_token(template: &Template, log: PathBuf) -> anyhow::Result<Fi
     while started.elapsed() < START_MAX {
         for server in &servers {
             if server.log_text()?.lines().any(|line| line.contains("mismatch") && line.contains(TOKEN)) {
-                return Ok(Finding::valid(format!("after {:.1?}", started.elapsed())));
+                return Ok(Finding::valid(format!("the log named the flag after {:.1?}", started.elapsed())));
             }
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
-    Ok(Finding::invalid(format!("no line names {TOKEN} within {START_MAX:?}: {}", servers[0].log_tail())))
+    Ok(Finding::invalid(format!("the log did not name {TOKEN} within {START_MAX:?}: {}", servers[0].log_tail())))
 }

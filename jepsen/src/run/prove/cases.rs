@@ -46,7 +46,7 @@ impl fmt::Display for Case {
         write!(to, "{:<26} plan {:<16}", self.name, self.plan.name)?;
         match self.found_by {
             [] => write!(to, " must be valid"),
-            found_by => write!(to, " found by {}", found_by.join(" or ")),
+            found_by => write!(to, " must be detected by {}", found_by.join(" or ")),
         }
     }
 }

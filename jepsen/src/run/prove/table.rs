@@ -13,7 +13,7 @@ pub fn line(row: &Row) -> String {
         (Verdict::Inconclusive, _) => "UNKNOWN",
     };
     format!(
-        "{word:<7} {:<26} {:>3} s, try {}, seed {}, plan {}: {}",
+        "{word:<7} {:<26} {:>3} s, attempt {}, seed {}, plan {}: {}",
         row.name,
         row.seconds,
         row.tries,
@@ -27,7 +27,7 @@ pub fn line(row: &Row) -> String {
 fn said(row: &Row) -> String {
     match (row.seen.by.first(), row.seen.verdict) {
         (Some((checker, text)), _) => format!("{}: {text}", by(row).unwrap_or_else(|| checker.clone())),
-        (None, Verdict::Valid) => "nothing wrong".into(),
+        (None, Verdict::Valid) => "no anomalies".into(),
         (None, _) => row.seen.why.clone(),
     }
 }
@@ -48,7 +48,7 @@ pub fn totals(rows: &[Row]) -> String {
     };
     let seconds: u64 = rows.iter().map(|row| row.seconds_altogether).sum();
     format!(
-        "{} of {} bad targets found, {} of {} good ones valid, {} min {} s",
+        "{} of {} known-bad targets detected, {} of {} known-good targets valid, {} min {} s",
         count(false, true),
         count(false, false),
         count(true, true),
@@ -61,13 +61,13 @@ pub fn totals(rows: &[Row]) -> String {
 /// A table for FOUND.md.
 pub fn markdown(rows: &[Row]) -> String {
     let mut text = String::from(
-        "| target | command | plan | seed | tries | found by | seconds |\n|---|---|---|---|---|---|---|\n",
+        "| target | command | plan | seed | attempts | detected by | seconds |\n|---|---|---|---|---|---|---|\n",
     );
     for row in rows {
         let outcome = match (row.is_good, row.proven) {
-            (true, true) => "nothing: **valid**".to_owned(),
+            (true, true) => "no anomalies: **valid**".to_owned(),
             (false, true) => by(row).unwrap_or_default(),
-            _ => format!("**not as it must be**: {}", said(row)),
+            _ => format!("**unexpected result**: {}", said(row)),
         };
         text += &format!(
             "| {} | `jepsen prove --only {}` | {} | {} | {} | {outcome} | {} |\n",

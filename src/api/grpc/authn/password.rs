@@ -41,7 +41,7 @@ impl PasswordHasher {
     /// With `--bcrypt-cost`.
     pub fn new(cost: u32) -> Self {
         let mut key = [0; 32];
-        getrandom::fill(&mut key).expect("the kernel has random numbers");
+        getrandom::fill(&mut key).expect("the OS provides random bytes");
         Self { cost, pool: Pool::new(HASH_THREADS, QUEUED_MAX), key, cache: Arc::default() }
     }
 
@@ -102,7 +102,7 @@ impl PasswordHasher {
 
     /// What is remembered of a password. The bcrypt hash is in it, and with it the salt: a changed password makes it worthless.
     fn digest(&self, hash: &[u8], password: &[u8]) -> [u8; 32] {
-        let mut mac = Hmac::<Sha256>::new_from_slice(&self.key).expect("any length will do");
+        let mut mac = Hmac::<Sha256>::new_from_slice(&self.key).expect("HMAC accepts keys of any length");
         mac.update(&(hash.len() as u64).to_le_bytes());
         mac.update(hash);
         mac.update(password);
@@ -137,9 +137,9 @@ mod tests {
         hasher.insert_cached("u".into(), digest);
         assert!(hasher.is_cached("u", &hasher.digest(b"$2a$1", b"secret")));
         assert!(!hasher.is_cached("u", &hasher.digest(b"$2a$1", b"other")));
-        assert!(!hasher.is_cached("u", &hasher.digest(b"$2a$2", b"secret")), "the password was set anew");
+        assert!(!hasher.is_cached("u", &hasher.digest(b"$2a$2", b"secret")), "the password was reset");
         assert!(!hasher.is_cached("v", &digest));
-        assert_ne!(digest, PasswordHasher::new(4).digest(b"$2a$1", b"secret"), "another process, another key");
+        assert_ne!(digest, PasswordHasher::new(4).digest(b"$2a$1", b"secret"), "each hasher has its own key");
     }
 
     #[tokio::test]

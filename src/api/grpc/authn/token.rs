@@ -102,7 +102,7 @@ impl SimpleTokens {
     /// Draws a new token.
     pub fn generate() -> String {
         let mut bytes = [0; TOKEN_LEN];
-        getrandom::fill(&mut bytes).expect("the kernel has random numbers");
+        getrandom::fill(&mut bytes).expect("the OS random number generator is available");
         // 256 is no multiple of 52, so that some letters come a little more often; 90 bits are left.
         bytes.map(|byte| char::from(ALPHABET[usize::from(byte) % ALPHABET.len()])).iter().collect()
     }
@@ -202,7 +202,7 @@ mod tests {
                 assert_eq!(
                     tokens.contains_key(&number.to_string()),
                     number > 50,
-                    "{number} of {tokens_per_ms} together"
+                    "token {number}, {tokens_per_ms} per millisecond"
                 );
             }
         }

@@ -169,7 +169,7 @@ impl Kv {
         validate::put(&request)?;
         validate::size(&request, &self.limits)?;
         let ApplyResult { revision, response } = self.access.propose(credentials, Command::Put(request)).await?;
-        let StateResponse::Put(mut response) = response? else { unreachable!("a put is answered as a put") };
+        let StateResponse::Put(mut response) = response? else { unreachable!("Put yields a PutResponse") };
         response.header = header::at(&self.node, revision);
         Ok(response)
     }
@@ -187,7 +187,9 @@ impl Kv {
         validate::size(&request, &self.limits)?;
         let ApplyResult { revision, response } =
             self.access.propose(credentials, Command::DeleteRange(request)).await?;
-        let StateResponse::DeleteRange(mut response) = response? else { unreachable!("a deletion is answered as one") };
+        let StateResponse::DeleteRange(mut response) = response? else {
+            unreachable!("DeleteRange yields a DeleteRangeResponse")
+        };
         response.header = header::at(&self.node, revision);
         Ok(response)
     }
@@ -250,7 +252,7 @@ impl Kv {
                     };
                     self.deferred_reads.run(read).await??
                 }
-                _ => unreachable!("a transaction is answered as one"),
+                _ => unreachable!("Txn yields a TxnResponse"),
             };
             (revision, response)
         };

@@ -61,7 +61,7 @@ impl Quota {
         };
         if let Err(error) = self.node.propose(Command::Alarm(request)).await {
             // The write is refused all the same, and the next one tries again.
-            tracing::warn!(member_id, %error, "alarm NOSPACE not raised");
+            tracing::warn!(member_id, %error, "failed to raise the NOSPACE alarm");
         }
     }
 }

@@ -275,7 +275,7 @@ mod tests {
     where
         B: http_body::Body<Data = Bytes, Error = StdError> + Unpin,
     {
-        let frame = body.frame().now_or_never()?.expect("none of them ends");
+        let frame = body.frame().now_or_never()?.expect("the body has not ended");
         Some(frame.map(|frame| frame.data_ref().map_or(0, Bytes::len)).map_err(|error| error.to_string()))
     }
 

@@ -32,7 +32,7 @@ pub fn translate_headers(headers: &mut HeaderMap) {
     }
     let Some(text) = headers.get(GRPC_MESSAGE).and_then(|text| grpc_go_message(&percent_decode(text))) else { return };
     // tonic percent-encodes texts; of what stands in this one, only the space would need it, and gRPC allows it plain.
-    let text = HeaderValue::try_from(text).expect("words and digits");
+    let text = HeaderValue::try_from(text).expect("the message is printable ASCII");
     headers.insert(GRPC_STATUS, HeaderValue::from_static("8"));
     headers.insert(GRPC_MESSAGE, text);
 }

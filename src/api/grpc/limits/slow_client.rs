@@ -73,7 +73,7 @@ async fn reclaim_when_stalled<T: Send + 'static>(
             }
             slot.resource.take()
         };
-        tracing::debug!("a client does not read its answer, which is given up");
+        tracing::debug!("aborting a response because the client reads too slowly");
         blocking::drop_later(resource);
         return;
     }

@@ -28,8 +28,8 @@ pub use snapshot::{ChunkStream, SnapshotExport, SnapshotExporter, SnapshotSource
 /// data then refuses, before it has begun one; etcd takes no notice.
 pub const UNLESS_ENCRYPTED: &str = "kelson-unless-encrypted";
 /// What it says then.
-const ENCRYPTED_MESSAGE: &str = "its data is encrypted: give --encryption-key-file or --encryption-kms for a snapshot that is, too, or \
-                         --in-clear for one that is not";
+const ENCRYPTED_MESSAGE: &str = "the member's data is encrypted: pass --encryption-key-file or --encryption-kms to encrypt the snapshot, or \
+     --in-clear to save it unencrypted";
 
 /// Hashes of everything that wait for the one being computed.
 const QUEUED_HASHES_MAX: usize = 64;
@@ -58,7 +58,7 @@ impl Maintenance {
     pub async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
         pb::alarm_request::AlarmAction::try_from(request.action).map_err(|_| Error::UnknownAlarmAction)?;
         let ApplyResult { revision, response } = self.node.propose(Command::Alarm(request)).await?;
-        let StateResponse::Alarm(alarms) = response? else { unreachable!("an alarm request is answered with alarms") };
+        let StateResponse::Alarm(alarms) = response? else { unreachable!("Alarm yields a list of alarms") };
         Ok(pb::AlarmResponse { header: header::at(&self.node, revision), alarms })
     }
 

@@ -100,7 +100,7 @@ impl PeerService {
         }
         admitted.map_err(|rejection| {
             let from = envelope.map(|envelope| format!("{:x}", envelope.from));
-            tracing::debug!(%rejection, from, "a peer's message is refused");
+            tracing::debug!(%rejection, from, "rejected a peer message");
             rejection_status(&rejection)
         })
     }
@@ -139,7 +139,7 @@ impl PeerService {
                     if let Some(metrics) = metrics {
                         metrics.received_failures.inc();
                     }
-                    tracing::debug!(%error, "a peer's stream of entries broke");
+                    tracing::debug!(%error, "AppendEntries stream from a peer failed");
                 }
             }
             std::future::ready(request.is_ok() && !node.is_removed(from))
@@ -217,7 +217,7 @@ fn with_stall_timeout(parts: resync::ChunkStream, timeout: Duration) -> Snapshot
         });
         match next {
             Some(next) => next.map(|part| part.map(Ok)),
-            None => Poll::Ready(Some(Err(Status::aborted("the snapshot was not read for too long")))),
+            None => Poll::Ready(Some(Err(Status::aborted("snapshot transfer aborted: the receiver read too slowly")))),
         }
     }))
 }
@@ -289,7 +289,7 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<peer::SnapshotResponse>, Status> {
         let mut requests = request.into_inner();
         let first = requests.message().await?.and_then(|first| first.head);
-        let head = first.ok_or_else(|| Status::invalid_argument("a snapshot without its head"))?;
+        let head = first.ok_or_else(|| Status::invalid_argument("snapshot stream has no header"))?;
         self.admit(head.envelope.as_ref(), &head).await?;
         let metrics = self.sender_metrics(head.envelope.as_ref());
         // A stream that breaks off is short of what its head promised, which is found out there.
@@ -307,7 +307,8 @@ impl peer_server::Peer for PeerService {
     async fn fetch(&self, request: Request<peer::FetchRequest>) -> Result<Response<SnapshotStream>, Status> {
         self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
         // The whole file is hashed before it is sent.
-        let _one_at_a_time = self.fetch_slot.acquire().await.map_err(|_| Status::unavailable("no hashes any more"))?;
+        let _one_at_a_time =
+            self.fetch_slot.acquire().await.map_err(|_| Status::unavailable("the member is shutting down"))?;
         let parts = self.node.handle_fetch(request.get_ref().index).await.map_err(|error| failure_status(&error))?;
         Ok(Response::new(with_stall_timeout(parts, FETCH_STALL_TIMEOUT)))
     }
@@ -425,7 +426,7 @@ mod tests {
         let mut parts = with_stall_timeout(Box::pin(endless.map(|(part, _permit)| part)), Duration::from_millis(1));
         assert!(parts.next().await.unwrap().is_ok());
         let free = tokio::time::timeout(Duration::from_secs(60), slots.acquire()).await;
-        drop(free.expect("it is taken back").unwrap());
+        drop(free.expect("the slot is released").unwrap());
         assert!(parts.next().await.unwrap().is_err());
     }
 }

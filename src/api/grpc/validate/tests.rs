@@ -35,7 +35,7 @@ fn range_requires_a_key_and_valid_sort_options() {
     assert_eq!(range("\0", 0, 0), Ok(()));
     assert_eq!(range("a", 2, 4), Ok(()));
     assert_eq!(range("", 0, 0), Err(Error::EmptyKey));
-    assert_eq!(range("", 9, 9), Err(Error::EmptyKey), "the key is looked at first");
+    assert_eq!(range("", 9, 9), Err(Error::EmptyKey), "the key is checked first");
     for (order, target) in [(3, 0), (-1, 0), (0, 5), (1, -1)] {
         assert_eq!(range("a", order, target), Err(Error::InvalidSortOption), "{order} {target}");
     }

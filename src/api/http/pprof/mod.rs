@@ -27,11 +27,8 @@ const SECONDS_MAX: u64 = 600;
 /// What is not to be interrupted for a look at its callers: the unwinder might want a lock that it holds.
 const UNWIND_BLOCKLIST: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
 
-const INDEX: &str = "<html><head><title>/debug/pprof/</title></head><body>
-<a href=\"profile?seconds=30\">profile</a>: where the CPU goes, for go tool pprof<br>
-<a href=\"cmdline\">cmdline</a>: the command line<br>
-</body></html>
-";
+const INDEX: &str = "<html><head><title>/debug/pprof/</title></head><body>\n<a href=\"profile?seconds=30\">profile</a>: CPU \
+     profile, for go tool pprof<br>\n<a href=\"cmdline\">cmdline</a>: the command line<br>\n</body></html>\n";
 
 /// The answer to a path below [`PATH`].
 pub async fn handle(path: &str, query: &Query) -> HttpResponse {
@@ -54,7 +51,7 @@ pub async fn handle(path: &str, query: &Query) -> HttpResponse {
                 }
             }
         }
-        _ => response::error(StatusCode::NOT_FOUND, "Unknown profile: there are profile and cmdline"),
+        _ => response::error(StatusCode::NOT_FOUND, "Unknown profile: only profile and cmdline are available"),
     }
 }
 
@@ -191,7 +188,7 @@ mod tests {
         let text = |index: i64| &*profile.string_table[usize::try_from(index).unwrap()];
         assert_eq!((text(0), text(profile.sample_type[1].r#type)), ("", "cpu"));
         let function = profile.function.iter().find(|function| text(function.name).contains("spin_for_the_profile"));
-        let function = function.expect("it was all that ran").id;
+        let function = function.expect("the busy function was sampled").id;
         let is_in = |location: &&pb::Location| location.line.iter().any(|line| line.function_id == function);
         let locations: Vec<u64> = profile.location.iter().filter(is_in).map(|location| location.id).collect();
         assert!(profile.sample.iter().any(|sample| sample.location_id.iter().any(|id| locations.contains(id))));

@@ -44,7 +44,7 @@ impl Ui {
             "name=\"control\" content=\"\"",
             &format!("name=\"control\" content=\"{}\"", control_url.unwrap_or_default()),
         );
-        Self { index, policy: HeaderValue::try_from(policy).expect("it is ASCII") }
+        Self { index, policy: HeaderValue::try_from(policy).expect("the policy is ASCII") }
     }
 
     /// A file; `None` if there is none.

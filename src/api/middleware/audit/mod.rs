@@ -81,7 +81,8 @@ impl Audit {
     ) -> io::Result<Option<Arc<Self>>> {
         let Some(path) = &config.path else { return Ok(None) };
         let out = open_output(path, config).map_err(|error| {
-            let text = format!("--audit-log {}: {error}; name a file that this user may write, or -", path.display());
+            let text =
+                format!("--audit-log {}: {error}; specify a writable file, or - for standard output", path.display());
             io::Error::new(error.kind(), text)
         })?;
         let (entries, receiver) = sync_channel(QUEUED_ENTRIES_MAX);
@@ -180,7 +181,7 @@ impl Drop for Audit {
     fn drop(&mut self) {
         self.entries = None;
         if self.writer_done.lock().recv_timeout(FLUSH_TIMEOUT).is_err() {
-            tracing::warn!("the last lines of the audit log are not written: its output takes too long");
+            tracing::warn!("timed out flushing the audit log; its last entries are lost");
         }
     }
 }

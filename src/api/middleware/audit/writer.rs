@@ -143,7 +143,7 @@ impl Writer {
         self.has_partial_line = written.is_err();
         if let Err(error) = written {
             self.backlog.dropped.fetch_add(dropped + count, Ordering::Relaxed);
-            tracing::warn!(%error, "the audit log cannot be written; it will say how many lines are missing");
+            tracing::warn!(%error, "failed to write the audit log; the number of dropped entries is recorded once writes succeed");
         }
     }
 
@@ -281,14 +281,14 @@ mod tests {
         let captured_bytes = || backlog.captured_bytes.load(Ordering::Relaxed);
         let mut partial = CapturedMessage::new(&backlog);
         partial.push(&vec![0; memory_budget::AUDIT.bytes() + 1], usize::MAX);
-        assert_eq!(captured_bytes(), memory_budget::AUDIT.bytes() + 1, "one that has no end yet counts, too");
+        assert_eq!(captured_bytes(), memory_budget::AUDIT.bytes() + 1, "partial messages are counted");
         let request = put("crown-jewels", &backlog);
         assert_eq!(captured_bytes(), memory_budget::AUDIT.bytes() + 1 + CAPTURE_BYTES_MIN);
         let text = writer.render(&entry(request)).unwrap();
         assert!(text.contains(r#""key":"crown-jewels""#) && text.contains(r#""request_is_cut":true"#), "{text}");
-        assert!(!text.contains("sha256"), "nobody knows the whole value: {text}");
+        assert!(!text.contains("sha256"), "a truncated value must not be hashed: {text}");
         let hidden = put(&"k".repeat(5000), &backlog);
-        assert!(writer.render(&entry(hidden)).is_some(), "it may be about the crown");
+        assert!(writer.render(&entry(hidden)).is_some(), "a truncated key may match the filter");
         drop(partial);
         assert_eq!(captured_bytes(), 0);
     }

@@ -118,7 +118,7 @@ impl Matches {
     }
 
     fn command(&self) -> &'static Command {
-        self.path.last().expect("a command is at least its root")
+        self.path.last().expect("the path contains the root")
     }
 
     /// Whether somebody gave the flag, here or in the environment.
@@ -147,22 +147,22 @@ impl Matches {
 
     /// A number.
     pub fn int(&self, name: &str) -> i64 {
-        number::parse_int_literal(self.text(name)).expect("it was read before")
+        number::parse_int_literal(self.text(name)).expect("validated during parsing")
     }
 
     /// A number without a sign.
     pub fn uint(&self, name: &str) -> u64 {
-        number::parse_uint_literal(self.text(name)).expect("it was read before")
+        number::parse_uint_literal(self.text(name)).expect("validated during parsing")
     }
 
     /// A time.
     pub fn duration(&self, name: &str) -> Duration {
-        number::parse_duration(self.text(name)).expect("it was read before")
+        number::parse_duration(self.text(name)).expect("validated during parsing")
     }
 
     /// A time that may be missing behind its flag; `None` without the flag.
     pub fn interval(&self, name: &str) -> Option<Duration> {
-        self.is_given(name).then(|| number::parse_interval(self.text(name)).expect("it was read before"))
+        self.is_given(name).then(|| number::parse_interval(self.text(name)).expect("validated during parsing"))
     }
 
     fn flag(&self, name: &str) -> Option<&'static Flag> {

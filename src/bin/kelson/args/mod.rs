@@ -144,7 +144,7 @@ pub fn run(root: &'static Command, args: Vec<OsString>) -> ExitCode {
 
 async fn dispatch(root: &'static Command, args: Vec<OsString>) -> Result<(), ExitError> {
     let (path, args) = resolve::find(root, args)?;
-    let command = *path.last().expect("the root is in it");
+    let command = *path.last().expect("the path contains the root");
     let usage_error = |reason: String| {
         let suggestion = if are_hints_allowed() { resolve::suggest_flag(&path, &reason) } else { String::new() };
         // etcd's tools show all of it.

@@ -8,7 +8,7 @@ pub fn quote(text: impl AsRef<[u8]>) -> String {
     for chunk in text.as_ref().utf8_chunks() {
         chunk.valid().chars().for_each(|c| push_escaped(&mut quoted, c));
         for byte in chunk.invalid() {
-            write!(quoted, "\\x{byte:02x}").expect("a String takes everything");
+            write!(quoted, "\\x{byte:02x}").expect("writing to a String cannot fail");
         }
     }
     quoted.push('"');
@@ -36,7 +36,7 @@ fn push_escaped(quoted: &mut String, c: char) {
         0x80..0x10000 => write!(quoted, "\\u{code:04x}"),
         0x10000.. => write!(quoted, "\\U{code:08x}"),
     };
-    written.expect("a String takes everything");
+    written.expect("writing to a String cannot fail");
 }
 
 /// Behind another letter, so that an accent alone counts as one.

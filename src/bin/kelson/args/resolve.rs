@@ -17,7 +17,7 @@ pub fn find(
 ) -> Result<(Vec<&'static Command>, Vec<OsString>), ExitError> {
     let mut path = vec![root];
     loop {
-        let command = *path.last().expect("the root is in it");
+        let command = *path.last().expect("the path contains the root");
         let Some(index) = first_positional(&args, &declared_flags(&path)) else { return Ok((path, args)) };
         let word = args[index].to_string_lossy().into_owned();
         match find_subcommand(command, &word) {
@@ -146,8 +146,11 @@ mod tests {
         let expected =
             "unknown command \"gte\" for \"tool\"\n\nDid you mean this?\n\tget\n\nRun 'tool --help' for usage.";
         assert_eq!(resolve(&["gte"]).unwrap_err(), expected);
-        assert!(resolve(&["g"]).unwrap_err().contains("\tget\n\tgrant\n"), "one letter fits both");
-        assert!(resolve(&["--long", "get", "a"]).unwrap_err().contains("\"a\""), "a flag of a command comes behind it");
+        assert!(resolve(&["g"]).unwrap_err().contains("\tget\n\tgrant\n"), "the prefix matches both commands");
+        assert!(
+            resolve(&["--long", "get", "a"]).unwrap_err().contains("\"a\""),
+            "a command's own flags must follow its name"
+        );
     }
 
     #[test]

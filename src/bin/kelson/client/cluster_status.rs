@@ -20,7 +20,7 @@ use crate::etcdctl::client::{Client, Settings};
 use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable};
 
 /// Why a member is not seen whose clients are sent to another one.
-pub const WRONG_MEMBER: &str = "another member answers at";
+pub const WRONG_MEMBER: &str = "another member responds at";
 
 /// The name that rustls gives this TLS alert.
 const CERTIFICATE_REQUIRED: &str = "CertificateRequired";
@@ -121,7 +121,7 @@ impl Cluster {
                 // Some builds of etcd put two spaces between both.
                 let id = id.trim_end();
                 let entry = self.members.iter().find(|entry| entry.member.id.to_string() == id);
-                format!("{} of {}", alarm.trim(), entry.map_or_else(|| id.to_owned(), MemberStatus::name))
+                format!("{} on {}", alarm.trim(), entry.map_or_else(|| id.to_owned(), MemberStatus::name))
             })
             .collect();
         named.into_iter().collect()
@@ -310,7 +310,7 @@ fn group_by_cluster(
                     return Err(reason.clone());
                 }
                 let shared_url = member.client_ur_ls.iter().find(|url| reachable.contains(*url));
-                let no_client_urls = || "it has not told where its clients connect".to_owned();
+                let no_client_urls = || "the member has not published its client URLs".to_owned();
                 Err(shared_url.map_or_else(no_client_urls, |url| format!("{WRONG_MEMBER} {url}")))
             });
             // The same member may be asked in several places.
@@ -354,7 +354,7 @@ async fn fetch_sample(client: &Client, clock: &Clock) -> Result<Sample, String> 
     let status = tokio::select! {
         status = request => status.map_err(|error| error.to_string()),
         // That is an answer, too, and waiting would not make it another.
-        () = client.connection_refused() => Err("nothing listens there".to_owned()),
+        () = client.connection_refused() => Err("nothing is listening at this address".to_owned()),
     };
     let status = match status {
         Ok(status) => status,
@@ -369,7 +369,7 @@ async fn fetch_sample(client: &Client, clock: &Clock) -> Result<Sample, String> 
     });
     let metrics = response.and_then(|response| match response.status() {
         http::StatusCode::OK => Ok(Scrape::parse(&String::from_utf8_lossy(response.body()))),
-        status => Err(format!("/metrics answers {status}")),
+        status => Err(format!("/metrics returned {status}")),
     });
     Ok(Sample { status, taken_at, metrics, clock_offset_seconds })
 }
@@ -425,7 +425,7 @@ mod tests {
         assert_eq!(clusters.len(), 1, "{clusters:?}");
         let entry = clusters[0].members.iter().map(|entry| entry.sample.as_ref());
         let ids = entry.map(|sample| sample.map(Sample::member_id).map_err(String::as_str));
-        let shadowed = Err("another member answers at http://localhost:2379");
+        let shadowed = Err("another member responds at http://localhost:2379");
         assert_eq!(ids.collect::<Vec<_>>(), [shadowed, Ok(2), shadowed]);
 
         let responses = BTreeMap::from([(shared_url.clone(), Err("refused".to_owned()))]);

@@ -27,27 +27,19 @@ use crate::flags::{Flag, Given};
 
 /// The flags; the first says where it is.
 pub const FLAGS: &[Flag] = &[
-    Flag::text("endpoints", "URL", "The member to ask: one client URL. Default: 127.0.0.1:2379"),
-    Flag::text("cacert", "FILE", "CAs of the member's certificate, PEM. Default: those of the system"),
-    Flag::text("cert", "FILE", "Certificate to show to the member, PEM."),
-    Flag::text("key", "FILE", "Its key."),
-    Flag::switch("insecure-skip-tls-verify", "Speak TLS, and believe whoever answers."),
-    Flag::switch("insecure-transport", "With =false, speak TLS also to an endpoint without https://."),
-    Flag::text(
-        "user",
-        "NAME[:PASSWORD]",
-        "Who asks, where there are users. The password is asked for if it is not given.",
-    ),
-    Flag::text("password", "PASSWORD", "His password, if it does not stand behind his name."),
-    Flag::text("auth-jwt-token", "TOKEN", "A token instead of both."),
-    Flag::text("dial-timeout", "TIME", "How long a connection may take. Default: 5s"),
-    Flag::text("command-timeout", "TIME", "How long all of it may take. Default: for ever"),
-    Flag::text(
-        "keepalive-time",
-        "TIME",
-        "Silence after which the connection is tried for life. Default, and least: 10s",
-    ),
-    Flag::text("keepalive-timeout", "TIME", "How long that may take. Default: 6s"),
+    Flag::text("endpoints", "URL", "Client URL of one member. Default: 127.0.0.1:2379"),
+    Flag::text("cacert", "FILE", "CA certificates (PEM) for verifying the member. Default: the system's CAs"),
+    Flag::text("cert", "FILE", "Client certificate (PEM) to present to the member."),
+    Flag::text("key", "FILE", "Private key for --cert."),
+    Flag::switch("insecure-skip-tls-verify", "Use TLS without verifying the member's certificate."),
+    Flag::switch("insecure-transport", "Set to false to use TLS for endpoints that have no scheme."),
+    Flag::text("user", "NAME[:PASSWORD]", "User to authenticate as. Prompts for the password if none is given."),
+    Flag::text("password", "PASSWORD", "Password for --user, instead of NAME:PASSWORD."),
+    Flag::text("auth-jwt-token", "TOKEN", "Auth token to use instead of a user and password."),
+    Flag::text("dial-timeout", "TIME", "Timeout for connecting. Default: 5s"),
+    Flag::text("command-timeout", "TIME", "Timeout for the whole command. Default: none"),
+    Flag::text("keepalive-time", "TIME", "Idle time before a keepalive ping is sent. Default and minimum: 10s"),
+    Flag::text("keepalive-timeout", "TIME", "Timeout for keepalive pings. Default: 6s"),
 ];
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -149,7 +141,7 @@ impl ConnectOptions {
             ..Discovery::default()
         };
         if discovery.cert_file.is_some() != discovery.key_file.is_some() {
-            return Err("--cert and --key belong together: give both or neither".to_owned());
+            return Err("--cert and --key must be set together".to_owned());
         }
         let duration_flag = |name: &str| duration(given, name);
         let transport = Endpoint::from_static("http://member")
@@ -168,7 +160,9 @@ impl Source {
     /// The member at `endpoint`, met as the flags say.
     pub fn new(given: &Given, endpoint: &str) -> Result<Self, String> {
         if endpoint::split(endpoint).len() > 1 {
-            return Err(format!("a snapshot is one member's: give one of the endpoints {endpoint}"));
+            return Err(format!(
+                "a snapshot must be requested from a single member; specify one of the endpoints {endpoint}"
+            ));
         }
         Ok(Self::for_endpoints(given, endpoint)?.remove(0))
     }
@@ -210,16 +204,18 @@ impl Source {
             let reason = root_cause(&error);
             match reason.ends_with("unknown authority") || reason.starts_with("no trusted CA") {
                 true => {
-                    format!("{endpoint} shows a certificate of an unknown CA: give the CA it comes from with --cacert")
+                    format!("{endpoint} presented a certificate from an unknown CA: specify the CA with --cacert")
                 }
                 false if reason.contains("failed to verify certificate") => {
                     format!("cannot trust {endpoint}: {reason}")
                 }
-                false => format!("cannot reach {endpoint} ({reason}): is a member running there?"),
+                false => format!("cannot reach {endpoint} ({reason}): check that a member is running at this address"),
             }
         })?;
         let token = self.identity.token(&channel).await.map_err(|status| self.describe_error(&status))?;
-        let token = token.map(|token| token.parse().map_err(|_| "the token is no text".to_owned())).transpose()?;
+        let token = token
+            .map(|token| token.parse().map_err(|_| "the auth token contains invalid characters".to_owned()))
+            .transpose()?;
         Ok(Session { channel, token })
     }
 
@@ -231,13 +227,14 @@ impl Source {
         let download = self.fetch(&*out, path, &mut verifier);
         let version = match self.timeout {
             None => download.await,
-            Some(timeout) => tokio::time::timeout(timeout, download)
-                .await
-                .unwrap_or_else(|_| Err(format!("{} did not send all of it within {timeout:?}", self.endpoint))),
+            Some(timeout) => tokio::time::timeout(timeout, download).await.unwrap_or_else(|_| {
+                Err(format!("{} did not send the complete snapshot within {timeout:?}", self.endpoint))
+            }),
         }?;
         out.sync_all().map_err(write_error)?;
-        let corrupt =
-            |reason: &dyn std::fmt::Display| format!("what {} sent is damaged ({reason}): try again", self.endpoint);
+        let corrupt = |reason: &dyn std::fmt::Display| {
+            format!("the snapshot from {} is corrupt ({reason}): try again", self.endpoint)
+        };
         SnapshotReader::open_on(disk, path).map_err(|error| corrupt(&error))?;
         if verifier.verify() { Ok(version) } else { Err(corrupt(&"the SHA-256 does not match")) }
     }
@@ -269,13 +266,13 @@ impl Source {
     pub fn describe_error(&self, status: &Status) -> String {
         let endpoint = &self.endpoint;
         let Some(cause) = status.source() else {
-            return format!("{endpoint} refuses: {}", status.message());
+            return format!("{endpoint} rejected the request: {}", status.message());
         };
         let advice = match self.remote.is_tls() {
-            true => "a member that asks for a certificate needs --cert and --key",
-            false => "if it speaks TLS, write https:// before the address, and give --cacert, --cert and --key",
+            true => "if the member requires a client certificate, pass --cert and --key",
+            false => "if the member uses TLS, prefix the address with https:// and pass --cacert, --cert and --key",
         };
-        format!("{endpoint} does not answer ({}): {advice}", root_cause(cause))
+        format!("{endpoint} is not responding ({}): {advice}", root_cause(cause))
     }
 }
 
@@ -291,7 +288,7 @@ impl Identity {
             _ if user.is_empty() => return Ok(Self::Anonymous),
             _ if !password.is_empty() => (user, password.to_owned()),
             Some((name, password)) => (name, password.to_owned()),
-            None => (user, read_password().map_err(|error| format!("no password for {user}: {error}"))?),
+            None => (user, read_password().map_err(|error| format!("cannot read the password for {user}: {error}"))?),
         };
         // As etcdctl has it, nobody logs in without a password: a certificate's name may count.
         Ok(if password.is_empty() { Self::Anonymous } else { Self::User { name: name.to_owned(), password } })
@@ -469,11 +466,11 @@ mod tests {
             |endpoint, args: &[&str]| Source::new(&parse_flags(args), endpoint).map(|source| source.remote.is_tls());
         assert_eq!(is_tls("127.0.0.1:1", &[]), Ok(false));
         assert_eq!(is_tls("127.0.0.1:1", &["--insecure-skip-tls-verify"]), Ok(true));
-        assert_eq!(is_tls("http://h:1", &["--insecure-skip-tls-verify"]), Ok(false), "as etcdctl");
+        assert_eq!(is_tls("http://h:1", &["--insecure-skip-tls-verify"]), Ok(false), "the scheme wins, as in etcdctl");
         assert_eq!(is_tls("https://h:1", &["--insecure-skip-tls-verify"]), Ok(true));
         for (endpoint, args, reason) in [
-            ("a:1,b:1", &[][..], "one member's"),
-            ("a:1", &["--cert=c"], "belong together"),
+            ("a:1,b:1", &[][..], "a single member"),
+            ("a:1", &["--cert=c"], "must be set together"),
             ("a:1", &["--cacert="], "empty string"),
             ("https://h:1", &["--cacert=/absent"], "--cacert"),
             ("a:1", &["--dial-timeout=5"], "--dial-timeout"),

@@ -14,12 +14,12 @@ use kelson::internal::tls::Transports;
 use rustix::fs::{Access, access};
 
 /// What `--help` says.
-pub const HELP: &str = "Says whether a member would start with these flags, and starts none. Nothing is written.
+pub const HELP: &str = "Validates a member's configuration without starting it. Writes nothing to disk.
 
 Usage:
   kelson check-config [flags]
 
-The flags are those of a member, as kelson server --help has them; variables and --config-file count, too.
+Accepts the server's flags, environment variables and --config-file; see kelson server --help.
 ";
 
 /// Runs it.
@@ -79,7 +79,7 @@ fn check_directory(flag: &str, path: &Path) -> Result<(), String> {
         return Err(invalid(format!("{} is not a directory", existing.display())));
     }
     access(existing, Access::WRITE_OK | Access::EXEC_OK)
-        .map_err(|error| invalid(format!("{} cannot be written: {error}", existing.display())))
+        .map_err(|error| invalid(format!("{} is not writable: {error}", existing.display())))
 }
 
 /// Whether a file has a directory to be made in.
@@ -88,5 +88,5 @@ fn check_file(flag: &str, path: &Path) -> Result<(), String> {
     if parent.is_dir() {
         return Ok(());
     }
-    Err(format!("--{flag} {}: there is no directory {}", path.display(), parent.display()))
+    Err(format!("--{flag} {}: directory {} does not exist", path.display(), parent.display()))
 }

@@ -8,14 +8,17 @@ use kelson::internal::offline::salvage::{SalvageReport, recover};
 
 use crate::flags::{self, Flag, Given};
 
-const HELP: &str = "Makes a new data directory out of what can still be read of a damaged one, which stays as it is, and says what is lost.
-It is for a member that was alone, or is the last one: where others run, start the damaged member with
---resync-from-peers, and nothing is lost; where there are backups, see first what `kelson backup list` has.
+const HELP: &str = "Creates a new data directory from the readable part of a corrupt one, and reports what was lost.
+Use it only for a single member or the last surviving member. If other members are running, start
+the corrupt member with --resync-from-peers instead, which loses nothing. If you have backups,
+check `kelson backup list` first.
 
-The new member is the only one of a new cluster, with everything up to a revision: keys, revisions, leases, users and
-roles. Behind the first entry of the log that is neither whole nor in the state, nothing can be had.
+The result is a new single-member cluster with all keys, revisions, leases, users and roles up to
+some revision. Recovery stops at the first WAL entry that is neither intact nor already part of the
+stored state.
 
-Nothing is written to the damaged directory, which may be mounted read-only. For a while the new one takes its size, too.
+The corrupt directory is not modified and may be mounted read-only. The new directory temporarily
+needs additional space equal to the size of the corrupt one.
 
 Usage:
   kelson recover DIRECTORY --data-dir NEW_DIRECTORY [flags]
@@ -26,12 +29,16 @@ Example:
 ";
 
 const FLAGS: &[Flag] = &[
-    Flag::text("data-dir", "DIR", "The directory to make. Default: the name and \".etcd\""),
-    Flag::text("wal-dir", "DIR", "A directory for its log, if that is not to be below the data directory."),
-    Flag::text("from-wal-dir", "DIR", "Where the log of the damaged member is, if it had a --wal-dir."),
-    Flag::text("name", "NAME", "The new member's name. Default: default"),
-    Flag::text("initial-advertise-peer-urls", "URLS", "Its peer URLs. Default: http://localhost:2380"),
-    Flag::text("initial-cluster-token", "TEXT", "Goes into the ids of cluster and member. Default: etcd-cluster"),
+    Flag::text("data-dir", "DIR", "Data directory to create. Default: NAME.etcd"),
+    Flag::text("wal-dir", "DIR", "New WAL directory, if it should be outside the data directory."),
+    Flag::text("from-wal-dir", "DIR", "WAL directory of the corrupt member, if it used --wal-dir."),
+    Flag::text("name", "NAME", "Name of the new member. Default: default"),
+    Flag::text("initial-advertise-peer-urls", "URLS", "Peer URLs of the new member. Default: http://localhost:2380"),
+    Flag::text(
+        "initial-cluster-token",
+        "TEXT",
+        "Token from which the cluster and member IDs are derived. Default: etcd-cluster",
+    ),
     flags::KEY_FILE,
     flags::KMS,
 ];
@@ -56,16 +63,14 @@ fn format_summary(recovered: &SalvageReport) -> String {
     let SalvageReport { data_dir, revision, keys, index, lost, corruptions: damage } = recovered;
     let mut out = String::new();
     for location in damage {
-        out.push_str(&format!("damaged: {location}\n"));
+        out.push_str(&format!("corrupt: {location}\n"));
     }
     match lost {
-        None if damage.is_empty() => out.push_str("Nothing is damaged, and nothing lost\n"),
-        None => out.push_str("Nothing is lost of which there is a trace\n"),
-        Some((first, last)) => out.push_str(&format!(
-            "LOST: every revision from {} on, which entries {first} to {last} of the log had made\n",
-            revision + 1
-        )),
+        None if damage.is_empty() => out.push_str("No corruption found; no data was lost\n"),
+        None => out.push_str("No data loss detected\n"),
+        Some((first, last)) => out
+            .push_str(&format!("LOST: every revision from {} onward (WAL entries {first} to {last})\n", revision + 1)),
     }
     let dir = data_dir.display();
-    out + &format!("Recovered into {dir}: revision {revision}, {keys} keys, up to entry {index} of the log\n")
+    out + &format!("Recovered into {dir}: revision {revision}, {keys} key(s), up to WAL entry {index}\n")
 }

@@ -17,11 +17,11 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::flags::{Flag, Given};
 
 /// Before the flags.
-pub const HELP: &str = "Passes connections on to the members of a cluster, one after the other.
+pub const HELP: &str = "Forwards TCP connections to the members of a cluster, round-robin.
 
 Usage:
   kelson gateway start --endpoints=10.0.0.1:2379,10.0.0.2:2379 [--listen-addr 127.0.0.1:23790]
-  etcd gateway start …         The same under the name etcd.
+  etcd gateway start …         The same command when the binary is named etcd.
 ";
 
 /// Its flags, which are etcd's.
@@ -30,34 +30,39 @@ pub const FLAGS: &[Flag] = &[
         name: "endpoints",
         short: None,
         value: Some("LIST"),
-        help: "The members' clients' addresses, comma-separated. Default: 127.0.0.1:2379",
+        help: "Comma-separated client addresses of the members. Default: 127.0.0.1:2379",
     },
     Flag {
         name: "listen-addr",
         short: None,
         value: Some("ADDRESS"),
-        help: "Where to listen. Default: 127.0.0.1:23790",
+        help: "Address to listen on. Default: 127.0.0.1:23790",
     },
     Flag {
         name: "retry-delay",
         short: None,
         value: Some("TIME"),
-        help: "When an endpoint that took no connection is tried again. Default: 1m0s",
+        help: "Delay before retrying a failed endpoint. Default: 1m0s",
     },
     Flag {
         name: "discovery-srv",
         short: None,
         value: Some("DOMAIN"),
-        help: "A domain whose SRV records name the endpoints: _etcd-client-ssl._tcp and _etcd-client._tcp.",
+        help: "Domain whose SRV records (_etcd-client-ssl._tcp, _etcd-client._tcp) list the endpoints.",
     },
-    Flag { name: "discovery-srv-name", short: None, value: Some("NAME"), help: "A suffix of the records' names." },
+    Flag { name: "discovery-srv-name", short: None, value: Some("NAME"), help: "Suffix of the SRV service names." },
     Flag {
         name: "insecure-discovery",
         short: None,
         value: None,
-        help: "Believe the records. Without it etcd asks each endpoint for its certificate; here this is demanded.",
+        help: "Trust SRV records without verifying the endpoints' certificates. Required with --discovery-srv.",
     },
-    Flag { name: "trusted-ca-file", short: None, value: Some("FILE"), help: "Refused: see --insecure-discovery." },
+    Flag {
+        name: "trusted-ca-file",
+        short: None,
+        value: Some("FILE"),
+        help: "Not supported: rejected with --discovery-srv, ignored otherwise.",
+    },
 ];
 
 /// Where connections go.
@@ -143,7 +148,9 @@ async fn resolve_endpoints(matches: &Given) -> Result<Vec<Srv>, String> {
     if let Some(domain) = matches.value("discovery-srv").filter(|domain| !domain.is_empty()) {
         if !matches.is_on("insecure-discovery")? || matches.value("trusted-ca-file").is_some() {
             return Err(
-                "--discovery-srv needs --insecure-discovery: endpoints are not asked for certificates here".into()
+                "--discovery-srv requires --insecure-discovery and no --trusted-ca-file: the gateway does not \
+                 verify endpoint certificates"
+                    .into(),
             );
         }
         return discover(domain, matches.value("discovery-srv-name").unwrap_or_default()).await;
@@ -217,7 +224,7 @@ async fn relay(mut client: TcpStream, endpoints: std::sync::Arc<Endpoints>, retr
         match endpoints.dial(index).await {
             Ok(mut member) => {
                 if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut member).await {
-                    tracing::debug!(%error, "connection ended");
+                    tracing::debug!(%error, "connection closed");
                 }
                 return;
             }

@@ -18,17 +18,17 @@ pub const TOP: Command = Command {
     name: "top",
     usage: "[address ...]",
     short: "Shows members, load, latencies and busy keys of one or more clusters, live",
-    long: "Shows clusters as they are now: members with their role, size, how far they are behind, puts and reads a
-second, watchers, the slowest hundredth of fsyncs and applies, CPU and memory; alarms; and, of kelson, the
-prefixes of keys that are written most.
+    long: "Shows a live view of one or more clusters: alarms, and each member's role, size, apply lag, puts
+and reads per second, watchers, p99 fsync and apply latency, CPU and memory. For kelson clusters it
+also shows the most written key prefixes.
 
-Endpoints of several clusters make a table each; one endpoint is enough for a cluster. q ends it. Written to a
-pipe it is one frame.",
+One endpoint per cluster is enough, and each cluster gets its own table. Press q to quit. If the
+output is not a terminal, a single frame is printed.",
     example: "  kelson top
   kelson top 10.0.0.1:2379 10.1.0.1:2379 --interval 5s
   kelson top --once --endpoints https://10.0.0.1:2379 --cacert ca.pem --cert me.pem --key me.key",
     flags: &[
-        duration("interval", "2s", "time between two frames, and that of which rates are"),
+        duration("interval", "2s", "refresh interval, over which rates are computed"),
         switch("once", "print one frame as text"),
     ],
     run: Some(|matches| Box::pin(top(matches))),
@@ -127,10 +127,10 @@ pub fn render_cluster(cluster: &Cluster, previous: &[Cluster]) -> String {
     let alarms = cluster.alarms();
     let alarms = if alarms.is_empty() { "none".to_owned() } else { printable(&alarms.join(", "), MESSAGE_CHARS_MAX) };
     let title = match cluster.id {
-        0 if cluster.samples().next().is_some() => "who else is in the cluster is not known here".to_owned(),
+        0 if cluster.samples().next().is_some() => "cluster membership is unknown".to_owned(),
         0 => match cluster.members.iter().find_map(MemberStatus::authentication_advice) {
             Some(advice) => format!("authentication required. {advice}"),
-            None => "nobody answers".to_owned(),
+            None => "no member responds".to_owned(),
         },
         id => format!("cluster {id:x}: leader {leader}, revision {revision}, alarms {alarms}"),
     };
@@ -249,7 +249,10 @@ mod tests {
         let title = |clusters: &[Cluster]| render_frame(clusters, &[]).lines().next().unwrap().to_owned();
         assert_eq!(title(&clusters), "cluster 9: leader a, revision 0, alarms none");
         clusters[0].id = 0;
-        assert!(!title(&clusters).contains("nobody answers"), "one does, and it does not know the others");
+        assert!(
+            !title(&clusters).contains("no member responds"),
+            "one member responds, but does not know the membership"
+        );
     }
 
     /// A page that did not come in time made millions of puts a second of all since the start.
@@ -268,11 +271,11 @@ mod tests {
         assert_eq!(after_timeout[3], "│ a │ 1 │ 0 B │ 0 │ 0 │");
         let both = rows(&current(), Ok(other));
         assert!(both[1].contains("│ 0 B │ 0 │ 500 │ - │"), "{both:?}");
-        assert_eq!(both[3], "│ a │ 1 │ 0 B │ 0 │ 0 │", "it was not told of before");
+        assert_eq!(both[3], "│ a │ 1 │ 0 B │ 0 │ 0 │", "the prefix has no baseline");
         let unavailable = rows(&cluster(Duration::from_secs(2), Err("404")), Ok(metrics_text));
         assert!(
             unavailable[1].ends_with("│ 0 B │ 0 │ - │ - │ - │ - │ - │ - │ - │"),
-            "no load is not known: {unavailable:?}"
+            "unknown load must not be shown as zero: {unavailable:?}"
         );
     }
 }

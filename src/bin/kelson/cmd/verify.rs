@@ -13,10 +13,10 @@ use pb::maintenance_client::MaintenanceClient;
 use crate::client::session::{self, Session, Source};
 use crate::flags::{self, Flag, Given};
 
-const HELP: &str =
-    "Reads everything in the data directory of a member that does not run, kelson's or etcd's, and compares it with its
-checksums; or compares the hashes of running members, kelson's or etcd's. Exits with 1 if anything is wrong or if a
-start would refuse. Nothing is written to the directory; the checkpoint is read from a temporary copy in $TMPDIR.
+const HELP: &str = "Verifies all checksums in the data directory of a stopped member, or compares the hashes of running
+members. Works with both kelson and etcd. Exits with status 1 if a check fails or the member would
+refuse to start. Nothing is written to the directory; the checkpoint is read from a temporary copy
+in $TMPDIR.
 
 Usage:
   kelson verify DIRECTORY [--wal-dir DIR]
@@ -33,7 +33,7 @@ const WAL_DIR: Flag = Flag {
     name: "wal-dir",
     short: None,
     value: Some("DIR"),
-    help: "Where the log is, if not below the data directory.",
+    help: "WAL directory, if it is outside the data directory.",
 };
 
 /// Members that are written to are seldom equally far; so often they are asked again, and after this pause.
@@ -47,7 +47,9 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         None => Ok((format!("{HELP}\nFlags:\n{}", flags::describe(&flags)), true)),
         Some(matches) => match matches.value("endpoints") {
             None => verify_dir(&matches),
-            Some(_) if !matches.positional.is_empty() => Err("a directory or --endpoints, not both".to_owned()),
+            Some(_) if !matches.positional.is_empty() => {
+                Err("a data directory and --endpoints are mutually exclusive".to_owned())
+            }
             Some(endpoints) => verify_members(&matches, endpoints),
         },
     });
@@ -64,8 +66,8 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 fn verify_dir(matches: &Given) -> Result<(String, bool), String> {
     let findings = verify(Path::new(matches.file()?), matches.value("wal-dir").map(Path::new), &matches.encryption())?;
     let lines = findings.iter().map(|Finding { component: what, result: found }| match found {
-        Ok(summary) => format!("whole    {what}: {summary}\n"),
-        Err(reason) => format!("DAMAGED  {what}: {reason}\n"),
+        Ok(summary) => format!("ok       {what}: {summary}\n"),
+        Err(reason) => format!("CORRUPT  {what}: {reason}\n"),
     });
     Ok((lines.collect(), findings.iter().all(|finding| finding.result.is_ok())))
 }
@@ -73,7 +75,7 @@ fn verify_dir(matches: &Given) -> Result<(String, bool), String> {
 fn verify_members(matches: &Given, endpoints: &str) -> Result<(String, bool), String> {
     let sources = Source::for_endpoints(matches, endpoints)?;
     if sources.len() < 2 {
-        return Err("one member cannot be compared: give the --endpoints of all".to_owned());
+        return Err("--endpoints must list at least two members to compare".to_owned());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| format!("cannot start the runtime: {error}"))?.block_on(compare_hashes(&sources))
@@ -112,10 +114,10 @@ async fn compare_hashes(sources: &[Source]) -> Result<(String, bool), String> {
             writeln!(out, "{}: hash {hash} at revision {revision}, compacted at {compacted}", source.endpoint)
                 .map_err(|error| error.to_string())?;
         }
-        out += if is_same { "the same on all\n" } else { "DIFFERENT: at least one of them has damaged data\n" };
+        out += if is_same { "all hashes match\n" } else { "DIFFERENT: at least one member has corrupt data\n" };
         return Ok((out, is_same));
     }
-    Err("the members did not come to one revision and one compaction; is one of them behind?".to_owned())
+    Err("the members did not reach a common revision and compaction revision; check for a lagging member".to_owned())
 }
 
 /// How far a member is.

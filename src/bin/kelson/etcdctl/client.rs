@@ -178,7 +178,7 @@ impl Settings {
     pub async fn new(matches: &Matches) -> Result<Self, ExitError> {
         let mut matches = matches.clone();
         let unknown = matches.read_environment(ENV_PREFIX, std::env::vars_os()).map_err(|variable| {
-            ExitError::error(format!("conflicting environment variable {variable}: unset it, or leave out the flag"))
+            ExitError::error(format!("conflicting environment variable {variable}: unset it or omit the flag"))
         })?;
         for variable in unknown.iter().filter(|variable| !NON_FLAG_VARIABLES.contains(&variable.as_str())) {
             print_stderr(&format!("Warning: unrecognized environment variable {variable}"));
@@ -279,7 +279,9 @@ impl Dialer {
                 let dialed = timeout(time_limit, self.endpoints[index % self.endpoints.len()].1.dial()).await;
                 (
                     index,
-                    dialed.unwrap_or_else(|_| Err(io::Error::other(format!("nobody answers within {time_limit:?}")))),
+                    dialed.unwrap_or_else(|_| {
+                        Err(io::Error::other(format!("connection timed out after {time_limit:?}")))
+                    }),
                 )
             };
             // One that does not answer at once need not hold up the others.
@@ -298,7 +300,7 @@ impl Dialer {
                         }
                         Err(error) => {
                             let endpoint = &self.endpoints[index % self.endpoints.len()].0;
-                            *self.last_error.lock() = Some(format!("{endpoint} is not reached: {error}"));
+                            *self.last_error.lock() = Some(format!("{endpoint} is unreachable: {error}"));
                             // The second is said of a socket's path.
                             if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) {
                                 self.connection_refused.notify_waiters();
@@ -373,7 +375,9 @@ impl Client {
             self.access.identity.token(&self.session().channel).await
         };
         let token = self.with_timeout(time_limit, future).await?;
-        let token = token.map(|token| token.parse().map_err(|_| Status::unauthenticated("the token is no text")));
+        let token = token.map(|token| {
+            token.parse().map_err(|_| Status::unauthenticated("the auth token is not a valid header value"))
+        });
         self.session.lock().token = token.transpose().map_err(Error::Refused)?;
         Ok(())
     }
@@ -395,7 +399,7 @@ impl Client {
             let response = dial::http_get(stream, self.dialer.current(), path, request).await;
             response.map_err(|error| root_cause(&*error))
         };
-        timeout(self.timeout, future).await.unwrap_or_else(|_| Err("it took too long".to_owned()))
+        timeout(self.timeout, future).await.unwrap_or_else(|_| Err("request timed out".to_owned()))
     }
 
     /// How long a lease is thought to last that was never renewed: Go's client gives it the time for a connection, and a second.
@@ -527,7 +531,7 @@ impl Client {
     /// Keeps why a member could not answer, to be told if nobody can.
     fn record_error(&self, status: &Status) {
         *self.dialer.last_error.lock() = Some(match status.source() {
-            Some(cause) => format!("the connection broke: {}", root_cause(cause)),
+            Some(cause) => format!("connection lost: {}", root_cause(cause)),
             None => status.message().to_owned(),
         });
     }
@@ -588,7 +592,7 @@ fn erase_response<'a, T>(
 }
 
 fn take_response<T>(slot: &Cell<Option<T>>) -> T {
-    slot.take().expect("whoever was not refused has an answer")
+    slot.take().expect("a successful RPC stores its response")
 }
 
 fn connect(dialer: &Arc<Dialer>, access: &ConnectOptions) -> Channel {
@@ -644,11 +648,11 @@ mod tests {
         client.timeout = Duration::from_secs(3600);
         let no_leader = || Status::unavailable("etcdserver: no leader");
         assert_eq!(count_attempts(&client, true, no_leader()).await, ATTEMPTS_MAX);
-        assert_eq!(count_attempts(&client, false, no_leader()).await, 1, "it may have been done");
+        assert_eq!(count_attempts(&client, false, no_leader()).await, 1, "the write may have been applied");
         assert_eq!(count_attempts(&client, true, Status::not_found("etcdserver: requested lease not found")).await, 1);
         for rejection in [LEARNER_UNSUPPORTED, "etcdserver: revision of auth store is old"] {
             let rejection = Status::failed_precondition(rejection);
-            assert_eq!(count_attempts(&client, false, rejection).await, ATTEMPTS_MAX, "nothing was done");
+            assert_eq!(count_attempts(&client, false, rejection).await, ATTEMPTS_MAX, "the write was not applied");
         }
     }
 }

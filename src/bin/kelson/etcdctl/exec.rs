@@ -36,7 +36,7 @@ pub async fn run(
     environment: impl IntoIterator<Item = (&'static str, String)>,
 ) -> Result<(), ExitError> {
     let to_os_string = |arg: &Bytes| OsStr::from_bytes(arg).to_owned();
-    let (name, arguments) = argv.split_first().expect("whoever runs a program names it");
+    let (name, arguments) = argv.split_first().expect("argv must not be empty");
     let mut program = Command::new(to_os_string(name));
     program.args(arguments.iter().map(to_os_string)).envs(environment).stdin(Stdio::null());
     match tokio::task::spawn_blocking(move || program.status()).await.map_err(ExitError::error)? {

@@ -10,14 +10,14 @@ use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, Value};
 
 static POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(kelson::proto::DESCRIPTORS).expect("they were encoded by prost"));
+    LazyLock::new(|| DescriptorPool::decode(kelson::proto::DESCRIPTORS).expect("prost generates valid descriptors"));
 
 /// A message of the type `name`, such as `etcdserverpb.PutResponse`.
 pub fn message(name: &str, message: &impl Message) -> String {
-    let descriptor = POOL.get_message_by_name(name).expect("the answers are in the descriptors");
+    let descriptor = POOL.get_message_by_name(name).expect("every response type has a descriptor");
     let message = DynamicMessage::decode(descriptor, &message.encode_to_vec()[..]);
     let mut text = String::new();
-    write_message(&mut text, &message.expect("it was encoded just now"));
+    write_message(&mut text, &message.expect("a freshly encoded message decodes"));
     text
 }
 
@@ -30,7 +30,7 @@ fn write_message(text: &mut String, message: &DynamicMessage) {
         if !text.ends_with('{') {
             text.push(',');
         }
-        write!(text, "\"{}\":", field.name()).expect("a String takes everything");
+        write!(text, "\"{}\":", field.name()).expect("writing to a String cannot fail");
         write_value(text, value);
     }
     text.push('}');
@@ -56,9 +56,9 @@ fn write_value(text: &mut String, value: &Value) {
             }
             write!(text, "]")
         }
-        Value::F32(_) | Value::F64(_) | Value::Map(_) => unreachable!("etcd's answers have none"),
+        Value::F32(_) | Value::F64(_) | Value::Map(_) => unreachable!("etcd responses contain no floats or maps"),
     };
-    written.expect("a String takes everything");
+    written.expect("writing to a String cannot fail");
 }
 
 /// A text in quotation marks. Go also escapes what would end a script in a web page.

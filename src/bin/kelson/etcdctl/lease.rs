@@ -232,7 +232,7 @@ async fn renew(session: Session, id: i64) -> Result<tonic::Response<LeaseKeepAli
     match responses.message().await? {
         Some(response) if response.ttl <= 0 => Err(Status::not_found(NOT_FOUND)),
         Some(response) => Ok(tonic::Response::new(response)),
-        None => Err(Status::unavailable("the stream ended")),
+        None => Err(Status::unavailable("the keep-alive stream was closed")),
     }
 }
 

@@ -18,8 +18,7 @@ use crate::table::{heading, highlighted_table, table};
 use crate::terminal::{self, Screen};
 
 /// The flag. Help has what etcdctl's has.
-pub const WATCH: Flag =
-    interval("watch", "2", "draw the table again and again, with a pause of so many seconds").hidden();
+pub const WATCH: Flag = interval("watch", "2", "redraw the table at this interval, in seconds").hidden();
 
 /// Nobody can read faster.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -93,7 +92,7 @@ pub async fn run(
     let Some(period) = matches.interval(WATCH.name) else { return run_once(matches).await };
     let settings = Settings { is_quiet: true, ..Settings::new(&matches).await? };
     if !matches!(settings.printer.format, Format::Simple | Format::Table) {
-        let reason = "--watch shows tables: leave out --write-out, or make it table";
+        let reason = "--watch prints only tables: omit --write-out or set it to table";
         return Err(ExitError::new(exit::FEATURE, reason));
     }
     let period = period.max(INTERVAL_MIN);
@@ -187,7 +186,7 @@ mod tests {
     #[test]
     fn changed_cells_are_highlighted() {
         let previous = report(&[["a", "1", ""], ["b", "1", ""], ["b", "2", ""]]);
-        assert_eq!(highlighted_values(&previous.render(None, 80)), [""; 0], "nobody knows what was before");
+        assert_eq!(highlighted_values(&previous.render(None, 80)), [""; 0], "the first poll has no baseline");
         let current = report(&[["b", "2", ""], ["a", "3", ""], ["c", "1", "x"], ["b", "1", ""]]);
         assert_eq!(highlighted_values(&current.render(Some(&previous), 80)), ["3", "c", "1", "x"]);
         assert_eq!(highlighted_values(&previous.render(Some(&previous), 80)), [""; 0]);

@@ -85,7 +85,7 @@ impl Stream {
     async fn open(client: &Client, create: WatchCreateRequest) -> Result<Self, Status> {
         let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
         let sent = requests.try_send(request(RequestUnion::CreateRequest(create)));
-        sent.expect("nothing waits in a new channel");
+        sent.expect("a new channel has capacity");
         let session = client.session();
         let mut request = session.request(ReceiverStream::new(receiver));
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));

@@ -130,7 +130,7 @@ fn parse_comparison(line: &[u8]) -> Result<Compare, ExitError> {
         "!=" => CompareResult::NotEqual,
         ">" => CompareResult::Greater,
         "<" => CompareResult::Less,
-        _ => return Err(malformed(format!(" (unknown operator {operator}: one of = != > <)"))),
+        _ => return Err(malformed(format!(" (unknown operator {operator}: expected =, !=, > or <)"))),
     };
     let number = |radix| {
         let invalid = |_| ExitError::new(exit::INPUT, format!("invalid txn compare request: {line_text}"));

@@ -57,7 +57,7 @@ async fn defrag(matches: Matches) -> Result<(), ExitError> {
     let failed = |reason: String| ExitError::error(format!("Failed to defragment etcd data[{directory}] ({reason})"));
     if is_kelson_dir(directory)? {
         print_stderr(&format!(
-            "{DEFRAG_FINISHED} {directory}: there was nothing to do, for kelson gives space back while it runs"
+            "{DEFRAG_FINISHED} {directory}: nothing to do, because kelson reclaims space while it runs"
         ));
         return Ok(());
     }
@@ -93,7 +93,7 @@ async fn lock_database(directory: &str, matches: &Matches) -> Result<LockedDatab
                 tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
             }
             Err(Errno::WOULDBLOCK) => {
-                return Err(ExitError::error(format!("{path_text} is in use: stop its etcd first")));
+                return Err(ExitError::error(format!("{path_text} is in use: stop etcd first")));
             }
             Err(error) => return Err(ExitError::error(format!("cannot lock {path_text}: {error}"))),
         }
@@ -113,7 +113,8 @@ async fn migrate(matches: Matches) -> Result<(), ExitError> {
     }
     if is_kelson_dir(directory)? {
         return Err(ExitError::error(format!(
-            "{directory} is kelson's, which has no version of etcd: `kelson export etcd-data-dir` makes an etcd member's of it"
+            "{directory} is a kelson data directory and has no etcd storage version: convert it with `kelson \
+             export etcd-data-dir`"
         )));
     }
     let database = lock_database(directory, &matches).await?;

@@ -70,7 +70,7 @@ fn record_free(block: usize, bytes: usize) {
 /// # Safety
 /// They are the caller's, and all zero.
 #[cold]
-#[expect(unsafe_code, reason = "memory is taken away")]
+#[expect(unsafe_code, reason = "madvise discards pages")]
 unsafe fn discard_zeroed_pages(zeroes: *mut u8, bytes: usize) {
     let page_bytes = rustix::param::page_size();
     let offset = zeroes.addr().next_multiple_of(page_bytes) - zeroes.addr();
@@ -82,7 +82,7 @@ unsafe fn discard_zeroed_pages(zeroes: *mut u8, bytes: usize) {
 }
 
 // SAFETY: all is done by another allocator, as it is asked for.
-#[expect(unsafe_code, reason = "allocators are unsafe to be")]
+#[expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
 unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    #[expect(unsafe_code, reason = "only the system knows what is resident")]
+    #[expect(unsafe_code, reason = "calls mincore")]
     fn zeroed_table_in_reused_block_is_not_resident() {
         let (page_bytes, len) = (rustix::param::page_size(), TABLE_BYTES_MIN / size_of::<u64>());
         for _ in 0..16 {
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    #[expect(unsafe_code, reason = "only the allocator knows how long its blocks are")]
+    #[expect(unsafe_code, reason = "calls mi_usable_size")]
     fn exact_size_class_is_not_rounded_up() {
         for bytes in [768, 1536, 5120] {
             let blocks = vec![vec![1_u64; bytes / size_of::<u64>()]; 200];

@@ -39,7 +39,7 @@ const BUSY_INTERVALS: u32 = 3;
 
 /// Runs before the allocator starts, whose first two pages would be huge ones: three megabytes of nothing.
 #[used]
-#[expect(unsafe_code, reason = "nothing else runs before the first allocation")]
+#[expect(unsafe_code, reason = "only an .init_array entry runs before the first allocation")]
 #[unsafe(link_section = ".init_array.00099")]
 static EARLY_INIT: extern "C" fn() = {
     extern "C" fn start() {
@@ -210,7 +210,7 @@ fn unchanged_part(line: &str, program: &std::path::Path) -> Option<(usize, usize
 
 fn set_huge_pages(is_enabled: bool) {
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(!is_enabled) {
-        tracing::debug!(%error, "huge pages stay as they are");
+        tracing::debug!(%error, "failed to change the transparent huge page setting");
     }
 }
 

@@ -28,7 +28,7 @@ pub fn install(data_dir: &Path) {
     if unsafe { libc::signal(libc::SIGBUS, handle as extern "C" fn(libc::c_int) as libc::sighandler_t) }
         == libc::SIG_ERR
     {
-        tracing::warn!(error = %std::io::Error::last_os_error(), "no SIGBUS handler was installed");
+        tracing::warn!(error = %std::io::Error::last_os_error(), "failed to install the SIGBUS handler");
     }
 }
 

@@ -39,7 +39,7 @@ pub fn spawn_watchdog() {
     if planted(Mutant::DeafUntilReady) {
         return;
     }
-    let warn = |error: io::Error| tracing::warn!(%error, "a stop may take longer than two seconds");
+    let warn = |error: io::Error| tracing::warn!(%error, "failed to start the shutdown watchdog; shutdown may take longer than two seconds");
     let watchdog = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime
@@ -76,14 +76,14 @@ pub fn shutdown_requested() -> impl Future<Output = &'static str> {
         let (mut terminate, mut interrupt) = match signals {
             Ok(signals) => signals,
             Err(error) => {
-                tracing::error!(%error, "signals cannot be received; only SIGKILL stops this member");
+                tracing::error!(%error, "failed to install signal handlers; only SIGKILL stops this member");
                 return std::future::pending().await;
             }
         };
         let name = next_signal(&mut terminate, &mut interrupt).await;
         tokio::spawn(async move {
             let name = next_signal(&mut terminate, &mut interrupt).await;
-            tracing::warn!(signal = name, "asked a second time; stopping at once");
+            tracing::warn!(signal = name, "received a second signal; exiting immediately");
             std::process::exit(EXIT_SECOND_SIGNAL);
         });
         name
@@ -110,7 +110,7 @@ pub async fn finish_or_exit(shutdown: impl Future<Output = ()>, image_saved: imp
         () = shutdown => {}
         () = sleep_until_deadline(GRACEFUL_TIMEOUT, image_saved) => {
             let limit = GRACEFUL_TIMEOUT + extension();
-            tracing::warn!(?limit, "not everything was in order by the time limit; stopping at once");
+            tracing::warn!(?limit, "graceful shutdown timed out; exiting immediately");
             std::process::exit(0);
         }
     }
@@ -146,7 +146,7 @@ mod tests {
         assert!(timeout(long, sleep_until_deadline(Duration::ZERO, ready(()))).await.is_ok());
         assert!(
             timeout(short, sleep_until_deadline(100 * long, ready(()))).await.is_err(),
-            "the usual time is anybody's"
+            "the base timeout always applies"
         );
     }
 }

@@ -181,7 +181,7 @@ async fn snapshot_install_is_atomic_across_crashes() {
         let storage = dir.open().unwrap();
         assert_eq!(storage.applied_state.log_id, applied_state(index).log_id, "{crash_point:?}");
         assert_eq!(hash(&storage.store), hash(&store_at(index)), "{crash_point:?}");
-        assert_eq!(dir.state_dirs(), ["checkpoint", "records", "snapshot"], "nothing was set aside: {crash_point:?}");
+        assert_eq!(dir.state_dirs(), ["checkpoint", "records", "snapshot"], "nothing is quarantined: {crash_point:?}");
         let files = if crash_point == Receiving { vec![] } else { vec![format!("{NEW:016x}.db")] };
         assert_eq!(dir.list("snapshot"), files, "{crash_point:?}");
         assert_eq!(storage.snapshots.current().is_some(), crash_point != Receiving, "{crash_point:?}");
@@ -324,7 +324,7 @@ async fn local_snapshot_is_skipped_if_wal_reaches_it() {
         .unwrap();
     drop(storage);
     let storage = dir.open().unwrap();
-    assert_eq!(storage.applied_state.log_id, applied_state(OLD).log_id, "the log is replayed");
+    assert_eq!(storage.applied_state.log_id, applied_state(OLD).log_id, "the WAL is replayed");
     assert_eq!(hash(&storage.store), hash(&store_at(OLD)));
 }
 
@@ -342,9 +342,9 @@ async fn serves_before_rewriting_snapshot_after_crash() {
         .unwrap();
     drop(storage);
     let storage = dir.open().unwrap();
-    assert_eq!(storage.applied_state.log_id, applied_state(OLD).log_id, "the log is replayed");
-    assert!(storage.snapshots.is_missing(), "openraft has what it starts with");
-    assert_eq!(dir.list("snapshot"), [format!("{NEW:016x}.db")], "whatever becomes of the checkpoint");
+    assert_eq!(storage.applied_state.log_id, applied_state(OLD).log_id, "the WAL is replayed");
+    assert!(storage.snapshots.is_missing(), "openraft needs a pending snapshot to start");
+    assert_eq!(dir.list("snapshot"), [format!("{NEW:016x}.db")], "the snapshot is kept in case the checkpoint is lost");
     let node = start(&storage).await;
     node.propose(Command::Put(pb::PutRequest { key: "after".into(), ..pb::PutRequest::default() })).await.unwrap();
     let written = async {
@@ -352,7 +352,7 @@ async fn serves_before_rewriting_snapshot_after_crash() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), written).await.expect("it is written at once");
+    tokio::time::timeout(Duration::from_secs(60), written).await.expect("the snapshot is written promptly");
     node.shutdown().await;
 }
 
@@ -407,8 +407,8 @@ async fn restart_after_graceful_shutdown_uses_index_image() {
         write_checkpoint(dir.open().unwrap(), applied_state(index + 1)).await;
         RealDisk.remove(&dir.state_dir().join(IMAGE)).unwrap();
         let storage = dir.open().unwrap();
-        assert_eq!(hash(&storage.store), hash(&store_at(index + 1)), "the checkpoint has it, too");
-        assert_eq!(dir.list("records"), [""; 0], "nothing is left of what nobody took");
+        assert_eq!(hash(&storage.store), hash(&store_at(index + 1)), "the checkpoint has caught up");
+        assert_eq!(dir.list("records"), [""; 0], "unreferenced blob files are deleted");
         write_checkpoint(storage, applied_state(index + 1)).await;
     }
 }
@@ -539,7 +539,7 @@ async fn checkpoint_from_diverged_history_is_ignored() {
     storage.wal.append(entries.collect(), Box::new(move |result| done.send(result).unwrap()));
     durable.recv().unwrap().unwrap();
     drop(storage);
-    assert_eq!(dir.open().unwrap().applied_state.log_id, None, "all of the log is applied anew");
+    assert_eq!(dir.open().unwrap().applied_state.log_id, None, "the whole WAL is replayed");
 }
 
 #[tokio::test]

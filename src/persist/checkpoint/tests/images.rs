@@ -221,7 +221,7 @@ fn the_next_process_finishes_the_removals_that_an_image_lists() {
     member.apply(LAST..=LAST, 200);
     member.inner.requests.lock().close = true;
     member.commit();
-    assert!(!member.is_checkpointed(LAST), "the engine has more");
+    assert!(!member.is_checkpointed(LAST), "the backend still has compacted versions");
     member.write_image();
     let dropped = member.writer.dropped.clone();
     let mut member = member.restart(wal(LAST, 1));
@@ -253,7 +253,7 @@ fn image_is_consistent_and_includes_unflushed_records() {
         true
     };
     let bytes = member.writer.write_image(&member.inner, &blob_store, &write_concurrently).unwrap();
-    assert!(bytes < 3000, "a waiting blob file is not copied: {bytes} bytes");
+    assert!(bytes < 3000, "a staged blob file is not copied: {bytes} bytes");
     let member = member.restart(wal(LAST, 1));
     assert_eq!((member.store().view().records(), history(member.store())), expected);
 }

@@ -180,7 +180,7 @@ fn crash_during_rebuild_leaves_the_old_state_or_none() {
             install(&applier, &new);
             writer.backend = Some(Box::new(FaultyBackend { disk: disk.clone(), calls_left: calls, is_full: false }));
             if writer.commit(&inner).is_ok() {
-                assert!(calls > 5, "there are several steps to fail in");
+                assert!(calls > 5, "the rebuild must take several steps");
                 assert!(backend_matches(&disk, &new, 20));
                 assert_eq!(inner.index.load(Ordering::Acquire), 20);
                 break;
@@ -227,7 +227,7 @@ fn commit_restarts_after_a_concurrent_snapshot_install() {
     compact(&applier.store, applier.store.revision());
     writer.commit(&inner).unwrap();
     writer.commit(&inner).unwrap();
-    assert!(backend_matches(&disk, &copy(&applier.store), 20), "it goes on behind the new state, compaction too");
+    assert!(backend_matches(&disk, &copy(&applier.store), 20), "commits and compaction continue from the new state");
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn removal_makes_progress_across_frequent_restarts() {
     let mut restarts = 0;
     while !backend_matches(&disk, &copy(&state.store), 10) {
         restarts += 1;
-        assert!(restarts < 10, "it gets on");
+        assert!(restarts < 10, "removal makes no progress");
         let loaded = load(&*disk.lock(), None).unwrap().unwrap();
         let restarted = applier(loaded.store, loaded.applied_state);
         let (inner, mut writer) = checkpoint(&restarted, &disk, Some(&applied_state(10)));
@@ -282,7 +282,7 @@ fn removal_makes_progress_across_frequent_restarts() {
         writer.backend = Some(Box::new(FaultyBackend { disk: disk.clone(), calls_left: 6, is_full: false }));
         drop(writer.commit(&inner));
     }
-    assert!(restarts > 2, "one did not do it all");
+    assert!(restarts > 2, "removal must span several restarts");
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn paused_compaction_resumes_after_a_restart() {
     let inner = Checkpoint(inner).with_pauses(Some(pauses)).0;
     inner.requests.lock().close = true;
     writer.commit(&inner).unwrap();
-    assert_eq!(*inner.compacted.borrow(), 0, "the first pause was the end");
+    assert_eq!(*inner.compacted.borrow(), 0, "the compaction stops at its first pause");
 
     let LoadedState { store, applied_state } = load(&*disk.lock(), None).unwrap().unwrap();
     let applier = self::applier(store, applied_state.clone());
@@ -314,7 +314,7 @@ fn compaction_waits_for_its_hash_unless_urgent() {
         member_id: 1,
         alarm: pb::AlarmType::Nospace as i32,
     };
-    for reason in ["hashed", "end", "alarm", "late", "no engine"] {
+    for reason in ["hashed", "end", "alarm", "late", "no backend"] {
         let store = Store::new();
         (0..20).for_each(|_| put(&store, "k", 1));
         let before = store.view();
@@ -359,7 +359,7 @@ fn compaction_runs_on_a_full_disk_and_the_backend_catches_up() {
     assert!(inner.last_error.lock().is_some());
     assert_eq!(*inner.compacted.borrow(), applier.store.revision());
     assert!(applier.store.sizes().history_bytes < before);
-    assert!(backend_matches(&disk, &old, 10), "the engine is as it was");
+    assert!(backend_matches(&disk, &old, 10), "the backend is unchanged");
     writer.backend = full(false);
     assert!(inner.run_commit(&mut writer, Vec::new()));
     assert!(inner.last_error.lock().is_none());
@@ -385,7 +385,7 @@ fn versions_stay_in_the_backend_until_it_records_their_compaction() {
     writer.remove_dropped(&inner).unwrap();
     assert_eq!(load(&*disk.lock(), None).unwrap().unwrap().store.hash_kv(0), hash);
     writer.commit(&inner).unwrap();
-    assert!(backend_matches(&disk, &copy(store), 10), "the next round drops the rest");
+    assert!(backend_matches(&disk, &copy(store), 10), "the next commit drops the rest");
 }
 
 #[test]
@@ -428,7 +428,7 @@ fn live_records_are_flushed_after_their_history_is_compacted() {
     }
     let records = store.view().records();
     let on_heap = records.iter().filter(|(.., record)| record.block().is_none()).count();
-    assert!(records.len() == 500 && on_heap < 50, "{on_heap} of {} records lie on the heap", records.len());
+    assert!(records.len() == 500 && on_heap < 50, "{on_heap} of {} records are on the heap", records.len());
 }
 
 #[test]
@@ -453,7 +453,7 @@ fn slow_backend_open_blocks_neither_flushing_nor_shutdown() {
         checkpoint.0.requests.lock().close = true;
         assert!(matches!(commit.join().unwrap(), Err(Error::Ending)));
     });
-    assert!(writer.write_shutdown_image(&checkpoint.0), "the state is left all the same");
+    assert!(writer.write_shutdown_image(&checkpoint.0), "the shutdown image is still written");
     drop(release);
 }
 
@@ -475,7 +475,10 @@ fn new_history_is_flushed_while_a_backlog_is_written() {
         let before = store.history_heap_bytes();
         assert!(writer.write(&inner, &target).unwrap().is_some());
         let after = store.history_heap_bytes();
-        assert!(after < before * 3 / 4 && after > before / 4, "{before} bytes, then {after}: about half is gone");
+        assert!(
+            after < before * 3 / 4 && after > before / 4,
+            "expected about half to be flushed: {before} bytes before, {after} after"
+        );
         writer.commit(&inner).unwrap();
         assert!(backend_matches(&disk, store, 10));
     }
@@ -528,7 +531,7 @@ fn backend_is_not_rebuilt_from_a_corrupt_blob_file() {
     let blob = blob_store.meta_of(&put).unwrap();
     let corrupt_file = blob_store.map_inherited(BlobMeta { crc: blob.crc ^ 1, ..blob }, false).unwrap();
     assert!(!inner.run_commit(&mut writer, Vec::new()));
-    assert!(inner.is_corrupt.load(Ordering::Acquire), "the member ends");
+    assert!(inner.is_corrupt.load(Ordering::Acquire), "the state must be marked corrupt");
     // Not even when it does.
     drop(corrupt_file);
     assert!(!inner.run_commit(&mut writer, Vec::new()) && !writer.write_shutdown_image(&inner));
@@ -559,17 +562,17 @@ fn durable_records_are_flushed_and_read_back_unchanged() {
     let store = &applier.store;
     assert_eq!(on_heap(store), 300);
     writer.commit(&inner).unwrap();
-    assert!(on_heap(store) < 100, "{} records lie on the heap", on_heap(store));
+    assert!(on_heap(store) < 100, "{} records are on the heap", on_heap(store));
     assert_eq!((store.view().records(), history(store), store.hash_kv(0)), before);
     // What is left of the volumes that hold the past is put together.
     put(store, "key-0", 1);
     compact(store, store.revision());
     writer.commit(&inner).unwrap();
     writer.commit(&inner).unwrap();
-    assert!(store.flushed_bytes() < 2 * 40 * 130, "{} bytes are put away", store.flushed_bytes());
+    assert!(store.flushed_bytes() < 2 * 40 * 130, "{} bytes are in blob files", store.flushed_bytes());
     assert_eq!(store.view().records().len(), 40);
     let newest = before.0[300 - 40..].iter().filter(|(.., record)| record.key() != b"key-0");
-    assert!(store.view().records()[..39].iter().eq(newest), "the others are as they were");
+    assert!(store.view().records()[..39].iter().eq(newest), "the other keys are unchanged");
 }
 
 /// The engine had all that a compaction dropped in memory, up to a number of records however long they were.
@@ -612,7 +615,7 @@ fn failed_removal_resumes_in_small_steps() {
             writer.dropped.len()
         };
         let pending = pending_after(&mut writer, calls);
-        assert_eq!(pending, 6 - calls / 2 * 2, "what is not flushed is not forgotten");
+        assert_eq!(pending, 6 - calls / 2 * 2, "unflushed removals stay pending");
         assert_eq!(pending_after(&mut writer, 2), pending - 2, "after {calls} calls");
         writer.close(store.revision());
         writer.commit(&inner).unwrap();
@@ -681,8 +684,11 @@ fn large_records_are_written_once_and_removed_by_compaction() {
     writer.commit(&checkpoint.0).unwrap();
     check_reload(&writer);
     let written = files().iter().sum::<u64>();
-    assert!(written > 4 * 20 * 3000 + 18 * 3100 && written < 6 * 20 * 3300, "they go into files, too: {written} bytes");
-    assert!(store.flushed_bytes() > 3 * 20 * 3000, "the state reads them there");
+    assert!(
+        written > 4 * 20 * 3000 + 18 * 3100 && written < 6 * 20 * 3300,
+        "flushed revisions also go to blob files: {written} bytes"
+    );
+    assert!(store.flushed_bytes() > 3 * 20 * 3000, "the store reads from the same files");
     writer.verify(&checkpoint.0).unwrap();
 
     compact(store, store.revision());

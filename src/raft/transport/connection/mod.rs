@@ -231,15 +231,15 @@ impl Connection {
             tokio::spawn(async move {
                 let result = tokio::select! {
                     result = connection => result.map_err(|error| error.to_string()),
-                    () = async { if let Some(keepalive) = keepalive { keepalive.await } } => Err("it has fallen silent".to_owned()),
+                    () = async { if let Some(keepalive) = keepalive { keepalive.await } } => Err("keepalive timed out".to_owned()),
                 };
                 if let Err(error) = result {
-                    tracing::debug!(error, "the connection to a member broke");
+                    tracing::debug!(error, "peer connection failed");
                 }
             });
             Ok(Session { sender, mux: Arc::default() })
         });
-        connecting.map(|joined| joined.unwrap_or_else(|_| Err("this member stops".to_owned()))).boxed().shared()
+        connecting.map(|joined| joined.unwrap_or_else(|_| Err("this member is stopping".to_owned()))).boxed().shared()
     }
 }
 
@@ -249,7 +249,7 @@ fn start_call<A>(sender: &mut SendRequest<Bytes>, method: &str) -> Result<(Reque
         .header(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
         .header(header::TE, HeaderValue::from_static("trailers"))
         .body(())
-        .expect("a method's name is part of a URL");
+        .expect("method names are valid in a URI");
     let (response, requests) =
         sender.send_request(request, false).map_err(|error| CallError::NotSent(error.to_string()))?;
     let responses = ResponseStream {
@@ -301,7 +301,7 @@ async fn send_all<Q: Message>(mut outgoing: RequestSink, requests: impl Stream<I
         }
     }
     if let Err(error) = stream.send_data(Bytes::new(), true) {
-        tracing::trace!(%error, "the other end had ended the call");
+        tracing::trace!(%error, "the peer has already ended the call");
     }
 }
 
@@ -328,10 +328,10 @@ impl<A: Message + Default> ResponseStream<A> {
     /// # Errors
     /// There is none, or more.
     pub async fn single(mut self) -> Result<A, Status> {
-        let response = self.next().await.unwrap_or_else(|| Err(Status::internal("no answer")))?;
+        let response = self.next().await.unwrap_or_else(|| Err(Status::internal("no response")))?;
         match self.next().await {
             None => Ok(response),
-            Some(another) => another.and_then(|_| Err(Status::internal("more than one answer"))),
+            Some(another) => another.and_then(|_| Err(Status::internal("more than one response"))),
         }
     }
 
@@ -341,7 +341,9 @@ impl<A: Message + Default> ResponseStream<A> {
         let [compressed, len @ ..] = *prefix;
         let len = u32::from_be_bytes(len) as usize;
         if compressed != 0 || len > MESSAGE_BYTES_MAX {
-            return Some(Err(Status::internal(format!("an answer of {len} bytes, compression {compressed}"))));
+            return Some(Err(Status::internal(format!(
+                "unsupported response: {len} bytes, compression flag {compressed}"
+            ))));
         }
         if self.buffer.len() < PREFIX_BYTES + len {
             return None;
@@ -385,7 +387,8 @@ impl<A: Message + Default> ResponseStream<A> {
                 ResponseState::Trailers(body) => {
                     let trailers = ready!(body.poll_trailers(cx)).map_err(|error| unavailable(&error))?;
                     let status = trailers.as_ref().and_then(Status::from_header_map);
-                    return self.finish(status.unwrap_or_else(|| Status::unknown("the answer has no end")));
+                    return self
+                        .finish(status.unwrap_or_else(|| Status::unknown("the response has no grpc-status trailer")));
                 }
                 ResponseState::End => return Poll::Ready(None),
             }
@@ -512,16 +515,16 @@ mod tests {
         assert_eq!(call_once(reply(vec![response_frame(7)], "0")).await, Ok(7));
         let frame = response_frame(1 << 40);
         let chunks = frame.iter().map(|&byte| Bytes::copy_from_slice(&[byte])).collect();
-        assert_eq!(call_once(reply(chunks, "0")).await, Ok(1 << 40), "however it is cut");
+        assert_eq!(call_once(reply(chunks, "0")).await, Ok(1 << 40), "any chunking works");
         assert_eq!(call_once(reply(vec![], "9")).await, Err(Code::FailedPrecondition));
-        assert_eq!(call_once(reply(vec![response_frame(7)], "14")).await, Err(Code::Unavailable), "its end counts");
-        assert_eq!(call_once(reply(vec![], "0")).await, Err(Code::Internal), "no answer");
+        assert_eq!(call_once(reply(vec![response_frame(7)], "14")).await, Err(Code::Unavailable), "error in trailers");
+        assert_eq!(call_once(reply(vec![], "0")).await, Err(Code::Internal), "no response");
         assert_eq!(
             call_once(reply(vec![response_frame(7), response_frame(8)], "0")).await,
             Err(Code::Internal),
-            "two answers"
+            "two responses"
         );
-        assert_eq!(call_once(reply(vec![frame.slice(..6)], "0")).await, Err(Code::Internal), "half of one");
+        assert_eq!(call_once(reply(vec![frame.slice(..6)], "0")).await, Err(Code::Internal), "truncated");
         assert_eq!(
             call_once(reply(vec![Bytes::from_static(&[0, 0xff, 0, 0, 0])], "0")).await,
             Err(Code::Internal),
@@ -530,7 +533,7 @@ mod tests {
         assert_eq!(
             call_once(MockReply { http: 403, ..reply(vec![], "0") }).await,
             Err(Code::PermissionDenied),
-            "no member"
+            "not gRPC"
         );
     }
 
@@ -623,7 +626,7 @@ mod tests {
             let mut cancelled = Box::pin(client.unary(&request));
             assert!(futures_util::poll!(&mut cancelled).is_pending());
         }
-        let connection = client.current.lock().clone().expect("it is being made");
+        let connection = client.current.lock().clone().expect("a dial is in progress");
         release.send_replace(true);
         assert!(matches!(client.unary(&request).await, Err(CallError::NotSent(reason)) if reason == "no"));
         assert!(connection.peek().is_some() && client.current.lock().is_none());
@@ -649,7 +652,7 @@ mod tests {
         assert_eq!(received, [1, 2, 3]);
         assert!(
             consumed.load(Ordering::Relaxed) < count,
-            "the other end has ended the call, and taken no more than its window"
+            "sending stops at the flow-control window when the peer ends the call"
         );
     }
 }

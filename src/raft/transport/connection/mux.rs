@@ -230,11 +230,11 @@ mod tests {
             (Err(Code::FailedPrecondition), Ok(6))
         );
         assert!(futures_util::poll!(Box::pin(read_index(&client, 5))).is_pending());
-        assert_eq!(read_index(&client, 6).await, Ok(6), "whoever was before has given up");
+        assert_eq!(read_index(&client, 6).await, Ok(6), "the cancelled request's reply is ignored");
         assert_eq!(*calls.lock(), ["Talk"]);
         assert_eq!(read_index(&client, u64::MAX).await, Err(Code::Unavailable));
         assert_eq!(tokio::join!(read_index(&client, 5), read_index(&client, 6)), (Ok(5), Ok(6)));
-        assert_eq!(*calls.lock(), ["Talk", "Talk"], "it had ended");
+        assert_eq!(*calls.lock(), ["Talk", "Talk"], "the stream was reopened");
     }
 
     #[tokio::test]
@@ -260,6 +260,6 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), ended).await.expect("it ends");
+        tokio::time::timeout(Duration::from_secs(60), ended).await.expect("the connection closes");
     }
 }

@@ -31,7 +31,7 @@ impl BlockTable {
             by_id.len() - 1
         });
         by_id[free] = Some(block.clone());
-        let id = u32::try_from(free).expect("there are less than 2^32 blocks");
+        let id = u32::try_from(free).expect("there are fewer than 2^32 blocks");
         ids.insert(address(block), id);
         id
     }
@@ -39,7 +39,7 @@ impl BlockTable {
     /// The block of a number.
     #[inline]
     pub fn get(&self, id: u32) -> &Arc<Block> {
-        self.0.by_id[id as usize].as_ref().expect("a block keeps its number while a version lies there")
+        self.0.by_id[id as usize].as_ref().expect("a block keeps its ID while a version refers to it")
     }
 
     /// Lets go of a block in which no version of the index lies; another will get its number.

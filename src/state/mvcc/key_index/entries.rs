@@ -54,7 +54,7 @@ impl PackedRevision {
     }
 }
 
-const _: () = assert!(size_of::<NewestVersion>() == 24, "there is one for each key");
+const _: () = assert!(size_of::<NewestVersion>() == 24, "must stay small: there is one per key");
 
 /// What else belongs to an entry.
 #[derive(Clone, Debug, Default)]
@@ -273,8 +273,8 @@ impl Entries {
         let mut version =
             Version::new(VersionRef::unpack(found, blocks).record().into_owned(), revision, found.tombstone);
         let old = replace_record(&mut version.record, record);
-        let replaced = packed.replace(version.pack(blocks).expect("records settle in blocks"));
-        assert_eq!(replaced, Some(found), "it was found just now");
+        let replaced = packed.replace(version.pack(blocks).expect("a relocated record is stored in a block"));
+        assert_eq!(replaced, Some(found), "the version was found above");
         old
     }
 
@@ -320,7 +320,7 @@ impl Entries {
         assert_eq!(
             (self.live | self.overflow.bits() | self.packed.bits()) & !mask(0..self.len()),
             0,
-            "bits of no entry"
+            "bits are set beyond the last entry"
         );
         for pos in 0..self.len() {
             assert!(
@@ -328,7 +328,7 @@ impl Entries {
                     && !self.packed(pos).is_some_and(PackedVersions::is_empty)
             );
             let has_heap_record = |loose: &List<Version>| loose.iter().any(|version| version.record.block().is_none());
-            assert!(self.loose(pos).is_none_or(has_heap_record), "versions that nobody will pack");
+            assert!(self.loose(pos).is_none_or(has_heap_record), "flushed versions will never be packed");
         }
     }
 }
@@ -336,9 +336,9 @@ impl Entries {
 /// Puts the same record from elsewhere in a record's place; returns the one that was there.
 fn replace_record(slot: &mut Record, record: Record) -> Record {
     // Not its value, which may have to be read from a disk, while everybody waits.
-    debug_assert_eq!((slot.key(), slot.size()), (record.key(), record.size()), "the same record elsewhere");
+    debug_assert_eq!((slot.key(), slot.size()), (record.key(), record.size()), "a relocated record must be identical");
     #[cfg(test)]
-    assert_eq!(*slot, record, "the same record elsewhere");
+    assert_eq!(*slot, record, "a relocated record must be identical");
     std::mem::replace(slot, record)
 }
 

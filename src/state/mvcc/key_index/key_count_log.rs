@@ -156,7 +156,7 @@ impl Run {
         let mut rest = &self.bytes[..];
         let (mut key, mut main) = (Vec::new(), 0);
         while !rest.is_empty() {
-            let mut varint = || decode_varint(&mut rest).expect("a run holds what push wrote");
+            let mut varint = || decode_varint(&mut rest).expect("a run is well-formed");
             let (shared, len, tagged_delta) = (varint() as usize, varint() as usize, varint());
             let (suffix, remaining) = rest.split_at(len);
             rest = remaining;

@@ -156,7 +156,7 @@ impl Leaf {
             }
             Err(pos) => {
                 let version = make_version(None);
-                debug_assert_eq!(version.record().key(), key, "the version is of the key");
+                debug_assert_eq!(version.record().key(), key, "the version must belong to the key");
                 let delta = StatsDelta::for_new_entry(&version);
                 if self.entries.len() < LEAF_MAX {
                     self.insert(pos, version);

@@ -143,7 +143,7 @@ impl<T: Clone> List<T> {
     /// The link to the newest block with an item that is old.
     fn find_link(mut link: &mut Option<Arc<Chunk<T>>>, is_old: impl Fn(&T) -> bool) -> &mut Option<Arc<Chunk<T>>> {
         while link.as_ref().is_some_and(|chunk| !is_old(&chunk.items[0])) {
-            let chunk = link.as_mut().expect("the loop's condition saw it");
+            let chunk = link.as_mut().expect("checked by the loop condition");
             link = &mut Arc::make_mut(chunk).older;
         }
         link
@@ -217,7 +217,7 @@ mod tests {
                 pinned = list.clone();
             }
         }
-        assert!(pin > to || pinned.iter().next() == Some(&TestItem(to / pin * pin)), "a clone stays as it was");
+        assert!(pin > to || pinned.iter().next() == Some(&TestItem(to / pin * pin)), "a clone is unaffected");
         list
     }
 
@@ -245,7 +245,7 @@ mod tests {
             let mut revisions: Vec<i64> = removed.iter().map(|item| item.0).collect();
             revisions.sort_unstable();
             assert!(revisions.into_iter().eq(1..first));
-            assert_eq!(before.iter().count(), 1_000, "a clone stays as it was");
+            assert_eq!(before.iter().count(), 1_000, "a clone is unaffected");
         }
         assert!(list(10, 100).remove_up_to(0, |_| true).is_empty());
     }

@@ -339,7 +339,7 @@ impl KeyIndex {
         match range {
             KeyRange::One(key) => {
                 if self.get(key).is_some_and(|entry| entry.live().is_some()) {
-                    self.write(key, |entry| make_version(entry.expect("it was found just now")));
+                    self.write(key, |entry| make_version(entry.expect("the key was found above")));
                 }
             }
             KeyRange::Span { start, end } => {

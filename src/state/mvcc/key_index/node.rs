@@ -449,7 +449,7 @@ impl Subtree {
                 left.separators = Arc::new(Separators::new(keys));
                 left.children.extend(right.children);
             }
-            _ => unreachable!("neighbours are equally high"),
+            _ => unreachable!("siblings have equal height"),
         }
         self.stats = self.stats.plus(&right.stats);
     }
@@ -474,7 +474,11 @@ impl Subtree {
         let exact = self.node.stats();
         let counts = |stats: &Stats| (stats.live, stats.bytes, stats.stale);
         assert_eq!(counts(&self.stats), counts(&exact), "statistics");
-        assert!(self.stats.count_changed_at >= exact.count_changed_at, "reshaped {:?} < {exact:?}", self.stats);
+        assert!(
+            self.stats.count_changed_at >= exact.count_changed_at,
+            "count_changed_at is too low: {:?} < {exact:?}",
+            self.stats
+        );
         match &*self.node {
             Node::Leaf(leaf) => {
                 assert_eq!(leaf.heads.len(), leaf.entries.len());
@@ -504,7 +508,7 @@ impl Subtree {
                     )
                 });
                 let heights: Vec<usize> = heights.collect();
-                assert!(heights.iter().all(|height| *height == heights[0]), "leaves are equally deep");
+                assert!(heights.iter().all(|height| *height == heights[0]), "all leaves have equal depth");
                 heights[0] + 1
             }
         }

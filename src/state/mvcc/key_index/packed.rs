@@ -54,7 +54,7 @@ pub enum PackedVersions {
     Many(Arc<Runs>),
 }
 
-const _: () = assert!(size_of::<PackedVersions>() == 16, "there is one for each key that was written twice");
+const _: () = assert!(size_of::<PackedVersions>() == 16, "must stay small: there is one per overwritten key");
 
 /// Never empty, and never changed.
 type Run = ThinArc<(), u8>;
@@ -225,7 +225,7 @@ impl PackedVersions {
     /// The newest run is full, and this one follows it.
     fn begin_run(&mut self, run: &[u8]) {
         let mut runs = match std::mem::take(self) {
-            Self::Inline(_) => unreachable!("a full run is longer"),
+            Self::Inline(_) => unreachable!("a full run does not fit inline"),
             Self::One(newest) => Arc::new(Runs { newest, full: List::default() }),
             Self::Many(runs) => runs,
         };
@@ -326,7 +326,7 @@ fn decode_run(run: &[u8]) -> RunIter<'_> {
 
 #[inline]
 fn read_varint(rest: &mut &[u8]) -> u64 {
-    decode_varint(rest).expect("a run holds what was written")
+    decode_varint(rest).expect("a run is well-formed")
 }
 
 fn alloc_run(run: &[u8]) -> Run {

@@ -103,7 +103,7 @@ impl Harness {
             Op::Delete(start, end) => {
                 let (start, end, mut sub) = (key(start), key(end), 0..);
                 self.index.delete_range(span(&start, &end), |entry| {
-                    let revision = Revision { main, sub: sub.next().expect("it has no end") };
+                    let revision = Revision { main, sub: sub.next().expect("the range is infinite") };
                     Version::new(Record::tombstone(entry.key(), main), revision, true)
                 });
                 state.retain(|key, _| !span(&start, &end).contains(key));

@@ -48,7 +48,7 @@ pub struct VersionRef<'a> {
     tombstone: bool,
 }
 
-const _: () = assert!(size_of::<VersionRef<'_>>() == 32, "millions are sorted");
+const _: () = assert!(size_of::<VersionRef<'_>>() == 32, "must stay small: millions are sorted at once");
 
 /// How the index has a record.
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +81,7 @@ pub struct Garbage {
 impl Version {
     /// A version written at `revision`; its sub-revision must fit 32 bits.
     pub fn new(record: Record, revision: Revision, tombstone: bool) -> Self {
-        let sub = u32::try_from(revision.sub).expect("one command changes less than 2^32 keys");
+        let sub = u32::try_from(revision.sub).expect("one command changes fewer than 2^32 keys");
         Self { record, main: revision.main, sub, tombstone }
     }
 

@@ -15,7 +15,7 @@ pub type SledBackend = MemoryBackend;
 
 /// As sled would have it.
 #[derive(Clone, Debug)]
-#[expect(missing_docs, reason = "nobody reads them")]
+#[expect(missing_docs, reason = "the fields are documented in the full build")]
 pub struct SledConfig {
     pub dir: PathBuf,
     pub cache_bytes: usize,
@@ -64,6 +64,6 @@ impl SledBackend {
     /// # Errors
     /// None; why it cannot be looked at is `Err` within `Ok`.
     pub fn examine(_: SledConfig, _: impl FnOnce(&Self) -> Result<(), String>) -> Result<Result<(), String>, Error> {
-        Ok(Err(crate::config::missing_feature("checkpoints on a disk")))
+        Ok(Err(crate::config::missing_feature("on-disk checkpoints")))
     }
 }

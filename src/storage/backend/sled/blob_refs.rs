@@ -109,7 +109,7 @@ impl BlobTracker {
         let file = read_cache.as_ref().map_or_else(Default::default, |(_, bytes)| bytes.as_slice());
         blob.read(file).map(<[u8]>::to_vec).ok_or_else(|| Error::Corrupt {
             path: path(),
-            reason: format!("the value at byte {} is not as it was written", blob.offset),
+            reason: format!("checksum mismatch in the value at byte {}", blob.offset),
         })
     }
 
@@ -143,7 +143,7 @@ impl BlobTracker {
             false => self.shrunk.iter().copied().filter(|file| self.is_unused(*file)).collect(),
             true => {
                 let on_disk = list(sled_dir).unwrap_or_else(|error| {
-                    tracing::warn!(%error, "unused blob files of the checkpoint stay until it is opened again");
+                    tracing::warn!(%error, "cannot list the checkpoint's blob files; unused files remain until the next open");
                     Vec::new()
                 });
                 // The entries name every file in use, even if the listing failed.
@@ -157,7 +157,7 @@ impl BlobTracker {
             self.shrunk.remove(&file);
             let path = path(sled_dir, file);
             if let Err(error) = fs::remove_file(&path) {
-                tracing::warn!(%error, path = %path.display(), "a file of the checkpoint that is not needed stays");
+                tracing::warn!(%error, path = %path.display(), "cannot delete an unused blob file of the checkpoint");
             }
         }
     }

@@ -122,7 +122,7 @@ pub fn read(dir: &Path) -> Result<Manifest, Error> {
     let is_encrypted = bytes.len() == MANIFEST_BYTES + KEY_ID_BYTES;
     let Some((body, crc)) = bytes.split_last_chunk::<4>().filter(|_| is_encrypted || bytes.len() == MANIFEST_BYTES)
     else {
-        return Err(corrupt("the length is not a manifest's"));
+        return Err(corrupt("invalid manifest length"));
     };
     if crc32fast::hash(body) != u32::from_le_bytes(*crc) {
         return Err(corrupt("the CRC does not match"));
@@ -139,7 +139,7 @@ pub fn read(dir: &Path) -> Result<Manifest, Error> {
             key_id,
         })
     });
-    manifest.ok_or_else(|| corrupt("another format"))
+    manifest.ok_or_else(|| corrupt("unsupported manifest format"))
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 const OPEN_TIMEOUTS_MAX: u32 = 24;
 /// sled's own choice, 3, takes twice the time for a tenth less.
 const ZSTD_LEVEL: i32 = 1;
-const HANG_REASON: &str = "it is damaged: opening it waits for what never comes";
+const HANG_REASON: &str = "the backend is corrupt: opening it hangs";
 const SLED_DIR: &str = "sled";
 const UNFINISHED: &str = "UNFINISHED";
 /// What an entry takes in sled's memory beside key and value: its place in a leaf, and two counts of references with their rounding.
@@ -216,7 +216,7 @@ impl SledBackend {
     /// [`Error`]
     pub fn open(config: SledConfig) -> Result<Self, Error> {
         let is_new = is_absent(&config.dir)?;
-        Self::open_with_check(config, is_new, |_| Ok(Ok(()))).map(|opened| opened.expect("nothing was found wrong"))
+        Self::open_with_check(config, is_new, |_| Ok(Ok(()))).map(|opened| opened.expect("the no-op check cannot fail"))
     }
 
     /// Lets `check` look at the entries before they are counted, so that one scan over the revisions serves both. What it has
@@ -280,7 +280,7 @@ impl SledBackend {
         let (path, generation) = quarantine(&config.dir)?;
         tracing::error!(
             dir = %config.dir.display(), moved_to = %path.display(), %reason,
-            "checkpoint store set aside; it is rebuilt from the snapshot file and the log"
+            "quarantined the checkpoint; rebuilding it from the snapshot file and the WAL"
         );
         discard_outdated(&config.dir, config.key_id());
         Ok((Self::create(config, generation)?, Some(Quarantine { reason, path })))
@@ -300,7 +300,7 @@ impl SledBackend {
             if let Err(error) = advance_generation(&config.dir) {
                 let (path, generation) = quarantine(&config.dir)?;
                 let reason = error.to_string();
-                tracing::error!(moved_to = %path.display(), %reason, "failed checkpoint store set aside; it is rebuilt");
+                tracing::error!(moved_to = %path.display(), %reason, "quarantined the checkpoint after a failure; rebuilding it");
                 return Ok((Self::create(config, generation)?, Some(Quarantine { reason, path })));
             }
         }
@@ -346,8 +346,7 @@ impl SledBackend {
         let register_thread = detector.registration();
         let opener = thread::Builder::new().name("sled-open".to_owned()).spawn(move || {
             register_thread();
-            let result =
-                Self::open_with_check(config, is_new, |backend| catch_panic("be checked", || Ok(check(backend))));
+            let result = Self::open_with_check(config, is_new, |backend| catch_panic("check", || Ok(check(backend))));
             // Nobody waits any more after the deadline; the engine is then dropped here.
             drop(done.send(result));
         });
@@ -488,14 +487,14 @@ impl SledBackend {
         if actual.as_deref() != checksum {
             self.poisoned.set(true);
             mem::forget(db);
-            return Err(self.corrupt("the seal changed while the store was reopened".to_owned()));
+            return Err(self.corrupt("the content checksum changed while the backend was reopened".to_owned()));
         }
         self.db = Some(db);
         self.reopen_count += 1;
         tracing::debug!(
             times = self.reopen_count,
             held_bytes = self.cached_bytes.get(),
-            "checkpoint store opened anew"
+            "reopened the backend to release memory"
         );
         self.cached_bytes.set(0);
         Ok(())
@@ -518,7 +517,7 @@ impl SledBackend {
             None => &[(b"", None)],
         };
         let mut summary = scanned.unwrap_or_default();
-        let stored_checksum = self.with_db("count", |db| self.get_raw(db, &MAIN_ZERO))?;
+        let stored_checksum = self.with_db("verify", |db| self.get_raw(db, &MAIN_ZERO))?;
         for &(from, to) in spans {
             let mut from = from.to_vec();
             while let Some(next) = self.verify_batch(&from, to, manifest_checksum.entries, &mut summary)? {
@@ -535,15 +534,15 @@ impl SledBackend {
             self.poisoned.set(true);
             Err(self.corrupt(reason))
         };
-        let Some(checksum) = checksum else { return reject("there is no seal".to_owned()) };
+        let Some(checksum) = checksum else { return reject("the content checksum is missing".to_owned()) };
         computed.batches = checksum.batches;
         if computed != checksum {
-            return reject(format!("the entries are {computed:?}, the seal says {checksum:?}"));
+            return reject(format!("content checksum mismatch: computed {computed:?}, stored {checksum:?}"));
         }
         if checksum.batches < manifest_checksum.batches
             || (checksum.batches == manifest_checksum.batches && checksum != *manifest_checksum)
         {
-            return reject(format!("the store is at {checksum:?}, the manifest promises {manifest_checksum:?}"));
+            return reject(format!("the backend is at {checksum:?}, but the manifest requires {manifest_checksum:?}"));
         }
         self.checksum = checksum;
         self.manifest_checksum = Some(*manifest_checksum);
@@ -584,7 +583,7 @@ impl SledBackend {
             }
             Ok(ControlFlow::Continue(()))
         };
-        self.with_db("count", |db| self.scan_raw(db, from, to, &mut visit))?;
+        self.with_db("verify", |db| self.scan_raw(db, from, to, &mut visit))?;
         Ok(next)
     }
 
@@ -628,7 +627,7 @@ impl SledBackend {
     fn decrypt<'a>(&self, key: &[u8], value: Cow<'a, [u8]>) -> Result<Cow<'a, [u8]>, Error> {
         let Some(data_key) = &self.key else { return Ok(value) };
         let decrypted = data_key.decrypt(key, &value).map(Cow::from);
-        decrypted.ok_or_else(|| self.corrupt("a value is not as it was encrypted".to_owned()))
+        decrypted.ok_or_else(|| self.corrupt("a value failed to decrypt".to_owned()))
     }
 
     /// The value of an entry.
@@ -643,7 +642,7 @@ impl SledBackend {
         let mut value = Vec::new();
         for number in 0..chunks {
             let chunk = self.get_raw(db, &chunk_key(key, number))?;
-            let missing = || self.corrupt(format!("piece {number} of a value is missing"));
+            let missing = || self.corrupt(format!("chunk {number} of a value is missing"));
             value.extend_from_slice(&chunk.ok_or_else(missing)?);
         }
         Ok(value.into())
@@ -831,7 +830,7 @@ impl Backend for SledBackend {
             // As before a scan.
             self.flush_sled()?;
             let mut batch = WriteBatch::default();
-            self.with_db("tidy", |db| {
+            self.with_db("blob garbage collection", |db| {
                 self.scan_raw(db, &first, Some(&end), &mut |key, entry| {
                     if decode_blob_ref(key, entry).is_some_and(|blob| blob.file == file) {
                         batch.put(key, &self.read_value(db, key, entry)?);
@@ -878,7 +877,7 @@ impl Drop for SledBackend {
             drop(db);
             Ok(())
         }) {
-            tracing::warn!(dir = %self.config.dir.display(), %error, "checkpoint store did not close");
+            tracing::warn!(dir = %self.config.dir.display(), %error, "failed to close the backend");
         }
     }
 }
@@ -983,7 +982,7 @@ fn chunk_count(entry: &[u8]) -> Result<u32, String> {
         _ => None,
     };
     let chunks = bytes.and_then(|bytes| u32::try_from(bytes.div_ceil(CHUNK_BYTES as u64)).ok());
-    chunks.ok_or_else(|| "an entry that is neither whole nor in pieces".to_owned())
+    chunks.ok_or_else(|| "an entry has an invalid tag or length".to_owned())
 }
 
 /// Whether there is no store yet: no directory, an empty one, or one that a killed process has not finished; what is in

@@ -72,7 +72,7 @@ pub fn remove_other_generations(dir: &Path, current: u32) {
         if parse_generation(&entry.file_name()).is_some_and(|generation| generation != current)
             && let Err(error) = fs::remove_dir_all(entry.path())
         {
-            tracing::warn!(%error, path = %entry.path().display(), "an old part of the checkpoint stays");
+            tracing::warn!(%error, path = %entry.path().display(), "cannot delete an old generation of the checkpoint");
         }
     }
 }
@@ -142,9 +142,9 @@ fn remove<'a>(quarantined: impl Iterator<Item = &'a (u32, PathBuf)>) {
     for (_, path) in quarantined {
         truncate_files(path);
         match fs::remove_dir_all(path) {
-            Ok(()) => tracing::info!(path = %path.display(), "a store that was set aside is removed"),
+            Ok(()) => tracing::info!(path = %path.display(), "deleted a quarantined checkpoint"),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(%error, path = %path.display(), "a store that was set aside stays"),
+            Err(error) => tracing::warn!(%error, path = %path.display(), "cannot delete a quarantined checkpoint"),
         }
     }
 }
@@ -160,7 +160,7 @@ fn truncate_files(dir: &Path) {
         if path.is_dir() {
             truncate_files(&path);
         } else if let Err(error) = fs::File::create(&path) {
-            tracing::debug!(%error, path = %path.display(), "not cut");
+            tracing::debug!(%error, path = %path.display(), "cannot truncate a quarantined file");
         }
     }
 }

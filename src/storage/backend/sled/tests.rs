@@ -154,7 +154,7 @@ fn reopen_count_does_not_grow_with_database_size() {
         }
         backend.write(&writes).unwrap();
         let cached = backend.cached_bytes();
-        assert_eq!(backend.reopen_if_over(cached / 2).unwrap(), scale == 1, "nor while it is written");
+        assert_eq!(backend.reopen_if_over(cached / 2).unwrap(), scale == 1, "the cache limit also scales for writes");
         backend.flush().unwrap();
         drop(backend);
         SledBackend::open(SledConfig { bytes_per_second: Some(u64::MAX), ..config(dir.path()) }).unwrap().reopen_count
@@ -207,7 +207,7 @@ fn scan_stops_on_break_and_returns_visitor_error() {
     assert_eq!(seen, 1);
     let result = backend.scan(b"a", b"z", &mut |_, _| Err(Error::Visitor("enough".into())));
     assert!(matches!(result, Err(Error::Visitor(_))));
-    assert_eq!(backend.get(b"b").unwrap().as_deref(), Some(&b"2"[..]), "the engine is as good as before");
+    assert_eq!(backend.get(b"b").unwrap().as_deref(), Some(&b"2"[..]), "the backend is still usable");
 }
 
 #[test]
@@ -239,11 +239,11 @@ fn assert_quarantined(corrupt: impl FnOnce(&Path)) -> Quarantine {
     drop(backend);
     corrupt(&dir.path().join("state"));
     let (backend, quarantined) = SledBackend::open_or_quarantine(config(dir.path()), |_| Ok(())).unwrap();
-    let quarantined = quarantined.expect("a damaged store is set aside");
+    let quarantined = quarantined.expect("a corrupt backend is quarantined");
     assert_eq!(quarantined.path, dir.path().join("state.bad-1"));
     assert!(quarantined.path.join("sled-1").is_dir());
     assert_eq!(entries(&backend, b"\0", b"\xff"), vec![]);
-    assert!(dir.path().join("state").join("sled-2").is_dir(), "no path of the old store is used again");
+    assert!(dir.path().join("state").join("sled-2").is_dir(), "the replacement uses a new generation");
     drop(backend);
     drop(open(dir.path()));
     quarantined
@@ -312,7 +312,7 @@ fn backend_older_than_manifest_is_detected() {
         manifest.checksum.batches += 1;
         manifest::write(dir, &manifest).unwrap();
     });
-    assert!(quarantined.reason.contains("promises"), "{}", quarantined.reason);
+    assert!(quarantined.reason.contains("the manifest requires"), "{}", quarantined.reason);
 }
 
 #[test]
@@ -409,7 +409,7 @@ fn poisoned_backend_rejects_calls_and_can_be_dropped() {
     let panics = AtomicUsize::new(0);
     let broken = backend.scan(b"\0", b"\xff", &mut |_, _| {
         panics.fetch_add(1, Ordering::Relaxed);
-        panic!("as sled would")
+        panic!("simulated sled panic")
     });
     assert!(matches!(broken, Err(Error::Panicked { .. })));
     assert_eq!(panics.load(Ordering::Relaxed), 1);
@@ -435,7 +435,7 @@ fn poisoned_backend_reopens_as_next_generation() {
         assert_eq!(backend.get(b"k").unwrap(), None);
         assert_eq!(backend.generation, generation);
     }
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing was set aside");
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing was quarantined");
     assert_eq!(fs::read_dir(dir.path().join("state")).unwrap().count(), 2, "one generation and the manifest");
 }
 
@@ -581,7 +581,7 @@ fn blob_values_are_readable_and_dead_files_are_deleted() {
     let deleted: Vec<_> = expected.drain(3..20).collect();
     backend.write(&batch(&deleted.iter().map(|(key, _)| (&key[..], None)).collect::<Vec<_>>())).unwrap();
     backend.flush().unwrap();
-    assert_eq!(blob_files(dir.path()).len(), 2, "parts of both are named");
+    assert_eq!(blob_files(dir.path()).len(), 2, "both files still have live values");
     backend.collect_blob_garbage().unwrap();
     assert_eq!(blob_files(dir.path()).len(), 1, "one was mostly garbage");
     assert_eq!(entries(&backend, REVISIONS_START, REVISIONS_END), expected);

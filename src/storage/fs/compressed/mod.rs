@@ -86,7 +86,7 @@ pub fn reader(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
 }
 
 fn corrupt() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "a compressed file is not as it was written, or a newer kelson wrote it")
+    io::Error::new(io::ErrorKind::InvalidData, "a compressed file is corrupt or was written by a newer kelson")
 }
 
 /// A file that is being written.
@@ -142,7 +142,7 @@ impl File for CompressedWriter {
     fn write_at(&self, offset: u64, mut bytes: &[u8]) -> io::Result<()> {
         let mut state = self.state.lock();
         if offset != state.data_bytes || state.is_finished {
-            let reason = "a compressed file is written once, from its start to its end";
+            let reason = "a compressed file supports only appends, until it is finished";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
         }
         while !bytes.is_empty() {

@@ -46,7 +46,7 @@ fn all_records(disk: &SimDisk, number: u32) -> Vec<(Kind, std::ops::Range<u64>)>
 fn assert_corrupt(error: &Error, number: u32, within: std::ops::RangeInclusive<u64>) {
     match error {
         Error::Damaged { file, offset, .. } if *file == segment_path(number) && within.contains(offset) => {}
-        other => panic!("expected damage of segment {number} within {within:?}, got: {other}"),
+        other => panic!("expected corruption in segment {number} within {within:?}, got: {other}"),
     }
     let text = error.to_string();
     assert!(text.contains(&segment_path(number).display().to_string()) && text.contains("snapshot restore"), "{text}");
@@ -246,7 +246,7 @@ fn encrypted_wal_detects_corruption_and_swapped_payloads() {
     }
     let error = open_error(&disk);
     assert_corrupt(&error, 1, first.start..=first.start);
-    assert!(error.to_string().contains("not as it was encrypted"), "{error}");
+    assert!(error.to_string().contains("authentication failed"), "{error}");
 }
 
 /// Writes a batch whose sync fails, so that it stands on disk unacknowledged; then the process ends, not the machine.
@@ -625,7 +625,7 @@ fn out_of_range_fields_are_rejected_despite_a_valid_crc() {
     }
     const EPOCH: u64 = 24;
     const BYTES: u64 = 32;
-    assert!(open_error(&forge(&disk, number, 0, EPOCH, u64::MAX)).to_string().contains("last epoch"));
+    assert!(open_error(&forge(&disk, number, 0, EPOCH, u64::MAX)).to_string().contains("epoch is out of range"));
     assert_corrupt(&open_error(&forge(&disk, number, 0, BYTES, 1 << 40)), number, 0..=0);
 }
 

@@ -117,13 +117,13 @@ impl History {
             vote: recovered.vote.clone(),
         };
         if actual.entries.last().map(|last| (last.index, last.term)) != recovered.last {
-            return Err(format!("{:?} is not the last of {actual:?}", recovered.last));
+            return Err(format!("{:?} is not the last entry of {actual:?}", recovered.last));
         }
         let Some(state) = self.states[self.acked..].iter().rposition(|state| *state == actual) else {
-            return Err(format!("acknowledged was {:?}\nfound is {actual:?}", self.states[self.acked]));
+            return Err(format!("acknowledged: {:?}\nrecovered: {actual:?}", self.states[self.acked]));
         };
         match &recovered.committed {
-            Some(hint) if !self.hints.contains(hint) => Err(format!("nobody gave the hint {hint:?}")),
+            Some(hint) if !self.hints.contains(hint) => Err(format!("recovered commit hint {hint:?} was never saved")),
             _ => Ok((wal, self.acked + state)),
         }
     }
@@ -339,7 +339,7 @@ fn harness_detects_a_disk_that_ignores_syncs() {
         let faults = Faults { power_off_after: Some(*boundary), fake_sync: true, ..Faults::default() };
         check_crash(&script(), &options(), faults, 0.5, *boundary).is_err()
     });
-    assert!(losses.count() > 20, "these tests do not see acknowledged entries that are lost");
+    assert!(losses.count() > 20, "the harness does not detect lost acknowledged entries");
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {

@@ -164,7 +164,7 @@ fn corrupt_or_foreign_segment_index_is_ignored() {
         assert!(!skips_old_segment(&disk, indexed_options()));
         let (wal, recovered) = open_with(&disk, indexed_options()).unwrap();
         assert_eq!((&recovered, &all_entries(&wal)), (&state, &entries));
-        assert_eq!(fs::read(&disk, &index_path(OLD_SEGMENT)).unwrap(), good, "it is written anew");
+        assert_eq!(fs::read(&disk, &index_path(OLD_SEGMENT)).unwrap(), good, "the segment index must be rewritten");
     }
 }
 

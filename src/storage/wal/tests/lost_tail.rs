@@ -38,7 +38,7 @@ fn history(options: WalOptions) -> Vec<BTreeMap<PathBuf, Vec<u8>>> {
 fn corrupt_file(before: &BTreeMap<PathBuf, Vec<u8>>, options: WalOptions) -> PathBuf {
     let disk = disk_with(before);
     let error = open_with(&disk, options).map(drop).unwrap_err();
-    assert!(files(&disk) == *before, "the refusal changed a file");
+    assert!(files(&disk) == *before, "the failed open changed a file");
     match error {
         Error::Damaged { file, .. } => file,
         other => panic!("{other}"),

@@ -59,7 +59,7 @@ fn open(disk: &SimDisk) -> (Wal, WalState) {
 
 fn open_error(disk: &SimDisk) -> Error {
     match open_with(disk, options()) {
-        Ok((_, recovered)) => panic!("opened, with {recovered:?}"),
+        Ok((_, recovered)) => panic!("expected an error, but recovered {recovered:?}"),
         Err(error) => error,
     }
 }

@@ -116,7 +116,7 @@ fn reads_span_cache_and_disk_and_respect_the_size_limit() {
     for chunk in entries.chunks(7) {
         append(&wal, chunk.to_vec()).unwrap();
     }
-    assert!(wal.sizes().cache_bytes <= 8 << 10, "the budget, and what is not at its place yet");
+    assert!(wal.sizes().cache_bytes <= 8 << 10, "the cache exceeds its budget plus one partial page");
     for start in [0, 1, 50, 80, 85, 99] {
         for end in [start, start + 1, start + 20, 1_000] {
             let expected = &entries[start as usize..(end as usize).clamp(start as usize, 100)];
@@ -229,7 +229,7 @@ fn key_rotation_deletes_spares() {
     let newest = names(segment::LOG).pop().unwrap();
     let bytes = crate::storage::fs::read(&disk, &dir().join(newest)).unwrap();
     let used = bytes.chunks(PAGE_BYTES).filter(|page| page.iter().any(|byte| *byte != 0)).count();
-    assert_eq!(used, 2, "a header and the first records");
+    assert_eq!(used, 2, "expected only the header and the first records");
 }
 
 #[test]
@@ -354,7 +354,7 @@ fn format_1_fixture_opens() {
     assert_eq!(recovered, expected);
     assert_eq!(all_entries(&wal), [entry(0, 1, 10)]);
     append(&wal, vec![entry(1, 2, 10)]).unwrap();
-    assert_eq!(wal.sizes().segments, 2, "nothing is added to a segment of format 1");
+    assert_eq!(wal.sizes().segments, 2, "a format 1 segment must not be appended to");
     drop(wal);
     assert_eq!(all_entries(&open(&disk).0), [entry(0, 1, 10), entry(1, 2, 10)]);
 }

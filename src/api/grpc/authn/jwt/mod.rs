@@ -171,7 +171,8 @@ impl Jwt {
         let exp = Duration::from_millis(self.clock.unix_millis()).saturating_add(self.ttl).as_secs();
         let header = Header { alg: self.name.to_owned(), typ: "JWT".to_owned() };
         let claims = IssuedPayload { exp, revision, username: user };
-        let encode = |json: serde_json::Result<Vec<u8>>| BASE64.encode(json.expect("texts and numbers have JSON"));
+        let encode =
+            |json: serde_json::Result<Vec<u8>>| BASE64.encode(json.expect("strings and integers always serialize"));
         let signing_input = format!("{}.{}", encode(serde_json::to_vec(&header)), encode(serde_json::to_vec(&claims)));
         let signature = self.signature(signing_input.as_bytes())?;
         Some(format!("{signing_input}.{}", BASE64.encode(signature)))
@@ -191,7 +192,8 @@ impl Jwt {
     fn hmac(&self, bits: u32, signing_input: &[u8]) -> Vec<u8> {
         macro_rules! seal {
             ($hash:ty) => {{
-                let mut mac = Hmac::<$hash>::new_from_slice(&self.keys.secret).expect("any length will do");
+                let mut mac =
+                    Hmac::<$hash>::new_from_slice(&self.keys.secret).expect("HMAC accepts keys of any length");
                 mac.update(signing_input);
                 mac.finalize().into_bytes().to_vec()
             }};

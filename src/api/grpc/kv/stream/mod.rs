@@ -136,7 +136,7 @@ impl Cursor {
         }?;
         assert!(
             (1..=self.remaining_keys).contains(&records.len()) || budget.is_some_and(ReadBudget::is_exhausted),
-            "a revision has the {} keys that were counted in it, read {}",
+            "{} counted keys remain at this revision, but {} were read",
             self.remaining_keys,
             records.len()
         );
@@ -154,7 +154,7 @@ impl Cursor {
 
     fn read_descending(&mut self, view: &View, budget: Option<&ReadBudget>) -> Result<Vec<Record>, state::Error> {
         let keys_max = self.remaining_keys.min(self.descend_keys);
-        let limit = i64::try_from(keys_max).expect("a message's keys are few");
+        let limit = i64::try_from(keys_max).expect("the key limit fits in i64");
         let records = read(view, &pb::RangeRequest { limit, ..self.request.clone() }, budget)?.kvs;
         if budget.is_some_and(ReadBudget::is_exhausted) {
             return Ok(records);

@@ -44,7 +44,11 @@ async fn collect(stream: RangeStream) -> Vec<pb::RangeResponse> {
 fn join(messages: Vec<pb::RangeResponse>) -> pb::RangeResponse {
     let (last, before) = messages.split_last().expect("at least one message");
     for message in before {
-        assert_eq!((message.header, message.more, message.count), (None, false, 0), "only the last has these");
+        assert_eq!(
+            (message.header, message.more, message.count),
+            (None, false, 0),
+            "only the last message sets these fields"
+        );
         assert!(!message.kvs.is_empty());
     }
     let kvs = messages.iter().flat_map(|message| message.kvs.clone()).collect();
@@ -104,7 +108,7 @@ async fn stream_ignores_concurrent_writes() {
     let joined = join(messages);
     assert_eq!((joined.kvs.len(), joined.count), (3000, 3000));
     assert_eq!(joined.kvs.last().unwrap().value().len(), 500);
-    assert_eq!(joined.header.unwrap().revision, 3001, "of when the stream began");
+    assert_eq!(joined.header.unwrap().revision, 3001, "the revision at which the stream started");
 }
 
 #[tokio::test]

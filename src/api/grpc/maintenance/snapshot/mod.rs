@@ -164,7 +164,7 @@ impl SnapshotExporter {
                 Ok::<_, Error>(reader.next().await?.map(|blob| (blob, Step::Read(reader))))
             };
             next.await.map_err(|error| {
-                tracing::warn!(%error, "snapshot not sent");
+                tracing::warn!(%error, "failed to send snapshot to client");
                 Status::from(error)
             })
         });
@@ -219,7 +219,7 @@ impl SharedExport {
         match result.as_deref() {
             Ok(Ok(written)) => Ok(written.checksum.clone()),
             Ok(Err(reason)) => Err(Error::Snapshot(reason.clone())),
-            Err(_) => Err(Error::Snapshot("it was not written to its end".into())),
+            Err(_) => Err(Error::Snapshot("export stopped before it was complete".into())),
         }
     }
 }
@@ -282,7 +282,7 @@ impl Reader {
 
     /// The next blob; behind the last the checksum, and then nothing.
     async fn next(&mut self) -> Result<Option<pb::SnapshotResponse>, Error> {
-        let stalled = || Error::Snapshot("it was not read for too long".into());
+        let stalled = || Error::Snapshot("client read too slowly".into());
         let export = self.export.consume(|(export, _)| (export.clone(), CHUNK_BYTES as u64)).ok_or_else(stalled)?;
         let (offset, bytes) = (self.offset, export.bytes);
         if offset > bytes {
@@ -300,7 +300,7 @@ impl Reader {
         let blob = match self.export.consume(|(_, position)| (position.advance(end), 0)).ok_or_else(stalled)? {
             Chunk::Memory(blob) => blob,
             Chunk::Spilled(chunk) => {
-                let read = move || chunk.read(export.file.as_deref().expect("it is there until the copy is dropped"));
+                let read = move || chunk.read(export.file.as_deref().expect("the file is set until drop"));
                 self.read_pool.run_in_task(read).await?.map_err(|error| Error::Snapshot(error.to_string()))?
             }
         };
@@ -385,10 +385,10 @@ mod tests {
         let mut aborted = exporter.send().unwrap();
         aborted.next().await.unwrap().unwrap();
         drop(aborted);
-        assert!(exporter.send().unwrap().all(|blob| blob.is_ok()).await, "who waits gets one");
+        assert!(exporter.send().unwrap().all(|blob| blob.is_ok()).await, "an export starts after the cooldown");
         assert_eq!(*exporter.not_before.borrow(), None);
         assert!(exporter.send().unwrap().all(|blob| blob.is_ok()).await);
-        assert_eq!(export_count.load(Ordering::Relaxed), 3, "each has the state as it was when it asked");
+        assert_eq!(export_count.load(Ordering::Relaxed), 3, "each request gets a fresh export");
     }
 
     #[tokio::test]

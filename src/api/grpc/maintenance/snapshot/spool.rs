@@ -194,7 +194,7 @@ mod tests {
                 Chunk::Memory(bytes) => (bytes, true),
                 Chunk::Spilled(spilled) => (spilled.read(&*file).unwrap(), false),
             };
-            assert!(bytes == vec![index as u8; CHUNK_BYTES], "part {index}");
+            assert!(bytes == vec![index as u8; CHUNK_BYTES], "chunk {index}");
             in_memory
         };
         let mut was_in_memory = Vec::new();

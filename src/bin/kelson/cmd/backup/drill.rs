@@ -12,15 +12,15 @@ use super::{CommandError, Given, open};
 
 /// Before the flags.
 pub const HELP: &str =
-    "Shows that the backups are good for something, on this machine and without touching any member: makes the newest
-state, starts a member on it, in memory and without a port, and compares its hash with that of the backup. Where there
-are two snapshots, the newer one is also made from the older one and the log between, and compared.
+    "Tests the backups on this machine, without contacting the cluster. Restores the latest state into an
+in-memory member that has no listeners, and compares its hash with the backup's. If there are two
+snapshots, also replays the log on the older one and compares the result with the newer one.
 
-It takes two to three times as much memory as the data has bytes, and writes nothing of it to a disk. Only a snapshot in
-an object store is fetched into the directory for temporary files (TMPDIR), as it is there: encrypted, if it is.
+Needs two to three times the data size in memory. Nothing is written to disk, except that a snapshot
+in an object store is downloaded to TMPDIR. An encrypted snapshot stays encrypted there.
 
 Usage:
-  kelson backup drill --from PLACE
+  kelson backup drill --from LOCATION
 ";
 
 /// Runs the command.
@@ -46,13 +46,13 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
     })?;
     if hash != expected {
         return Err(CommandError::Failed(format!(
-            "found {restore_point}, but the member that started on it has {hash:?}, not {expected:?}"
+            "found {restore_point}, but the restored member has {hash:?} instead of {expected:?}"
         )));
     }
     let mut text =
-        format!("Found {restore_point}\nA member started on it: {keys} keys, hash {}, as in the backup\n", hash.hash);
+        format!("Found {restore_point}\nThe restored member matches the backup (keys: {keys}, hash: {})\n", hash.hash);
     if let Some(comparison) = comparison {
-        text += &format!("{} and the log behind it lead to {}\n", comparison.from.name, comparison.to.name);
+        text += &format!("Replaying the log on {} reproduces {}\n", comparison.from.name, comparison.to.name);
     }
     Ok(text)
 }

@@ -19,48 +19,52 @@ use crate::cmd::snapshot::plaintext::{self, OutputMode};
 use crate::cmd::snapshot::{Command, CommandError, RESTORE, dispatch};
 use crate::flags::{self, Flag, Given};
 
-const HELP: &str =
-    "Works on the backups that a cluster keeps with --backup-dir or --backup-url, whether it runs or not.
+const HELP: &str = "Manages the backups created with --backup-dir or --backup-url. The cluster need not be running.
 
 Usage:
-  kelson backup list --from PLACE                     Say which points in time can be had.
-  kelson backup verify --from PLACE                   Read everything and say what is damaged or missing.
-  kelson backup drill --from PLACE                    Start a member in memory on the newest state, compare hashes.
-  kelson backup save FILE --from PLACE [--at WHEN]    Make a snapshot file of a point in time, also for etcdutl.
-  kelson backup restore --from PLACE [--at WHEN] --data-dir DIR
-                                                      Make a member's data directory of it; kelson restore for short.
+  kelson backup list --from LOCATION      List the points in time that can be restored.
+  kelson backup verify --from LOCATION    Read all backups and report corrupt or missing objects.
+  kelson backup drill --from LOCATION     Restore the latest state in memory and compare hashes.
+  kelson backup save FILE --from LOCATION [--at WHEN]
+                                          Save a point in time as a snapshot file in etcd's format.
+  kelson backup restore --from LOCATION [--at WHEN] --data-dir DIR
+                                          Restore a data directory. Same as kelson restore.
 
-  kelson backup COMMAND --help                        All flags of a command.
+  kelson backup COMMAND --help            List the flags of a command.
 
-WHEN is a revision, such as 1234, or a time, such as 2026-12-19T01:07:33Z. PLACE is what --backup-dir or
---backup-url was; it may end with the name of a timeline, as `list` prints them, where a restored cluster has made the
-same revisions again.
+WHEN is a revision, such as 1234, or a time, such as 2026-12-19T01:07:33Z. LOCATION is the value of
+--backup-dir or --backup-url. If a restored cluster has reused revision numbers, select a timeline by
+appending its name, as printed by `list`.
 
 Examples:
-  Two seconds before everything was deleted:
+  Restore the state from just before an accidental delete:
     kelson restore --from /backup/kelson --at 2026-12-19T01:07:31Z --data-dir /var/lib/kelson
 ";
 
-const FROM: Flag =
-    Flag { name: "from", short: None, value: Some("PLACE"), help: "What --backup-dir or --backup-url was." };
+const FROM: Flag = Flag {
+    name: "from",
+    short: None,
+    value: Some("LOCATION"),
+    help: "Backup location: the value of --backup-dir or --backup-url.",
+};
 const AT: Flag = Flag {
     name: "at",
     short: None,
     value: Some("REVISION|TIME"),
-    help: "Which state, such as 1234 or 2026-12-19T01:07:33Z. Default: the newest",
+    help: "Revision or time to save, such as 1234 or 2026-12-19T01:07:33Z. Default: the latest",
 };
 
 const COMMANDS: [Command; 5] = [
     Command {
         name: "list",
-        help: "Says which points in time can be had.\n\nUsage:\n  kelson backup list --from PLACE\n",
+        help: "Lists the points in time that can be restored.\n\nUsage:\n  kelson backup list --from LOCATION\n",
         flags: &[FROM, flags::KEY_FILE, flags::KMS],
         run: |given| Ok(format_catalog(&open(given)?.1)),
     },
     Command {
         name: "verify",
-        help: "Reads everything and says what is damaged or missing; then the exit code is 1.\n\nUsage:\n  kelson backup \
-               verify --from PLACE\n",
+        help: "Reads all backups and reports corrupt or missing objects. Exits with status 1 if there are \
+             any.\n\nUsage:\n  kelson backup verify --from LOCATION\n",
         flags: &[FROM, flags::KEY_FILE, flags::KMS],
         run: |given| {
             let (store, catalog) = open(given)?;
@@ -70,9 +74,9 @@ const COMMANDS: [Command; 5] = [
     Command { name: "drill", help: drill::HELP, flags: &[FROM, flags::KEY_FILE, flags::KMS], run: drill::run },
     Command {
         name: "save",
-        help: "Makes a snapshot file of a point in time, in etcd's format. Where keys are given the file is encrypted, too;\n\
-               with --in-clear it is not, and etcd's tools read it.\n\nUsage:\n  kelson backup save FILE --from PLACE \
-               [--at REVISION|TIME]\n",
+        help: "Saves a point in time as a snapshot file in etcd's format. If encryption keys are given, the file \
+             is\nencrypted. Pass --in-clear for an unencrypted file that etcd's tools can read.\n\nUsage:\n  \
+             kelson backup save FILE --from LOCATION [--at REVISION|TIME]\n",
         flags: &[FROM, AT, flags::KEY_FILE, flags::KMS, plaintext::FLAG],
         run: save,
     },
@@ -85,12 +89,12 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 }
 
 fn location(given: &Given) -> Result<&str, CommandError> {
-    given.value("from").ok_or_else(|| CommandError::Usage("where are the backups? --from says it".to_owned()))
+    given.value("from").ok_or_else(|| CommandError::Usage("missing required flag --from".to_owned()))
 }
 
 fn open(given: &Given) -> Result<(std::sync::Arc<dyn BackupStore>, Catalog), CommandError> {
     if let Some(extra) = given.positional.first() {
-        return Err(CommandError::Usage(format!("what is {extra}?")));
+        return Err(CommandError::Usage(format!("unexpected argument {extra}")));
     }
     backup::open(location(given)?, &given.encryption()).map_err(CommandError::Failed)
 }
@@ -98,7 +102,7 @@ fn open(given: &Given) -> Result<(std::sync::Arc<dyn BackupStore>, Catalog), Com
 fn save(given: &Given) -> Result<String, CommandError> {
     let file = given.file().map_err(CommandError::Usage)?;
     if Path::new(file).exists() {
-        return Err(CommandError::Failed(format!("{file} is there already: choose another name, or move it away")));
+        return Err(CommandError::Failed(format!("{file} already exists: choose another name, or move the file")));
     }
     // Without keys no encrypted backup is read, so that what nobody has spoken of was in clear before.
     let (from, at, output) = (location(given)?, given.value("at"), OutputMode::new(given)?);
@@ -109,7 +113,7 @@ fn save(given: &Given) -> Result<String, CommandError> {
 
 fn format_catalog(catalog: &Catalog) -> String {
     if catalog.timelines.is_empty() {
-        return "there are no backups\n".to_owned();
+        return "no backups found\n".to_owned();
     }
     catalog.timelines.iter().map(format_timeline).collect()
 }
@@ -118,7 +122,7 @@ fn format_timeline(timeline: &Timeline) -> String {
     let mut text = format!("{}\n", timeline.name);
     let mut line = |label: &str, time: u64, revision: i64, bytes: u64| {
         writeln!(text, "  {label:<10} {}  revision {revision:<10} {}", timestamp::format(time), byte_size(bytes))
-            .expect("a text takes what is written to it");
+            .expect("writing to a String cannot fail");
     };
     for base in &timeline.bases {
         line("snapshot", base.unix_millis, base.revision, base.bytes);
@@ -131,9 +135,9 @@ fn format_timeline(timeline: &Timeline) -> String {
 }
 
 fn summarize_report(report: &Report) -> Result<String, CommandError> {
-    let summary = format!("{} objects read, {}", report.objects, byte_size(report.bytes));
+    let summary = format!("objects read: {} ({})", report.objects, byte_size(report.bytes));
     match &report.findings[..] {
-        [] => Ok(format!("{summary}: all are good, and nothing is missing between them\n")),
-        findings => Err(CommandError::Failed(format!("{summary}; wrong is:\n{}", findings.join("\n")))),
+        [] => Ok(format!("{summary}; all are intact and there are no gaps\n")),
+        findings => Err(CommandError::Failed(format!("{summary}; problems found:\n{}", findings.join("\n")))),
     }
 }

@@ -88,7 +88,7 @@ impl ControlServer {
                         let members = action.members();
                         if action.cancels_restart() {
                             for cancelled in restarts.extract_if(.., |restart| restart.members.iter().any(|number| members.contains(number))) {
-                                respond(cancelled.responder, Err(conflict("the member was killed before it answered".to_owned())));
+                                respond(cancelled.responder, Err(conflict("the member was killed before it became ready".to_owned())));
                             }
                         }
                         match action.apply(cluster, &restarts).await {
@@ -112,7 +112,7 @@ type Responder = oneshot::Sender<Result<Value, HttpError>>;
 
 fn respond(responder: Responder, result: Result<Value, HttpError>) {
     if responder.send(result).is_err() {
-        tracing::debug!("whoever asked for a fault has gone meanwhile");
+        tracing::debug!("the control client disconnected before the response");
     }
 }
 
@@ -177,7 +177,8 @@ struct Skew {
 
 impl Action {
     fn parse(method: &Method, path: &str, body: &[u8]) -> Result<Self, HttpError> {
-        let unknown = || HttpError(StatusCode::NOT_FOUND, format!("no {method} {path}; there are {PATHS}"));
+        let unknown =
+            || HttpError(StatusCode::NOT_FOUND, format!("unknown route {method} {path}; available routes: {PATHS}"));
         if method == Method::GET {
             return match path {
                 "/state" => Ok(Self::State),
@@ -186,7 +187,7 @@ impl Action {
             };
         }
         let numbers = || {
-            let numbers = parse_body(body, "a member's number, or a list of them as [0,1]")?;
+            let numbers = parse_body(body, "a member's number, or a list such as [0,1]")?;
             Ok(match numbers {
                 MemberNumbers::One(number) => vec![number],
                 MemberNumbers::Several(numbers) => numbers,
@@ -200,14 +201,14 @@ impl Action {
             "/pause" => numbers().map(Self::Pause),
             "/resume" => numbers().map(Self::Resume),
             "/skew" => {
-                let shape = "{\"member\":0,\"seconds\":60}, with seconds that are not negative";
+                let shape = "{\"member\":0,\"seconds\":60}, where seconds is not negative";
                 let Skew { member, seconds } = parse_body(body, shape)?;
                 let offset = Duration::try_from_secs_f64(seconds)
                     .map_err(|_| HttpError::bad_request(invalid_body_message(shape)))?;
                 Ok(Self::Skew(member, offset))
             }
-            "/partition" => parse_body(body, "groups of members' numbers, as [[0],[1,2]]").map(Self::Partition),
-            "/cut" => parse_body(body, "the numbers of two members, as [0,1]").map(|(from, to)| Self::Cut(from, to)),
+            "/partition" => parse_body(body, "groups of member numbers, such as [[0],[1,2]]").map(Self::Partition),
+            "/cut" => parse_body(body, "two member numbers, such as [0,1]").map(|(from, to)| Self::Cut(from, to)),
             "/heal" => Ok(Self::Heal),
             _ => Err(unknown()),
         }
@@ -284,7 +285,8 @@ fn invalid_body_message(shape: &str) -> String {
 
 /// The leader's number, once there is one.
 async fn wait_for_leader(cluster: &Cluster) -> Result<Value, HttpError> {
-    let message = format!("nobody leads after {QUORUM_TIMEOUT:?}: more than half of the members must reach each other");
+    let message =
+        format!("no leader after {QUORUM_TIMEOUT:?}: a majority of the members must be able to reach each other");
     let leader = tokio::time::timeout(QUORUM_TIMEOUT, cluster.leader()).await;
     leader.map(Value::from).map_err(|_| HttpError(StatusCode::SERVICE_UNAVAILABLE, message))
 }
@@ -302,8 +304,8 @@ async fn restart(cluster: &mut Cluster, numbers: &[usize], restarts: &[Restart])
     let running = (0..cluster.size()).filter(will_serve).count();
     if running <= size / 2 {
         return Err(conflict(format!(
-            "only {running} of {size} members would run, and a member answers when more than half do: restart several at \
-             once, as in [0,1,2]"
+            "only {running} of {size} members would run, but a member needs a quorum to become ready: restart \
+             several at once, as in [0,1,2]"
         )));
     }
     let starting = tokio::time::timeout(QUORUM_TIMEOUT, cluster.begin_restart(numbers).await);
@@ -311,7 +313,7 @@ async fn restart(cluster: &mut Cluster, numbers: &[usize], restarts: &[Restart])
         match starting.await {
             Ok(started) => started.map_err(|error| HttpError(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())),
             Err(_) => Err(conflict(format!(
-                "no answer after {QUORUM_TIMEOUT:?}: do more than half of the members reach each other?"
+                "not ready after {QUORUM_TIMEOUT:?}: a majority of the members must be able to reach each other"
             ))),
         }
     }))
@@ -374,7 +376,7 @@ async fn accept(listener: TcpListener, site: Arc<Site>, actions: mpsc::Sender<Pe
         match listener.accept().await {
             Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, site.clone(), actions.clone()))),
             Err(error) => {
-                tracing::warn!(%error, "a connection for faults was not accepted");
+                tracing::warn!(%error, "cannot accept a control connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -407,7 +409,7 @@ async fn serve_connection(stream: TcpStream, site: Arc<Site>, actions: mpsc::Sen
         .timer(TokioTimer::new())
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = http.await {
-        tracing::debug!(%error, "a connection for faults has ended");
+        tracing::debug!(%error, "control connection failed");
     }
 }
 
@@ -427,14 +429,15 @@ async fn handle_request(
     actions: &mpsc::Sender<PendingAction>,
 ) -> Result<Value, HttpError> {
     if request.headers().get(ORIGIN).is_some_and(|origin| !site.is_trusted_origin(origin)) {
-        return Err(HttpError(StatusCode::FORBIDDEN, "not for pages of others".to_owned()));
+        return Err(HttpError(StatusCode::FORBIDDEN, "requests from this origin are not allowed".to_owned()));
     }
     let (parts, body) = request.into_parts();
     let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| HttpError::bad_request(format!("the request cannot be read: {error}")))?.to_bytes();
+    let body =
+        body.map_err(|error| HttpError::bad_request(format!("cannot read the request body: {error}")))?.to_bytes();
     let action = Action::parse(&parts.method, parts.uri.path(), &body)?;
     let (responder, receiver) = oneshot::channel();
-    let shutting_down = || HttpError(StatusCode::SERVICE_UNAVAILABLE, "the members end".to_owned());
+    let shutting_down = || HttpError(StatusCode::SERVICE_UNAVAILABLE, "the cluster is shutting down".to_owned());
     actions.send((action, responder)).await.map_err(|_| shutting_down())?;
     receiver.await.map_err(|_| shutting_down())?
 }
@@ -474,7 +477,7 @@ mod tests {
             ("/partition", "[0]", "[[0],[1,2]]"),
             ("/nothing", "", "POST /kill"),
         ] {
-            let Err(HttpError(_, text)) = post(path, body) else { panic!("{path} takes {body}") };
+            let Err(HttpError(_, text)) = post(path, body) else { panic!("{path} accepted {body}") };
             assert!(text.contains(expected_hint), "{text}");
         }
     }

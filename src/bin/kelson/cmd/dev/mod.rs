@@ -30,19 +30,19 @@ const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
 
 /// What `--help` says.
 pub const HELP: &str =
-    "Runs members for tests and trials: in memory, on free ports, for as long as the parent lives. Where clients
-connect, and where faults are asked for, is printed as one line of JSON.
+    "Runs a local cluster for development and tests: in memory, on free ports, until the parent process
+exits. Prints one line of JSON with the client endpoints and the URL of the fault injection API.
 
 Usage:
   kelson dev [--members N] [--ui] [flags]
 
-  --members N     As many of one cluster, 7 at most.
-  --ui            Three of them unless told otherwise, and writes without a pause. The page whose address is printed shows
-                  what becomes of these while members are killed, paused or cut off.
-  --data-dir DIR  Members keep their data there.
+  --members N     Number of members, at most 7. Default: 1, or 3 with --ui.
+  --ui            Write continuously, and print the URL of a page that tracks the writes while you
+                  kill, pause or partition members.
+  --data-dir DIR  Store the members' data in this directory instead of in memory.
   --cors LIST     Web origins that may send requests, or * for all. Default: only the status page.
 
-The other flags are those of a member, as kelson server --help has them.
+Server flags are also accepted; see kelson server --help.
 ";
 
 /// Flags that a cluster decides for its members.
@@ -87,7 +87,7 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
         let shutdown_signal = async {
             tokio::select! {
                 reason = signal => reason,
-                () = parent_exit => "the parent ended",
+                () = parent_exit => "the parent process exited",
             }
         };
         serve(config, size, is_demo, given.contains("cors"), shutdown_signal).await
@@ -117,7 +117,7 @@ async fn serve(
 ) -> Result<(), String> {
     tokio::pin!(shutdown_signal);
     let listening = ControlServer::listen().await.and_then(|control| Ok((control.url()?, control)));
-    let (url, control) = listening.map_err(|error| format!("no port for faults: {error}"))?;
+    let (url, control) = listening.map_err(|error| format!("cannot bind the control port: {error}"))?;
     config.control_url = Some(url.clone());
     if !has_cors_flag {
         // With the server's default, any site open in the developer's browser could read and write keys.
@@ -139,14 +139,14 @@ async fn serve(
     };
     if !print_endpoints(&cluster.endpoints(), &url) {
         // Its parent may have ended before this process could know which that was.
-        tracing::warn!("nobody is left to hear where the members listen");
+        tracing::warn!("stdout was closed before the endpoints were printed; exiting");
         return Ok(());
     }
     let stats = is_demo.then(Arc::<WriteStats>::default);
     let mut writer_task = JoinSet::new();
     if let Some(stats) = &stats {
         writer_task.spawn(writer::run(cluster.client(), stats.clone()));
-        print_error(&format!("Open {url} in a browser, and break the cluster. Control-C ends it."));
+        print_error(&format!("Open {url} in a browser to inject faults. Press Ctrl-C to stop."));
     }
     tokio::select! {
         reason = &mut shutdown_signal => {
@@ -175,7 +175,7 @@ fn print_endpoints(endpoints: &[String], control: &str) -> bool {
     match write_stdout(&format!("{line}\n")) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => false,
         Err(error) => {
-            tracing::warn!(%error, "where the members listen cannot be told");
+            tracing::warn!(%error, "cannot print the endpoints");
             true
         }
         Ok(()) => true,
@@ -235,13 +235,14 @@ fn insert_advertise_flag(args: &mut Vec<OsString>) -> bool {
 /// Turns a configuration into one for `kelson dev`.
 fn apply_dev_defaults(mut config: Config, given: &BTreeSet<&str>, size: usize) -> Result<Config, config::Error> {
     if let Some(flag) = PER_MEMBER_FLAGS.iter().find(|flag| size > 1 && given.contains(*flag)) {
-        let text =
-            format!("kelson dev --members decides --{flag} itself: leave it out, or run kelson dev for each member");
+        let text = format!(
+            "--{flag} cannot be used with multiple --members: remove it, or run kelson dev once for each member"
+        );
         return Err(config::Error::Usage(text));
     }
     let is_persistent = given.contains("data-dir");
     if given.contains("wal-dir") && !is_persistent {
-        let text = "kelson dev keeps nothing without --data-dir, so --wal-dir has no meaning: give both or none";
+        let text = "--wal-dir requires --data-dir, because kelson dev otherwise keeps all data in memory";
         return Err(config::Error::Usage(text.into()));
     }
     let test_defaults = Config::for_test();
@@ -294,7 +295,7 @@ mod tests {
             let is_inserted = insert_advertise_flag(&mut args);
             match Config::from_args(args, []).unwrap() {
                 Parsed::Run { config, .. } => (is_inserted, config.advertise_client_urls[0].to_string()),
-                Parsed::Help | Parsed::Print(_) => panic!("no configuration"),
+                Parsed::Help | Parsed::Print(_) => panic!("expected Parsed::Run"),
             }
         };
         let default = Config::default().advertise_client_urls[0].to_string();

@@ -121,61 +121,69 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) {
         match member {
             _ if id == 0 && reason.contains("Connection refused") => findings.problem(
                 reason,
-                "Nothing listens there: start a member, or give the address at which one has its clients: kelson explain HOST:PORT",
+                "Nothing is listening at this address. Start a member, or pass its client address: kelson explain \
+                 HOST:PORT",
             ),
             _ if id == 0 => findings.problem(
                 format!("{endpoint}: {reason}"),
-                "Is a member running there? Over TLS write https:// before the address, and give --cacert, --cert and --key",
+                "Check that a member is running at this address. For TLS, prefix the address with https:// and \
+                 pass --cacert, --cert and --key",
             ),
             _ if reason.starts_with(WRONG_MEMBER) => findings.problem(
-                format!("{} is not seen, nor by clients: {reason}", entry.name()),
-                "Give it --advertise-client-urls that lead to it alone, from wherever clients are",
+                format!("clients cannot reach {} at its advertised URL: {reason}", entry.name()),
+                "Set its --advertise-client-urls to an address that is unique to it and reachable by clients",
             ),
             _ if member.name.is_empty() => {
                 let mut advice = "Start it with --initial-cluster-state=existing".to_owned();
                 if can_reconfigure {
-                    advice += &format!(", or take it back: kelson ctl member remove {id:x}");
+                    advice += &format!(", or remove it: kelson ctl member remove {id:x}");
                 }
                 findings.problem(format!("member {id:x} was added and has never started"), advice);
             }
             _ => {
-                let mut advice = "Start it again and look at its log".to_owned();
+                let mut advice = "Restart it and check its log".to_owned();
                 if can_reconfigure {
                     // One more vote would raise the quorum.
                     let learner = if member.is_learner { "--learner " } else { "" };
                     advice += &format!(
-                        ". If its machine is gone for good: kelson ctl member remove {id:x}, then kelson ctl member add {} \
-                         {learner}--peer-urls {}",
+                        ". If its machine is permanently lost: kelson ctl member remove {id:x}, then kelson ctl \
+                         member add {} {learner}--peer-urls {}",
                         shell_quote(&member.name),
                         shell_quote(&member.peer_ur_ls.join(","))
                     );
                 }
-                findings.problem(format!("{} does not answer: {reason}", entry.name()), advice);
+                findings.problem(format!("{} is not responding: {reason}", entry.name()), advice);
             }
         }
     }
     for entry in cluster.members.iter().filter(|entry| entry.member.id == 0 && entry.sample.is_ok()) {
         findings.hint(
-            format!("{} does not say who else is in its cluster, and so nobody else was asked", entry.name()),
-            "Ask a member that has a vote",
+            format!("{} did not return a member list, so no other members were checked", entry.name()),
+            "Pass the endpoint of a voting member",
         );
     }
     if !voters.is_empty() && reachable < quorum && has_leader {
         findings.hint(
-            format!("{reachable} of {} voters are reached from here, but there is a leader: more are up", voters.len()),
-            "Ask where all members can be reached at the addresses that they give their clients",
+            format!(
+                "only {reachable} of {} voters responded, but there is a leader, so more are running",
+                voters.len()
+            ),
+            "Run this command from a host that can reach the advertised client URLs of all members",
         );
     } else if !voters.is_empty() && reachable < quorum {
         findings.problem(
-            format!("{reachable} of {} voters answer, and {quorum} are needed: nothing can be written", voters.len()),
-            "Start the others; if they are lost, a snapshot or --force-new-cluster makes a new cluster of this one",
+            format!(
+                "only {reachable} of {} voters responded, and the quorum is {quorum}: writes are unavailable",
+                voters.len()
+            ),
+            "Start the other members. If they are lost, restore a snapshot or use --force-new-cluster",
         );
     } else if reachable < voters.len() && reachable == quorum {
-        findings.problem("one more member that fails stops all writes", "Bring back those that are absent first");
+        findings.problem("one more member failure will stop all writes", "Bring the unreachable members back first");
     } else if voters.len() > 1 && voters.len() % 2 == 0 {
         findings.hint(
-            format!("{} voters bear no more failures than {}", voters.len(), voters.len() - 1),
-            "Add one or remove one: kelson ctl member add, kelson ctl member remove",
+            format!("{} voters tolerate no more failures than {}", voters.len(), voters.len() - 1),
+            "Use an odd number of voters: kelson ctl member add, or kelson ctl member remove",
         );
     }
 }
@@ -184,11 +192,11 @@ fn check_alarms(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, fin
     for alarm in cluster.alarms() {
         let advice = match alarm.starts_with("CORRUPT") {
             true => {
-                "Its data is not that of the others: stop it, remove it from the cluster, and add it anew with an empty \
-                 directory. Then: kelson ctl alarm disarm"
+                "The member's data differs from its peers'. Stop it, remove it from the cluster, and add it again \
+                 with an empty data directory. Then: kelson ctl alarm disarm"
             }
             false => {
-                let name = alarm.split_once(" of ").map_or("", |(_, name)| name);
+                let name = alarm.split_once(" on ").map_or("", |(_, name)| name);
                 let alarmed = cluster.members.iter().find(|entry| entry.name() == name);
                 alarmed.map_or(NOSPACE_ADVICE, |alarmed| nospace_advice(alarmed, reports))
             }
@@ -197,8 +205,8 @@ fn check_alarms(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, fin
     }
 }
 
-const NOSPACE_ADVICE: &str = "Writes are refused. Delete keys and compact. If its disk or memory is short, which its log \
-                                  says, the alarm then goes by itself; if the quota is used up: kelson ctl alarm disarm";
+const NOSPACE_ADVICE: &str = "Writes are rejected. Delete keys and compact. If the member's log reports low disk space or memory, the \
+     alarm then clears automatically. If the quota is exhausted, also run: kelson ctl alarm disarm";
 
 /// The way out of NOSPACE, which etcd raises for the quota, and kelson also for its disk and memory.
 fn nospace_advice(alarmed: &MemberStatus, reports: &BTreeMap<String, MemberReport>) -> &'static str {
@@ -210,12 +218,12 @@ fn nospace_advice(alarmed: &MemberStatus, reports: &BTreeMap<String, MemberRepor
         disks.into_iter().flatten().any(|disk| disk["free_bytes"].as_u64().is_some_and(|free| free < LOW_DISK_BYTES));
     match (is_quota_used, is_disk_full) {
         (true, false) => {
-            "Writes are refused: the quota is used up. Delete keys and compact (kelson ctl compaction REVISION, then defrag \
-             for etcd), or raise --quota-backend-bytes. Then: kelson ctl alarm disarm"
+            "Writes are rejected because the quota is exhausted. Delete keys and compact (kelson ctl compaction \
+             REVISION, then defrag for etcd), or raise --quota-backend-bytes. Then: kelson ctl alarm disarm"
         }
         (false, true) => {
-            "Writes are refused: its disk is nearly full. Delete keys and compact, or give the disk more room; the alarm \
-             then goes by itself"
+            "Writes are rejected because the member's disk is nearly full. Delete keys and compact, or add disk \
+             space; the alarm then clears automatically"
         }
         (true, true) | (false, false) => NOSPACE_ADVICE,
     }
@@ -249,8 +257,8 @@ fn check_versions(cluster: &Cluster, findings: &mut Findings) {
     if members.iter().map(|(_, version)| version).collect::<BTreeSet<_>>().len() > 1 {
         let members: Vec<_> = members.iter().map(|(name, version)| format!("{name} runs {version}")).collect();
         findings.problem(
-            format!("members are of different versions: {}", members.join(", ")),
-            "That is for the time of an upgrade only: finish it, one member after the other",
+            format!("members run different versions: {}", members.join(", ")),
+            "Mix versions only during an upgrade. Finish it, one member at a time",
         );
     }
 }
@@ -269,7 +277,8 @@ fn check_clock_skew(cluster: &Cluster, findings: &mut Findings) {
             let direction = if skew > 0 { "ahead of" } else { "behind" };
             findings.problem(
                 format!("{}: its clock is {} s {direction} the leader's", entry.name(), skew.abs()),
-                "Certificates, tokens and times in the logs go by it: let chrony or systemd-timesyncd set it",
+                "Certificates, tokens and log timestamps depend on the clock. Synchronize it with chrony or \
+                 systemd-timesyncd",
             );
         }
     }
@@ -286,8 +295,8 @@ fn check_leader_changes(cluster: &Cluster, findings: &mut Findings) {
     if let Some((changes, seconds)) = frequent.max_by(|one, other| one.0.total_cmp(&other.0)) {
         findings.problem(
             format!("the leader changed {changes} times in {}", go_duration(Duration::from_secs(seconds as u64))),
-            "Slow disks, busy CPUs or a bad network between members do that: see the other lines. On a network that is slow \
-             by nature raise --heartbeat-interval and --election-timeout on all members",
+            "Unless the changes were planned, check the other findings for slow disks, busy CPUs or network \
+             problems. On a high-latency network, raise --heartbeat-interval and --election-timeout on all members",
         );
     }
 }
@@ -311,14 +320,14 @@ fn check_backups(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, fi
     let is_disabled = reason.is_some_and(|reason| reason.starts_with("there are none"));
     if is_disabled || (!may_have_backups(&leader_report.report) && has_disks()) {
         findings.hint(
-            "no backups are kept",
-            "Give all members the same --backup-dir or --backup-url, or save a snapshot now and then: kelson ctl snapshot \
-             save",
+            "backups are not configured",
+            "Set the same --backup-dir or --backup-url on all members, or save snapshots regularly: kelson ctl \
+             snapshot save",
         );
     } else if let Some(reason) = reason {
         findings.problem(
             format!("backups: {}", reason.trim()),
-            "See the leader's log, and whether it may write to the place of --backup-dir or --backup-url",
+            "Check the leader's log, and that it can write to --backup-dir or --backup-url",
         );
     }
 }
@@ -333,18 +342,19 @@ pub fn may_have_backups(report: &Value) -> bool {
 fn check_status(name: &str, sample: &Sample, findings: &mut Findings) {
     if sample.status.leader == 0 {
         findings.problem(
-            format!("{name} knows no leader"),
-            "Can the members reach each other's --initial-advertise-peer-urls? More than half must be up",
+            format!("{name} has no leader"),
+            "Check that a majority of the members are running and can reach each other's \
+             --initial-advertise-peer-urls",
         );
     }
     let is_other = |error: &&String| !error.contains(" alarm:") && !error.contains("no leader");
     for error in sample.status.errors.iter().filter(is_other) {
-        findings.problem(format!("{name}: {error}"), "Its log says more; look at its disk first");
+        findings.problem(format!("{name}: {error}"), "Check the member's disk, and see its log for details");
     }
     if let Err(reason) = &sample.metrics {
         findings.hint(
             format!("{name}: no metrics: {reason}"),
-            "Without them nothing is known of its disk and load; is there an endpoint that has HTTP?",
+            "Disk and load checks were skipped. Use an endpoint that serves HTTP",
         );
     }
 }
@@ -357,24 +367,26 @@ fn check_db_size(name: &str, sample: &Sample, findings: &mut Findings) {
     let size = |bytes: f64| byte_size(bytes as u64);
     if quota > 0.0 && used >= quota * USAGE_RATIO_MAX {
         let advice = match is_fragmented {
-            true => "Most of the file is free: kelson ctl defrag, one member after the other",
+            true => "Most of the database file is unused. Run kelson ctl defrag, one member at a time",
             false => {
-                "When it is full, writes are refused. Compact the history (--auto-compaction-retention), delete what nobody \
-                 needs, or raise --quota-backend-bytes"
+                "Writes are rejected once the quota is reached. Compact the history \
+                 (--auto-compaction-retention), delete unused keys, or raise --quota-backend-bytes"
             }
         };
-        findings.problem(format!("{name}: {} of the quota of {} are used", size(used), size(quota)), advice);
+        findings.problem(format!("{name}: {} of the {} quota is used", size(used), size(quota)), advice);
     } else if is_fragmented {
         let (free, total) = (size((status.db_size - status.db_size_in_use) as f64), size(status.db_size as f64));
-        findings
-            .hint(format!("{name}: {free} of the {total} of its file are free"), "kelson ctl defrag gives them back");
+        findings.hint(
+            format!("{name}: {free} of the {total} database file is unused"),
+            "Reclaim the space: kelson ctl defrag",
+        );
     }
     let revisions = sample.metric("etcd_debugging_mvcc_current_revision")
         - sample.metric("etcd_debugging_mvcc_compact_revision").max(0.0);
     if revisions > HISTORY_REVISIONS_MAX {
         findings.hint(
             format!("{name} keeps {revisions} revisions of history"),
-            "Let it be compacted: --auto-compaction-retention=1h, or kelson ctl compaction REVISION",
+            "Compact the history: set --auto-compaction-retention=1h, or run kelson ctl compaction REVISION",
         );
     }
 }
@@ -386,12 +398,12 @@ fn check_lag(name: &str, cluster: &Cluster, sample: &Sample, previous: Option<&S
         .map_or(0, |previous| sample.status.raft_applied_index.saturating_sub(previous.status.raft_applied_index));
     match sample.status.is_learner {
         _ if lag > LAG_ENTRIES_MAX => findings.problem(
-            format!("{name} is {lag} entries behind, and applied {applied} while we looked"),
-            "A slow disk or network, or a CPU that is busy otherwise: see its other lines",
+            format!("{name} is {lag} entries behind, and applied {applied} during this check"),
+            "Check the member's other findings for a slow disk, a slow network or a busy CPU",
         ),
         true => findings.hint(
-            format!("{name} is a learner that has caught up, and has no vote"),
-            format!("Give it one: kelson ctl member promote {:x}", sample.member_id()),
+            format!("{name} has caught up but is still a learner"),
+            format!("Promote it: kelson ctl member promote {:x}", sample.member_id()),
         ),
         false => {}
     }
@@ -403,25 +415,25 @@ fn check_latency(name: &str, sample: &Sample, previous: Option<&Sample>, finding
             "etcd_disk_wal_fsync_duration_seconds",
             FSYNC_SECONDS_MAX,
             "the disk is slow: fsync p99",
-            "Every write waits for it. Give the member an SSD that nobody else writes to, or --wal-dir on one",
+            "Every write waits for fsync. Put the data directory or --wal-dir on a dedicated SSD",
         ),
         (
             "etcd_disk_backend_commit_duration_seconds",
             COMMIT_SECONDS_MAX,
             "the disk is slow: commit p99",
-            "Look at who else writes there (iostat -x 1), and move the data directory to a faster disk",
+            "Check for competing disk I/O (iostat -x 1), and move the data directory to a faster disk",
         ),
         (
             "etcd_server_apply_duration_seconds",
             APPLY_SECONDS_MAX,
-            "requests take long to apply: p99",
-            "Large transactions and ranges do that, and a CPU that is busy otherwise; its log names slow requests",
+            "requests are slow to apply: p99",
+            "Likely causes are large transactions, large ranges or a busy CPU. The member's log lists slow requests",
         ),
         (
             "etcd_network_peer_round_trip_time_seconds",
             ROUND_TRIP_SECONDS_MAX,
-            "the way to other members is slow: p99",
-            "Members belong close together; else raise --heartbeat-interval and --election-timeout on all of them",
+            "the peer network is slow: round-trip p99",
+            "Move the members closer together, or raise --heartbeat-interval and --election-timeout on all of them",
         ),
     ] {
         if let Some(seconds) = sample.p99_since(previous, metric).filter(|seconds| *seconds > limit) {
@@ -434,16 +446,17 @@ fn check_resources(name: &str, sample: &Sample, previous: Option<&Sample>, findi
     let (open, limit) = (sample.metric("process_open_fds"), sample.metric("process_max_fds"));
     if limit > 0.0 && open >= limit * USAGE_RATIO_MAX {
         findings.problem(
-            format!("{name}: {open} of {limit} files and connections are open"),
-            "Raise its limit (LimitNOFILE= in the systemd unit, ulimit -n), or find the client that opens so many",
+            format!("{name}: {open} of {limit} file descriptors are in use"),
+            "Raise the limit (LimitNOFILE= in the systemd unit, or ulimit -n), or find the client that opens too \
+             many connections",
         );
     }
     let slow = |sample: &Sample| sample.metric("etcd_debugging_mvcc_slow_watcher_total");
     let slow = previous.map_or(0.0, slow).min(slow(sample));
     if slow > 0.0 {
         findings.hint(
-            format!("{name}: {slow} watchers do not keep up"),
-            "Their clients read too slowly, or began far in the past",
+            format!("{name}: slow watchers: {slow}"),
+            "Their clients read too slowly, or started watching from an old revision",
         );
     }
 }
@@ -456,14 +469,14 @@ fn check_debug_report(name: &str, report: &Value, findings: &mut Findings) {
             let directory = disk["directory"].as_str().unwrap_or_default();
             findings.problem(
                 format!("{name}: the disk of {directory} has {} of {} left", byte_size(free), byte_size(total)),
-                "Writes are refused before it is full: make room there, or give it a larger one",
+                "Writes are rejected before the disk is full. Free up space or use a larger disk",
             );
         }
     }
     if report["settings"]["unsafe-no-fsync"] == "true" {
         findings.problem(
             format!("{name} runs with --unsafe-no-fsync"),
-            "Acknowledged writes are lost when its machine stops: start it without",
+            "Acknowledged writes can be lost if the machine crashes. Restart the member without this flag",
         );
     }
 }
@@ -518,7 +531,7 @@ mod tests {
             members[2].sample = Err("\n\u{202e}".repeat(5000));
         };
         let text = findings(change, &BTreeMap::new())[0].to_string();
-        assert!(text.starts_with(r"a;b\x1b does not answer: \n\u{202e}") && text.len() < 1000, "{text}");
+        assert!(text.starts_with(r"a;b\x1b is not responding: \n\u{202e}") && text.len() < 1000, "{text}");
         assert!(text.contains(r"member add 'a;b\x1b' "), "{text}");
     }
 
@@ -544,7 +557,7 @@ mod tests {
         let expected = "kelson ctl member remove 3, then kelson ctl member add m3 --peer-urls http://c:2380";
         assert!(lose(1, 1, false).ends_with(expected), "{}", lose(1, 1, false));
         assert!(lose(1, 1, true).ends_with("kelson ctl member add m3 --learner --peer-urls http://c:2380"));
-        assert_eq!(lose(2, 0, false), "Start it again and look at its log");
+        assert_eq!(lose(2, 0, false), "Restart it and check its log");
     }
 
     #[test]
@@ -561,7 +574,7 @@ mod tests {
             let alarm = findings(full, &reports).into_iter().find(|finding| finding.summary.starts_with("alarm"));
             alarm.unwrap().advice
         };
-        assert!(advice(10, 1 << 20).ends_with("the alarm then goes by itself"));
+        assert!(advice(10, 1 << 20).ends_with("the alarm then clears automatically"));
         assert!(advice(990, 1 << 39).ends_with("Then: kelson ctl alarm disarm"));
     }
 
@@ -570,7 +583,7 @@ mod tests {
         for error in ["memberID:2 alarm:NOSPACE ", "memberID:2  alarm:NOSPACE"] {
             assert_eq!(
                 summaries(|members| status(&mut members[0]).errors = vec![error.into()]),
-                ["! alarm NOSPACE of m2"]
+                ["! alarm NOSPACE on m2"]
             );
         }
     }
@@ -579,7 +592,7 @@ mod tests {
     fn disabled_backups_are_detected_without_settings() {
         let backup = Some("[-]backup failed: there are none: give --backup-dir or --backup-url\n".to_owned());
         let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report: Value::Null, backup })]);
-        assert_eq!(summaries_with(|_| (), reports), ["no backups are kept"]);
+        assert_eq!(summaries_with(|_| (), reports), ["backups are not configured"]);
     }
 
     #[test]
@@ -606,8 +619,8 @@ mod tests {
         let lose = |count: usize| {
             summaries(|members| members.iter_mut().rev().take(count).for_each(|entry| entry.sample = Err("no".into())))
         };
-        assert_eq!(lose(1), ["! m3 does not answer: no", "! one more member that fails stops all writes"]);
-        assert_eq!(lose(2)[2], "1 of 3 voters are reached from here, but there is a leader: more are up");
+        assert_eq!(lose(1), ["! m3 is not responding: no", "! one more member failure will stop all writes"]);
+        assert_eq!(lose(2)[2], "only 1 of 3 voters responded, but there is a leader, so more are running");
         let lost = summaries(|members| {
             status(&mut members[0]).leader = 0;
             members[1..].iter_mut().for_each(|entry| entry.sample = Err("no".into()));
@@ -615,14 +628,14 @@ mod tests {
             (learner.member.is_learner, status(&mut learner).is_learner) = (true, true);
             members.push(learner);
         });
-        assert_eq!(lost[2], "! 1 of 3 voters answer, and 2 are needed: nothing can be written");
+        assert_eq!(lost[2], "! only 1 of 3 voters responded, and the quorum is 2: writes are unavailable");
         let learner_only = summaries(|members| {
             members.truncate(1);
             (members[0].member, status(&mut members[0]).is_learner) = (Member::default(), true);
         });
-        assert_eq!(learner_only[0], "e1 does not say who else is in its cluster, and so nobody else was asked");
+        assert_eq!(learner_only[0], "e1 did not return a member list, so no other members were checked");
         let two = summaries(|members| drop(members.pop()));
-        assert_eq!(two, ["2 voters bear no more failures than 1"]);
+        assert_eq!(two, ["2 voters tolerate no more failures than 1"]);
         let new = summaries(|members| {
             (members[2].member.name, members[2].sample) = (String::new(), Err("no URL".into()));
         });
@@ -634,13 +647,13 @@ mod tests {
         let skewed = summaries(|members| members[2].sample.as_mut().unwrap().clock_offset_seconds = Some(-7));
         assert_eq!(skewed, ["! m3: its clock is 7 s behind the leader's"]);
         let mixed = summaries(|members| status(&mut members[0]).version = "3.6.1".into());
-        assert_eq!(mixed, ["! members are of different versions: m1 runs 3.6.1, m2 runs 3.7.3, m3 runs 3.7.3"]);
+        assert_eq!(mixed, ["! members run different versions: m1 runs 3.6.1, m2 runs 3.7.3, m3 runs 3.7.3"]);
         let without_metrics = summaries(|members| {
             let build_info = "kelson_build_info{version=\"1\"} 1\n";
             *members = vec![member(1, build_info), member(2, build_info), member(3, build_info)];
             members[1].sample.as_mut().unwrap().metrics = Err("it took too long".into());
         });
-        assert_eq!(without_metrics.len(), 1, "its version is not known: {without_metrics:?}");
+        assert_eq!(without_metrics.len(), 1, "an unknown version is not a mismatch: {without_metrics:?}");
         assert!(without_metrics[0].starts_with("m2: no metrics"), "{without_metrics:?}");
         let lag = summaries(|members| {
             status(&mut members[0]).raft_index = 9000;
@@ -648,8 +661,8 @@ mod tests {
             status(&mut members[1]).raft_applied_index = 8990;
             status(&mut members[1]).is_learner = true;
         });
-        assert_eq!(lag[0], "m2 is a learner that has caught up, and has no vote");
-        assert_eq!(lag[1], "! m3 is 9000 entries behind, and applied 0 while we looked");
+        assert_eq!(lag[0], "m2 has caught up but is still a learner");
+        assert_eq!(lag[1], "! m3 is 9000 entries behind, and applied 0 during this check");
         let metrics_text = |changes: u64, hours: u64| {
             let started = Clock::system().unix_millis() / 1000 - hours * 3600;
             format!("etcd_server_leader_changes_seen_total {changes}\nprocess_start_time_seconds {started}\n")
@@ -673,7 +686,7 @@ mod tests {
                     members[0].sample.as_mut().unwrap().metrics = Err("refused".into());
                 }
             });
-            assert!(!findings.iter().any(|line| line.contains("quota") || line.contains("are free")), "{findings:?}");
+            assert!(!findings.iter().any(|line| line.contains("quota") || line.contains("is unused")), "{findings:?}");
         }
     }
 
@@ -686,20 +699,20 @@ mod tests {
             status.errors = vec!["memberID:2 alarm:NOSPACE ".into(), "checkpoint: broken".into()];
         });
         let expected =
-            ["! alarm NOSPACE of m2", "! m1: checkpoint: broken", "! m1: 1.7 GB of the quota of 2.0 GB are used"];
+            ["! alarm NOSPACE on m2", "! m1: checkpoint: broken", "! m1: 1.7 GB of the 2.0 GB quota is used"];
         assert_eq!(full, expected);
         let disk = json!({ "directory": "/d", "free_bytes": 5_000_000, "total_bytes": 100_000_000 });
         let report = json!({ "disks": [disk], "settings": { "unsafe-no-fsync": "true" } });
         let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report, backup: None })]);
         let expected = [
-            "no backups are kept",
+            "backups are not configured",
             "! m1: the disk of /d has 5.0 MB of 100 MB left",
             "! m1 runs with --unsafe-no-fsync",
         ];
         assert_eq!(summaries_with(|_| (), reports), expected);
         let report = json!({ "settings": { "backup-dir": "/b" } });
-        let backup = Some("[-]backup failed: there is no good one yet\n".to_owned());
+        let backup = Some("[-]backup failed: no successful backup yet\n".to_owned());
         let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report, backup })]);
-        assert_eq!(summaries_with(|_| (), reports), ["! backups: there is no good one yet"]);
+        assert_eq!(summaries_with(|_| (), reports), ["! backups: no successful backup yet"]);
     }
 }

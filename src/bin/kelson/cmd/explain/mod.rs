@@ -26,12 +26,12 @@ use diagnosis::{Finding, MemberReport, diagnose, may_have_backups};
 pub const EXPLAIN: Command = Command {
     name: "explain",
     usage: "[address ...]",
-    short: "Says what is wrong with a cluster, and the way out",
-    long: "Asks all members of a cluster, kelson's or etcd's, for status, metrics, settings, disks and recent
-warnings, and says in words what is wrong, and the way out. One endpoint is enough to find the others.
+    short: "Diagnoses cluster problems and suggests fixes",
+    long: "Collects the status, metrics, settings, disk usage and recent warnings of every member of a kelson or
+etcd cluster, and reports problems with suggested fixes. One endpoint is enough to find all members.
 
-It ends with 0 when nothing is wrong, with 1 when something is, and with 2 when nobody answers. Where there
-are users, settings and warnings are for root only.",
+Exits with status 0 if there are no problems, 1 if there are, and 2 if no member responds. When
+authentication is enabled, only root can read settings and warnings.",
     example: "  kelson explain
   kelson explain 10.0.0.1:2379
   kelson explain --endpoints https://10.0.0.1:2379 --cacert ca.pem --cert me.pem --key me.key
@@ -40,9 +40,10 @@ are users, settings and warnings are for root only.",
         text(
             "bundle",
             "",
-            "file for all that was read, for a report: names of keys may be in it, but no values or passwords",
+            "write all collected data to this file for a bug report; may contain key names, but no values or \
+             passwords",
         ),
-        duration("time", "2s", "how long to look at the cluster"),
+        duration("time", "2s", "how long to observe the cluster"),
     ],
     run: Some(|matches| Box::pin(explain(matches))),
     ..Command::EMPTY
@@ -87,7 +88,7 @@ async fn explain(matches: Matches) -> Result<(), ExitError> {
         "" => {}
         path => {
             write_bundle(path, &current, &reports, &findings)?;
-            print(format!("All that was read is in {path}\n"))?;
+            print(format!("Diagnostic bundle written to {path}\n"))?;
         }
     }
     require_status(&current)?;
@@ -125,13 +126,13 @@ fn format_findings(findings: &[Finding]) -> String {
         lines.map(|finding| format!("  {finding}\n")).collect::<Vec<_>>()
     });
     let mut text = match problems.len() {
-        0 => "Nothing is wrong.\n".to_owned(),
+        0 => "No problems found.\n".to_owned(),
         1 => "1 problem:\n".to_owned(),
         count => format!("{count} problems:\n"),
     };
     text += &problems.concat();
     if !hints.is_empty() {
-        text += &format!("To consider:\n{}", hints.concat());
+        text += &format!("Suggestions:\n{}", hints.concat());
     }
     text
 }
@@ -152,7 +153,7 @@ fn format_warnings(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>) 
     let mut text = String::new();
     for (mut names, lines) in logs {
         names.sort();
-        text += &format!("Recent warnings of {}:\n", names.join(", "));
+        text += &format!("Recent warnings from {}:\n", names.join(", "));
         for line in lines[lines.len().saturating_sub(WARNINGS_SHOWN)..].iter().filter_map(Value::as_str) {
             text += &format!("  {}\n", printable(&format_log_line(line), WARNING_CHARS_MAX));
         }

@@ -42,47 +42,52 @@ use crate::client::session::root_cause;
 use crate::flags::{Flag, Given};
 
 /// Before the flags.
-pub const HELP: &str = "Passes gRPC calls on to the members of a cluster.
+pub const HELP: &str = "Forwards gRPC requests to the members of a cluster.
 
 Usage:
   kelson grpc-proxy start --endpoints=10.0.0.1:2379,10.0.0.2:2379 [--listen-addr 127.0.0.1:23790]
-  etcd grpc-proxy start …      The same under the name etcd.
+  etcd grpc-proxy start …      Equivalent, if the binary is invoked as etcd.
 
-By HTTP it answers /metrics and /health for the cluster, /proxy/metrics and /proxy/health for itself.
+Serves /metrics and /health for the cluster, and /proxy/metrics and /proxy/health for the proxy.
 ";
 
-const NO_EFFECT: &str = "Accepted without effect.";
-const UNSUPPORTED: &str = "Refused: this proxy only passes calls on.";
+const NO_EFFECT: &str = "Accepted for compatibility; has no effect.";
+const UNSUPPORTED: &str = "Not supported: this proxy only forwards requests.";
 
 /// Its flags, which are etcd's.
 pub const FLAGS: &[Flag] = &[
-    Flag::text("endpoints", "LIST", "The members' clients' addresses, comma-separated. Default: 127.0.0.1:2379"),
+    Flag::text("endpoints", "LIST", "Comma-separated client endpoints of the members. Default: 127.0.0.1:2379"),
     Flag::text(
         "endpoints-auto-sync-interval",
         "TIME",
-        "How often the cluster is asked for its members' addresses, which then take the place of --endpoints. 0, the default, is never.",
+        "Interval at which --endpoints is replaced with the cluster's current client URLs. Default: 0 (disabled)",
     ),
-    Flag::text("listen-addr", "ADDRESS", "Where to listen. Default: 127.0.0.1:23790"),
+    Flag::text("listen-addr", "ADDRESS", "Address to listen on. Default: 127.0.0.1:23790"),
     Flag::text("metrics-addr", "URL", "An additional listener for the metrics and health endpoints only."),
-    Flag::text("namespace", "PREFIX", "What the keys of all clients begin with in the cluster. They do not see it."),
-    Flag::text("cert", "FILE", "Certificate to show to the members, PEM. It must have no common name."),
-    Flag::text("key", "FILE", "Its key."),
+    Flag::text("namespace", "PREFIX", "Prefix to add to all keys. Clients do not see it."),
+    Flag::text("cert", "FILE", "Client certificate (PEM) to present to the members. Must have no common name."),
+    Flag::text("key", "FILE", "Private key for --cert."),
     Flag::text(
         "cacert",
         "FILE",
-        "CAs of the members' certificates, PEM. With one of the three, members named without http:// are met with TLS.",
+        "CA certificates (PEM) for verifying the members. --cacert, --cert or --key enables TLS for endpoints \
+         without http://.",
     ),
-    Flag::switch("insecure-skip-tls-verify", "Meet them with TLS, and believe whoever answers."),
-    Flag::text("cert-file", "FILE", "Certificate to show to clients, PEM."),
-    Flag::text("key-file", "FILE", "Its key."),
-    Flag::text("trusted-ca-file", "FILE", "CAs of the clients' certificates, PEM. Given, clients must show one."),
-    Flag::text("client-crl-file", "FILE", "Revoked certificates of clients."),
-    Flag::text("listen-cipher-suites", "LIST", "Cipher suites of TLS 1.2 that clients may use."),
-    Flag::text("tls-min-version", "VERSION", "Least version of TLS: TLS1.2 or TLS1.3."),
-    Flag::text("tls-max-version", "VERSION", "Greatest version of TLS."),
-    Flag::switch("auto-tls", "Make a certificate for clients if none is given."),
-    Flag::text("data-dir", "DIR", "Where such a certificate is kept. Default: default.proxy"),
-    Flag::switch("debug", "Log everything."),
+    Flag::switch("insecure-skip-tls-verify", "Connect to the members over TLS without verifying their certificates."),
+    Flag::text("cert-file", "FILE", "Server certificate (PEM) to present to clients."),
+    Flag::text("key-file", "FILE", "Private key for --cert-file."),
+    Flag::text(
+        "trusted-ca-file",
+        "FILE",
+        "CA certificates (PEM) for verifying clients. If set, clients must present a certificate.",
+    ),
+    Flag::text("client-crl-file", "FILE", "Certificate revocation list for clients."),
+    Flag::text("listen-cipher-suites", "LIST", "Comma-separated TLS 1.2 cipher suites that clients may use."),
+    Flag::text("tls-min-version", "VERSION", "Minimum TLS version: TLS1.2 or TLS1.3."),
+    Flag::text("tls-max-version", "VERSION", "Maximum TLS version: TLS1.2 or TLS1.3."),
+    Flag::switch("auto-tls", "Generate a self-signed certificate unless --cert-file is set."),
+    Flag::text("data-dir", "DIR", "Directory for the --auto-tls certificate. Default: default.proxy"),
+    Flag::switch("debug", "Enable debug logging."),
     Flag::text(
         "advertise-client-url",
         "URL",
@@ -92,7 +97,7 @@ pub const FLAGS: &[Flag] = &[
     Flag::text(
         "dial-keepalive-timeout",
         "TIME",
-        "Time for a member to answer a health probe (default: 3s) or a ping (default: 20s).",
+        "Timeout for a member's response to a health probe (default: 3s) or a ping (default: 20s).",
     ),
     Flag::text("grpc-keepalive-interval", "TIME", NO_EFFECT),
     Flag::text("grpc-keepalive-min-time", "TIME", NO_EFFECT),
@@ -143,7 +148,7 @@ struct Scope {
 /// Runs until it is stopped.
 pub fn run(given: &Given) -> Result<ExitCode, String> {
     if let Some(unsupported) = FLAGS.iter().find(|flag| flag.help == UNSUPPORTED && given.value(flag.name).is_some()) {
-        return Err(format!("--{} is refused: this proxy only passes calls on", unsupported.name));
+        return Err(format!("--{} is not supported: this proxy only forwards requests", unsupported.name));
     }
     let level = if given.is_on("debug")? { LogLevel::Debug } else { LogLevel::Info };
     crate::init_log(&Log { level, ..Config::default().log }).map_err(|error| error.to_string())?;
@@ -249,7 +254,7 @@ async fn serve(
         tracing::info!(address = %url, "gRPC proxy listening for metrics");
         let tls = transports.client.clone().filter(|_| url.is_tls());
         if url.is_tls() && tls.is_none() {
-            return Err(format!("--metrics-addr {url} needs --cert-file and --key-file"));
+            return Err(format!("--metrics-addr {url} requires --cert-file and --key-file"));
         }
         let has_key_names = scope.has_key_names && key_names::are_visible_at(&url, &config);
         tokio::spawn(proxy.accept(listener, tls, Scope { has_grpc: false, has_key_names }));
@@ -257,9 +262,9 @@ async fn serve(
     tracing::info!(address = %url, "started gRPC proxy");
     crate::notify_service_manager("READY=1");
     tokio::select! {
-        () = proxy.clone().accept(listener, transports.client, scope) => Err("the listener ended".into()),
+        () = proxy.clone().accept(listener, transports.client, scope) => Err("the listener stopped unexpectedly".into()),
         never = proxy.upstream.monitor() => match never {},
-        () = proxy.upstream.auto_sync(&config, sync_interval), if !sync_interval.is_zero() => Err("the members were lost".into()),
+        () = proxy.upstream.auto_sync(&config, sync_interval), if !sync_interval.is_zero() => Err("endpoint synchronization stopped unexpectedly".into()),
         signal = crate::process::signals::shutdown_requested() => {
             tracing::info!(signal, "received signal; shutting down");
             tracing::info!(address = %url, "stop listening gRPC proxy client requests");
@@ -307,7 +312,7 @@ impl Proxy {
             Err(error) => return tracing::debug!(%error, "connection ended"),
         };
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "no TCP_NODELAY");
+            tracing::debug!(%error, "cannot set TCP_NODELAY");
         }
         let stream: Box<dyn Io> = match tls {
             None => Box::new(stream),
@@ -353,9 +358,9 @@ impl Proxy {
                     Ok(Ok(body)) if scope.has_key_names => return text_response(StatusCode::OK, body),
                     Ok(Ok(body)) => return text_response(StatusCode::OK, without_key_names(&body)),
                     Ok(Err(error)) => root_cause(&*error),
-                    Err(_) => format!("no answer after {METRICS_TIMEOUT:?}"),
+                    Err(_) => format!("no response after {METRICS_TIMEOUT:?}"),
                 };
-                tracing::warn!(error = reason, "a member does not give its metrics");
+                tracing::warn!(error = reason, "cannot fetch metrics from a member");
                 text_response(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error\n")
             }
             "/proxy/metrics" => text_response(StatusCode::OK, self.metrics.render()),

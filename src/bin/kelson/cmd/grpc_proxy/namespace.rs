@@ -307,7 +307,7 @@ mod tests {
         assert_eq!(rewritten(&range("a", "")), range("ns/a", ""));
         assert_eq!(rewritten(&range("a", "b")), range("ns/a", "ns/b"));
         assert_eq!(rewritten(&range("\0", "\0")), range("ns/\0", "ns0"));
-        assert_eq!(rewritten(&range("", "\0")), range("", "\0"), "to be refused");
+        assert_eq!(rewritten(&range("", "\0")), range("", "\0"), "an empty key must stay invalid");
         let txn = |request: pb::RangeRequest| {
             let compare = pb::Compare { key: request.key.clone(), ..Default::default() };
             let read = pb::RequestOp { request: Some(Request::RequestRange(request)) };
@@ -347,7 +347,7 @@ mod tests {
             let parts: Vec<_> = sent.chunks(size).map(part).collect();
             let body = Body::new(StreamBody::new(futures_util::stream::iter(parts)));
             let output = namespace.rewrite_body(&mut HeaderMap::new(), body, rewrite, usize::MAX);
-            assert_eq!(output.collect().await.unwrap().to_bytes(), expected, "in pieces of {size}");
+            assert_eq!(output.collect().await.unwrap().to_bytes(), expected, "chunk size {size}");
         }
         assert!(Namespace::default().rewriters("/etcdserverpb.KV/Range").is_none());
     }

@@ -100,7 +100,7 @@ impl Upstream {
                     Err(error) => error,
                 },
                 Ok(Err(status)) => status.message().to_owned(),
-                Err(_) => format!("no answer after {SYNC_TIMEOUT:?}"),
+                Err(_) => format!("no response after {SYNC_TIMEOUT:?}"),
             };
             let moved = self.fail_over(current);
             tracing::info!(error, moved, "Auto sync endpoints failed.");

@@ -13,10 +13,11 @@ use kelson::internal::offline::inspect::{Inspection, inspect, usage_by_prefix};
 
 use crate::flags::{self, Flag, Given};
 
-const HELP: &str =
-    "Says what is in the data directory of a member, kelson's or etcd's, that does not run. Of members that run
-it says what their memory is used for; endpoints, TLS and users are then given as to kelson ctl.
-Nothing is written to the directory; the checkpoint is read from a temporary copy in $TMPDIR.
+const HELP: &str = "Summarizes the data directory of a stopped kelson or etcd member. Nothing is written to the
+directory; the checkpoint is read from a temporary copy in $TMPDIR.
+
+Given a URL, shows the memory usage of running members instead. This form takes the endpoint, TLS
+and authentication flags of kelson ctl.
 
 Usage:
   kelson inspect DIRECTORY [--prefix PREFIX] [--depth N]
@@ -29,9 +30,9 @@ Examples:
 ";
 
 const FLAGS: &[Flag] = &[
-    Flag::text("prefix", "TEXT", "Of the keys, only those that begin so."),
-    Flag::text("depth", "N", "Keys are put together up to so many slashes. Default: 2"),
-    Flag::text("wal-dir", "DIR", "Where the log is, if not below the data directory."),
+    Flag::text("prefix", "TEXT", "Limit the key breakdown to keys with this prefix."),
+    Flag::text("depth", "N", "Group keys by this many path segments. Default: 2"),
+    Flag::text("wal-dir", "DIR", "WAL directory, if it is outside the data directory."),
     flags::KEY_FILE,
     flags::KMS,
 ];
@@ -57,7 +58,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 fn inspect_dir(matches: &Given) -> Result<String, String> {
     let dir = matches.file()?;
     let depth = matches.value("depth").unwrap_or("2");
-    let depth = depth.parse().map_err(|_| format!("--depth is a number, not \"{depth}\""))?;
+    let depth = depth.parse().map_err(|_| format!("invalid value \"{depth}\" for --depth: expected a number"))?;
     let inspection = inspect(Path::new(dir), matches.value("wal-dir").map(Path::new), &matches.encryption())?;
     let prefix = matches.value("prefix").unwrap_or_default();
     let mut out = String::new();
@@ -74,7 +75,7 @@ fn write_report(out: &mut String, inspection: &Inspection, prefix: &[u8], depth:
         None => writeln!(out, "{product} member")?,
     }
     let indexes: Vec<_> = places.iter().map(|(label, index)| format!("{label} {index}")).collect();
-    writeln!(out, "entries    {}; term {term}; {} in the log", indexes.join(", "), byte_size(*log_bytes))?;
+    writeln!(out, "entries    {}; term {term}; {} in the WAL", indexes.join(", "), byte_size(*log_bytes))?;
     let (sizes, hash) = (store.sizes(), store.hash_kv(0));
     let hash = hash.map_or_else(|error| error.to_string(), |hash| hash.hash.to_string());
     writeln!(out, "revision   {}, compacted at {}, hash {hash}", store.revision(), store.compact_revision())?;
@@ -82,12 +83,12 @@ fn write_report(out: &mut String, inspection: &Inspection, prefix: &[u8], depth:
     writeln!(out, "keys       {}: {live}, and {history} of history", sizes.keys)?;
     let memory = store.memory_usage();
     let (index, leases) = (byte_size(memory.index_bytes), byte_size(memory.lease_bytes));
-    writeln!(out, "memory     a member needs {index} for the index of them, and {leases} for leases")?;
+    writeln!(out, "memory     a member needs {index} for the key index and {leases} for leases")?;
     let auth = store.auth().load();
     let (users, enabled) = (auth.users().count(), if auth.is_enabled() { "on" } else { "off" });
     writeln!(out, "users      {users}, roles {}, authentication {enabled}", auth.roles().count())?;
     let alarms = store.alarms();
-    let alarms: Vec<_> = alarms.iter().map(|alarm| format!("{:?} of {:x}", alarm.alarm(), alarm.member_id)).collect();
+    let alarms: Vec<_> = alarms.iter().map(|alarm| format!("{:?} on {:x}", alarm.alarm(), alarm.member_id)).collect();
     writeln!(out, "alarms     {}", if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") })?;
     writeln!(out, "members    {}", members.len())?;
     for member in members {
@@ -97,8 +98,11 @@ fn write_report(out: &mut String, inspection: &Inspection, prefix: &[u8], depth:
     }
     let leases = store.leases();
     writeln!(out, "leases     {}", leases.len())?;
-    write_list(out, leases.iter().map(|&(id, ttl)| format!("{id:016x}  {ttl} s, {} keys", store.lease_key_count(id))))?;
-    writeln!(out, "keys by what they begin with")?;
+    write_list(
+        out,
+        leases.iter().map(|&(id, ttl)| format!("{id:016x}  TTL {ttl} s, keys: {}", store.lease_key_count(id))),
+    )?;
+    writeln!(out, "keys by prefix")?;
     write_list(
         out,
         usage_by_prefix(&store.view(), prefix, depth).into_iter().map(|usage| {

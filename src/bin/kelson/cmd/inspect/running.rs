@@ -18,7 +18,7 @@ const ROOT: Command =
 const INSPECT: Command = Command {
     name: "inspect",
     usage: "[URL ...]",
-    short: "Says what the memory of running members is used for",
+    short: "Shows the memory usage of running members",
     run: Some(|matches| Box::pin(inspect(matches))),
     ..Command::EMPTY
 };
@@ -55,7 +55,7 @@ async fn inspect(matches: Matches) -> Result<(), ExitError> {
 
 /// What a member says of its memory, in lines, or why it does not.
 async fn fetch_memory_report(observer: &Poller, member: &MemberStatus) -> Result<String, String> {
-    let unsupported = || "it does not say what its memory is used for, as only kelson does".to_owned();
+    let unsupported = || "no memory report available (only kelson serves /debug/memory)".to_owned();
     member.sample.as_ref().map_err(String::clone)?;
     let response = observer.client(&member.endpoint).ok_or_else(unsupported)?.http_get("/debug/memory").await?;
     serde_json::from_slice(response.body()).ok().as_ref().and_then(format_report).ok_or_else(unsupported)

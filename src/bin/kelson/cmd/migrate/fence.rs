@@ -55,7 +55,7 @@ pub async fn enable(
 pub async fn require_sole_user(source: &Source, session: &Session, name: &str) -> Result<bool, AuthError> {
     if name != ROOT {
         return Err(AuthError::Fatal(
-            "--fence needs the user root: etcd turns authentication on for no other".to_owned(),
+            "--fence requires the user root: etcd cannot enable authentication without it".to_owned(),
         ));
     }
     let source_error = |status: Status| AuthError::Source(source.describe_error(&status));
@@ -64,8 +64,8 @@ pub async fn require_sole_user(source: &Source, session: &Session, name: &str) -
         auth.user_list(session.request(pb::AuthUserListRequest {})).await.map_err(source_error)?.into_inner().users;
     if let Some(other) = users.iter().find(|user| *user != name) {
         return Err(AuthError::Fatal(format!(
-            "--fence is for a cluster without users, and {} has the user {other}, who would be let in: stop the clients \
-             instead, and leave out --fence",
+            "--fence requires a cluster without users, but {} has the user {other}, who could still connect: stop \
+             the clients instead, and omit --fence",
             source.endpoint
         )));
     }
@@ -76,6 +76,7 @@ pub async fn require_sole_user(source: &Source, session: &Session, name: &str) -
 pub fn removal_hint(source: &Source, name: &str) -> String {
     let endpoint = &source.endpoint;
     format!(
-        "The old cluster lets in nobody but {name}. To take that back: etcdctl --endpoints {endpoint} --user {name} auth disable\n"
+        "The source cluster now accepts only user {name}. To undo this, run: etcdctl --endpoints {endpoint} \
+         --user {name} auth disable\n"
     )
 }

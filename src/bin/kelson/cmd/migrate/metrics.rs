@@ -20,7 +20,7 @@ pub async fn listen(url: &str) -> Result<TcpListener, String> {
     let flag_error = |reason: &dyn std::fmt::Display| format!("--listen-metrics-urls {url}: {reason}");
     let address = Url::parse(url).map_err(|error| flag_error(&error))?;
     if !url.starts_with("http://") {
-        return Err(flag_error(&"it is one address that begins with http://"));
+        return Err(flag_error(&"expected a single http:// URL"));
     }
     let bound = TcpListener::bind((address.host(), address.port().unwrap_or(0))).await;
     bound.map_err(|error| flag_error(&error))
@@ -48,7 +48,7 @@ async fn respond(mut client: TcpStream, file: &Path) -> io::Result<()> {
     }
     let (status, body) = match std::fs::read_to_string(file) {
         Ok(body) => ("200 OK", body),
-        Err(_) => ("503 Service Unavailable", "the cluster has not answered yet\n".to_owned()),
+        Err(_) => ("503 Service Unavailable", "the source cluster has not responded yet\n".to_owned()),
     };
     let headers =
         format!("HTTP/1.0 {status}\r\ncontent-type: text/plain; version=0.0.4\r\ncontent-length: {}", body.len());

@@ -35,28 +35,34 @@ use tonic::{Code, Request, Status, Streaming};
 use crate::client::session::{self, Session, Source};
 use crate::flags::{self, Flag, Given};
 
-const HELP: &str = "Moves a running cluster, etcd's or kelson's, into a data directory for kelson while it goes on serving: its snapshot
-first, then whatever is written there, with the same revisions, versions and leases. It follows until it is
-stopped, and goes on when it is started again. No member starts on the directory before the end:
+const HELP: &str = "Migrates a running etcd or kelson cluster into a kelson data directory while the cluster keeps
+serving. The command copies a snapshot and then replicates every write, preserving revisions,
+versions and leases. It runs until stopped and resumes when restarted. No member can start on the
+directory before the migration is finished:
 
-  1. kelson migrate --from URL --data-dir DIR                 follows, and says how far behind it is
-  2. Stop that, and stop whoever writes to the old cluster, or let --fence do it.
-  3. kelson migrate --from URL --data-dir DIR --finish        takes the rest, compares the hashes, and ends
-  4. kelson --data-dir DIR                                    and the clients go there
+  1. Replicate and report the lag:
+       kelson migrate --from URL --data-dir DIR
+  2. Stop that command. Stop all clients that write to the source, or add --fence in step 3.
+  3. Copy the remaining writes, compare hashes and exit:
+       kelson migrate --from URL --data-dir DIR --finish
+  4. Start kelson and point the clients at it:
+       kelson --data-dir DIR
 
-For another site, let it follow with --standby, which waits for the old cluster whatever happens to it. DIR/standby.prom
-says how far it is, and so does a page for Prometheus with --listen-metrics-urls. When the old cluster is lost, stop it;
---finish --without-source ends with what is there, and names what is lost.
+To keep a standby copy at another site, use --standby, which waits out any outage of the source.
+Progress is written to DIR/standby.prom and served to Prometheus with --listen-metrics-urls. If the
+source is lost, stop the command and run it with --finish --without-source. This finishes with the
+data received so far and reports what was lost.
 
-Into a cluster that runs, kelson's or etcd's, and so also the way back: restore a snapshot of the old cluster on each of its
-members, start them, and let nobody else write there. With --to they are told what has changed since, with the same
-revisions, versions and leases. Nothing is kept in between, so that it may be stopped at any time, but not for longer than
-the shortest lease lasts. Changes to users and roles are not copied: --finish compares them, password hashes included,
-and lists what differs. If there are users, it downloads a snapshot of each cluster to TMPDIR for that.
+To migrate into a running kelson or etcd cluster, for example to roll back, restore a snapshot of
+the source on each target member, start them, and allow no other writes to the target. --to then
+replays the changes since the snapshot, preserving revisions, versions and leases. It keeps no
+local state and can be stopped at any time, but not for longer than the shortest lease TTL. Changes
+to users and roles are not copied: --finish compares them, including password hashes, and lists the
+differences. If users exist, the comparison downloads a snapshot of each cluster to TMPDIR.
 
-The flags for TLS and users are those of etcdctl, and may stand in its variables. Where there are users it must be root who
-asks; an etcd 3.4 does not tell of passwords that are changed meanwhile. Other members join the new one with `etcdctl
-member add`.
+The TLS and authentication flags are those of etcdctl and can be set through its environment
+variables. If authentication is enabled, connect as root. Password changes made during the
+migration cannot be detected on etcd 3.4. Add further members with `etcdctl member add`.
 
 Examples:
   kelson migrate --from http://10.0.0.1:2379 --data-dir /var/lib/kelson
@@ -67,31 +73,35 @@ Examples:
 ";
 
 const MIGRATE_FLAGS: &[Flag] = &[
-    Flag::text("from", "URLS", "Members of the cluster to follow; when one does not answer, the next one is asked."),
-    Flag::text("to", "URL", "In place of a directory: a member of the running cluster that is to follow."),
-    Flag::text("data-dir", "DIR", "The directory to make, or to go on with. Default: the name and \".etcd\""),
-    Flag::text("wal-dir", "DIR", "A directory for the log, if it is not to be below the data directory."),
-    Flag::text("name", "NAME", "The new member's name. Default: default"),
-    Flag::text("initial-advertise-peer-urls", "URLS", "Its peer URLs. Default: http://localhost:2380"),
-    Flag::text("initial-cluster-token", "TEXT", "Goes into the ids of cluster and member. Default: etcd-cluster"),
-    Flag::switch("standby", "Go on until it is stopped, also when nobody answers from the first moment on."),
-    Flag::text("listen-metrics-urls", "URL", "Where Prometheus is told how far it is, such as http://127.0.0.1:2381"),
-    Flag::switch("finish", "End as soon as nobody writes to the old cluster any more and everything is here."),
+    Flag::text("from", "URLS", "Client URLs of the source cluster. If one fails, the next is tried."),
+    Flag::text("to", "URL", "Client URL of a running target cluster, used instead of --data-dir."),
+    Flag::text("data-dir", "DIR", "Data directory to create or resume. Default: NAME.etcd"),
+    Flag::text("wal-dir", "DIR", "WAL directory, if it should be outside the data directory."),
+    Flag::text("name", "NAME", "Name of the new member. Default: default"),
+    Flag::text("initial-advertise-peer-urls", "URLS", "Peer URLs of the new member. Default: http://localhost:2380"),
+    Flag::text(
+        "initial-cluster-token",
+        "TEXT",
+        "Token from which the cluster and member IDs are derived. Default: etcd-cluster",
+    ),
+    Flag::switch("standby", "Keep retrying until stopped, even if the source is unreachable at startup."),
+    Flag::text("listen-metrics-urls", "URL", "URL on which to serve progress metrics, such as http://127.0.0.1:2381"),
+    Flag::switch("finish", "Exit once writes to the source have stopped and all data is copied."),
     Flag::switch(
         "fence",
-        "With --finish, for a cluster without users: once everything is here, make the user that --user names, and turn \
-         authentication on, so that the old cluster lets in nobody else.",
+        "With --finish, for a source without users: once caught up, create the --user account on the source and \
+         enable authentication, which locks out all other clients.",
     ),
     Flag::switch(
         "copy-passwords",
         "With --to and --finish: give the target the source's password hashes where they differ.",
     ),
-    Flag::switch("without-source", "With --finish: the old cluster is lost; end with what is here."),
+    Flag::switch("without-source", "With --finish: the source is lost; finish with the data received so far."),
     flags::KEY_FILE,
     flags::KMS,
 ];
 
-const FENCE_NEEDS_USER: &str = "--fence needs --user NAME:PASSWORD for the way back";
+const FENCE_NEEDS_USER: &str = "--fence requires --user NAME:PASSWORD, the account that can remove the fence";
 const ENV_PREFIX: &str = "ETCDCTL";
 /// Before the source is asked again after it has not answered.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -129,15 +139,15 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 
 fn migrate(matches: &Given) -> Result<String, String> {
     if let [unknown, ..] = &matches.positional[..] {
-        return Err(format!("what is {unknown}?"));
+        return Err(format!("unexpected argument {unknown}"));
     }
     let (should_finish, is_standby) = (matches.is_on("finish")?, matches.is_on("standby")?);
     let (is_fencing, without_source) = (matches.is_on("fence")?, matches.is_on("without-source")?);
     if !should_finish && (is_fencing || without_source) {
-        return Err("--fence and --without-source belong to --finish".to_owned());
+        return Err("--fence and --without-source require --finish".to_owned());
     }
     if should_finish && is_standby {
-        return Err("--standby goes on, and --finish ends: give one of them".to_owned());
+        return Err("--standby and --finish are mutually exclusive".to_owned());
     }
     let copies_passwords = matches.is_on("copy-passwords")?;
     if copies_passwords && !(should_finish && matches.value("to").is_some()) {
@@ -145,10 +155,10 @@ fn migrate(matches: &Given) -> Result<String, String> {
     }
     if let Some(to) = matches.value("to") {
         if without_source || is_standby || matches.value("data-dir").is_some() {
-            let reason = "--to takes the place of --data-dir, and goes without --without-source and --standby";
+            let reason = "--to cannot be combined with --data-dir, --without-source or --standby";
             return Err(reason.to_owned());
         }
-        let from = matches.value("from").ok_or("--from URL says which cluster to follow")?;
+        let from = matches.value("from").ok_or("missing required flag --from")?;
         let (from, to) = (Source::new(matches, from)?, Source::new(matches, to)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
@@ -160,8 +170,8 @@ fn migrate(matches: &Given) -> Result<String, String> {
     let sources = match (matches.value("from"), without_source) {
         (Some(from), false) => Source::for_endpoints(matches, from)?,
         (None, true) => Vec::new(),
-        (None, false) => return Err("--from URL says which cluster to follow".to_owned()),
-        (Some(_), true) => return Err("--without-source asks nobody: leave out --from".to_owned()),
+        (None, false) => return Err("missing required flag --from".to_owned()),
+        (Some(_), true) => return Err("--without-source and --from are mutually exclusive".to_owned()),
     };
     let fence = match (sources.first(), is_fencing) {
         (Some(source), true) => Some(source.credentials().ok_or(FENCE_NEEDS_USER)?),
@@ -170,7 +180,7 @@ fn migrate(matches: &Given) -> Result<String, String> {
     let standby = Standby::open(&config).map_err(|error| error.to_string())?;
     let Some(source) = sources.first() else {
         let lost = describe_lost_writes(&standby);
-        return Ok(finish(standby, &dir, "nobody was asked for more")? + &lost);
+        return Ok(finish(standby, &dir, "not compared with the source")? + &lost);
     };
     let runtime = spawn_io_runtime().map_err(|error| format!("cannot start the runtime: {error}"))?;
     if let Some(url) = matches.value("listen-metrics-urls") {
@@ -195,7 +205,7 @@ fn migrate(matches: &Given) -> Result<String, String> {
         clock,
     };
     let hash = runtime.block_on(migration.run())?;
-    let summary = finish(migration.standby, &dir, &format!("hash {hash}, as there"))?;
+    let summary = finish(migration.standby, &dir, &format!("hash {hash} matches the source"))?;
     Ok(match migration.fence {
         None => summary,
         Some((name, _)) => summary + &fence::removal_hint(migration.source, name),
@@ -213,7 +223,10 @@ fn spawn_io_runtime() -> io::Result<tokio::runtime::Handle> {
 
 fn finish(standby: Standby, dir: &Path, detail: &str) -> Result<String, String> {
     let revision = standby.finish().map_err(|error| error.to_string())?;
-    Ok(format!("Everything up to revision {revision} is in {} ({detail}): start kelson there\n", dir.display()))
+    Ok(format!(
+        "Everything up to revision {revision} is in {} ({detail}). Start kelson on this directory.\n",
+        dir.display()
+    ))
 }
 
 /// What the source had, and what nobody has any more once it is lost.
@@ -221,10 +234,10 @@ fn describe_lost_writes(standby: &Standby) -> String {
     let Some(last_contact) = standby.load_progress() else { return String::new() };
     let (next, time) =
         (standby.state().map_or(0, Store::revision) + 1, timestamp::format(last_contact.unix_seconds * 1000));
-    let after = format!("whatever the old cluster wrote after {time}, when it was last heard from");
+    let after = format!("any writes to the source after the last contact at {time}");
     match last_contact.revision >= next {
         true => format!("LOST: revisions {next} to {}, and {after}\n", last_contact.revision),
-        false => format!("Lost is {after}\n"),
+        false => format!("Lost: {after}\n"),
     }
 }
 
@@ -305,13 +318,13 @@ impl Migration<'_> {
                     }
                     if self.is_due(self.warned_at, REPORT_INTERVAL) {
                         self.warned_at = Some(self.clock.now());
-                        report(&format!("{reason}; trying again"));
+                        report(&format!("{reason}; retrying"));
                     }
                     tokio::time::sleep(RETRY_DELAY).await;
                     needs_snapshot = self.standby.state().is_none();
                 }
                 Err(Interruption::NeedsSnapshot(reason)) => {
-                    report(&format!("{reason}: beginning with a new snapshot"));
+                    report(&format!("{reason}; restarting from a new snapshot"));
                     needs_snapshot = true;
                 }
                 Err(Interruption::Fenced) => needs_snapshot = false,
@@ -374,12 +387,12 @@ impl Migration<'_> {
     ) -> Result<(), Interruption> {
         let (mut next, mut batch_bytes) = (Some(first), 0);
         while let Some(response) = next {
-            let Some(response) = response else { return Err(self.source_error("its watch has ended")) };
+            let Some(response) = response else { return Err(self.source_error("the watch stream was closed")) };
             let response = response.map_err(|status| Interruption::Source(self.source.describe_error(&status)))?;
             if response.canceled && response.compact_revision > 0 {
                 let (local, remote) = (self.revision(), response.compact_revision);
                 return Err(Interruption::NeedsSnapshot(format!(
-                    "what follows revision {local} is compacted there, up to {remote}"
+                    "the source is compacted at revision {remote}, past the local revision {local}"
                 )));
             }
             if response.canceled {
@@ -412,7 +425,8 @@ impl Migration<'_> {
             let is_put = event.r#type() == mvccpb::event::EventType::Put;
             if local.first() != Some(remote).filter(|_| is_put) {
                 return Err(Interruption::Fatal(format!(
-                    "{} has something else at revision {revision} than is here: it was restored from a backup; choose a new --data-dir",
+                    "{} differs from the local copy at revision {revision}: it was restored from a backup; choose \
+                     a new --data-dir",
                     self.source.endpoint
                 )));
             }
@@ -431,8 +445,8 @@ impl Migration<'_> {
         if lag < 0 {
             let (local, endpoint) = (self.revision(), &self.source.endpoint);
             return Err(Interruption::Fatal(format!(
-                "{endpoint} is at revision {remote}, and revision {local} is here: it is another cluster, or was restored; choose \
-                 a new --data-dir"
+                "{endpoint} is at revision {remote}, below the local revision {local}: it is a different cluster \
+                 or was restored; choose a new --data-dir"
             )));
         }
         if self.is_due(self.progress_saved_at, PROGRESS_FILE_INTERVAL) {
@@ -440,7 +454,7 @@ impl Migration<'_> {
             let last_contact = SourceProgress { revision: remote, unix_seconds: self.clock.unix_millis() / 1000 };
             self.standby
                 .save_progress(last_contact)
-                .map_err(|error| Interruption::Fatal(format!("cannot write to the directory: {error}")))?;
+                .map_err(|error| Interruption::Fatal(format!("cannot write the progress file: {error}")))?;
         }
         let should_report = should_report || lag == 0 && !self.has_caught_up;
         if should_report {
@@ -465,7 +479,7 @@ impl Migration<'_> {
             }
             // Whoever writes there may do so as this user, and is waited for.
             self.fence = None;
-            report(&format!("{} lets in nobody but {name} already, and so will the new member", self.source.endpoint));
+            report(&format!("{} already accepts only user {name}, and so will the new member", self.source.endpoint));
         }
         if lag > 0 {
             return Ok(None);
@@ -477,7 +491,7 @@ impl Migration<'_> {
             return Ok(Some(hash));
         }
         if should_report {
-            report("somebody still writes there: stop the clients, or add --fence");
+            report("the source is still receiving writes: stop the clients, or add --fence");
         }
         Ok(None)
     }
@@ -512,7 +526,7 @@ impl Migration<'_> {
         };
         match is_same && is_enabled.is_none_or(|is_enabled| is_enabled == local.is_enabled()) {
             true => Ok(false),
-            false => Err(Interruption::NeedsSnapshot("users or roles have changed there".to_owned())),
+            false => Err(Interruption::NeedsSnapshot("users or roles have changed on the source".to_owned())),
         }
     }
 
@@ -592,8 +606,8 @@ impl Migration<'_> {
             return Ok(Some(local.hash));
         }
         Err(Interruption::Fatal(format!(
-            "at revision {revision} the hash there is {} (compacted at {}), here it is {} (compacted at {}): begin anew with an \
-             empty --data-dir",
+            "hash mismatch at revision {revision}: source {} (compacted at {}), local {} (compacted at {}); start \
+             over with an empty --data-dir",
             remote.hash, remote.compact_revision, local.hash, local.compact_revision
         )))
     }
@@ -611,7 +625,7 @@ impl Migration<'_> {
             if (&remote.kvs, remote.more) != (&local.kvs, local.more) {
                 let from = kelson::internal::base::escape::name(&range.key);
                 return Err(Interruption::Fatal(format!(
-                    "at revision {revision} the keys from {from} on differ: begin anew with an empty --data-dir"
+                    "keys starting at {from} differ at revision {revision}: start over with an empty --data-dir"
                 )));
             }
             let Some(last) = remote.kvs.last().filter(|_| remote.more) else { return Ok(()) };

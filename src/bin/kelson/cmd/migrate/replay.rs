@@ -82,7 +82,7 @@ pub async fn follow(
             Err(Interruption::Fenced) => replayer.has_fenced = true,
             Err(Interruption::Unavailable(reason)) if !replayer.has_started => return Err(reason),
             Err(Interruption::Unavailable(reason)) => {
-                report(&format!("{reason}; trying again"));
+                report(&format!("{reason}; retrying"));
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
@@ -107,7 +107,7 @@ impl Replayer<'_> {
         let target = self.to.log_in().await.map_err(Interruption::Unavailable)?;
         let replayed = self.target_revision(&target).await?;
         if replayed > self.source_revision(&source).await? {
-            return Err(self.diverged(replayed, "it is ahead"));
+            return Err(self.diverged(replayed, "the target is ahead"));
         }
         let mut renewal = LeaseRenewal::new(replayed);
         // Behind a fence the clients wait, and everything is compared at the end.
@@ -156,12 +156,12 @@ impl Replayer<'_> {
                         let summary = format!("{} has everything up to revision {replayed}, {method}", self.to.endpoint);
                         if let Some(differences) = self.compare_users(&source, &target, &mut renewal).await? {
                             return Err(Interruption::Fatal(format!(
-                                "{summary}, but not what has changed of users and roles since its snapshot: {differences}"
+                                "{summary}, but users or roles have changed since its snapshot: {differences}"
                             )));
                         }
                         // Comparing passwords takes as long as two snapshots.
                         if self.is_quiet(&source, replayed).await? {
-                            return Ok(format!("{summary}: the clients go there\n"));
+                            return Ok(format!("{summary}. Point the clients at the target.\n"));
                         }
                     }
                 }
@@ -178,12 +178,12 @@ impl Replayer<'_> {
     ) -> Result<Vec<mvccpb::Event>, Interruption> {
         let (mut next, mut events, mut bytes) = (Some(first), Vec::new(), 0);
         while let Some(response) = next {
-            let response = response.unwrap_or_else(|| Err(Status::unavailable("its watch has ended")));
+            let response = response.unwrap_or_else(|| Err(Status::unavailable("the watch stream was closed")));
             let response = response.map_err(|status| self.unavailable(self.from, &status))?;
             if response.canceled {
                 return Err(match response.compact_revision {
                     0 => Interruption::Unavailable(format!("{}: {}", self.from.endpoint, response.cancel_reason)),
-                    compacted => self.diverged(replayed, &format!("what follows is compacted, up to {compacted}")),
+                    compacted => self.diverged(replayed, &format!("the source is compacted at revision {compacted}")),
                 });
             }
             bytes += bytes_of(&response.events);
@@ -208,7 +208,7 @@ impl Replayer<'_> {
             // Whoever writes there may do so as this user, and is waited for.
             self.fence = None;
             report(&format!(
-                "{} lets in nobody but {name} already, and so does {}",
+                "{} already accepts only user {name}, and so does {}",
                 self.from.endpoint, self.to.endpoint
             ));
         }
@@ -274,8 +274,8 @@ impl Replayer<'_> {
         let mut client = KvClient::new(target.channel.clone()).max_encoding_message_size(usize::MAX);
         let response = client.txn(target.request(txn)).await.map_err(|status| match status.code() {
             Code::InvalidArgument | Code::ResourceExhausted => Interruption::Fatal(format!(
-                "{} refuses revision {revision} ({}): start it with as much --max-txn-ops, --max-request-bytes and \
-                 --quota-backend-bytes as {} has",
+                "{} rejected revision {revision} ({}): start it with the same --max-txn-ops, --max-request-bytes \
+                 and --quota-backend-bytes as {}",
                 self.to.endpoint,
                 status.message(),
                 self.from.endpoint
@@ -289,10 +289,10 @@ impl Replayer<'_> {
             replayed if replayed == revision => Ok(true),
             // Several of them may have been. Whether that is all is compared at the next attempt.
             replayed if replayed > revision && !response.succeeded => Err(Interruption::Unavailable(format!(
-                "{} has come to revision {replayed} meanwhile",
+                "{} has already advanced to revision {replayed}",
                 self.to.endpoint
             ))),
-            replayed => Err(self.diverged(revision, &format!("it went on to {replayed}"))),
+            replayed => Err(self.diverged(revision, &format!("the target is at revision {replayed}"))),
         }
     }
 
@@ -417,7 +417,7 @@ impl Replayer<'_> {
             (Some(source_hash), Some(target_hash)) if source_hash == target_hash => {
                 Ok(format!("with the same hash, {}", source_hash.0))
             }
-            _ => self.compare_keys(source, target, renewal).await.map(|()| "key by key".to_owned()),
+            _ => self.compare_keys(source, target, renewal).await.map(|()| "compared key by key".to_owned()),
         }
     }
 
@@ -446,7 +446,7 @@ impl Replayer<'_> {
             if pages[0].kvs != pages[1].kvs {
                 return Err(self.diverged(
                     revision,
-                    &format!("keys from {} on differ", kelson::internal::base::escape::name(&range.key)),
+                    &format!("keys starting at {} differ", kelson::internal::base::escape::name(&range.key)),
                 ));
             }
             let Some(last) = pages[0].kvs.last().filter(|_| pages[0].more) else { return Ok(()) };
@@ -479,8 +479,8 @@ impl Replayer<'_> {
 
     fn diverged(&self, revision: i64, detail: &str) -> Interruption {
         Interruption::Fatal(format!(
-            "{} is not what {} was at revision {revision} ({detail}): start it anew on a new snapshot, let nobody else write there, and \
-             follow again before the shortest lease runs out",
+            "{} does not match {} at revision {revision} ({detail}): restore the target from a new snapshot, \
+             allow no other writes to it, and run this command again before the shortest lease expires",
             self.to.endpoint, self.from.endpoint
         ))
     }
@@ -591,12 +591,12 @@ mod tests {
         assert_eq!(
             renewal.leases_to_renew(&alive, &known, 60),
             [1, 2],
-            "its end is told of by revision 60 at the latest"
+            "the keys of lease 2 may be deleted as late as revision 60"
         );
         renewal.replayed = 59;
         assert_eq!(renewal.leases_to_renew(&alive, &known, 90), [1, 2]);
         renewal.replayed = 60;
-        assert_eq!(renewal.leases_to_renew(&alive, &known, 90), [1], "whatever is written meanwhile");
+        assert_eq!(renewal.leases_to_renew(&alive, &known, 90), [1], "later writes must not extend the renewal");
         assert_eq!(renewal.leases_to_renew(&alive, &BTreeSet::from([1]), 90), [1]);
         assert!(renewal.expired.is_empty());
     }
@@ -620,7 +620,7 @@ mod tests {
                 Op::RequestTxn(txn) => nested = nested.max(count_ops(txn, keys)),
                 Op::RequestPut(put) => keys.push(put.key.clone()),
                 Op::RequestDeleteRange(deletion) => keys.push(deletion.key.clone()),
-                Op::RequestRange(_) => unreachable!("nothing is read"),
+                Op::RequestRange(_) => unreachable!("replay sends no reads"),
             }
         }
         txn.success.len().max(txn.compare.len()) + nested

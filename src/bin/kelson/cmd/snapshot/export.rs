@@ -13,22 +13,27 @@ use super::flags::{self, Flag, Given};
 use super::{Command, CommandError, dispatch};
 use crate::client::session::Progress;
 
-const GROUP_HELP: &str = "Writes kelson's data as something else takes it.
+const GROUP_HELP: &str = "Exports kelson's data in another format.
 
 Usage:
-  kelson export etcd-data-dir SOURCE --data-dir DIR   Make an etcd member's directory from a file or a stopped member.
+  kelson export etcd-data-dir SOURCE --data-dir DIR   Create an etcd data directory from a
+                                                      snapshot file or a stopped member.
 
-  kelson export etcd-data-dir --help                  All its flags, and what etcd cannot be given.
+  kelson export etcd-data-dir --help                  List the flags and limitations.
 ";
 
 /// Before the flags.
 pub const HELP: &str =
-    "Makes a data directory on which etcd starts, from a snapshot file, kelson's or etcd's, or from the data
-directory of a kelson member that does not run: the way back to etcd. It has all keys, revisions, leases, alarms, users
-and roles, and a new cluster with one member, or those of --initial-cluster, for each of which the directory is made
-by itself, with its --name. What etcd cannot be given: who was in the cluster before, the tokens of users who are
-logged in (they log in again), and how much of a lease's time has passed (it begins anew). Start etcd with the same
---name and --initial-* flags, if any were given here. The directory is in clear, also of encrypted data: etcd reads no other.
+    "Creates an etcd data directory from a kelson or etcd snapshot file, or from the data directory of a
+stopped kelson member. Use it to migrate back to etcd.
+
+All keys, revisions, leases, alarms, users and roles are exported. The previous membership, auth
+tokens (users log in again) and remaining lease times (TTLs restart) are not. The output is
+unencrypted even if the source is encrypted, because etcd cannot read encrypted files.
+
+The directory belongs to a new cluster with one member, or with the members of --initial-cluster.
+Export once per member, with that member's --name. Start etcd with the same --name and --initial-*
+flags as given here.
 
 Usage:
   kelson export etcd-data-dir FILE_OR_DIRECTORY --data-dir DIR [flags]
@@ -40,22 +45,26 @@ Examples:
 
 /// Its flags.
 pub const FLAGS: &[Flag] = &[
-    Flag::text("data-dir", "DIR", "The directory to make. Default: the name and \".etcd\""),
-    Flag::text("wal-dir", "DIR", "A directory for etcd's log, if it is not to be below the data directory."),
-    Flag::text("from-wal-dir", "DIR", "Where the log of the stopped member is, if it had a --wal-dir."),
+    Flag::text("data-dir", "DIR", "Data directory to create. Default: NAME.etcd"),
+    Flag::text("wal-dir", "DIR", "WAL directory for etcd, if it should be outside the data directory."),
+    Flag::text("from-wal-dir", "DIR", "WAL directory of the stopped member, if it used --wal-dir."),
     Flag::text("name", "NAME", "The member's name. Default: default"),
     Flag::text(
         "initial-cluster",
         "NAME=URL,…",
-        "The members and their peer URLs. Default: the name with --initial-advertise-peer-urls",
+        "Member names and peer URLs. Default: from --name and --initial-advertise-peer-urls",
     ),
-    Flag::text("initial-cluster-token", "TEXT", "Goes into the ids of cluster and member. Default: etcd-cluster"),
+    Flag::text(
+        "initial-cluster-token",
+        "TEXT",
+        "Token from which the cluster and member IDs are derived. Default: etcd-cluster",
+    ),
     Flag::text("initial-advertise-peer-urls", "URLS", "The member's peer URLs. Default: http://localhost:2380"),
     Flag {
         name: "skip-hash-check",
         short: None,
         value: None,
-        help: "Do not check the SHA-256 behind the data of a snapshot file.",
+        help: "Do not verify the snapshot file's SHA-256 trailer.",
     },
     flags::KEY_FILE,
     flags::KMS,
@@ -79,5 +88,7 @@ pub fn run(matches: &Given) -> Result<String, CommandError> {
     let exported = export(&config, &from, from_wal_dir, on_progress).map_err(CommandError::Failed)?;
     let ExportSummary { data_dir, revision, keys, leases, users } = exported;
     let dir = data_dir.display();
-    Ok(format!("Exported into {dir} for etcd: revision {revision}, {keys} keys, {leases} leases, {users} users\n"))
+    Ok(format!(
+        "Exported into {dir} for etcd: revision {revision}, {keys} key(s), {leases} lease(s), {users} user(s)\n"
+    ))
 }

@@ -16,8 +16,9 @@ use crate::client::session::Progress;
 
 /// Before the flags.
 pub const HELP: &str =
-    "Hashes the keys and their history in a snapshot file, kelson's or etcd's, as `etcdutl hashkv` does, and as
-`etcdctl endpoint hashkv` has members do: equal hashes of one revision and one compaction mean equal data.
+    "Hashes the keys and their history in a kelson or etcd snapshot file. The hash is the one printed by
+`etcdutl hashkv` and `etcdctl endpoint hashkv`. Equal hashes at the same revision and compaction
+revision mean equal data.
 
 Usage:
   kelson snapshot hashkv FILE [--rev N] [-w json|table|simple|fields]
@@ -31,7 +32,7 @@ Examples:
 pub const FLAGS: &[Flag] = &[
     flags::KEY_FILE,
     flags::KMS,
-    Flag { name: "rev", short: None, value: Some("N"), help: "The last revision to hash. Default: the newest" },
+    Flag { name: "rev", short: None, value: Some("N"), help: "Last revision to hash. Default: the latest" },
     output::FLAG,
 ];
 
@@ -39,8 +40,9 @@ pub const FLAGS: &[Flag] = &[
 pub fn run(matches: &Given) -> Result<String, CommandError> {
     let file = matches.file().map_err(CommandError::Usage)?;
     let revision = matches.value("rev").unwrap_or("0");
-    let revision =
-        revision.parse().map_err(|_| CommandError::Usage(format!("--rev is a revision, not \"{revision}\"")))?;
+    let revision = revision
+        .parse()
+        .map_err(|_| CommandError::Usage(format!("invalid value \"{revision}\" for --rev: expected a revision")))?;
     let format = matches.value("write-out").unwrap_or("simple");
     output::render(format, &[]).map_err(CommandError::Usage)?;
     super::status::reject_stale_db(file).map_err(CommandError::Failed)?;

@@ -21,24 +21,24 @@ use crate::flags::{self, Flag, Given};
 /// Exit code when the command line cannot be read.
 const EXIT_USAGE: u8 = 2;
 
-const HELP: &str =
-    "Saves, looks at and restores snapshots. The files are etcd's: etcdctl and etcdutl read ours, we read theirs.
+const HELP: &str = "Saves, inspects and restores snapshots. The files use etcd's format, so kelson and etcd's tools can
+read each other's snapshots.
 
 Usage:
-  kelson snapshot save FILE [--endpoints URL]         Save a running member's data to a file, also over TLS.
-  kelson snapshot status FILE [-w json|table|simple]  Say what is in a file.
-  kelson snapshot hashkv FILE [--rev N]               The hash by which members are compared, of a file.
-  kelson snapshot restore FILE --data-dir DIR         Make a member's data directory from a file.
-  kelson snapshot export SOURCE --data-dir DIR        The same as kelson export etcd-data-dir.
+  kelson snapshot save FILE [--endpoints URL]         Save a running member's data to a file.
+  kelson snapshot status FILE [-w json|table|simple]  Summarize a snapshot file.
+  kelson snapshot hashkv FILE [--rev N]               Print the KV hash of a snapshot file.
+  kelson snapshot restore FILE --data-dir DIR         Create a data directory from a file.
+  kelson snapshot export SOURCE --data-dir DIR        Alias of kelson export etcd-data-dir.
 
-  kelson snapshot COMMAND --help                      All flags of a command.
+  kelson snapshot COMMAND --help                      List the flags of a command.
 
 Examples:
   From etcd to kelson, with the same keys, revisions and leases:
     etcdctl snapshot save backup.db
     kelson snapshot restore backup.db --data-dir /var/lib/kelson
     kelson --data-dir /var/lib/kelson
-  And back:
+  From kelson to etcd:
     kelson snapshot save backup.db
     kelson export etcd-data-dir backup.db --data-dir /var/lib/etcd
     etcd --data-dir /var/lib/etcd
@@ -107,7 +107,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 /// Runs the command of a group that the arguments name.
 pub fn dispatch(group: &str, group_help: &str, commands: &[Command], mut args: Vec<OsString>) -> ExitCode {
     if args.is_empty() {
-        return usage_error(&format!("which command?\n\n{group_help}"));
+        return usage_error(&format!("missing command\n\n{group_help}"));
     }
     let name = args.remove(0);
     if ["help", "--help", "-h"].iter().any(|help| name == *help) {

@@ -9,7 +9,7 @@ pub const FLAG: Flag = Flag {
     name: "write-out",
     short: Some('w'),
     value: Some("FORMAT"),
-    help: "simple (values separated by commas), table, json, or fields. Default: simple",
+    help: "Output format: simple (comma-separated), table, json or fields. Default: simple",
 };
 
 /// One thing that is known.
@@ -35,7 +35,7 @@ pub fn render(format: &str, items: &[Item]) -> Result<String, String> {
             let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             Ok(items.iter().map(|item| format!("\"{}\" : {}\n", item.names[1], text(&item.value))).collect())
         }
-        other => Err(format!("cannot write {other}: simple, table, json or fields")),
+        other => Err(format!("invalid value {other} for --write-out: expected simple, table, json or fields")),
     }
 }
 

@@ -12,7 +12,7 @@ use super::flags::{Flag, Given};
 
 /// Says so.
 pub const FLAG: Flag =
-    Flag::switch("in-clear", "Write the file in clear, as etcd's tools need it, also of data that is encrypted.");
+    Flag::switch("in-clear", "Write an unencrypted file, as etcd's tools require, even if the source is encrypted.");
 
 /// How the flags have a file written.
 pub enum OutputMode {
@@ -36,7 +36,8 @@ impl OutputMode {
                 Ok(Self::Encrypted(encrypted::wrap(Arc::new(RealDisk), Some(&cipher))))
             }
             Some(_) => Err(CommandError::Failed(
-                "the first of the keys is \"none\", so that the file would be in clear: say --in-clear if it may be"
+                "the first encryption key is \"none\", so the file would be unencrypted: pass --in-clear to allow \
+                 this"
                     .to_owned(),
             )),
         }
@@ -53,7 +54,9 @@ impl OutputMode {
     /// What is said of the file, as a line of its own if it is anything.
     pub fn notice(&self) -> &'static str {
         match self {
-            Self::Encrypted(_) => "It is encrypted: kelson reads it with the same keys, etcd's tools do not\n",
+            Self::Encrypted(_) => {
+                "The file is encrypted: kelson needs the same keys to read it, and etcd's tools cannot read it\n"
+            }
             Self::Plaintext | Self::Unspecified => "",
         }
     }

@@ -17,16 +17,16 @@ use crate::process::memory_tuning;
 
 /// Before the flags.
 pub const HELP: &str =
-    "Makes the data directory of a member of a new cluster from a snapshot file, kelson's or etcd's, with all
-keys, revisions, leases (their time begins anew) and alarms. The directory must hold no member. Start the
-member on it with the same --name and --initial-* flags, if any were given here. For several members, restore
-each from the same file, with the same --initial-cluster and its own --name.
+    "Creates the data directory for a member of a new cluster from a kelson or etcd snapshot file. All
+keys, revisions, leases (TTLs restart) and alarms are restored. The directory must not already hold
+a member. Start the member with the same --name and --initial-* flags as given here. For several
+members, restore each from the same file, with the same --initial-cluster and its own --name.
 
-With --from it is made from backups (kelson --backup-dir), as it was at any point in time.
+With --from, performs a point-in-time restore from backups (see kelson --backup-dir).
 
 Usage:
   kelson snapshot restore FILE --data-dir DIR [flags]
-  kelson restore --from PLACE [--at REVISION|TIME] --data-dir DIR [flags]
+  kelson restore --from LOCATION [--at REVISION|TIME] --data-dir DIR [flags]
 
 `kelson restore`, `kelson snapshot restore` and `kelson backup restore` are the same command.
 
@@ -34,10 +34,10 @@ Examples:
   kelson snapshot restore backup.db --data-dir /var/lib/kelson
   kelson --data-dir /var/lib/kelson
 
-  As it was at a revision:
+  To a given revision:
   kelson restore --from /backup/kelson --at 1234 --data-dir /var/lib/kelson
 
-  Under Kubernetes, so that caches do not take old data for new (as the Kubernetes documentation advises for etcd):
+  Under Kubernetes, to invalidate stale caches (as the Kubernetes documentation advises for etcd):
   kelson snapshot restore backup.db --data-dir /var/lib/kelson --bump-revision 1000000000 --mark-compacted
 
   One of three members:
@@ -45,51 +45,54 @@ Examples:
       --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380 \\
       --initial-advertise-peer-urls http://10.0.0.1:2380
 
-  From the files of a stopped etcd (kelson --migrate-from-etcd takes its directory as it is, with what only its log holds):
+  From a stopped etcd's database (kelson --migrate-from-etcd also keeps writes that are only in the WAL):
   kelson snapshot restore /var/lib/etcd/member/snap/db --data-dir /var/lib/kelson --skip-hash-check
 ";
 
 /// Its flags.
 pub const FLAGS: &[Flag] = &[
-    Flag::text("from", "PLACE", "Restore from these backups instead of a file: what --backup-dir or --backup-url was."),
+    Flag::text(
+        "from",
+        "LOCATION",
+        "Restore from backups instead of a file: the member's --backup-dir or --backup-url.",
+    ),
     Flag::text(
         "at",
         "REVISION|TIME",
-        "With --from: which state, such as 1234 or 2026-12-19T01:07:33Z. Default: the newest",
+        "With --from: the point to restore, such as 1234 or 2026-12-19T01:07:33Z. Default: the latest",
     ),
-    Flag::text("data-dir", "DIR", "The directory to make. Default: the name and \".etcd\""),
-    Flag::text("wal-dir", "DIR", "A directory for the log, if it is not to be below the data directory."),
+    Flag::text("data-dir", "DIR", "Data directory to create. Default: NAME.etcd"),
+    Flag::text("wal-dir", "DIR", "WAL directory, if it should be outside the data directory."),
     Flag::text("name", "NAME", "The member's name. Default: default"),
     Flag::text(
         "initial-cluster",
         "NAME=URL,…",
-        "The members and their peer URLs. Default: the name with --initial-advertise-peer-urls",
+        "Member names and peer URLs. Default: from --name and --initial-advertise-peer-urls",
     ),
-    Flag::text("initial-cluster-token", "TEXT", "Goes into the ids of cluster and member. Default: etcd-cluster"),
+    Flag::text(
+        "initial-cluster-token",
+        "TEXT",
+        "Token from which the cluster and member IDs are derived. Default: etcd-cluster",
+    ),
     Flag::text("initial-advertise-peer-urls", "URLS", "The member's peer URLs. Default: http://localhost:2380"),
     Flag {
         name: "skip-hash-check",
         short: None,
         value: None,
-        help: "Do not check the SHA-256 behind the data; needed for a copy of etcd's member/snap/db, which has none.",
+        help: "Do not verify the SHA-256 trailer. Required for a copy of etcd's member/snap/db, which has none.",
     },
-    Flag::text(BUMP, "N", "Raise the newest revision by N; only with --mark-compacted. Default: 0"),
+    Flag::text(BUMP, "N", "Increase the latest revision by N. Requires --mark-compacted. Default: 0"),
     Flag {
         name: MARK,
         short: None,
         value: None,
-        help: "Count all revisions as compacted, so that watches from before end and clients list anew; only with \
-               --bump-revision.",
+        help: "Mark all revisions as compacted, so that old watches are canceled and clients relist. Requires \
+             --bump-revision.",
     },
     flags::KEY_FILE,
     flags::KMS,
-    Flag::text("initial-memory-map-size", "BYTES", "Accepted without effect: nothing is mapped."),
-    Flag {
-        name: "write-out",
-        short: Some('w'),
-        value: Some("FORMAT"),
-        help: "Accepted without effect, as by etcdutl.",
-    },
+    Flag::text("initial-memory-map-size", "BYTES", "Accepted for etcdutl compatibility; has no effect."),
+    Flag { name: "write-out", short: Some('w'), value: Some("FORMAT"), help: "Has no effect, as in etcdutl." },
 ];
 
 const BUMP: &str = "bump-revision";
@@ -145,7 +148,7 @@ pub fn config(matches: &Given) -> Result<Config, String> {
             config.resolve_initial_cluster();
             Ok(*config)
         }
-        Ok(Parsed::Help | Parsed::Print(_)) => Err("these flags are no member's".to_owned()),
+        Ok(Parsed::Help | Parsed::Print(_)) => Err("the flags do not describe a member".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -153,15 +156,17 @@ pub fn config(matches: &Given) -> Result<Config, String> {
 fn parse_source(matches: &Given) -> Result<Source, String> {
     let bump_revision = match matches.value(BUMP) {
         None => 0,
-        Some(number) => number.parse().map_err(|_| format!("--{BUMP} is a number of revisions, not \"{number}\""))?,
+        Some(number) => number
+            .parse()
+            .map_err(|_| format!("invalid value \"{number}\" for --{BUMP}: expected a number of revisions"))?,
     };
     if (bump_revision > 0) != matches.is_on(MARK)? {
-        return Err(format!("--{BUMP} and --{MARK} go together: give both or neither"));
+        return Err(format!("--{BUMP} and --{MARK} must be used together"));
     }
     let file = match (matches.value("from"), matches.value("at"), &matches.positional[..]) {
         (Some(_), _, []) => PathBuf::new(),
-        (Some(_), _, [file, ..]) => return Err(format!("restore from --from or from {file}: give one of them")),
-        (None, Some(_), _) => return Err("--at is for backups: give --from as well".to_owned()),
+        (Some(_), _, [file, ..]) => return Err(format!("--from and a snapshot file ({file}) are mutually exclusive")),
+        (None, Some(_), _) => return Err("--at requires --from".to_owned()),
         (None, None, _) => matches.file()?.into(),
     };
     Ok(Source { file, skip_hash_check: matches.is_on("skip-hash-check")?, bump_revision })
@@ -170,8 +175,8 @@ fn parse_source(matches: &Given) -> Result<Source, String> {
 fn format_summary(restored: &Restored) -> String {
     let Restored { data_dir, revision, compact_revision, keys, leases, alarms, users, roles } = restored;
     format!(
-        "Restored into {}: revision {revision}, compacted at {compact_revision}, {keys} keys, {leases} leases, {alarms} \
-         alarms, {users} users, {roles} roles\n",
+        "Restored into {}: revision {revision}, compacted at {compact_revision}, {keys} key(s), {leases} \
+         lease(s), {alarms} alarm(s), {users} user(s), {roles} role(s)\n",
         data_dir.display()
     )
 }
@@ -189,7 +194,7 @@ mod tests {
         assert_eq!(source_of(&["f", "--bump-revision", "5", "--mark-compacted"]).unwrap().bump_revision, 5);
         assert_eq!(source_of(&["f", "--bump-revision=0"]).unwrap().bump_revision, 0);
         for args in [&["f", "--bump-revision=5"][..], &["f", "--mark-compacted"]] {
-            assert!(source_of(args).unwrap_err().contains("go together"), "{args:?}");
+            assert!(source_of(args).unwrap_err().contains("must be used together"), "{args:?}");
         }
         assert!(source_of(&["f", "--bump-revision=-1", "--mark-compacted"]).is_err());
     }
@@ -197,7 +202,7 @@ mod tests {
     #[test]
     fn source_is_either_file_or_backups() {
         assert_eq!(source_of(&["--from", "d", "--at=5"]).unwrap().file, PathBuf::new());
-        assert!(source_of(&["f", "--from", "d"]).unwrap_err().contains("give one of them"));
+        assert!(source_of(&["f", "--from", "d"]).unwrap_err().contains("mutually exclusive"));
         assert!(source_of(&["f", "--at", "5"]).unwrap_err().contains("--from"));
         assert!(source_of(&[]).is_err());
     }

@@ -14,13 +14,13 @@ use crate::client::session::{self, Source};
 
 /// Before the flags.
 pub const HELP: &str =
-    "Saves the data of a running member, kelson or etcd, to a file. The file appears when it is whole, checked
-and on the disk; one of that name is then replaced. It holds everything that the member has applied at
-one instant; the member goes on serving meanwhile. The flags are those of `etcdctl snapshot save`, and may
-stand in its variables, such as ETCDCTL_CACERT.
+    "Saves a consistent snapshot of a running kelson or etcd member while the member keeps serving. The
+file appears only once it is complete, verified and synced, and replaces any file of the same name.
+The flags are those of `etcdctl snapshot save` and can be set through its environment variables,
+such as ETCDCTL_CACERT.
 
-With --encryption-key-file or --encryption-kms the file is encrypted. Of a member that encrypts its data, one in
-clear, as etcd's tools need it, is written only with --in-clear.
+With --encryption-key-file or --encryption-kms the file is encrypted. etcd's tools need an
+unencrypted file; to save one from a member that encrypts its data, pass --in-clear.
 
 Usage:
   kelson snapshot save FILE [--endpoints URL] [flags]
@@ -29,7 +29,7 @@ Examples:
   kelson snapshot save /backup/kelson-$(date +%Y%m%d-%H%M%S).db
   kelson snapshot save backup.db --endpoints http://10.0.0.1:2379 --user root:secret
 
-  On a control plane that kubeadm made:
+  On a kubeadm control plane:
   kelson snapshot save backup.db --endpoints https://127.0.0.1:2379 --cacert /etc/kubernetes/pki/etcd/ca.crt \\
       --cert /etc/kubernetes/pki/etcd/server.crt --key /etc/kubernetes/pki/etcd/server.key
 ";
@@ -61,7 +61,7 @@ pub fn run(matches: &Given) -> Result<String, CommandError> {
         OutputMode::Unspecified => source.unless_encrypted = true,
         // Nothing is read with them here, so whoever names keys expects them to be used.
         OutputMode::Plaintext if matches.encryption() != Encryption::default() => {
-            return Err(CommandError::Usage("--in-clear or keys to encrypt with: give one of them".to_owned()));
+            return Err(CommandError::Usage("--in-clear and encryption keys are mutually exclusive".to_owned()));
         }
         OutputMode::Plaintext | OutputMode::Encrypted(_) => {}
     }
@@ -83,7 +83,7 @@ pub async fn save(source: &Source, disk: &dyn Disk, file: &str) -> Result<String
             match fs::remove_file(&part) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(format!("{reason}; {} stays: {error}", part.display())),
+                Err(error) => return Err(format!("{reason}; cannot remove {}: {error}", part.display())),
             }
             Err(reason)
         }
@@ -93,7 +93,7 @@ pub async fn save(source: &Source, disk: &dyn Disk, file: &str) -> Result<String
 /// Takes the snapshot into `part` and gives it its name; returns the version of the data.
 async fn download_and_rename(source: &Source, disk: &dyn Disk, part: &Path, file: &Path) -> Result<String, String> {
     let version = source.save(disk, part).await?;
-    fs::rename(part, file).map_err(|error| format!("cannot name {}: {error}", file.display()))?;
+    fs::rename(part, file).map_err(|error| format!("cannot rename the snapshot to {}: {error}", file.display()))?;
     let dir = parent_of(file);
     File::open(dir)
         .and_then(|dir| dir.sync_all())

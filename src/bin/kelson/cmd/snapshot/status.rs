@@ -17,9 +17,9 @@ use crate::client::session::Progress;
 
 /// Before the flags.
 pub const HELP: &str =
-    "Says what is in a snapshot file, kelson's or etcd's: hash, revision, keys, size, version. The hash is the
-one that `etcdutl snapshot status` prints; equal hashes mean equal content. A file with its SHA-256
-behind it is also compared with that, which etcdutl leaves to the restore; --skip-hash-check does so, too.
+    "Prints the hash, revision, key count, size and version of a kelson or etcd snapshot file. The hash
+is the one that `etcdutl snapshot status` prints; equal hashes mean equal content. Unlike etcdutl,
+this command also verifies the file's SHA-256 trailer, if any, unless --skip-hash-check is given.
 
 Usage:
   kelson snapshot status FILE [-w json|table|simple|fields]
@@ -32,7 +32,7 @@ Examples:
 /// Its flags.
 pub const FLAGS: &[Flag] = &[
     output::FLAG,
-    Flag::switch("skip-hash-check", "Do not check the SHA-256 behind the data, which is most of the work."),
+    Flag::switch("skip-hash-check", "Skip verifying the SHA-256 trailer, which takes most of the time."),
     flags::KEY_FILE,
     flags::KMS,
 ];
