@@ -1,4 +1,6 @@
-//! Pages that name keys, users or files. Where there are users, each is told what he may see.
+//! HTTP debug endpoints that reveal key names, users or file paths. The status page and
+//! `kelson explain` read them. If authentication is enabled, each user sees only what their roles
+//! permit.
 
 use std::sync::Arc;
 
@@ -23,30 +25,30 @@ use crate::net::listener::format_remote_addr;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::PrefixUsage;
 
-/// What `kelson explain` asks for beside metrics.
+/// Settings, disk space and recent warnings, for `kelson explain`.
 const REPORT_PATH: &str = "/debug/report";
-/// What the store is used for.
+/// Usage per key prefix.
 const PREFIXES_PATH: &str = "/debug/prefixes";
-/// Who uses it, with `--enable-ui`.
+/// The busiest clients and slowest calls. Requires `--enable-ui`.
 const LOAD_PATH: &str = "/debug/load";
 
-/// Those who wait while keys or connections are being counted.
+/// Maximum requests queued for a scan of the keys or connections.
 const QUEUED_SCANS_MAX: usize = 8;
 
-/// The pages of one member.
+/// The admin endpoints of one member.
 pub struct AdminEndpoints {
-    /// Whether there are users, and who they are.
+    /// Authenticates and authorizes requests.
     pub authn: Arc<Authenticator>,
-    /// Of the member.
+    /// The member's configuration.
     pub config: Arc<Config>,
-    /// The clients' connections, if they count.
+    /// Statistics of the client connections, if enabled.
     pub conn_stats: Option<Arc<ConnStats>>,
-    /// Knows the slowest calls.
+    /// Records the slowest calls.
     pub slow_log: Arc<SlowLog>,
     scan_pool: Pool,
 }
 
-/// Why somebody does not see a page.
+/// The status and body of an error response.
 struct HttpError(StatusCode, &'static str);
 
 const ROOT_ONLY: HttpError =
@@ -61,7 +63,7 @@ const BUSY: HttpError =
     HttpError(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent requests for this endpoint: try again\n");
 
 impl AdminEndpoints {
-    /// The pages of a member.
+    /// Creates the endpoints.
     pub fn new(
         authn: Arc<Authenticator>,
         config: Arc<Config>,
@@ -71,7 +73,7 @@ impl AdminEndpoints {
         Self { authn, config, conn_stats, slow_log, scan_pool: Pool::new(1, QUEUED_SCANS_MAX) }
     }
 
-    /// Whether a request is for one of them.
+    /// Returns true if `request` is for one of these endpoints.
     pub fn matches(&self, request: &Request<Incoming>) -> bool {
         let path = request.uri().path();
         let is_known_path =
@@ -79,7 +81,7 @@ impl AdminEndpoints {
         is_known_path && request.method() == Method::GET
     }
 
-    /// Answers; `pages` know who may ask at all, and from where.
+    /// Serves a request. `endpoints` applies the host check and the CORS policy.
     pub fn serve(self: &Arc<Self>, request: Request<Incoming>, endpoints: Arc<http::HttpEndpoints>) -> ResponseFuture {
         let this = self.clone();
         let (parts, _) = request.into_parts();
@@ -105,7 +107,7 @@ impl AdminEndpoints {
         self.authn.require_root(credentials).await.map_err(|_| ROOT_ONLY)
     }
 
-    /// Settings, disks and the newest warnings.
+    /// Returns the settings, disk space and recent warnings.
     async fn report(&self, credentials: &Credentials) -> Result<String, HttpError> {
         self.require_root(credentials).await?;
         let spaces = self.authn.node().disk_space().spaces();
@@ -121,7 +123,7 @@ impl AdminEndpoints {
         Ok(format!("{report:#}\n"))
     }
 
-    /// The clients that do most, and the calls that took longest.
+    /// Returns the busiest clients and the slowest calls.
     async fn client_load(&self, credentials: &Credentials) -> Result<String, HttpError> {
         self.require_root(credentials).await?;
         let conn_stats = self.conn_stats.clone().ok_or(BUSY)?;
@@ -152,7 +154,7 @@ impl AdminEndpoints {
         Ok(format!("{{\"clients\":{},\n\"slowest\":{}}}\n", json_array(clients), json_array(slowest)))
     }
 
-    /// What the store is used for, a line a prefix: of those that the client may read as a whole.
+    /// Returns the usage of every prefix that the caller may read in full, one per line.
     async fn prefixes(&self, credentials: &Credentials) -> Result<String, HttpError> {
         self.authn.require_user(credentials).await.map_err(|_| USERS_ONLY)?;
         let caller = self.authn.identify(credentials).map_err(|_| USERS_ONLY)?;
@@ -160,7 +162,7 @@ impl AdminEndpoints {
         let usages = self.scan_pool.run(move || node.prefix_usage()).await.map_err(|_| BUSY)?;
         let may_read = |usage: &&PrefixUsage| {
             let [key, range_end] = match &usage.name[..] {
-                // Those without a slash lie among all others.
+                // Keys without a slash are spread over the whole key space.
                 [] => [Bytes::from_static(b"\0"), Bytes::from_static(b"\0")],
                 name => [b'/', b'/' + 1].map(|end| [name, &[end]].concat().into()),
             };
@@ -175,7 +177,7 @@ impl AdminEndpoints {
     }
 }
 
-/// A line for each.
+/// Formats a JSON array with one element per line.
 fn json_array(values: impl Iterator<Item = Value>) -> String {
     let lines: Vec<_> = values.map(|value| value.to_string()).collect();
     format!(

@@ -1,4 +1,5 @@
-//! The HTTP pages over a running node: what they ask of it, and the metrics that mirror it.
+//! Connects the HTTP endpoints to a running member: the listeners' request handlers, the [`Probe`]
+//! for health checks, and the gauges that are refreshed on each scrape.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,12 +28,12 @@ use crate::state::HashKv;
 use crate::tls::Encrypted;
 use crate::watch::Hub;
 
-/// How much of a body is read that a page may not want, and for how long.
+/// Limit on the request body read for an HTTP endpoint.
 const BODY_BYTES_MAX: usize = 64 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Prefixes of keys that have metrics.
+/// Maximum number of key prefixes exported as metrics.
 const PREFIXES_MAX: usize = 50;
-/// Hashes that wait for the one being computed.
+/// Maximum number of queued hash requests.
 const QUEUED_HASHES_MAX: usize = 8;
 
 impl HttpHandler for Arc<http::HttpEndpoints> {
@@ -45,8 +46,8 @@ impl HttpHandler for Arc<http::HttpEndpoints> {
     }
 }
 
-/// Reads a body that a page may not want: whoever is answered in the middle of his request may see that it was broken off,
-/// and not the answer.
+/// Reads the request body, within size and time limits. This is needed even if the endpoint ignores
+/// it: a client that is still sending may see a reset instead of the response.
 async fn read_body(mut body: Incoming) -> Bytes {
     let mut buffer = BytesMut::new();
     if body.is_end_stream() {
@@ -60,12 +61,12 @@ async fn read_body(mut body: Incoming) -> Bytes {
             }
         }
     };
-    // What has come by then is all there is.
+    // On timeout, use the bytes received so far.
     let _is_complete = tokio::time::timeout(BODY_TIMEOUT, reading).await.is_ok();
     buffer.freeze()
 }
 
-/// The pages of one listener. Marks the requests whose responses may contain key names.
+/// The HTTP handler of one listener. Marks the requests whose responses may contain key names.
 pub struct ListenerHandler {
     endpoints: Arc<dyn HttpHandler>,
     /// For plaintext and for TLS connections, because one port can serve both.
@@ -73,7 +74,7 @@ pub struct ListenerHandler {
 }
 
 impl ListenerHandler {
-    /// Wraps `pages` for the listener with these URLs.
+    /// Wraps `endpoints` for the listener with these URLs.
     pub fn wrap(endpoints: Arc<dyn HttpHandler>, urls: &[&Url], config: &Config) -> Arc<dyn HttpHandler> {
         let has_key_names = [false, true]
             .map(|is_tls| urls.iter().any(|url| url.is_tls() == is_tls && key_names::are_visible_at(url, config)));
@@ -91,14 +92,15 @@ impl HttpHandler for ListenerHandler {
     }
 }
 
-/// What the clients' ports answer by HTTP: the API below `/v3/`, pages elsewhere.
+/// The HTTP handler of client listeners. Routes `/v3/` to the JSON gateway and other paths to the
+/// endpoints.
 #[derive(Clone)]
 pub struct ClientHandler {
-    /// The pages, which also say who may ask.
+    /// The public endpoints. They also provide the host and origin checks.
     pub endpoints: Arc<http::HttpEndpoints>,
     /// `None` without `--enable-grpc-gateway`.
     pub gateway: Option<Arc<Gateway>>,
-    /// Pages with names on them, which know whether there are users.
+    /// Endpoints that expose names, and so require a login when authentication is enabled.
     pub admin: Arc<AdminEndpoints>,
 }
 
@@ -126,23 +128,23 @@ impl HttpHandler for ClientHandler {
     }
 }
 
-/// Answers the pages' questions from a node.
+/// Implements [`Probe`] for a running node.
 pub struct NodeProbe {
     node: Arc<Node>,
-    /// One hash at a time: it walks over everything.
+    /// Computes one hash at a time, because each scans the whole store.
     hash_pool: Pool,
     backups: Option<Arc<backup::BackupStatus>>,
-    /// Whether the data has yet to be compared with the other members'.
+    /// True until the initial corruption check has compared this member's data with its peers'.
     is_check_pending: AtomicBool,
 }
 
 impl NodeProbe {
-    /// Of this node, and of its backups if it keeps any.
+    /// Creates a probe. `backups` is `None` if backups are disabled.
     pub fn new(node: Arc<Node>, backups: Option<Arc<backup::BackupStatus>>) -> Self {
         Self { node, hash_pool: Pool::new(1, QUEUED_HASHES_MAX), backups, is_check_pending: AtomicBool::new(false) }
     }
 
-    /// Says whether the data has yet to be compared with the other members' before anybody is served.
+    /// Marks the initial corruption check as pending or done. Read checks fail while it is pending.
     pub fn set_check_pending(&self, is_check_pending: bool) {
         self.is_check_pending.store(is_check_pending, Ordering::Release);
     }
@@ -244,7 +246,7 @@ impl Probe for NodeProbe {
     }
 }
 
-/// Adds to the status page's history for ever.
+/// Samples the metrics periodically for the status page's history.
 pub async fn record_history(node: Arc<Node>) -> Infallible {
     let Meter { metrics, clock, .. } = node.meter();
     loop {
@@ -253,7 +255,7 @@ pub async fn record_history(node: Arc<Node>) -> Infallible {
     }
 }
 
-/// Fills in, whenever the metrics are read, those that mirror the node and the hub.
+/// Registers callbacks that refresh the node's and the hub's gauges whenever metrics are read.
 pub fn register_gauges(metrics: &Metrics, node: &Arc<Node>, hub: &Arc<Hub>) {
     let (node, hub): (Weak<Node>, Weak<Hub>) = (Arc::downgrade(node), Arc::downgrade(hub));
     let weak_node = node.clone();
@@ -281,7 +283,7 @@ fn refresh_node_gauges(metrics: &Metrics, node: &Node) {
     server.proposals_pending.set(saturating_i64(node.proposals_pending() as u64));
     server.auth_revision.set(saturating_i64(store.auth().load().revision()));
     server.set_cluster_version(&store.cluster_version());
-    // Those that were raised before this process began.
+    // Includes alarms raised before this process started.
     store.alarms().iter().for_each(|alarm| server.set_alarm(alarm, true));
     let (sizes, db_bytes) = (store.sizes(), saturating_i64(node.db_bytes()));
     let mvcc = &metrics.mvcc;
@@ -298,7 +300,7 @@ fn refresh_node_gauges(metrics: &Metrics, node: &Node) {
 }
 
 fn refresh_prefix_gauges(metrics: &Metrics, node: &Node) {
-    // Names of keys are for those who may read them; whoever reads metrics has not said who he is.
+    // Scrapes are unauthenticated, so key names are hidden when authentication is enabled.
     let usages = if node.store().auth().load().is_enabled() { Vec::new() } else { node.prefix_usage() };
     metrics.prefixes.set(usages.iter().take(PREFIXES_MAX).map(|usage| {
         let counts = [usage.keys, usage.bytes, usage.writes, usage.watchers];

@@ -1,4 +1,5 @@
-//! One request to whoever answers it: gRPC calls to the services, all else to the pages.
+//! Routes each request on a listener: gRPC calls to the services, everything else to the HTTP
+//! endpoints.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -19,27 +20,27 @@ use crate::base::clock::Clock;
 use crate::net::listener::Handler;
 use crate::tls::Encrypted;
 
-/// A boxed answer, as tonic's generated services give it.
+/// A boxed response future, as tonic's generated services return.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
-/// The gRPC services of one member.
+/// Serves a listener's gRPC calls.
 pub trait GrpcHandler: Send + Sync + 'static {
-    /// The answer of the service that the path names, or that there is none of that name.
+    /// Calls the service named by the request's path, or responds with `Unimplemented`.
     fn call(&self, request: Request<Incoming>, remote_addr: Option<SocketAddr>) -> ResponseFuture;
 }
 
-/// The HTTP pages of one member.
+/// Serves a listener's plain HTTP requests.
 pub trait HttpHandler: Send + Sync + 'static {
-    /// Answers.
+    /// Handles one request.
     fn call(&self, request: Request<Incoming>) -> ResponseFuture;
 }
 
-/// What one listener serves.
+/// The handlers of one listener.
 #[derive(Clone)]
 pub struct Router {
-    /// gRPC, unless the listener is for pages only.
+    /// `None` on an HTTP-only listener.
     pub services: Option<Arc<dyn GrpcHandler>>,
-    /// Pages, unless the listener is for gRPC only.
+    /// `None` on a gRPC-only listener.
     pub endpoints: Option<Arc<dyn HttpHandler>>,
 }
 
@@ -63,7 +64,8 @@ impl Handler for Router {
     }
 }
 
-/// Whether it says so, or asks for a service, whose names have dots: pages' have none.
+/// Returns true for an HTTP/2 request with a gRPC content type or service path. Service names
+/// contain dots; HTTP endpoint names do not.
 fn is_grpc(request: &Request<Incoming>) -> bool {
     let is_grpc_type = |content_type: &HeaderValue| content_type.as_bytes().starts_with(b"application/grpc");
     request.version() == http::Version::HTTP_2
@@ -71,16 +73,15 @@ fn is_grpc(request: &Request<Incoming>) -> bool {
             || service_name(request.uri().path()).contains('.'))
 }
 
-/// The service that a path such as `/etcdserverpb.KV/Put` names.
+/// Returns the service part of a path such as `/etcdserverpb.KV/Put`.
 pub fn service_name(path: &str) -> &str {
     let Some((_, rest)) = path.split_once('/') else { return "" };
     rest.split_once('/').map_or(rest, |(service, _)| service)
 }
 
-/// Nothing is where the request goes, in grpc-go's words. `is_service` says whether the service is there, and only has no
-/// such method.
+/// Returns grpc-go's error for an unknown service, or for an unknown method if `service_exists`.
 pub fn unknown_method<B>(request: &Request<B>, service_exists: bool) -> Status {
-    // A query is part of the method's name.
+    // grpc-go treats a query string as part of the method name.
     let path = request.uri().path_and_query().map_or("", PathAndQuery::as_str);
     let text = match path.strip_prefix('/').and_then(|path| path.rsplit_once('/')) {
         None => format!("malformed method name: \"{path}\""),
@@ -92,7 +93,7 @@ pub fn unknown_method<B>(request: &Request<B>, service_exists: bool) -> Status {
     Status::unimplemented(text)
 }
 
-/// Over HTTP/2 in the clear there is nothing but gRPC, as with etcd: this is grpc-go's answer to all else.
+/// Returns grpc-go's response to a non-gRPC request. As in etcd, cleartext HTTP/2 serves only gRPC.
 fn invalid_content_type(request: &Request<Incoming>) -> Response<Body> {
     let content_type = request.headers().get(header::CONTENT_TYPE).map_or("", |name| name.to_str().unwrap_or_default());
     let text = format!("invalid gRPC request content-type {content_type:?}");
@@ -104,7 +105,7 @@ fn invalid_content_type(request: &Request<Incoming>) -> Response<Body> {
     response.body(Body::empty()).expect("built from a valid header value")
 }
 
-/// The answer with the time, which HTTP asks of whoever has a clock.
+/// Adds the `Date` header, which HTTP requires of servers that have a clock.
 fn with_date(response: ResponseFuture) -> ResponseFuture {
     Box::pin(response.map(|mut response| {
         let now = UNIX_EPOCH + Duration::from_millis(Clock::system().unix_millis());

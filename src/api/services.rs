@@ -1,5 +1,9 @@
-//! The services put together over one node: which gRPC service answers which path, counted by method and code, and
-//! the tasks that run beside them.
+//! Assembles a member's API: builds the gRPC services and HTTP handlers for a node and starts their
+//! background tasks. The server creates one [`Services`] and hands its handlers to the listeners.
+//!
+//! A client call passes through, in order: the audit log, header validation, admission (learner,
+//! `hasleader` and rate limits), decompression and its service. A `Call` follows it to the end to
+//! enforce its deadline and record metrics.
 
 use std::convert::Infallible;
 use std::io;
@@ -78,7 +82,7 @@ use crate::raft::{self, Node};
 use crate::storage::fs::RealDisk;
 use crate::watch::Hub;
 
-/// The services and their tasks.
+/// A member's request handlers and the background tasks that belong to them.
 pub struct Services {
     grpc: Arc<ClientServices>,
     peer: Arc<PeerServices>,
@@ -87,27 +91,29 @@ pub struct Services {
     metrics_http: Arc<http::HttpEndpoints>,
     peer_http: Arc<http::HttpEndpoints>,
     serving: channel::Sender<bool>,
-    // Guards the handles until they are stopped.
+    // Drained by `stop`.
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// What other members ask.
+/// The gRPC handler of the peer listeners.
 struct PeerServices {
     peer: peer_server::PeerServer<grpc::peer::PeerService>,
-    /// The same service, for the calls that nearly every write and read of a client makes.
+    /// The service without tonic's wrapper, for the RPCs on the path of nearly every client read
+    /// and write.
     direct: grpc::peer::PeerService,
-    /// What strangers may have sent here of messages that are not whole.
+    /// Limits partial messages, which unauthenticated hosts can send too.
     request_budget: RequestBudget,
 }
 
-/// The longest of other members' messages that may not carry entries: a piece of a snapshot, or renewals.
+/// Size limit for peer messages without log entries. The largest are snapshot chunks and batches of
+/// lease renewals.
 const PEER_CONTROL_BYTES_MAX: usize = 512 << 10;
 
 impl GrpcHandler for PeerServices {
     fn call(&self, mut request: Request<Incoming>, _: Option<SocketAddr>) -> ResponseFuture {
         match request.extensions_mut().remove::<PeerAuthFlag>() {
             None => self.dispatch(request),
-            // Nobody but strangers may have spoken on this connection.
+            // The connection is not authenticated yet.
             Some(auth_flag) => {
                 Self::new(self.direct.with_auth_flag(auth_flag), self.request_budget.clone()).dispatch(request)
             }
@@ -147,7 +153,7 @@ impl PeerServices {
         }
     }
 
-    /// As [`Grpc::unary`].
+    /// Serves a unary peer call on the fast path, falling back to tonic.
     fn unary<Q, A, R>(
         &self,
         request: Request<PeerBody<Incoming>>,
@@ -177,7 +183,7 @@ impl PeerServices {
     }
 }
 
-/// Takes another member's entries.
+/// Serves an AppendEntries stream.
 fn serve_appends(peer: grpc::peer::PeerService, request: Request<PeerBody<Incoming>>) -> ResponseFuture {
     let requests = bidi::RequestStream::<LazyMessage, _>::new(request.into_body(), MESSAGE_BYTES_MAX);
     Box::pin(async move {
@@ -188,7 +194,7 @@ fn serve_appends(peer: grpc::peer::PeerService, request: Request<PeerBody<Incomi
     })
 }
 
-/// Answers another member's questions.
+/// Serves a peer's multiplexed request stream.
 fn serve_multiplexed(peer: &grpc::peer::PeerService, request: Request<PeerBody<Incoming>>) -> ResponseFuture {
     let requests = bidi::RequestStream::<Question, _>::new(request.into_body(), MUX_REQUEST_BYTES_MAX);
     Box::pin(std::future::ready(bidi::streaming_response(peer.serve_multiplexed(requests))))
@@ -199,10 +205,10 @@ struct ClientServices {
     metrics: Arc<Metrics>,
     slow_log: Arc<SlowLog>,
     rate_limiter: RateLimiter,
-    /// Whether there has been no leader for so long that streams that need one end.
+    /// True once the member has had no leader for long enough to end `hasleader` streams.
     leader_lost: channel::Receiver<bool>,
     kv: pb::kv_server::KvServer<grpc::kv::Kv>,
-    /// The same service, for calls of the usual shape.
+    /// The KV service without tonic's wrapper, for the unary fast path.
     kv_direct: Arc<grpc::kv::Kv>,
     message_bytes_max: usize,
     request_budget: RequestBudget,
@@ -217,17 +223,17 @@ struct ClientServices {
     lock: LockServer<grpc::lock::Lock>,
     election: ElectionServer<grpc::election::Election>,
     health: HealthServer<grpc::health::Health>,
-    /// The same service, for what the generated one does not know.
+    /// Serves `List`, which the generated health service lacks.
     health_direct: grpc::health::Health,
     reflection: Box<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>,
 }
 
 impl Services {
-    /// Makes the services of a running node and starts the tasks beside them on `raft`'s runtime. It keeps backups if there is
-    /// a place for them.
+    /// Builds the services for a running node and spawns their tasks on the `raft` runtime. Starts
+    /// the backup uploader if `backups` is set.
     ///
     /// # Errors
-    /// The audit log cannot be opened.
+    /// Fails if the audit log cannot be opened.
     pub fn new(
         config: &Arc<Config>,
         tokens: Tokens,
@@ -341,7 +347,8 @@ impl Services {
         });
         probe::register_gauges(metrics, node, hub);
         let probe = Arc::new(probe::NodeProbe::new(node.clone(), backups));
-        // Messages that are not whole have the room of the others, too, which do not count there.
+        // Halved because peers are charged only for partial messages, which also get the unused
+        // share of complete ones.
         let peer_budget =
             RequestBudget::new(budget_bytes.max(MESSAGE_BYTES_MAX * 2) / 2, request_budget.response_budget().clone());
         let grpc = Arc::new(grpc);
@@ -364,47 +371,47 @@ impl Services {
         })
     }
 
-    /// What pages of health say.
+    /// Returns the probe behind the health endpoints.
     pub fn probe(&self) -> &probe::NodeProbe {
         &self.probe
     }
 
-    /// What requests and answers hold of the memory, for the connections to add to.
+    /// Returns the memory budget that client connections charge.
     pub fn request_budget(&self) -> RequestBudget {
         self.grpc.request_budget.clone()
     }
 
-    /// Where the clients' connections count, if anybody wants to know.
+    /// Returns the per-connection statistics, if the status page is enabled.
     pub fn conn_stats(&self) -> Option<Arc<ConnStats>> {
         self.client_http.admin.conn_stats.clone()
     }
 
-    /// The gRPC services.
+    /// Returns the gRPC handler for client listeners.
     pub fn client_grpc(&self) -> Arc<dyn GrpcHandler> {
         self.grpc.clone()
     }
 
-    /// The service for other members.
+    /// Returns the gRPC handler for peer listeners.
     pub fn peer_grpc(&self) -> Arc<dyn GrpcHandler> {
         self.peer.clone()
     }
 
-    /// The HTTP pages on the clients' ports, and the JSON gateway.
+    /// Returns the HTTP handler for client listeners, including the JSON gateway.
     pub fn client_http(&self) -> Arc<dyn HttpHandler> {
         Arc::new(self.client_http.clone())
     }
 
-    /// The HTTP pages on `--listen-metrics-urls`.
+    /// Returns the HTTP handler for `--listen-metrics-urls`.
     pub fn metrics_http(&self) -> Arc<dyn HttpHandler> {
         Arc::new(self.metrics_http.clone())
     }
 
-    /// The HTTP pages on `--listen-peer-urls`.
+    /// Returns the HTTP handler for `--listen-peer-urls`.
     pub fn peer_http(&self) -> Arc<dyn HttpHandler> {
         Arc::new(self.peer_http.clone())
     }
 
-    /// Reports not serving from now on and ends the tasks.
+    /// Marks the member as not serving and aborts the background tasks.
     pub fn stop(&self) {
         self.serving.send_replace(false);
         for task in std::mem::take(&mut *self.tasks.lock()) {
@@ -413,10 +420,10 @@ impl Services {
     }
 }
 
-/// The longest question of another member: it has some thousand leases renewed.
+/// Size limit for a multiplexed peer request; enough to renew thousands of leases.
 const MUX_REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// What clients may leave unread of answers, and unfinished of requests, all together.
+/// Returns the memory limit for unread responses, which also applies to partial requests.
 fn client_buffer_bytes(config: &Config) -> usize {
     match config.unread_answer_bytes {
         0 => memory_budget::UNREAD_RESPONSES.bytes(),
@@ -424,7 +431,8 @@ fn client_buffer_bytes(config: &Config) -> usize {
     }
 }
 
-/// What `Maintenance.Snapshot` sends: the state, with a file of no name that goes with its last reader.
+/// Returns the source for `Maintenance.Snapshot`. Its spill file is unlinked, and freed when the
+/// last reader drops it.
 fn snapshot_source(node: &Arc<Node>) -> SnapshotSource {
     let node = node.clone();
     Arc::new(move || {
@@ -463,7 +471,7 @@ impl gateway::GrpcHandler for ClientServices {
     }
 }
 
-/// The body of a call, from the network or from the gateway.
+/// A request body, from a connection or from the JSON gateway.
 trait RequestBody: http_body::Body<Data = Bytes, Error: Into<BoxError> + Send + Unpin> + Send + Unpin + 'static {}
 
 impl<B> RequestBody for B where
@@ -476,7 +484,7 @@ fn reject(rejection: tonic::Status) -> ResponseFuture {
 }
 
 impl ClientServices {
-    /// Answers a call, and has it written down where there is an audit log.
+    /// Dispatches a call, through the audit log if it is enabled.
     fn dispatch_audited<B: RequestBody>(&self, request: Request<B>, remote_addr: Option<SocketAddr>) -> ResponseFuture {
         match &self.audit {
             None => self.dispatch(request, remote_addr),
@@ -541,7 +549,8 @@ impl ClientServices {
         }
     }
 
-    /// The request as tonic's services take it.
+    /// Wraps a request's body with memory accounting, decompression and message counting, for
+    /// tonic's services.
     fn prepare_request<B: RequestBody>(
         &self,
         mut request: Request<B>,
@@ -552,7 +561,7 @@ impl ClientServices {
         let is_bidi = BIDI_METHODS.contains(&request.uri().path());
         let mut request = request.map(|body| match bidi_streams {
             Some(bidi_streams) => bidi_streams.track(body),
-            // The gateway asks for what it has.
+            // The gateway accounts for its own streams.
             None if is_bidi => Body::new(body),
             None => Body::new(self.request_budget.track(body)),
         });
@@ -564,7 +573,7 @@ impl ClientServices {
         request.map(|body| counted_body(GzipBody::new(body, direction), call))
     }
 
-    /// Answers a watch.
+    /// Serves a Watch stream, using the shared response encoder.
     fn serve_watch(&self, request: Request<Body>, call: Option<Call>) -> ResponseFuture {
         let (service, encoder, bytes_max) = (self.watch.clone(), self.watch_encoder.clone(), self.message_bytes_max);
         let future = async move {
@@ -582,7 +591,7 @@ impl ClientServices {
         with_deadline(future, call)
     }
 
-    /// Answers a call of the usual shape by `handle`, any other through tonic.
+    /// Serves a unary KV call with `handle` on the fast path, falling back to tonic.
     fn unary<B, Q, A, F, R>(&self, request: Request<B>, call: Option<Call>, handle: F) -> ResponseFuture
     where
         B: RequestBody,
@@ -593,7 +602,7 @@ impl ClientServices {
     {
         let (bytes_max, mut service) = (self.message_bytes_max, self.kv.clone());
         let (parts, body) = request.into_parts();
-        // It counts until the call is answered.
+        // The request stays charged until the response is ready.
         let mut body = self.request_budget.track(body);
         let timing = call.as_ref().map(|call| (call.slow_log.clone(), call.started));
         let future = async move {
@@ -622,7 +631,7 @@ impl ClientServices {
         with_deadline(future, call)
     }
 
-    /// Counts a call to a method that is there; reflection is not counted.
+    /// Admits a call and starts tracking it. Returns `None` for reflection, which has no metrics.
     fn begin_call<B>(
         &self,
         request: &Request<B>,
@@ -642,7 +651,7 @@ impl ClientServices {
         method.started.inc();
         let (is_streaming, needs_leader, started) =
             admitted.inspect_err(|rejection| method.record_rejected(rejection.code()))?;
-        // The hub ends watches by itself, between two answers.
+        // The hub ends watch streams itself, on a response boundary.
         let leader_lost = (needs_leader && is_streaming && path != WATCH).then(|| self.leader_lost.clone());
         let (method, slow_log) = (method.clone(), self.slow_log.clone());
         let trace = slow_log.traces.as_ref().and_then(|traces| traces.begin(request.headers())).map(Box::new);
@@ -660,7 +669,7 @@ impl ClientServices {
         }))
     }
 
-    /// Whether a call may begin: whether it streams, whether it ends without a leader, and when it began.
+    /// Runs the admission checks. Returns `(is_streaming, needs_leader, started)`.
     fn admit<B>(
         &self,
         request: &Request<B>,
@@ -680,7 +689,7 @@ impl ClientServices {
         let started = self.slow_log.clock.now();
         self.rate_limiter.admit(started, remote_addr.map(|remote_addr| remote_addr.ip()), || {
             let credentials = self.access.credentials_if_enabled(request.headers(), request.extensions());
-            // Whose token is no good is refused by whoever serves the call.
+            // An invalid token is rejected later, by the service.
             self.access.identify(&credentials).ok().flatten().map(|user| user.name().into())
         })?;
         Ok((is_streaming, needs_leader, started))
@@ -702,11 +711,10 @@ const SERVICES: [&str; 9] = [
     "grpc.health.v1.Health",
 ];
 
-/// However little memory there is, so many of the longest requests may be under way.
+/// The request budget always fits at least this many requests of the maximum size.
 const LARGE_REQUESTS_MIN: usize = 8;
 
-/// What a member without a vote answers: its own health, copies of its data, and reads that do not ask the leader (`rpc::kv`
-/// looks at those).
+/// Methods that a learner serves. The KV service further restricts `Range` to serializable reads.
 const LEARNER_METHODS: [&str; 6] = [
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
@@ -718,7 +726,7 @@ const LEARNER_METHODS: [&str; 6] = [
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// The methods that answer with a stream, whose code comes last.
+/// Methods with a streaming response, whose status arrives in the trailers.
 const STREAMING_METHODS: [&str; 6] = [
     WATCH,
     "/etcdserverpb.KV/RangeStream",
@@ -728,22 +736,22 @@ const STREAMING_METHODS: [&str; 6] = [
     "/grpc.health.v1.Health/Watch",
 ];
 
-/// The methods whose callers wait for each other, however long.
+/// Methods that wait for other clients by design, and so are excluded from the slow log.
 const BLOCKING_METHODS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
-/// A call being counted: as cancelled, unless it comes to another end.
+/// Tracks a call in flight. A call that is dropped before it finishes is recorded as cancelled.
 struct Call {
     method: Arc<GrpcMethod>,
     slow_log: Arc<SlowLog>,
     started: Duration,
     is_streaming: bool,
-    /// What the answer's stream ends by, if the client needs a leader.
+    /// Set for a stream that must end when the leader is lost.
     leader_lost: Option<channel::Receiver<bool>>,
     grpc_headers: GrpcHeaders,
     remote_addr: Option<SocketAddr>,
-    /// Its span, if it is traced.
+    /// Set if the call is sampled for tracing.
     trace: Option<Box<SpanContext>>,
-    /// What it was about, if that is to be logged.
+    /// Set if the slow log needs the request's details.
     stats: Option<Box<RequestStats>>,
     is_finished: bool,
 }
@@ -757,7 +765,7 @@ impl Drop for Call {
 }
 
 impl Call {
-    /// For how long the client still waits, if it has said so.
+    /// Returns the time until the client's deadline, if it set one.
     fn time_left(&self) -> Option<Duration> {
         let waited = || self.slow_log.clock.now().saturating_sub(self.started);
         self.grpc_headers.timeout.map(|timeout| timeout.saturating_sub(waited()))
@@ -781,7 +789,7 @@ impl Call {
     }
 }
 
-/// A request's body for tonic's services; a stream's messages are counted as they come.
+/// Converts a request body for tonic, counting its messages if the call is streaming.
 fn counted_body<B>(body: B, call: Option<&Call>) -> Body
 where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
@@ -804,15 +812,17 @@ where
     with_deadline(outcome, call)
 }
 
-/// The answer, counted, unless the client stops waiting before: then the work for it is dropped.
+/// Drives a call's future and records its outcome. If the deadline passes first, the future is
+/// dropped, which cancels the work.
 fn with_deadline(future: impl Future<Output = Response<Body>> + Send + 'static, call: Option<Call>) -> ResponseFuture {
-    // One future around another by `async` would hold it twice, and move it each time.
+    // Use combinators: an `async` block would store the inner future twice and make every move
+    // larger.
     let Some(time_left) = call.as_ref().and_then(Call::time_left) else {
         return Box::pin(future.map(|response| finish_response(response, call)));
     };
     let future = tokio::time::timeout(time_left, Box::pin(future));
     Box::pin(future.map(|result| {
-        // The timer is coarse; clients may be quicker.
+        // The timer is coarse, so check the deadline again.
         let response = match result {
             Ok(response) if call.as_ref().and_then(Call::time_left) > Some(Duration::ZERO) => response,
             Ok(_) | Err(_) => headers::deadline_exceeded().into_http(),
@@ -821,13 +831,14 @@ fn with_deadline(future: impl Future<Output = Response<Body>> + Send + 'static, 
     }))
 }
 
-/// What the log says of a call besides its time.
+/// Collects the request details for the slow log.
 fn request_stats(request: Bytes, response: Option<&impl unary::UnaryResponse>) -> RequestStats {
     let (request_count, response_count) = response.map_or((0, 0), unary::UnaryResponse::counts);
     RequestStats { request, request_count, response_count, response_bytes: response.map_or(0, Message::encoded_len) }
 }
 
-/// Counts the end of a unary call, or has that of a stream counted when it comes.
+/// Translates errors and applies compression. Finishes a unary call, or wraps a stream so that its
+/// call finishes with it.
 fn finish_response(mut response: Response<Body>, call: Option<Call>) -> Response<Body> {
     let has_only_content_type = response.headers().len() <= 1;
     if !has_only_content_type {
@@ -836,7 +847,7 @@ fn finish_response(mut response: Response<Body>, call: Option<Call>) -> Response
     }
     let Some(mut call) = call else { return response };
     call.stats = response.extensions_mut().remove::<Box<RequestStats>>();
-    // Of most answers the head says no more than what they consist of.
+    // Skip the lookup in the common case.
     let code = if has_only_content_type { None } else { response.headers().get(GRPC_STATUS) };
     let code = code.map(|code| Code::from_bytes(code.as_bytes()));
     if call.grpc_headers.is_gzip && code.is_none() {
@@ -848,7 +859,7 @@ fn finish_response(mut response: Response<Body>, call: Option<Call>) -> Response
         return response
             .map(|body| Body::new(StreamingBody { body, call: Some(call), sent: MessageCounter::default(), abort }));
     }
-    // A unary answer has its code in the head when it is a refusal; else it is well.
+    // A unary response has a status in its headers only if it is an error.
     call.finish(code.unwrap_or(Code::Ok));
     response
 }
@@ -865,10 +876,10 @@ fn status_code(headers: &HeaderMap) -> Code {
     headers.get(GRPC_STATUS).map_or(Code::Unknown, |code| Code::from_bytes(code.as_bytes()))
 }
 
-/// Comes when a stream is to end before its service ends it, and says why.
+/// Resolves to a status when a stream must end before its service ends it.
 type AbortSignal = Pin<Box<dyn Future<Output = tonic::Status> + Send>>;
 
-/// What ends the stream of this call, if anything does.
+/// Returns a signal for the call's deadline and for leader loss, if either applies.
 fn abort_signal(call: &mut Call) -> Option<AbortSignal> {
     let (leader_lost, time_left) = (call.leader_lost.take(), call.time_left());
     if leader_lost.is_none() && time_left.is_none() {
@@ -882,14 +893,15 @@ fn abort_signal(call: &mut Call) -> Option<AbortSignal> {
     }))
 }
 
-/// Returns when there has been no leader for too long.
+/// Waits until the grace period without a leader expires.
 async fn wait_for_leader_loss(leader_lost: Option<channel::Receiver<bool>>) {
     if let Some(mut leader_lost) = leader_lost
         && leader_lost.wait_for(|&leader_lost_tx| leader_lost_tx).await.is_ok()
     {
         return;
     }
-    // Nobody asked, or the member stops, which ends streams in other words.
+    // The call needs no leader, or the member is shutting down, which ends streams with a different
+    // status.
     std::future::pending().await
 }
 
@@ -900,8 +912,8 @@ async fn wait_for_deadline(time_left: Option<Duration>) {
     }
 }
 
-/// The body of an answer; counts its messages and its end, by the trailers' code or as cancelled when the client went away, and
-/// ends it itself when its time has come.
+/// Body of a streaming response. Counts messages, finishes the call with the code in the trailers,
+/// and ends the stream early when `abort` fires.
 struct StreamingBody {
     body: Body,
     call: Option<Call>,

@@ -1,4 +1,4 @@
-//! In place of the JSON gateway where it is left out: every call by HTTP is refused.
+//! Replaces the JSON gateway in builds without the `full` feature. Every request is rejected.
 
 mod errors;
 
@@ -11,42 +11,42 @@ use tonic::body::Body;
 use crate::api::grpc::limits::request_budget::RequestBudget;
 pub use errors::plain;
 
-/// Whoever answers gRPC calls.
+/// The gRPC services that the full gateway would call.
 pub trait GrpcHandler: Send + Sync + 'static {
-    /// The answer to a call, as gRPC has it on HTTP/2.
+    /// Handles a call. The request and response use gRPC's HTTP/2 encoding.
     #[expect(dead_code, reason = "only the full gateway calls this")]
     fn call(&self, request: Request<Body>) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
-    /// Takes note of a call that is none.
+    /// Records a call whose request could not be parsed.
     #[expect(dead_code, reason = "only the full gateway calls this")]
     fn record_rejection(&self, call: Request<()>, status: &tonic::Status);
 }
 
-/// Refuses.
+/// A gateway that rejects every request.
 pub struct Gateway;
 
 impl Gateway {
-    /// Asks no services.
+    /// Creates the gateway, ignoring all arguments.
     pub fn new(_: Arc<dyn GrpcHandler>, _: usize, _: RequestBudget) -> Self {
         Self
     }
 
-    /// Says that nobody answers here.
+    /// Responds with 404 and an explanation.
     pub async fn serve<B>(self: Arc<Self>, _: Request<B>) -> Response<Body> {
         plain(StatusCode::NOT_FOUND, "this build has no JSON gateway: enable kelson's `full` feature\n")
     }
 }
 
-/// There are no WebSockets either.
+/// Stub for WebSocket support.
 pub mod websocket {
     use std::pin::Pin;
 
-    /// Nothing goes on when HTTP has left a connection.
+    /// Always empty, because no connection is ever upgraded.
     #[derive(Clone, Default)]
     pub struct UpgradeSlot {}
 
     impl UpgradeSlot {
-        /// Nothing.
+        /// Returns `None`.
         pub fn take(&self) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
             None
         }

@@ -1,11 +1,11 @@
-//! Refusals of what is no call.
+//! Plain-text HTTP errors, for requests that never become a gRPC call.
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use tonic::body::Body;
 
-/// A refusal of what is no call.
+/// Builds a `text/plain` error response.
 pub fn text_error(status: StatusCode, text: &'static str) -> Response<Body> {
     let mut response = Response::new(Body::new(Full::new(Bytes::from_static(text.as_bytes()))));
     *response.status_mut() = status;

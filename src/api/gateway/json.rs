@@ -1,8 +1,9 @@
-//! Protobuf to JSON and back, by the descriptors of `proto/` and protobuf's own rules as etcd's gateway applies them: fields
-//! by their names in the protocol, 64-bit numbers as text, bytes in base64, nothing where a field has its default.
+//! Converts between protobuf and JSON using the descriptors of `proto/`. The mapping matches etcd's
+//! gateway: original field names, 64-bit integers as strings, bytes as base64, and default values
+//! omitted.
 //!
-//! A long answer is turned part by part: fields that follow each other in a message are a message by themselves, and so the
-//! list of a hundred thousand keys never stands in memory as a tree.
+//! A large response is converted incrementally. Any run of complete fields is itself a valid
+//! message, so a list of 100,000 keys is never decoded in memory at once.
 
 use std::collections::HashMap;
 
@@ -15,22 +16,22 @@ use super::nested_txn::{self, skip_next_field};
 use super::paths::PATHS;
 use crate::proto::redact::DESCRIPTOR_POOL;
 
-/// One gRPC method as the gateway knows it.
+/// Describes one gRPC method.
 #[derive(Clone, Debug)]
 pub struct Method {
-    /// `/etcdserverpb.KV/Put`.
+    /// The gRPC path, such as `/etcdserverpb.KV/Put`.
     pub path: &'static str,
-    /// What is asked.
+    /// The request type.
     pub input: MessageDescriptor,
-    /// What is answered.
+    /// The response type.
     pub output: MessageDescriptor,
-    /// The client sends any number of requests.
+    /// True for a client-streaming method.
     pub client_streams: bool,
-    /// There is any number of answers.
+    /// True for a server-streaming method.
     pub server_streams: bool,
 }
 
-/// The methods by their paths below `/v3/`.
+/// Returns all methods, keyed by their path under `/v3/`.
 pub fn methods() -> HashMap<&'static str, Method> {
     let describe = |path: &'static str| {
         let (service, method) = path[1..].split_once('/').expect("the path has the form /service/method");
@@ -48,10 +49,11 @@ pub fn methods() -> HashMap<&'static str, Method> {
     PATHS.into_iter().map(|(json, grpc)| (json, describe(grpc))).collect()
 }
 
-/// Encodes a request. What follows the first value is not looked at, and nothing is an empty request, as for Go's decoder.
+/// Encodes a JSON request as protobuf. As in Go, input after the first value is ignored, and empty
+/// input is an empty request.
 ///
 /// # Errors
-/// What is wrong with it, for the client.
+/// Returns a parse error message for the client.
 pub fn encode_request(input: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
     if json.trim_ascii_start().is_empty() {
         return Ok(Vec::new());
@@ -59,8 +61,8 @@ pub fn encode_request(input: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>,
     super::request::encode(input, json)
 }
 
-/// Cuts an error of [`request`] off after its position, for the audit log. The rest quotes the
-/// request, which may hold values and passwords.
+/// Truncates an error of [`encode_request`] after its position, for the audit log. The rest quotes
+/// the request, which may contain values and passwords.
 pub fn redact_error(error: &Status) -> Status {
     match error.message().split_once("): ") {
         Some((position, _)) => Status::new(error.code(), format!("{position}): invalid JSON request")),
@@ -68,17 +70,17 @@ pub fn redact_error(error: &Status) -> Status {
     }
 }
 
-/// Writes one answer as a JSON object, from parts of its encoding.
+/// Incrementally writes one protobuf response as a JSON object.
 #[derive(Debug)]
 pub struct ObjectWriter {
     output: MessageDescriptor,
     options: SerializeOptions,
-    /// The last field that was written, and whether it is a list, whose end is not written yet.
+    /// The number of the last field written, and true if it is a list that is still open.
     last: Option<(u32, bool)>,
 }
 
 impl ObjectWriter {
-    /// An object of which nothing is written.
+    /// Creates a writer for a message of type `output`.
     pub fn new(output: MessageDescriptor) -> Self {
         let options = SerializeOptions::new()
             .use_proto_field_name(true)
@@ -87,10 +89,10 @@ impl ObjectWriter {
         Self { output, options, last: None }
     }
 
-    /// Writes some whole fields, which follow what was written.
+    /// Appends the next run of complete fields to `json`.
     ///
     /// # Errors
-    /// When they are no such message.
+    /// Fails if the fields are not valid for the message type.
     pub fn write(&mut self, fields: Bytes, json: &mut Vec<u8>) -> Result<(), DecodeError> {
         let Some((first, last)) = first_and_last_field(&fields)? else { return Ok(()) };
         let start = json.len();
@@ -98,13 +100,13 @@ impl ObjectWriter {
             Ok(message) => message
                 .serialize_with_options(&mut serde_json::Serializer::new(&mut *json), &self.options)
                 .expect("serializing string keys to a Vec cannot fail"),
-            // To transactions in transactions, of which this reads 50.
+            // `prost-reflect` decodes only 50 levels of nested transactions.
             Err(error) if error.to_string().ends_with("recursion limit reached") => {
                 nested_txn::write_message(&self.output, &fields, &self.options, json)?;
             }
             Err(error) => return Err(error),
         }
-        // `{…}` loses its end, and its beginning unless it is the first part.
+        // Drop the closing brace. After the first part, the opening brace is replaced below.
         json.pop();
         let list_field = |number| self.output.get_field(number).filter(|field| field.is_list());
         let separator = match self.last {
@@ -127,7 +129,7 @@ impl ObjectWriter {
         Ok(())
     }
 
-    /// Writes the end.
+    /// Closes any open list and the object.
     pub fn finish(self, json: &mut Vec<u8>) {
         json.extend_from_slice(match self.last {
             None => b"{}",
@@ -137,7 +139,7 @@ impl ObjectWriter {
     }
 }
 
-/// The numbers of the first and the last field.
+/// Returns the numbers of the first and last field.
 fn first_and_last_field(fields: &[u8]) -> Result<Option<(u32, u32)>, DecodeError> {
     let (mut rest, mut ends) = (fields, None);
     while !rest.is_empty() {
@@ -147,8 +149,8 @@ fn first_and_last_field(fields: &[u8]) -> Result<Option<(u32, u32)>, DecodeError
     Ok(ends)
 }
 
-/// How many of these bytes are whole fields, `bytes_max` at most unless the first one has more; `None` if not even the first
-/// is whole.
+/// Returns the length of the longest run of complete fields within `bytes_max`, but at least one
+/// field. Returns `None` if the first field is incomplete.
 pub fn complete_fields_len(bytes: &[u8], bytes_max: usize) -> Option<usize> {
     let (mut rest, mut complete_len) = (bytes, None);
     while !rest.is_empty() && skip_next_field(&mut rest).is_ok() {
@@ -175,12 +177,12 @@ mod tests {
         methods().remove(path).unwrap()
     }
 
-    /// The request that a text stands for.
+    /// Parses JSON into a typed request.
     fn parse<T: Message + Default>(path: &str, json: &str) -> Result<T, String> {
         Ok(T::decode(&*encode_request(&method_at(path).input, json.as_bytes())?).unwrap())
     }
 
-    /// An answer in parts of at most so many bytes.
+    /// Converts a response in parts of at most `bytes_max` bytes.
     fn to_json(path: &str, response: &impl Message, bytes_max: usize) -> String {
         let (mut rest, mut json) = (Bytes::from(response.encode_to_vec()), Vec::new());
         let mut writer = ObjectWriter::new(method_at(path).output);
@@ -265,7 +267,7 @@ mod tests {
         assert_eq!(range("\n {\"range_end\":\"\",\n  \"rangeEnd\" : null}"), Err(duplicate_error("2:3", "rangeEnd")));
         let txn = r#"{"success":[{"request_put":{"any":"}\""}},{"request_put":{"value":"YQ==","x":[{}],"value":""}}]}"#;
         assert_eq!(parse::<pb::TxnRequest>("kv/txn", txn), Err(duplicate_error("1:83", "value")));
-        // Of a field that nobody knows nothing is looked at.
+        // Unknown fields are not checked for duplicates.
         assert!(range(r#"{"x":{"key":1,"key":-2.5e3},"key":"YQ==","x":[[true, "]"]]}"#).is_ok());
         let unterminated = r#"{"success":[{"request_txn":"#.repeat(50_000);
         for broken in ["{", r#"{"key""#, r#"{"key":"#, r#"{"key":"\"#, r#"{"key" 1}"#, unterminated.as_str()] {
@@ -277,7 +279,7 @@ mod tests {
     fn overly_nested_txn_is_rejected_with_etcd_message() {
         let nested =
             |levels| format!("{}{{}}{}", r#"{"success":[{"request_txn":"#.repeat(levels), "}]}".repeat(levels));
-        // As many as gRPC takes: the innermost is one, too.
+        // The limit is the same as over gRPC. The innermost transaction counts as a level.
         for levels in [40, 50, 128] {
             let mut txn = parse::<pb::TxnRequest>("kv/txn", &nested(levels)).unwrap();
             let mut depth = 0;
@@ -293,7 +295,7 @@ mod tests {
         assert!(parse::<pb::TxnRequest>("kv/txn", &twice).unwrap_err().contains("duplicate field"));
     }
 
-    /// The transaction was done, and whoever had asked for it was told that it had failed.
+    /// Otherwise a committed transaction would be reported as failed.
     #[test]
     fn response_can_nest_as_deeply_as_request() {
         let response = (0..128).fold(pb::TxnResponse { succeeded: true, ..Default::default() }, |inner, _| {

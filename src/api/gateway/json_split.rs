@@ -1,47 +1,48 @@
-//! Where one JSON value ends and the next begins, in bytes that come as they like: a stream's requests follow each other
-//! without anything between them that counts.
+//! Splits a byte stream into JSON values. The gateway needs this because streamed requests have no
+//! delimiter and arrive in arbitrary chunks.
 
 use bytes::{Bytes, BytesMut};
 
-/// Bytes that are not taken yet. Each is looked at once.
+/// An incremental splitter that scans each byte once.
 #[derive(Debug, Default)]
 pub struct JsonSplitter {
     bytes: BytesMut,
-    /// How many of them were looked at.
+    /// Length of the prefix of `bytes` that has been scanned.
     scanned: usize,
-    /// Braces and brackets that are open.
+    /// Number of open braces and brackets.
     depth: usize,
     in_string: bool,
     is_escaped: bool,
 }
 
 impl JsonSplitter {
-    /// Adds what came.
+    /// Appends received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// How much waits for the rest of its value.
+    /// Returns the number of buffered bytes.
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// What is left when nothing more comes, if it is anything.
+    /// Takes the remaining bytes at the end of the input, unless they are only whitespace.
     pub fn take_remainder(&mut self) -> Option<Bytes> {
         (!self.bytes.trim_ascii().is_empty()).then(|| self.take(self.bytes.len()))
     }
 
-    /// The next whole object or list. Whatever else stands there, no request, is given together with all behind it.
+    /// Returns the next complete object or array. Any other input is not a valid request, and is
+    /// returned with everything after it.
     pub fn next(&mut self) -> Option<Bytes> {
         loop {
             if self.in_string && !self.is_escaped {
-                // Values are long, and this is quick.
+                // Fast path for long strings.
                 let rest = &self.bytes[self.scanned..];
                 self.scanned += rest.iter().position(|byte| matches!(byte, b'"' | b'\\')).unwrap_or(rest.len());
             }
             let Some(&byte) = self.bytes.get(self.scanned) else {
                 if self.depth == 0 {
-                    // White space, which is part of nothing.
+                    // Discard whitespace between values.
                     self.bytes.clear();
                     self.scanned = 0;
                 }

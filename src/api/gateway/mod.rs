@@ -1,8 +1,8 @@
-//! etcd's JSON gateway: every call of the API by HTTP, with JSON for protobuf.
+//! etcd's JSON gateway: the gRPC API over HTTP, with JSON instead of protobuf.
 //!
-//! A request is turned into the gRPC call that it stands for, which the services of `server` answer as if it had come
-//! from the network, with all that they check, count and limit; the answer is turned back as it is read. This module opens no
-//! port, and of the API it knows only which path is which method ([`paths`]).
+//! Each request is translated into a gRPC call and passed to the regular services, so the same
+//! checks, metrics and limits apply. The response is translated back as it streams. The gateway
+//! opens no port of its own, and knows the API only through the table in [`paths`].
 
 pub(super) mod errors;
 mod json;
@@ -36,21 +36,22 @@ use crate::base::blocking::Pool;
 use json::Method;
 use json_split::JsonSplitter;
 
-/// An answer under way.
+/// A pending HTTP response.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
-/// Whoever answers gRPC calls.
+/// The gRPC services that the gateway calls.
 pub trait GrpcHandler: Send + Sync + 'static {
-    /// The answer to a call, as gRPC has it on HTTP/2.
+    /// Handles a call. The request and response use gRPC's HTTP/2 encoding.
     fn call(&self, request: Request<Body>) -> ResponseFuture;
 
-    /// Takes note of a call that is none, for its request cannot be read, and was refused so.
+    /// Records a call that the gateway rejected because it could not parse the request.
     fn record_rejection(&self, call: Request<()>, status: &Status);
 }
 
-/// Headers that begin with this are metadata of the call.
+/// Headers with this prefix become gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
-/// What gRPC says itself, and Go's client lets nobody say for it: answers would be compressed, say, which nobody here reads.
+/// Metadata that gRPC sets itself, and that Go's client does not let callers override. For example,
+/// `grpc-encoding` would produce compressed responses, which the gateway cannot read.
 const RESERVED_METADATA: [&str; 8] = [
     "content-type",
     "user-agent",
@@ -62,9 +63,10 @@ const RESERVED_METADATA: [&str; 8] = [
     "te",
 ];
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
-/// How many times its bytes in protobuf a request may have in JSON. Base64 has a third more.
+/// Maximum ratio of a request's JSON size to the protobuf size limit. Base64 alone adds a third.
 const JSON_GROWTH_MAX: usize = 2;
-/// Longer ones are read by a helper thread, one at a time: what has three bytes in a list may have a hundred in memory.
+/// Larger requests are parsed on the blocking pool, one at a time, because a three-byte list
+/// element can take a hundred bytes in memory.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 const QUEUED_PARSES_MAX: usize = 256;
 
@@ -73,19 +75,19 @@ pub struct Gateway {
     services: Arc<dyn GrpcHandler>,
     message_bytes_max: usize,
     budget: RequestBudget,
-    /// Made for the first request: most members never see one.
+    /// Built on first use, because most members never receive a JSON request.
     methods: OnceLock<HashMap<&'static str, Method>>,
     parse_pool: Pool,
 }
 
 impl Gateway {
-    /// In front of these services, which take messages of so many bytes.
+    /// Creates a gateway for `services`, which accept messages of up to `message_bytes_max`.
     pub fn new(services: Arc<dyn GrpcHandler>, message_bytes_max: usize, budget: RequestBudget) -> Self {
         let (methods, parse_pool) = (OnceLock::new(), Pool::new(1, QUEUED_PARSES_MAX));
         Self { services, message_bytes_max, budget, methods, parse_pool }
     }
 
-    /// Answers one request for a path below `/v3/`, over WebSocket if it asks for that.
+    /// Serves a request under `/v3/`, upgrading to WebSocket if the client asks for it.
     pub async fn serve<B>(self: Arc<Self>, request: Request<B>) -> Response<Body>
     where
         B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
@@ -147,7 +149,7 @@ impl Gateway {
     }
 }
 
-/// The gRPC call that a request stands for, without its message.
+/// Builds the gRPC request for an HTTP request, without the body.
 ///
 /// The client certificate is not passed on, so only a token identifies a user. A browser would
 /// present the certificate on behalf of any web page.
@@ -163,7 +165,7 @@ fn grpc_request(method: &Method, parts: &Parts) -> Request<()> {
     call
 }
 
-/// What a call is told of the request's headers.
+/// Selects the HTTP headers to forward as gRPC metadata.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     metadata.insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
@@ -180,7 +182,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     metadata
 }
 
-/// One message as gRPC frames it.
+/// Encodes a JSON request as a length-prefixed gRPC message.
 fn encode_frame(method: &Method, json: &[u8]) -> Result<Bytes, Status> {
     let message = json::encode_request(&method.input, json).map_err(Status::invalid_argument)?;
     let mut frame = BytesMut::with_capacity(message.len() + 5);
@@ -190,7 +192,8 @@ fn encode_frame(method: &Method, json: &[u8]) -> Result<Bytes, Status> {
     Ok(frame.freeze())
 }
 
-/// The same, and nobody else waits for a long one.
+/// Like [`encode_frame`], but parses a large request on `parse_pool` to keep the I/O thread
+/// responsive.
 async fn encode_or_offload(method: &Method, parse_pool: &Pool, json: Bytes) -> Result<Bytes, Status> {
     if json.len() <= INLINE_BYTES_MAX {
         return encode_frame(method, &json);
@@ -199,7 +202,7 @@ async fn encode_or_offload(method: &Method, parse_pool: &Pool, json: Bytes) -> R
     parse_pool.run(move || encode_frame(&method, &json)).await.map_err(grpc::Error::from)?
 }
 
-/// Returns when the request is refused that has this place.
+/// Completes when the request budget revokes `reservation`. Never completes for `None`.
 async fn wait_rejected(reservation: Option<&Reservation>) {
     match reservation {
         Some(reservation) => reservation.rejected().await,
@@ -211,16 +214,16 @@ fn too_large(bytes: usize, bytes_max: usize) -> Status {
     Status::resource_exhausted(format!("grpc: received message larger than max ({bytes} vs. {bytes_max})"))
 }
 
-/// The requests in a body.
+/// Reads JSON requests from an HTTP body and encodes them as gRPC messages.
 struct RequestReader<B> {
     method: Method,
     body: B,
     splitter: JsonSplitter,
-    /// Of a message in protobuf.
+    /// Maximum size of a protobuf message.
     bytes_max: usize,
     parse_pool: Pool,
     budget: RequestBudget,
-    /// Of the one that is not whole yet.
+    /// The budget reservation for the request that is being received.
     reservation: Option<Reservation>,
 }
 
@@ -229,7 +232,7 @@ where
     B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Send,
 {
-    /// The next one, encoded; nobody waits for what is behind it.
+    /// Returns the next encoded request as soon as it is complete.
     async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
             if let Some(document) = self.splitter.next() {
@@ -239,7 +242,7 @@ where
                 return Some(Err(too_large(self.splitter.len(), self.bytes_max)));
             }
             if self.method.client_streams && self.splitter.len() == 0 {
-                // Between the requests of a stream its client may be silent for as long as he likes.
+                // A streaming client may be idle between requests indefinitely.
                 self.reservation = None;
             } else {
                 self.update_reservation();
@@ -257,7 +260,7 @@ where
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         self.splitter.push(&data);
-                        // All of it may have come, and then wait for its reader.
+                        // Charge now, because a complete request may still wait for the parse pool.
                         self.update_reservation();
                     }
                 }
@@ -265,12 +268,12 @@ where
         }
     }
 
-    /// Says how much has come of the next one.
+    /// Charges the buffered bytes to the request budget.
     fn update_reservation(&mut self) {
         self.reservation.get_or_insert_with(|| self.budget.reserve()).resize(self.splitter.len());
     }
 
-    /// One of them, encoded. It counts while it waits for its reader.
+    /// Encodes one request. It stays charged while it waits for the parse pool.
     async fn encode(&mut self, json: Bytes) -> Result<Bytes, Status> {
         let mut reservation = self.reservation.take();
         if let Some(reservation) = &mut reservation {
@@ -282,7 +285,7 @@ where
         encode_or_offload(&self.method, &self.parse_pool, json).await
     }
 
-    /// All of them, as they come. One that is none ends them, as the end of the body does.
+    /// Streams the encoded requests. An invalid request ends the stream, like the end of the body.
     fn into_stream(self) -> impl Stream<Item = Result<Frame<Bytes>, Status>> + Send {
         stream::unfold(self, |mut requests| async move {
             let frame = requests.next().await?.ok()?;
@@ -318,7 +321,7 @@ mod tests {
             let text = format!(r#"{{"success":[{}]}}"#, vec!["{}"; operations].join(","));
             requests("kv/txn", Full::new(Bytes::from(text)), threads, &budget)
         };
-        // Where there is no helper thread it waits for one.
+        // With no threads in the pool, only a small request completes.
         assert!(txn(10, 0).next().now_or_never().is_some());
         assert!(txn(INLINE_BYTES_MAX, 0).next().now_or_never().is_none());
         let message = txn(INLINE_BYTES_MAX, 1).next().await.unwrap().unwrap();
@@ -342,7 +345,8 @@ mod tests {
         assert!(second.next().now_or_never().is_none());
     }
 
-    /// A WebSocket that had nothing to ask was the first to be refused, and heard nothing of the next watches on it.
+    /// An idle WebSocket must hold no reservation, or it would be rejected first and ignore later
+    /// watch requests.
     #[tokio::test]
     async fn idle_stream_is_not_rejected() {
         const BYTES: usize = 1 << 20;

@@ -5,27 +5,27 @@ use prost::DecodeError;
 use prost::encoding::{DecodeContext, decode_key, decode_varint, skip_field};
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
 
-/// Takes a field; gives its number.
+/// Skips one field and returns its number.
 ///
 /// # Errors
-/// When it is none.
+/// Fails if the field is malformed or incomplete.
 pub fn skip_next_field(rest: &mut &[u8]) -> Result<u32, DecodeError> {
     let (number, wire_type) = decode_key(rest)?;
     skip_field(wire_type, number, rest, DecodeContext::default())?;
     Ok(number)
 }
 
-/// Writes a message as a JSON object, and those in it one by one.
+/// Writes a message as a JSON object, converting each nested message separately.
 ///
 /// # Errors
-/// When it is no such message.
+/// Fails if `fields` is not valid for the message type.
 pub fn write_message(
     message: &MessageDescriptor,
     fields: &[u8],
     options: &SerializeOptions,
     json: &mut Vec<u8>,
 ) -> Result<(), DecodeError> {
-    // Fields that are no messages, and the list that is not ended yet.
+    // `scalars` collects non-message fields. `open_list` is the field number of the unclosed list.
     let (mut rest, mut scalars, mut open_list) = (fields, Vec::new(), None);
     json.push(b'{');
     while !rest.is_empty() {
@@ -61,7 +61,7 @@ pub fn write_message(
     Ok(())
 }
 
-/// Writes fields that are no messages, and forgets them.
+/// Writes and clears the collected non-message fields.
 fn flush_scalars(
     message: &MessageDescriptor,
     scalars: &mut Vec<u8>,
@@ -87,7 +87,7 @@ fn flush_scalars(
     Ok(())
 }
 
-/// Ends the list that is open, and separates what comes from what is there.
+/// Closes any open list, and writes a comma unless this is the object's first member.
 fn begin_member(open_list: &mut Option<u32>, json: &mut Vec<u8>) {
     if open_list.take().is_some() {
         json.push(b']');

@@ -1,6 +1,6 @@
-//! Which path is which method: etcd's annotations of its protocol, as one table.
+//! The gateway's routing table, taken from the HTTP annotations in etcd's proto files.
 
-/// Every path below `/v3/`, and the gRPC method behind it.
+/// Each path under `/v3/` and its gRPC method.
 pub const PATHS: [(&str, &str); 51] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),

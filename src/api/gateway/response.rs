@@ -1,5 +1,5 @@
-//! What comes back: one JSON object for a unary call, a line for each message of a stream, and refusals in the form of
-//! etcd's gateway.
+//! Translates gRPC responses for the gateway: one JSON object for a unary call, one line per
+//! message for a stream, and errors in the format of etcd's gateway.
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, StreamExt, stream};
@@ -13,20 +13,21 @@ use tonic::{Code, Status};
 
 use super::json::{Method, ObjectWriter, complete_fields_len};
 
-/// How much of a message is turned into JSON at once, so that others have their turns.
+/// Protobuf bytes converted per step, so that other tasks can run in between.
 const PART_BYTES: usize = 8 << 10;
-/// A field is turned at once. Only transactions have larger ones, each the answer to one of their ranges; as a tree it takes
-/// many times its bytes.
+/// Maximum size of a top-level field. A field is decoded in one step and takes many times its size
+/// in memory. Only a range result inside a transaction can be larger.
 const FIELD_BYTES_MAX: usize = 16 << 20;
-/// Before each message: whether it is compressed, which those of our own calls are not, and its length.
+/// Size of the gRPC message prefix: a compression flag, never set for the gateway's calls, and the
+/// length.
 const PREFIX_BYTES: usize = 5;
-/// Go's gateway passes on the call's own headers, of which there is one.
+/// grpc-gateway forwards the call's response metadata, which consists of this one header.
 const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 
-/// The answer to a call as HTTP has it.
+/// Converts a gRPC response to an HTTP response with a JSON body.
 ///
 /// # Errors
-/// The call's own.
+/// Returns the status of a failed unary call.
 pub async fn from_grpc(grpc_response: Response<Body>, method: &Method) -> Result<Response<Body>, Status> {
     let (grpc_parts, body) = grpc_response.into_parts();
     if let Some(status) = Status::from_header_map(&grpc_parts.headers).filter(|status| status.code() != Code::Ok) {
@@ -34,7 +35,7 @@ pub async fn from_grpc(grpc_response: Response<Body>, method: &Method) -> Result
     }
     let messages = MessageReader { body, bytes: BytesMut::new() };
     let mut response = if method.server_streams {
-        // As etcd's, the head waits for the first message.
+        // As in etcd, the headers are not sent until the first message arrives.
         match next_line(messages, method.output.clone()).await {
             Ok(Some((first, messages))) => streaming_response(Some(Ok(first)), lines(messages, method.output.clone())),
             Ok(None) => streaming_response(None, stream::empty()),
@@ -52,13 +53,13 @@ pub async fn from_grpc(grpc_response: Response<Body>, method: &Method) -> Result
     Ok(response)
 }
 
-/// A refusal.
+/// Builds the error response of a unary call.
 pub fn error_response(status: &Status) -> Response<Body> {
     let text = serde_json::to_vec(&ErrorBody::new(status)).expect("an error body always serializes");
     json_response(http_status(status.code()), Body::new(Full::new(Bytes::from(text))))
 }
 
-/// A refusal of a call that answers line by line.
+/// Builds the response of a streaming call that failed before its first message.
 fn stream_error_response(status: &Status) -> Response<Body> {
     json_response(http_status(status.code()), Body::new(Full::new(error_line(status))))
 }
@@ -80,7 +81,7 @@ impl<'a> ErrorBody<'a> {
     }
 }
 
-/// As grpc-gateway maps them.
+/// Maps a gRPC code to an HTTP status, as grpc-gateway does.
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
@@ -113,14 +114,14 @@ fn streaming_response(
     json_response(StatusCode::OK, Body::new(StreamBody::new(frames)))
 }
 
-/// The messages of a gRPC body, read as far as they are wanted.
+/// Reads the messages of a gRPC body on demand.
 struct MessageReader {
     body: Body,
     bytes: BytesMut,
 }
 
 impl MessageReader {
-    /// The length of the next message; `None` when the call has ended well.
+    /// Returns the length of the next message, or `None` if the call finished successfully.
     async fn next_len(&mut self) -> Result<Option<usize>, Status> {
         while self.bytes.len() < PREFIX_BYTES {
             if !self.read().await? {
@@ -132,7 +133,7 @@ impl MessageReader {
         Ok(Some(len))
     }
 
-    /// Some whole fields of a message of which `left` bytes are not taken yet.
+    /// Returns the next run of complete fields of a message that has `remaining` unread bytes.
     async fn next_fields(&mut self, remaining: usize) -> Result<Bytes, Status> {
         loop {
             let available = self.bytes.len().min(remaining);
@@ -157,7 +158,7 @@ impl MessageReader {
         }
     }
 
-    /// Reads on; `false` at the end.
+    /// Buffers the next frame. Returns false at the end of the body.
     async fn read(&mut self) -> Result<bool, Status> {
         let Some(frame) = self.body.frame().await else { return Ok(false) };
         match frame?.into_data() {
@@ -173,7 +174,7 @@ impl MessageReader {
     }
 }
 
-/// One message that is being turned into JSON.
+/// The conversion of one message to JSON.
 struct Conversion {
     messages: MessageReader,
     writer: ObjectWriter,
@@ -181,7 +182,7 @@ struct Conversion {
 }
 
 impl Conversion {
-    /// Writes the next part; `false` when it was the last.
+    /// Converts the next part. Returns true if more remains.
     async fn write(&mut self, json: &mut Vec<u8>) -> Result<bool, Status> {
         if self.remaining > 0 {
             let fields = self.messages.next_fields(self.remaining).await?;
@@ -192,7 +193,7 @@ impl Conversion {
     }
 }
 
-/// The only message of an answer, in parts.
+/// Streams the single message of a unary response as JSON fragments.
 fn unary_parts(messages: MessageReader, output: MessageDescriptor) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     enum State {
         Start(MessageReader, MessageDescriptor),
@@ -218,7 +219,7 @@ fn unary_parts(messages: MessageReader, output: MessageDescriptor) -> impl Strea
     })
 }
 
-/// A line for each message, and one for an error at the end.
+/// Streams one line per message, and a final line if the call fails.
 fn lines(messages: MessageReader, output: MessageDescriptor) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     stream::unfold(Some(messages), move |messages| {
         let output = output.clone();

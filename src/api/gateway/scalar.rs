@@ -1,4 +1,4 @@
-//! JSON scalars as Go's `protojson` reads them, for `request`.
+//! Parses JSON scalars as Go's `protojson` does. Used by `request`.
 
 use std::borrow::Cow;
 

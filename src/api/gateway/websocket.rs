@@ -1,5 +1,7 @@
-//! The API over WebSocket, as etcd's gateway has it for browsers: each message from the client is a request, each line of
-//! the answer a message to it. Watches are what it is for. A long line is a message in parts, and never stands in memory.
+//! The JSON gateway over WebSocket, which etcd offers to browsers, mainly for watches.
+//!
+//! Each client message is a request, and each response line is sent as one message. A long line is
+//! sent in fragments instead of being buffered.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -33,15 +35,15 @@ use super::{Gateway, wait_rejected};
 use crate::api::grpc::concurrency::ConnectionHandle;
 use crate::api::grpc::limits::request_budget::{LARGE_REQUEST_BYTES, RequestBudget, Reservation};
 
-/// What a client may send in one message.
+/// Maximum size of a client message.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// What is read at once, for which each WebSocket has room all the time.
+/// Size of the read buffer that each WebSocket keeps allocated.
 const READ_BUFFER_BYTES: usize = 8 << 10;
-/// Of a client's ping, before what it says: its kind, its length and a mask.
+/// Header size of a client's ping frame: opcode, length and mask.
 const PING_HEADER_BYTES: usize = 6;
-/// More of a line is not kept for its end.
+/// An incomplete line is sent as a fragment once it reaches this size.
 const FRAGMENT_BYTES: usize = 64 << 10;
-/// How long a call may take to read what the client has said.
+/// Time allowed for the call to accept a client message.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(60);
 const BEARER: &str = "Bearer";
 const VERSION: &str = "13";
@@ -50,22 +52,22 @@ const NONCE_BYTES: usize = 16;
 /// Ignores trailing bits, as Go's decoder does.
 const BASE64: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
-/// What goes on with a connection when HTTP has left it. In the extensions of requests; whoever serves the connection runs
-/// it in HTTP's place. Clones are the same connection's.
+/// Holds the future that takes over a connection after an HTTP upgrade. The listener passes the
+/// slot in the request extensions, and runs the future when HTTP is done. Clones share the slot.
 #[derive(Clone, Default)]
 pub struct UpgradeSlot(Arc<Mutex<Option<UpgradeFuture>>>);
 
-/// Speaks another protocol than HTTP until one side has had enough.
+/// Serves the upgraded protocol until either side closes.
 type UpgradeFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl UpgradeSlot {
-    /// What there is to do, if anything.
+    /// Takes the future, if the connection was upgraded.
     pub fn take(&self) -> Option<UpgradeFuture> {
         self.0.lock().take()
     }
 }
 
-/// Whether a request asks for a WebSocket.
+/// Returns true if the request asks for a WebSocket upgrade.
 pub fn is_upgrade_request(parts: &Parts) -> bool {
     has_token(parts, header::CONNECTION, "upgrade") && has_token(parts, header::UPGRADE, "websocket")
 }
@@ -140,7 +142,8 @@ pub fn accept(gateway: Arc<Gateway>, mut parts: Parts) -> Response<Body> {
     response
 }
 
-/// The token that a browser, which cannot set other headers, sends as a protocol or a cookie.
+/// Extracts the auth token from a cookie or the subprotocol, because browsers cannot set other
+/// WebSocket headers.
 fn authorization(headers: &HeaderMap) -> Option<HeaderValue> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let mut cookies = text(header::COOKIE).unwrap_or_default().split(';');
@@ -177,7 +180,8 @@ where
                 is_continuation = !is_complete;
             }
             if is_continuation {
-                // The records of a list are all there, and others on the thread want their turns.
+                // The rest of a range response is ready immediately, so yield to the other tasks on
+                // this thread.
                 tokio::task::yield_now().await;
             }
         }
@@ -189,11 +193,11 @@ where
     };
     let result = tokio::select! {
         result = forwarding => result,
-        // When the client closes, the call is over, whatever it still answers.
+        // A close from the client ends the call, even if responses remain.
         result = forward_requests(messages, sender, inbound) => result,
     };
     if inbound.reservation.as_ref().is_some_and(Reservation::is_rejected) {
-        // What has come of the message goes at once, whether the client reads the end or not.
+        // Free the partial message now, without waiting for the client to read a close frame.
         tracing::debug!("closing a WebSocket because the request budget is exhausted");
         return Ok(());
     }
@@ -201,18 +205,18 @@ where
     result
 }
 
-/// What there is of a line, as a part of its message; behind it the line is empty.
+/// Moves the contents of `line` into a message fragment.
 fn take_fragment(line: &mut Vec<u8>, is_continuation: bool, is_last: bool) -> Message {
     let kind = if is_continuation { Data::Continue } else { Data::Text };
     Message::Frame(frame::Frame::message(std::mem::take(line), OpCode::Data(kind), is_last))
 }
 
-/// What has come of the client's next message, or of one that the call has yet to take.
+/// Charges a client message to the request budget, from its arrival until the call accepts it.
 struct InboundMessage {
-    /// As it came, in frames.
+    /// Bytes received, including WebSocket framing.
     bytes: Arc<AtomicUsize>,
     budget: RequestBudget,
-    /// There while it is much.
+    /// Held only for a large message.
     reservation: Option<Reservation>,
 }
 
@@ -221,7 +225,7 @@ impl InboundMessage {
         Self { bytes: Arc::default(), budget, reservation: None }
     }
 
-    /// The next message; none when the client says no more, or has to go.
+    /// Returns the next message, or `None` if the client closed or the budget rejected the message.
     async fn next(
         &mut self,
         messages: &mut (impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin),
@@ -243,19 +247,19 @@ impl InboundMessage {
         reservation.poll_rejected(cx)
     }
 
-    /// A ping may come in the middle of a message, and is no part of it.
+    /// Subtracts a control frame, which may arrive in the middle of a message.
     fn exclude(&self, bytes: usize) {
         self.bytes.store(self.bytes.load(Relaxed).saturating_sub(bytes), Relaxed);
     }
 
-    /// The call has the message.
+    /// Releases the charge after the call has accepted the message.
     fn reset(&mut self) {
         self.bytes.store(0, Relaxed);
         self.reservation = None;
     }
 }
 
-/// Passes on what the client says, and returns when it says no more, whoever listens.
+/// Forwards client messages to the call until the client closes, even if the call stops reading.
 async fn forward_requests(
     mut messages: impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin,
     sender: mpsc::Sender<Bytes>,
@@ -274,7 +278,8 @@ async fn forward_requests(
         };
         let is_large = data.len() >= LARGE_REQUEST_BYTES;
         let forward = async {
-            // A call that hears no more goes on until the client closes. One that hears has taken this when there is room for another.
+            // If the call has stopped reading, it continues until the client closes. Otherwise a
+            // free channel slot shows that it has taken the message.
             if sender.send(data).await.is_ok() && is_large {
                 drop(sender.reserve().await);
             }
@@ -284,7 +289,7 @@ async fn forward_requests(
             () = wait_rejected(inbound.reservation.as_ref()) => false,
         };
         if !is_forwarded {
-            // Behind this one the end would not be heard.
+            // A close frame could not be read while this message is stuck, so end the session.
             break;
         }
         inbound.reset();

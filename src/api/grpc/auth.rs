@@ -1,5 +1,7 @@
-//! The Auth service: users, roles, and logging in. What changes them is hashed here, where it holds a password, and proposed;
-//! what they are is read behind a read barrier.
+//! etcd's Auth service: users, roles and login.
+//!
+//! Changes are proposed through Raft, with passwords hashed beforehand. Reads wait for a read
+//! barrier.
 
 use std::sync::Arc;
 
@@ -14,9 +16,9 @@ use crate::raft::Node;
 use crate::state::auth::{self, Caller, Change};
 use crate::state::{self, ApplyResult, Command};
 
-/// How often a login is tried that the user's change has overtaken.
+/// Maximum attempts of a login that races with changes to users or roles.
 const LOGIN_ATTEMPTS: usize = 5;
-/// Of a name that failed to log in, so much stands in the log.
+/// Maximum logged length of the user name of a failed login.
 const LOGGED_CHARS_MAX: usize = 128;
 
 /// etcd's `Auth` service.
@@ -31,12 +33,12 @@ pub struct Auth {
 type Header = Option<pb::ResponseHeader>;
 
 impl Auth {
-    /// Serves the node's users and roles; passwords are hashed at this cost.
+    /// Creates the service. New passwords are hashed with `bcrypt_cost`.
     pub fn new(authn: Arc<Authenticator>, bcrypt_cost: u32, limits: Limits) -> Self {
         Self { node: authn.node().clone(), authn, passwords: PasswordHasher::new(bcrypt_cost), limits }
     }
 
-    /// Changes users and roles for a client.
+    /// Proposes a change to users or roles on behalf of a client.
     async fn propose_change<Q: Message>(
         &self,
         credentials: &Credentials,
@@ -55,7 +57,7 @@ impl Auth {
         let password = std::mem::take(&mut request.password);
         if !request.options.is_some_and(|options| options.no_password) {
             PasswordHasher::check_length(&password)?;
-            // Nobody else makes this member hash.
+            // Authorize first, so that only root can trigger the expensive hash.
             self.authn.require_root(credentials).await?;
             request.hashed_password = self.passwords.hash(password).await?;
         }
@@ -76,7 +78,7 @@ impl Auth {
         self.propose_change(credentials, request, Change::UserChangePassword).await
     }
 
-    /// Checks a password and gives a token for it.
+    /// Verifies a password and issues a token.
     async fn authenticate(&self, request: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Error> {
         let pb::AuthenticateRequest { name, password } = request;
         self.node.read_barrier().await?;
@@ -85,7 +87,7 @@ impl Auth {
             let checked = self.passwords.verify(self.node.store(), &name, password.clone()).await;
             let revision = checked.inspect_err(|error| {
                 if !matches!(error, Error::State(state::Error::Auth(auth::Error::NotEnabled))) {
-                    // Anybody may ask, with any name.
+                    // The name is unauthenticated input of any length.
                     let user: String = name.chars().take(LOGGED_CHARS_MAX).collect();
                     tracing::warn!(user, error = %error.message(), "invalid authentication was requested");
                 }
@@ -102,7 +104,7 @@ impl Auth {
         }
     }
 
-    /// Users and roles as they are now, if the caller may see what he asks for.
+    /// Runs `read` with the caller's identity on a linearizable view of users and roles.
     async fn read<T>(
         &self,
         credentials: &Credentials,
@@ -262,7 +264,7 @@ impl pb::auth_server::Auth for Auth {
     ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
         let (credentials, name) = (Credentials::from(&request), request.into_inner().name);
         let read = |auth: &auth::Auth, caller: Option<&Caller>| {
-            // Everybody may see himself, and nobody has no name.
+            // Users may read their own record. No user has an empty name.
             if caller.map_or("", Caller::name) != name {
                 auth.check_root(caller)?;
             }
@@ -278,7 +280,7 @@ impl pb::auth_server::Auth for Auth {
     ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
         let (credentials, role) = (Credentials::from(&request), request.into_inner().role);
         let read = |auth: &auth::Auth, caller: Option<&Caller>| {
-            // And what he may.
+            // Users may read the roles that they hold.
             let user = caller.and_then(|caller| auth.user(caller.name()));
             if !user.is_some_and(|user| user.roles().contains(&role)) {
                 auth.check_root(caller)?;

@@ -1,4 +1,5 @@
-//! The Cluster service: the requests are checked here, the rules of membership are `raft::membership`'s.
+//! etcd's Cluster service. Validates and authorizes requests; `raft::membership` enforces the rules
+//! for membership changes.
 
 use std::sync::Arc;
 
@@ -18,15 +19,15 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Serves the node's membership.
+    /// Creates the service.
     pub fn new(access: Arc<Authenticator>) -> Self {
         Self { node: access.node().clone(), access }
     }
 
-    /// Adds a member.
+    /// Adds a voter or a learner.
     ///
     /// # Errors
-    /// Bad peer URLs; a refusal by the rules of membership; the change's fate.
+    /// Fails if a peer URL is invalid, or the change is rejected or not committed in time.
     pub async fn add(
         &self,
         credentials: &Credentials,
@@ -42,7 +43,7 @@ impl Cluster {
     /// Removes a member.
     ///
     /// # Errors
-    /// A refusal by the rules of membership; the change's fate.
+    /// Fails if the change is rejected or not committed in time.
     pub async fn remove(
         &self,
         credentials: &Credentials,
@@ -50,16 +51,16 @@ impl Cluster {
     ) -> Result<pb::MemberRemoveResponse, Error> {
         self.access.require_root(credentials).await?;
         self.node.change_membership(Change::Remove(request.id)).await?;
-        // This member may be the one, and then its own list still has it.
+        // A member that has removed itself still appears in its own list.
         let mut members = self.node.members();
         members.retain(|member| member.id != request.id);
         Ok(pb::MemberRemoveResponse { header: header::without_revision(&self.node), members })
     }
 
-    /// Changes a member's peer URLs. Unlike etcd, which crashes on them, this refuses bad ones.
+    /// Replaces a member's peer URLs. Rejects invalid URLs, on which etcd crashes.
     ///
     /// # Errors
-    /// Bad peer URLs; a refusal by the rules of membership; the change's fate.
+    /// Fails if a peer URL is invalid, or the change is rejected or not committed in time.
     pub async fn update(
         &self,
         credentials: &Credentials,
@@ -71,10 +72,10 @@ impl Cluster {
         Ok(pb::MemberUpdateResponse { header: header::without_revision(&self.node), members: self.node.members() })
     }
 
-    /// Lists the members; with `linearizable` after a read barrier.
+    /// Lists the members, after a read barrier if the request is `linearizable`.
     ///
     /// # Errors
-    /// No leader in time.
+    /// Fails if the read barrier times out or the client is not authenticated.
     pub async fn list(
         &self,
         credentials: &Credentials,
@@ -88,10 +89,10 @@ impl Cluster {
         Ok(pb::MemberListResponse { header: header::without_revision(&self.node), members })
     }
 
-    /// Makes a learner a voter.
+    /// Promotes a learner to a voter.
     ///
     /// # Errors
-    /// A refusal by the rules of membership; the change's fate.
+    /// Fails if the change is rejected or not committed in time.
     pub async fn promote(
         &self,
         credentials: &Credentials,

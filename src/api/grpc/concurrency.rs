@@ -1,7 +1,9 @@
-//! What locks and elections have in common, as etcd's `concurrency` package builds both: a session is a lease; who wants a
-//! turn writes a key under the name, bound to that lease, and has it when no older key is left there.
+//! The wait queue behind the `lock` and `election` services, following etcd's `concurrency`
+//! package.
 //!
-//! `lock` and `election` serve the calls. All they do they do through [`Kv`] and [`Lease`], as any client would.
+//! A session is a lease. A waiter creates the key `<name>/<lease ID>`, attached to its lease, and
+//! owns the lock once no key with a lower create revision is left under that prefix. The queue is
+//! built on [`Kv`] and [`Lease`], as it would be in a client library.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -30,35 +32,35 @@ use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 use pb::watch_request::RequestUnion;
 
-/// The TTL of a lease that is made for a client who names none.
+/// TTL of an implicit lease, which is granted when a request has no lease ID.
 const IMPLICIT_TTL_SECONDS: i64 = 60;
-/// How often such leases are renewed, well before they end.
+/// Renewal interval for implicit leases; well below their TTL.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
-/// So many at once: those that wait together share what they wait for.
+/// Limit on renewals in flight. Concurrent renewals share one round trip.
 const CONCURRENT_RENEWALS_MAX: usize = 1024;
 
-/// A connection of a client, kept by whoever serves it for as long as it stands.
+/// Marks a client connection as open. The task that serves the connection holds it.
 #[derive(Debug)]
 pub struct ConnectionGuard {
     remote_addr: Option<SocketAddr>,
     alive: Arc<()>,
 }
 
-/// In the extensions of every request: the connection that it came by.
+/// Request extension that identifies the connection on which the request arrived.
 #[derive(Clone, Debug)]
 pub struct ConnectionHandle {
-    /// Where he is; `None` is at a Unix socket.
+    /// The client's address, or `None` on a Unix socket.
     pub remote_addr: Option<SocketAddr>,
     alive: Weak<()>,
 }
 
 impl ConnectionGuard {
-    /// A new one, from this address.
+    /// Creates the guard for a newly accepted connection.
     pub fn new(remote_addr: Option<SocketAddr>) -> Self {
         Self { remote_addr, alive: Arc::default() }
     }
 
-    /// For the requests that come by it.
+    /// Returns a handle to attach to the connection's requests.
     pub fn handle(&self) -> ConnectionHandle {
         ConnectionHandle { remote_addr: self.remote_addr, alive: Arc::downgrade(&self.alive) }
     }
@@ -70,45 +72,45 @@ impl ConnectionHandle {
     }
 }
 
-/// The sessions of a member's clients. Clones are the same.
+/// The lock and election sessions of this member's clients. Clones share state.
 #[derive(Clone)]
 pub struct Sessions {
     kv: Arc<Kv>,
     lease: Lease,
     hub: Arc<Hub>,
-    /// Leases made here, and who is connected for them. Locked for a look-up or a change.
+    /// Implicit leases by ID, each with the connection that keeps it alive.
     implicit_leases: Arc<Mutex<BTreeMap<i64, ConnectionHandle>>>,
-    /// For whom all is done.
+    /// Credentials used for the underlying KV, lease and watch calls.
     credentials: Credentials,
 }
 
-/// A key under a name, and since when it waits for its turn.
+/// A session's entry in the wait queue.
 pub struct Waiter {
-    /// The name, a slash and the lease's id.
+    /// `<name>/<lease ID>`.
     pub key: Bytes,
-    /// The revision that made the key: the smallest has its turn.
+    /// The key's create revision. The waiter with the lowest is the owner.
     pub create_revision: i64,
-    /// The session.
+    /// The session's lease ID.
     pub lease: i64,
-    /// The value that was there before, if the session had this place already.
+    /// The key's value, if the session was already in the queue.
     pub existing_value: Option<Bytes>,
-    /// Of the answer that the place was taken by.
+    /// Response header of the transaction that enqueued the waiter.
     pub header: Option<pb::ResponseHeader>,
-    /// Whose turn it was then.
+    /// Create revision of the owner's key, as read by that transaction.
     owner_create_revision: Option<i64>,
-    /// Whether the lease was made for it.
+    /// True if the lease was granted for this waiter.
     has_implicit_lease: bool,
-    /// Gives the place back if the caller goes before his turn comes.
+    /// While set, dropping the waiter deletes its key, so that a cancelled call leaves the queue.
     cleanup: Option<Sessions>,
 }
 
 impl Sessions {
-    /// Sessions over these services.
+    /// Creates an empty session table.
     pub fn new(kv: Arc<Kv>, lease: Lease, hub: Arc<Hub>) -> Self {
         Self { kv, lease, hub, implicit_leases: Arc::default(), credentials: Credentials::default() }
     }
 
-    /// The same, for a client.
+    /// Returns a handle that acts with the credentials of `request`.
     #[must_use]
     pub fn for_request<T>(&self, request: &tonic::Request<T>) -> Self {
         Self { credentials: Credentials::from(request), ..self.clone() }
@@ -119,7 +121,7 @@ impl Sessions {
         Self { credentials: self.kv.access().verify_once(self.credentials, until).await, ..self }
     }
 
-    /// Renews the leases made here while their clients are connected and hold something by them.
+    /// Renews each implicit lease while its client is connected and it has keys attached.
     pub async fn run(self) -> std::convert::Infallible {
         loop {
             sleep(RENEWAL_INTERVAL).await;
@@ -141,7 +143,7 @@ impl Sessions {
         .await;
     }
 
-    /// The lease that a call names, or one made for it.
+    /// Returns `requested_lease`, or grants an implicit lease if it is 0.
     async fn ensure_lease(&self, requested_lease: i64) -> Result<i64, Error> {
         if requested_lease != 0 {
             return Ok(requested_lease);
@@ -149,8 +151,9 @@ impl Sessions {
         Ok(self.lease.grant(&self.credentials, pb::LeaseGrantRequest { ttl: IMPLICIT_TTL_SECONDS, id: 0 }).await?.id)
     }
 
-    /// Takes a place under a name, or finds the one that the session has there. Whoever stops waiting for this, or for his
-    /// turn, leaves nothing behind.
+    /// Adds the session to the queue for `name`, or returns its existing entry.
+    ///
+    /// Cancel safe: a newly created key is deleted if this future or the waiter is dropped.
     pub async fn enqueue(
         &self,
         name: &[u8],
@@ -160,7 +163,8 @@ impl Sessions {
     ) -> Result<Waiter, SessionError> {
         let (sessions, name) = (self.clone(), Bytes::copy_from_slice(name));
         let (sender, receiver) = oneshot::channel();
-        // Apart, for what is proposed may be done after the caller has gone; a place that nobody takes gives itself back.
+        // Spawned because the proposal may commit after the call is cancelled. The undelivered
+        // waiter is then dropped, which deletes its key.
         tokio::spawn(async move { drop(sender.send(sessions.create_waiter(name, lease, value, connection).await)) });
         receiver.await.map_err(|_| Error::from(raft::Error::Stopped))?.map_err(SessionError::from)
     }
@@ -209,7 +213,7 @@ impl Sessions {
         })
     }
 
-    /// Waits until no older place is left under the name.
+    /// Waits until all earlier waiters for `name` have left the queue.
     pub async fn wait_for_predecessors(&self, name: &[u8], waiter: &Waiter) -> Result<(), SessionError> {
         let (key, range_end) = queue_range(name);
         let predecessor_query = pb::RangeRequest {
@@ -225,7 +229,7 @@ impl Sessions {
             let response = self.kv.range(&self.credentials, &predecessor_query).await?;
             let Some(predecessor) = response.kvs.first() else { return Ok(()) };
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
-            // Only the place before this one, so that one who leaves wakes one who waits.
+            // Watch only the predecessor, to avoid a thundering herd.
             let key = Bytes::copy_from_slice(predecessor.key());
             let mut events =
                 self.watch(pb::WatchCreateRequest { key, start_revision: revision + 1, ..Default::default() });
@@ -239,7 +243,8 @@ impl Sessions {
 
     /// Reads a waiter's key when its turn has come. Fails if the waiter may no longer write the key.
     pub async fn read_key(&self, waiter: &Waiter) -> Result<pb::RangeResponse, SessionError> {
-        // Another call of the session may have left and come back meanwhile, behind others.
+        // Another call in the same session may have deleted the key and recreated it at the back of
+        // the queue.
         let (min_create_revision, max_create_revision) = (waiter.create_revision, waiter.create_revision);
         let key = waiter.key.clone();
         let own = pb::RangeRequest { key, min_create_revision, max_create_revision, ..Default::default() };
@@ -251,12 +256,12 @@ impl Sessions {
         Ok(response)
     }
 
-    /// The oldest place under a name.
+    /// Reads the owner's key, which is the oldest under `name`.
     pub async fn owner(&self, name: &[u8]) -> Result<pb::RangeResponse, SessionError> {
         Ok(self.kv.range(&self.credentials, &owner_query(name)).await?)
     }
 
-    /// Does something with a key if it is still the one that was made at a revision.
+    /// Runs `operation` if `key` still has the given create revision.
     pub async fn run_if_held(
         &self,
         key: Bytes,
@@ -271,7 +276,7 @@ impl Sessions {
         Ok(self.kv.txn(&self.credentials, txn).await?)
     }
 
-    /// Writes a value into a place; `None` if it is not there any more.
+    /// Updates the value of a waiter's key. Returns `None` if the key was deleted or recreated.
     pub async fn put_if_held(
         &self,
         key: Bytes,
@@ -285,14 +290,14 @@ impl Sessions {
         Ok(response.header.filter(|_| response.succeeded))
     }
 
-    /// Removes a key.
+    /// Deletes `key` unconditionally.
     pub async fn remove(&self, key: Bytes) -> Result<Option<pb::ResponseHeader>, SessionError> {
         let deleted =
             self.kv.delete_range(&self.credentials, pb::DeleteRangeRequest { key, ..Default::default() }).await?;
         Ok(deleted.header)
     }
 
-    /// What changes in a range from a revision on.
+    /// Starts a watch with the client's permissions.
     pub fn watch(&self, request: pb::WatchCreateRequest) -> EventStream {
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
         let guard = Box::new(self.kv.access().watch_authorizer(self.credentials.clone()));
@@ -303,7 +308,7 @@ impl Sessions {
 
 type Requests = stream::Iter<std::array::IntoIter<Result<pb::WatchRequest, tonic::Status>, 1>>;
 
-/// Events one by one, each with the header that it came with.
+/// A watch flattened into single events, each with the header of its response.
 pub struct EventStream {
     responses: WatchStream<Requests>,
     buffered: std::vec::IntoIter<mvccpb::Event>,
@@ -311,13 +316,14 @@ pub struct EventStream {
 }
 
 impl EventStream {
-    /// The next one; `None` when the history was compacted before it was read, so that one has to look again.
+    /// Returns the next event, or `None` if the watch was cancelled, as by a compaction. The caller
+    /// must then read the current state again.
     pub async fn next(&mut self) -> Result<Option<(Option<pb::ResponseHeader>, mvccpb::Event)>, SessionError> {
         loop {
             if let Some(event) = self.buffered.next() {
                 return Ok(Some((self.header, event)));
             }
-            // Nothing but the member's end ends these streams.
+            // The stream ends only when the member shuts down.
             let response = self.responses.next().await.and_then(Result::ok);
             let response = response.ok_or(Error::from(raft::Error::Stopped))?;
             if response.canceled {
@@ -329,12 +335,12 @@ impl EventStream {
 }
 
 impl Waiter {
-    /// Whether it was this one's turn when it was taken.
+    /// Returns true if the waiter was at the front of the queue when it was enqueued.
     pub fn is_first(&self) -> bool {
         self.owner_create_revision.is_none_or(|first| first == self.create_revision)
     }
 
-    /// It is the caller's from now on.
+    /// Hands the key over to the client: dropping the waiter no longer deletes it.
     pub fn disarm(&mut self) {
         self.cleanup = None;
     }
@@ -347,7 +353,7 @@ impl Drop for Waiter {
         };
         let (key, create_revision) = (self.key.clone(), self.create_revision);
         if self.has_implicit_lease {
-            // If it cannot be given back now, it is at least not renewed any more.
+            // Stop renewing, so that the key expires even if the delete fails.
             sessions.implicit_leases.lock().remove(&self.lease);
         }
         runtime.spawn(async move {
@@ -377,13 +383,13 @@ fn compare_create_revision(key: Bytes, revision: i64) -> pb::Compare {
     }
 }
 
-/// Renews leases. Each waits until a quorum has answered, wherever that is: one after the other a few thousand would take longer
-/// than they last.
+/// Renews `leases` concurrently. Each renewal waits for a quorum round trip, so renewing a few
+/// thousand in sequence would take longer than their TTL.
 async fn renew_concurrently<F: Future<Output = Result<i64, Error>>>(leases: Vec<i64>, renew: impl Fn(i64) -> F) {
     let renewals = stream::iter(leases).for_each_concurrent(CONCURRENT_RENEWALS_MAX, move |lease| {
         let renewal = renew(lease);
         async move {
-            // One that cannot be renewed now ends, or is renewed the next time: it lasts four intervals.
+            // The TTL spans four intervals, so the next round can retry.
             if let Err(error) = renewal.await {
                 tracing::debug!(lease, %error, "failed to renew an implicit lease");
             }
@@ -392,7 +398,7 @@ async fn renew_concurrently<F: Future<Output = Result<i64, Error>>>(leases: Vec<
     renewals.await;
 }
 
-/// The range of all places under a name: the keys that begin with it and a slash.
+/// Returns the key range of the queue for `name`: all keys with the prefix `<name>/`.
 pub fn queue_range(name: &[u8]) -> (Bytes, Bytes) {
     let (slash, next) = (b"/", b"0");
     ([name, slash].concat().into(), [name, next].concat().into())
@@ -410,7 +416,7 @@ fn owner_query(name: &[u8]) -> pb::RangeRequest {
     }
 }
 
-/// A session's key: the lease's id in hexadecimal, with a sign as Go writes it.
+/// Builds `<name>/<lease ID>`. The ID is in signed hexadecimal, like Go's `%x`.
 fn waiter_key(name: &[u8], lease: i64) -> Bytes {
     let mut id = String::new();
     let sign = if lease < 0 { "-" } else { "" };

@@ -1,4 +1,5 @@
-//! etcd's Election service: candidates wait for their turn as for a lock, and whoever leads has something to say.
+//! etcd's Election service. Candidates queue as they do for a lock (see `concurrency`), and the
+//! leader publishes a value in its key.
 
 use std::pin::Pin;
 
@@ -16,22 +17,23 @@ use crate::proto::v3electionpb as pb;
 use crate::raft;
 use etcdserverpb::request_op::Request as Op;
 
-/// Serves elections.
+/// etcd's `Election` service.
 #[derive(Clone)]
 pub struct Election {
     sessions: Sessions,
 }
 
-/// Whoever leads, and what he says, for as long as the client listens.
+/// Response stream of `Observe`: one message for each new leader or proclaimed value.
 pub type LeaderStream = Pin<Box<dyn Stream<Item = Result<pb::LeaderResponse, Status>> + Send>>;
 
 impl Election {
-    /// Over these sessions.
+    /// Creates the service.
     pub fn new(sessions: Sessions) -> Self {
         Self { sessions }
     }
 
-    /// Waits until the caller leads. As with a lock, but that the header is of when he came.
+    /// Waits until the client is elected. Unlike `Lock`, returns the header from when the candidate
+    /// was enqueued.
     async fn campaign(
         &self,
         request: pb::CampaignRequest,
@@ -45,7 +47,7 @@ impl Election {
         }
         if !waiter.is_first() {
             self.sessions.wait_for_predecessors(&name, &waiter).await?;
-            // etcd's campaign is won by a candidate whose lease has ended, too.
+            // Unlike etcd, do not elect a candidate whose lease expired while it waited.
             if self.sessions.read_key(&waiter).await?.kvs.is_empty() {
                 return Err(SessionError::NotLeader);
             }
@@ -71,7 +73,7 @@ impl Election {
         Ok(pb::LeaderResponse { header: owner.header, kv: Some(kv) })
     }
 
-    /// Gives up what the caller leads; no error if he does not.
+    /// Gives up leadership. Succeeds without effect if the client is not the leader.
     async fn resign(&self, leader: pb::LeaderKey) -> Result<pb::ResignResponse, SessionError> {
         let delete = DeleteRangeRequest { key: leader.key.clone(), ..Default::default() };
         let response = self.sessions.run_if_held(leader.key, leader.rev, Op::RequestDeleteRange(delete)).await?;
@@ -79,17 +81,16 @@ impl Election {
     }
 }
 
-/// What an observer waits for.
 enum ObserverState {
-    /// The answer to who leads.
+    /// The current leader has not been read yet.
     Initial,
-    /// The first candidate.
+    /// There is no leader; watching the prefix for the first candidate.
     AwaitingCandidate(EventStream),
-    /// What this leader says, and his end.
+    /// Watching the leader's key for new values and for its deletion.
     WatchingLeader(EventStream),
 }
 
-/// Who listens to an election.
+/// State of one `Observe` stream.
 struct Observer {
     election: Election,
     name: Bytes,
@@ -97,7 +98,7 @@ struct Observer {
 }
 
 impl Observer {
-    /// The next leader, or the next thing that he says.
+    /// Waits for the next leader or proclaimed value.
     async fn next(&mut self) -> Result<pb::LeaderResponse, SessionError> {
         loop {
             let next = match &mut self.state {
@@ -126,9 +127,11 @@ impl Observer {
         }
     }
 
-    /// Asks who leads, and listens to him, or for the first who comes.
+    /// Reads the current leader and watches its key. Without a leader, watches for the first
+    /// candidate.
     async fn refresh_leader(&mut self) -> Result<Option<pb::LeaderResponse>, SessionError> {
-        // Apart: who does not read his answer is not polled, and would keep the thread that reads for him.
+        // Spawned because this stream is not polled while the client does not read, and would keep
+        // its slot in the read pool.
         let (sessions, name) = (self.election.sessions.clone(), self.name.clone());
         let owner = AbortOnDropHandle::new(tokio::spawn(async move { sessions.owner(&name).await }));
         let owner = owner.await.map_err(|_| Error::from(raft::Error::Stopped))??;

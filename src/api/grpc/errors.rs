@@ -1,5 +1,7 @@
-//! Every refusal in etcd's words: the only place where an error gets a gRPC code and the text that clients match
-//! byte by byte (etcd's `rpctypes/error.go`, and what really reaches the wire where that differs).
+//! Errors of the gRPC services, and the only place that maps them to status codes and messages.
+//!
+//! Clients match the messages byte for byte. They follow etcd's `rpctypes/error.go`, or what etcd
+//! actually sends where the two differ.
 
 use std::borrow::Cow;
 
@@ -11,61 +13,61 @@ use crate::raft::membership;
 use crate::state::auth;
 use crate::{raft, state};
 
-/// What etcd puts before nearly every text.
+/// Prefix of nearly all of etcd's error messages.
 const PREFIX: &str = "etcdserver: ";
 
-/// Why a call was refused.
+/// An error returned to a client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// No store would accept the request.
+    /// The request is invalid, whatever the store contains.
     #[error(transparent)]
     Validation(#[from] validate::Error),
-    /// The store refused it.
+    /// The state machine rejected the request.
     #[error(transparent)]
     State(#[from] state::Error),
-    /// It could not be replicated, or a read not be confirmed.
+    /// A write could not be replicated, or a read barrier failed.
     #[error(transparent)]
     Raft(#[from] raft::Error),
-    /// The rules of membership are against it.
+    /// A membership change was rejected.
     #[error(transparent)]
     Membership(#[from] membership::Error),
-    /// An alarm action that the API does not have; etcd 3.7.3 crashes here.
+    /// The alarm action is not defined by the API. etcd 3.7.3 crashes on this input.
     #[error("unknown alarm action")]
     UnknownAlarmAction,
-    /// A downgrade action that the API does not have.
+    /// The downgrade action is not defined by the API.
     #[error("unknown method")]
     UnknownDowngradeAction,
-    /// Not `major.minor` or `major.minor.patch`.
+    /// The downgrade target is not of the form `major.minor` or `major.minor.patch`.
     #[error("wrong downgrade target version format")]
     DowngradeFormat,
-    /// Not one minor version below.
+    /// The downgrade target is not one minor version below the cluster version.
     #[error("invalid downgrade target version")]
     DowngradeTarget,
-    /// One at a time.
+    /// A downgrade is already enabled.
     #[error("cluster has a downgrade job in progress")]
     DowngradeInProgress,
-    /// A member without a vote does not do this.
+    /// Learners do not serve this RPC.
     #[error("rpc not supported for learner")]
     Learner,
-    /// Nobody has this token, or not any more.
+    /// The auth token is unknown or has expired.
     #[error("invalid auth token")]
     InvalidToken,
-    /// bcrypt looks at so many bytes only, and etcd takes no more.
+    /// The password exceeds bcrypt's input limit, which etcd also enforces.
     #[error("bcrypt: password length exceeds 72 bytes")]
     PasswordTooLong,
-    /// Tokens are signed elsewhere.
+    /// The member has only a public JWT key and cannot issue tokens.
     #[error("auth: token signing attempted with verify-only key")]
     VerifyOnly,
     /// A password could not be hashed.
     #[error("bcrypt: {0}")]
     Bcrypt(String),
-    /// A copy of the data could not be made; the object and the cause.
+    /// A snapshot could not be created or sent. Holds the cause.
     #[error("snapshot: {0}")]
     Snapshot(String),
 }
 
 impl Error {
-    /// The gRPC code, as etcd's answer has it on the wire.
+    /// Returns the gRPC code that etcd sends for this error.
     pub fn code(&self) -> Code {
         match self {
             Self::Validation(error) => validation_code(*error),
@@ -73,7 +75,7 @@ impl Error {
             Self::Raft(error) => raft_code(error),
             Self::Membership(error) => membership_code(*error),
             Self::Learner | Self::DowngradeInProgress => Code::FailedPrecondition,
-            // etcd maps this to an error of its client, which gRPC does not know.
+            // etcd returns a client-side error without a gRPC status, which arrives as Unknown.
             Self::UnknownDowngradeAction | Self::PasswordTooLong | Self::VerifyOnly | Self::Bcrypt(_) => Code::Unknown,
             Self::InvalidToken => Code::Unauthenticated,
             Self::UnknownAlarmAction | Self::DowngradeFormat | Self::DowngradeTarget => Code::InvalidArgument,
@@ -81,7 +83,7 @@ impl Error {
         }
     }
 
-    /// The text, byte for byte.
+    /// Returns the message that etcd sends for this error.
     pub fn message(&self) -> Cow<'static, str> {
         match self {
             Self::Validation(validate::Error::StreamSort) => {
@@ -106,8 +108,8 @@ impl Error {
         }
     }
 
-    /// Whether the same request may succeed when it is sent again, here or to another member. For a write whose
-    /// outcome is unknown this says nothing about whether it was done.
+    /// Returns true if a retry may succeed, on this member or another. The failed write may still
+    /// have been applied.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Raft(_) | Self::Snapshot(_) => true,
@@ -127,7 +129,7 @@ impl Error {
         }
     }
 
-    /// Whether every member would answer the same at the same applied index.
+    /// Returns true if every member would return this error at the same applied index.
     pub fn is_deterministic(&self) -> bool {
         match self {
             Self::Raft(_) | Self::Snapshot(_) | Self::InvalidToken | Self::Bcrypt(_) => false,
@@ -145,7 +147,7 @@ impl Error {
         }
     }
 
-    /// Whether the process cannot go on.
+    /// Returns true if the process must exit.
     pub fn is_fatal(&self) -> bool {
         match self {
             Self::Raft(error) => match error {
@@ -176,23 +178,23 @@ impl Error {
     }
 }
 
-/// Why a call of Lock or Election was refused. etcd serves these by a client of its own, whose errors gRPC does not know, so
-/// that all of them are Unknown, with the text that they have elsewhere.
+/// An error of the Lock or Election service. etcd implements both with an in-process client whose
+/// errors carry no gRPC status, so each keeps its usual message but has the code Unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
-    /// What the session did was refused.
+    /// An underlying KV, lease or watch call failed.
     #[error("{}", .0.message())]
     Rpc(#[from] Error),
-    /// The lease ended while its holder waited for a lock.
+    /// The session's lease expired while it waited for the lock.
     #[error("mutex: session is expired")]
     Expired,
-    /// The caller does not lead, or not any more.
+    /// The client is not the election's leader.
     #[error("election: not leader")]
     NotLeader,
-    /// Nobody leads.
+    /// The election has no leader.
     #[error("election: no leader")]
     NoLeader,
-    /// The request does not say by what the caller leads.
+    /// The request has no `leader` field.
     #[error("\"leader\" field must be provided")]
     MissingLeaderField,
 }
@@ -258,7 +260,7 @@ fn membership_code(error: membership::Error) -> Code {
         | membership::Error::LearnerNotReady
         | membership::Error::TooManyLearners
         | membership::Error::BadTransferee => Code::FailedPrecondition,
-        // etcd maps this to an error of its client, which gRPC does not know.
+        // etcd returns a client-side error without a gRPC status, which arrives as Unknown.
         membership::Error::NotEnoughStarted => Code::Unknown,
         membership::Error::Unhealthy => Code::Unavailable,
     }
@@ -286,7 +288,7 @@ fn state_message(error: state::Error) -> Cow<'static, str> {
         state::Error::NoSpace => "etcdserver: mvcc: database space exceeded",
         state::Error::Corrupt => "etcdserver: corrupt cluster",
         state::Error::ResponseTooLarge => return Cow::Owned(format!("{PREFIX}{error}")),
-        // The one that etcd's table lacks.
+        // Missing from etcd's error table, so it keeps the prefix of the `auth` package.
         state::Error::Auth(error @ auth::Error::NoPasswordUser) => return Cow::Owned(format!("auth: {error}")),
         state::Error::Auth(error) => return Cow::Owned(format!("{PREFIX}{error}")),
     })
@@ -299,7 +301,7 @@ fn auth_code(error: auth::Error) -> Code {
             Code::InvalidArgument
         }
         E::Denied => Code::PermissionDenied,
-        // etcd has no code for this one.
+        // etcd assigns no code to this error.
         E::NoPasswordUser => Code::Unknown,
         E::RootUserMissing
         | E::RootRoleMissing
@@ -321,7 +323,7 @@ fn raft_code(error: &raft::Error) -> Code {
         | raft::Error::Stopped
         | raft::Error::Fatal(_) => Code::Unavailable,
         raft::Error::NotLeader | raft::Error::Unreadable(_) => Code::FailedPrecondition,
-        // As for `NotEnoughStarted`.
+        // etcd sends this error without a gRPC status.
         raft::Error::TooManyRequests => Code::Unknown,
     }
 }
@@ -333,7 +335,7 @@ fn raft_message(error: &raft::Error) -> Cow<'static, str> {
         raft::Error::LeaderChanged => "etcdserver: leader changed",
         raft::Error::Timeout => "etcdserver: request timed out",
         raft::Error::TooManyRequests => "etcdserver: too many requests",
-        // The cause is in this member's log; to a client the member is simply gone.
+        // The cause is logged. The client only needs to know that the member is unavailable.
         raft::Error::Stopped | raft::Error::Fatal(_) => "etcdserver: server stopped",
         raft::Error::Unreadable(_) => return Cow::Owned(format!("{PREFIX}{error}")),
     })
@@ -343,7 +345,8 @@ fn raft_message(error: &raft::Error) -> Cow<'static, str> {
 mod tests {
     use super::*;
 
-    /// etcd's `rpctypes` table, as far as this layer can produce its rows; codes as they are on the wire.
+    /// Covers the rows of etcd's `rpctypes` table that this layer can produce, with the codes seen
+    /// on the wire.
     #[test]
     fn codes_and_messages_match_etcd() {
         use crate::api::grpc::validate::Error as C;

@@ -1,5 +1,5 @@
-//! The standard gRPC health service, as Kubernetes' probes and clients' balancers ask it. Only the whole server (the
-//! empty name) is known, as in etcd.
+//! The standard gRPC health service, used by Kubernetes probes and client-side load balancers. As
+//! in etcd, only the empty service name, which stands for the whole server, is registered.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -16,10 +16,10 @@ use super::Error;
 use crate::proto::Codec;
 use crate::raft;
 
-/// What `Check` answers for a name that is not known (grpc-go's text).
+/// grpc-go's error message for `Check` on an unregistered service.
 const UNKNOWN_SERVICE: &str = "unknown service";
 
-/// The path of `List`, which is younger than the generated service.
+/// Path of the `List` method, which tonic-health's generated service lacks.
 pub const LIST_PATH: &str = "/grpc.health.v1.Health/List";
 
 /// `grpc.health.v1.HealthListRequest`.
@@ -29,7 +29,7 @@ struct ListRequest {}
 /// `grpc.health.v1.HealthListResponse`.
 #[derive(Clone, PartialEq, Message)]
 struct ListResponse {
-    /// By the services' names.
+    /// Keyed by service name.
     #[prost(btree_map = "string, message", tag = "1")]
     statuses: BTreeMap<String, HealthCheckResponse>,
 }
@@ -41,12 +41,12 @@ pub struct Health {
 }
 
 impl Health {
-    /// Reports whether the server is serving, as the sender's owner says.
+    /// Creates a service that reports the current value of `serving`.
     pub fn new(serving: watch::Receiver<bool>) -> Self {
         Self { serving }
     }
 
-    /// Answers a call to [`LIST`] with the status of every name that is known.
+    /// Handles [`LIST_PATH`]: returns the status of every registered service.
     pub async fn list(self, request: http::Request<Body>) -> http::Response<Body> {
         let serving = *self.serving.borrow();
         let list = tower::service_fn(move |_: Request<ListRequest>| {
@@ -82,12 +82,12 @@ impl health_server::Health for Health {
         let (first, last) = if request.get_ref().service.is_empty() {
             (health_response(is_serving), is_serving.then(|| health_response(false)))
         } else {
-            // The protocol keeps such a stream open, in case the name becomes known; here it never does.
+            // The protocol keeps the stream open in case the service is registered later.
             let unknown = health_check_response::ServingStatus::ServiceUnknown;
             (HealthCheckResponse { status: unknown.into() }, None)
         };
         let end = async move {
-            // Who says so may be gone, which means the same.
+            // A dropped sender also means that the server has stopped.
             drop(serving.wait_for(|is_serving| !is_serving).await);
             let stopped: Status = Error::from(raft::Error::Stopped).into();
             stream::iter(last.map(Ok).into_iter().chain([Err(stopped)]))
@@ -112,7 +112,7 @@ mod tests {
     #[tokio::test]
     async fn list_contains_only_the_empty_service_name() {
         let (_sender, serving) = watch::channel(true);
-        // A message of no bytes, behind its head.
+        // The 5-byte gRPC prefix of an empty message.
         let request = http::Request::new(Body::new(Full::new(Bytes::from_static(&[0; 5]))));
         let body = Health::new(serving).list(request).await.into_body().collect().await.unwrap().to_bytes();
         let list = ListResponse::decode(&body[5..]).unwrap();
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(changes.next().await.unwrap().unwrap(), health_response(false));
         let mut unknown = health.watch(request("x")).await.unwrap().into_inner();
         assert_eq!(unknown.next().await.unwrap().unwrap().status, 3);
-        // They kept a member that stopped waiting for as long as their clients liked.
+        // The streams must end, or a client could delay shutdown indefinitely.
         for mut stream in [changes, unknown] {
             let status = stream.next().await.unwrap().unwrap_err();
             assert_eq!((status.code(), status.message()), (tonic::Code::Unavailable, "etcdserver: server stopped"));

@@ -1,4 +1,5 @@
-//! Renewals on their way to the leader: those that come while a call is under way share the next one.
+//! Batches the lease renewals that a follower's Lease service forwards to the leader. Renewals that
+//! arrive while an RPC is in flight share the next RPC.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,28 +10,28 @@ use tokio::sync::oneshot;
 use crate::proto::peer;
 use crate::raft::Node;
 
-/// Leases of one call.
+/// Maximum number of leases per RPC.
 const BATCH_LEASES_MAX: usize = 4096;
 
-/// What became of a lease: its TTL, or 0 if there is none, and when the leader was asked, by the clock.
+/// The lease's TTL (0 if it does not exist) and the clock time at which the RPC was sent.
 type Renewal = (i64, Duration);
 
-/// The renewals that wait for a call.
+/// Queues renewals and sends them to the leader, one batch at a time.
 #[derive(Default)]
 pub struct KeepAliveBatcher {
-    // Guards the list; held to add to it or to take from it.
+    // Locked only to push or drain.
     queue: Mutex<Queue>,
 }
 
 #[derive(Default)]
 struct Queue {
     renewals: Vec<(i64, oneshot::Sender<Renewal>)>,
-    /// Whether somebody calls for them.
+    /// True while a task is draining the queue.
     is_sending: bool,
 }
 
 impl KeepAliveBatcher {
-    /// Has the leader renew a lease; `None` when it did not say what became of it.
+    /// Renews `lease` on the leader. Returns `None` if the outcome is unknown.
     pub async fn renew(self: &Arc<Self>, node: &Arc<Node>, lease: i64) -> Option<Renewal> {
         let (sender, receiver) = oneshot::channel();
         let is_sending = {
@@ -39,7 +40,8 @@ impl KeepAliveBatcher {
             std::mem::replace(&mut queue.is_sending, true)
         };
         if !is_sending {
-            // Apart, for others wait for the same call, and whoever asks may stop reading.
+            // Spawned because other renewals share the RPC, and this future is not polled while its
+            // client does not read.
             let (batcher, node) = (self.clone(), node.clone());
             tokio::spawn(async move {
                 while let Some(batch) = batcher.next_batch() {
@@ -50,7 +52,8 @@ impl KeepAliveBatcher {
         receiver.await.ok()
     }
 
-    /// Those that have waited longest.
+    /// Takes the oldest renewals, skipping cancelled ones. Clears `is_sending` if the queue is
+    /// empty.
     fn next_batch(&self) -> Option<Vec<(i64, oneshot::Sender<Renewal>)>> {
         let mut queue = self.queue.lock();
         let count = queue.renewals.len().min(BATCH_LEASES_MAX);
@@ -59,7 +62,7 @@ impl KeepAliveBatcher {
     }
 }
 
-/// One call for all of these. Who is not answered asks again.
+/// Sends one batch. On failure the senders are dropped, and the callers retry.
 async fn send_batch(node: &Node, batch: Vec<(i64, oneshot::Sender<Renewal>)>) {
     let (Some(((first, _), others)), Some(peer)) = (batch.split_first(), node.leader_peer()) else { return };
     let sent_at = node.meter().clock.now();
@@ -72,10 +75,10 @@ async fn send_batch(node: &Node, batch: Vec<(i64, oneshot::Sender<Renewal>)>) {
     let response =
         node.while_led_by(peer.id, peer.call_control(peer.response_timeout, &request)).await.and_then(Result::ok);
     let Some(response) = response.filter(|response| response.leading) else { return };
-    // A leader of a former version renews the first alone; the others ask again.
+    // A leader running an older version renews only the first lease; the other callers retry.
     let ttls = std::iter::once(response.ttl).chain(response.others);
     for ((_, sender), ttl) in batch.into_iter().zip(ttls) {
-        // Who does not wait any more was renewed all the same.
+        // The caller may have been cancelled. Its lease is renewed regardless.
         sender.send((ttl, sent_at)).ok();
     }
 }

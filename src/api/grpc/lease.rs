@@ -1,4 +1,5 @@
-//! The Lease service: grants and revocations are proposed; renewals and remaining times are the lessor's, in memory.
+//! etcd's Lease service. Grants and revocations go through Raft. Renewals and remaining TTLs are
+//! handled in memory by the leader's lessor, to which followers forward them.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,12 +24,12 @@ use crate::raft::{self, Node};
 use crate::state::auth;
 use crate::state::{self, ApplyResult, Command, Response as StateResponse};
 
-/// Pause before a leader is looked for again.
+/// Delay between attempts to reach the leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// How many election timeouts a renewal waits for a leader.
+/// Number of election timeouts for which a renewal waits for a leader.
 const LEADER_WAIT_ELECTIONS: u32 = 3;
 
-/// Lists of all leases that wait for the one being made.
+/// Maximum number of queued `LeaseLeases` requests.
 const QUEUED_LISTS_MAX: usize = 256;
 
 /// etcd's `Lease` service.
@@ -39,14 +40,14 @@ pub struct Lease {
     lessor: Arc<Lessor>,
     quota: Arc<Quota>,
     batcher: Arc<KeepAliveBatcher>,
-    /// Lists all leases, which may be a million.
+    /// Runs `LeaseLeases`, which may have to list a million leases.
     list_pool: Pool,
-    /// Whether the member serves; false once it stops.
+    /// Becomes false when the member starts to shut down.
     serving: Arc<watch::Receiver<bool>>,
 }
 
 impl Lease {
-    /// Serves the node's leases with the lessor's clocks.
+    /// Creates the service.
     pub fn new(access: Arc<Authenticator>, lessor: Arc<Lessor>, quota: Arc<Quota>) -> Self {
         Self {
             node: access.node().clone(),
@@ -59,16 +60,18 @@ impl Lease {
         }
     }
 
-    /// The same, for a member that says when it stops.
+    /// Makes keep-alive streams end when `serving` becomes false.
     #[must_use]
     pub fn with_shutdown_signal(self, serving: watch::Receiver<bool>) -> Self {
         Self { serving: Arc::new(serving), ..self }
     }
 
-    /// Makes a lease. The id, where the client leaves it open, and the effective TTL are chosen here and replicated.
+    /// Grants a lease. The effective TTL, and the ID if the client gave none, are chosen before
+    /// proposing, so that all members apply the same values.
     ///
     /// # Errors
-    /// A TTL beyond the limit; an id in use; the quota; the proposal's fate.
+    /// Fails if the TTL is too large, the ID is in use, the quota is exceeded or the proposal is
+    /// not committed in time.
     pub async fn grant(
         &self,
         credentials: &Credentials,
@@ -89,7 +92,8 @@ impl Lease {
         Ok(response)
     }
 
-    /// What an alarm makes of every grant; etcd looks at alarms before it looks at the TTL.
+    /// Returns the error for an active alarm, if any. etcd reports alarms in preference to an
+    /// invalid TTL.
     fn alarm_error(&self) -> Option<state::Error> {
         let alarms = self.node.store().alarms();
         let is_raised = |kind| alarms.iter().any(|alarm| alarm.alarm() == kind);
@@ -102,10 +106,10 @@ impl Lease {
         }
     }
 
-    /// Ends a lease and removes its keys.
+    /// Revokes a lease and deletes its keys.
     ///
     /// # Errors
-    /// No such lease; the proposal's fate.
+    /// Fails if the lease does not exist or the proposal is not committed in time.
     pub async fn revoke(
         &self,
         credentials: &Credentials,
@@ -117,11 +121,11 @@ impl Lease {
         Ok(pb::LeaseRevokeResponse { header: header::at(&self.node, revision) })
     }
 
-    /// Renews a lease, on whichever member leads; TTL 0 says that there is no such lease. The header is of before the
-    /// renewal.
+    /// Renews a lease on the leader. A TTL of 0 means that the lease does not exist. The header is
+    /// taken before the renewal.
     ///
     /// # Errors
-    /// No leader to renew it.
+    /// Fails if the client lacks permission or no leader responds in time.
     pub async fn keep_alive(
         &self,
         credentials: &Credentials,
@@ -132,14 +136,15 @@ impl Lease {
         Ok(pb::LeaseKeepAliveResponse { header, id: request.id, ttl: self.renew(request.id).await? })
     }
 
-    /// The same for whoever has looked already: the lease's TTL, or 0.
+    /// Renews a lease without checking permissions. Returns its TTL, or 0 if it does not exist.
     ///
     /// # Errors
-    /// No leader to renew it.
+    /// Fails if no leader responds in time.
     pub async fn renew(&self, lease: i64) -> Result<i64, Error> {
         let ttl = match self.renew_locally(lease).await {
             Some(ttl) if ttl > 0 => ttl,
-            // Boxed, as each renewal's future is moved several times, and this is most of it.
+            // Boxed because the slow path would dominate the size of this future, which is moved
+            // several times.
             _ => Box::pin(self.renew_with_retry(lease)).await?,
         };
         if ttl > 0 {
@@ -148,10 +153,11 @@ impl Lease {
         Ok(ttl)
     }
 
-    /// What a lease was granted, what is left of it and, if asked, its keys; TTL −1 says that there is no such lease.
+    /// Returns a lease's granted and remaining TTL and, on request, its keys. A TTL of -1 means
+    /// that the lease does not exist.
     ///
     /// # Errors
-    /// No leader to ask.
+    /// Fails if the client lacks permission or no leader responds in time.
     pub async fn time_to_live(
         &self,
         credentials: &Credentials,
@@ -174,7 +180,7 @@ impl Lease {
         };
         let remaining = self.retry_on_leader(|| self.remaining_once(request.id)).await?;
         if remaining.is_none() {
-            // It has just been revoked; or granted, and has no clock yet.
+            // Either the lease was just revoked, or it was just granted and has no timer yet.
             self.node.read_barrier().await?;
             if store.lease_ttl(request.id).is_none() {
                 return Ok(pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
@@ -189,17 +195,18 @@ impl Lease {
         })
     }
 
-    /// Whether keys are attached to a lease, as this member knows.
+    /// Returns true if the lease has keys attached in the local state.
     pub fn has_keys(&self, lease: i64) -> bool {
         self.node.store().lease_key_count(lease) > 0
     }
 
-    /// A renewal may be repeated as often as need be, so it is, until somebody leads.
+    /// Retries until a leader responds, which is safe because renewal is idempotent.
     async fn renew_with_retry(&self, lease: i64) -> Result<i64, Error> {
         self.retry_on_leader(|| self.renew_once(lease)).await
     }
 
-    /// By this member's clocks, if it leads; 0 = no such lease there.
+    /// Renews in the local lessor, if this member is the leader. Returns 0 if the lessor has no
+    /// such lease.
     async fn renew_locally(&self, lease: i64) -> Option<i64> {
         let started = self.node.confirm_leadership().await?;
         let ttl = self.lessor.renew(lease).ok()?.unwrap_or(0);
@@ -211,8 +218,8 @@ impl Lease {
         self.is_confirmation_fresh(started).then_some(ttl)
     }
 
-    /// Whether a renewal may still be answered that a leader made who had shown to be one after `began`; see
-    /// [`Node::prove_leadership`].
+    /// Returns true if a leadership confirmation that began at `started` is recent enough to
+    /// acknowledge a renewal. See [`Node::confirm_leadership`].
     fn is_confirmation_fresh(&self, started: Duration) -> bool {
         self.node.meter().since(started) < self.node.election_timeout()
     }
@@ -225,8 +232,8 @@ impl Lease {
         if ttl > 0 || planted(Mutant::GoneByClock) {
             return Some(ttl);
         }
-        // A clock that has run out, or that is not there, is one member's view; a next leader may see it otherwise. The
-        // lease is gone when that is applied. Until then the client waits, as etcd's does for the revocation.
+        // An expired or missing timer is only this leader's view; the next leader may revive the
+        // lease. As in etcd, report the lease as gone only after its revocation is applied.
         self.node.read_barrier().await.ok()?;
         self.node.store().lease_ttl(lease).is_none().then_some(0)
     }
@@ -244,7 +251,7 @@ impl Lease {
         Some(response.found.then_some(Duration::from_millis(response.remaining_ms)))
     }
 
-    /// Asks until a leader answers, or for as long as an election may take.
+    /// Repeats `attempt` until a leader responds, for at most the time that an election may take.
     async fn retry_on_leader<T, F: Future<Output = Option<T>>>(&self, attempt: impl Fn() -> F) -> Result<T, Error> {
         let retries = async {
             loop {
@@ -258,10 +265,11 @@ impl Lease {
         tokio::time::timeout(deadline, retries).await.map_err(|_| raft::Error::NoLeader.into())
     }
 
-    /// The leases there are, the first to expire first, as this member knows them.
+    /// Lists the leases in the local state, earliest expiry first.
     ///
     /// # Errors
-    /// Too many requests; the member stops.
+    /// Fails if the client lacks permission, too many requests are queued or the member is shutting
+    /// down.
     pub async fn leases(&self, credentials: &Credentials) -> Result<pb::LeaseLeasesResponse, Error> {
         self.access.require_user(credentials).await?;
         let caller = self.access.identify(credentials)?;
@@ -277,21 +285,22 @@ impl Lease {
     }
 }
 
-/// Renewals of one stream that are under way at once.
+/// Maximum number of renewals in flight per stream.
 const CONCURRENT_RENEWALS_MAX: usize = 1024;
 
-/// A client's renewals, answered in their order; an error is the last message.
+/// Keep-alive responses, in request order. An error ends the stream.
 pub type KeepAliveStream = Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
 
-/// Renews for as long as the client asks. Clients seldom end such a stream, and a member that stops does not wait for that: it answers what
-/// has come, and refuses the rest.
+/// Serves a `LeaseKeepAlive` stream. Clients rarely close these streams, so on shutdown the member
+/// completes the requests that it has received and then fails the stream.
 fn serve_keep_alives(
     credentials: Credentials,
     requests: Streaming<pb::LeaseKeepAliveRequest>,
     lease: Lease,
 ) -> KeepAliveStream {
     let serving = lease.serving.clone();
-    // The service has ten references to what all threads share: each renewal takes one, of the stream's own.
+    // Cloning the service touches ten reference counts shared by all threads. Each renewal clones
+    // this per-stream `Arc` instead.
     let service = Arc::new((credentials, lease));
     let responses = requests.take_until(until_stopped((*serving).clone())).map(move |request| {
         let service = service.clone();
@@ -300,7 +309,8 @@ fn serve_keep_alives(
             lease.keep_alive(credentials, request.map_err(request_size::translate_status)?).await.map_err(Status::from)
         }
     });
-    // Those that wait together share a call to the leader; one after the other they would pile up, and their leases end.
+    // Concurrent renewals share an RPC to the leader. In sequence they would queue up until their
+    // leases expired.
     let responses = Box::pin(responses.buffered(CONCURRENT_RENEWALS_MAX));
     Box::pin(futures_util::stream::unfold(Some((responses, serving)), |state| async {
         let (mut responses, serving) = state?;
@@ -313,18 +323,18 @@ fn serve_keep_alives(
     }))
 }
 
-/// Returns when the member says that it stops.
+/// Waits until the member starts to shut down.
 async fn until_stopped(mut serving: watch::Receiver<bool>) {
     if serving.wait_for(|serving| !serving).await.is_err() {
-        // There is nobody to say so.
+        // The sender is gone, so no signal can arrive.
         std::future::pending().await
     }
 }
 
-/// A positive id.
+/// Returns a random positive lease ID.
 fn random_id() -> i64 {
     let random = getrandom::u64().expect("the OS random number generator is available");
-    // One in 2^63 would be 0, which asks for an id.
+    // ID 0 means that the server should choose one.
     ((random >> 1) as i64).max(1)
 }
 

@@ -1,4 +1,5 @@
-//! etcd's Lock service: a mutex for those who have no client library that builds one.
+//! etcd's Lock service: a distributed mutex for clients whose library does not provide one.
+//! `concurrency` implements the wait queue.
 
 use tonic::{Request, Response, Status};
 
@@ -7,20 +8,20 @@ use super::authn::ValidUntil;
 use super::concurrency::{ConnectionHandle, Sessions};
 use crate::proto::v3lockpb as pb;
 
-/// Serves locks.
+/// etcd's `Lock` service.
 #[derive(Clone)]
 pub struct Lock {
     sessions: Sessions,
 }
 
 impl Lock {
-    /// Over these sessions.
+    /// Creates the service.
     pub fn new(sessions: Sessions) -> Self {
         Self { sessions }
     }
 
-    /// Waits until the caller has the lock. It is his until he gives it back or his lease ends; a lease made here lasts as
-    /// long as he is connected.
+    /// Waits until the client holds the lock. The lock is released by `Unlock` or when the lease
+    /// expires. An implicit lease is renewed for as long as the client stays connected.
     async fn lock(
         &self,
         request: pb::LockRequest,

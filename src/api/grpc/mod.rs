@@ -1,6 +1,9 @@
-//! The gRPC edge: a request comes in as protobuf, is checked, proposed or read, and answered. No state, no lock, no
-//! clock but to measure by. One file serves one gRPC service; `check` validates, `status` words every refusal, `header`
-//! heads every answer. `server` makes the services, and puts the JSON gateway before them.
+//! etcd's gRPC services, one per file. Each validates a request, proposes it or reads the store,
+//! and builds the response. The state itself lives in the layers below.
+//!
+//! `validate` checks requests, `errors` maps failures to gRPC statuses, and `header` builds
+//! response headers. `api::services` assembles the services and puts the JSON gateway in front of
+//! them.
 
 use crate::config::Config;
 
@@ -24,22 +27,22 @@ pub mod watch;
 
 pub use errors::{Error, SessionError};
 
-/// What gRPC's framing may add to the largest request (etcd's `grpcOverheadBytes`).
+/// Allowance for gRPC overhead on top of the request size limit (etcd's `grpcOverheadBytes`).
 const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 
-/// The limits that requests are held against; `--max-request-bytes` and the like.
+/// Configured limits on requests, such as `--max-request-bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// A replicated request's bytes.
+    /// Maximum size of a replicated request.
     pub request_bytes_max: usize,
-    /// A transaction's compares, and operations of each branch.
+    /// Maximum number of compares in a transaction, and of operations in each branch.
     pub txn_ops_max: usize,
-    /// Live and historic bytes at which writes are refused; `None` = no quota.
+    /// Size of live data plus history at which writes are rejected; `None` disables the quota.
     pub quota_bytes: Option<u64>,
 }
 
 impl Limits {
-    /// The largest message that a service decodes, in bytes.
+    /// Returns the size of the largest message that a service decodes.
     pub fn message_bytes_max(&self) -> usize {
         self.request_bytes_max + MESSAGE_OVERHEAD_BYTES
     }

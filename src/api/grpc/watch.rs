@@ -1,4 +1,5 @@
-//! etcd's Watch service. The stream itself, with all of its answers, is `watch::WatchStream`; here are only the metadata.
+//! etcd's Watch service. Reads the call's metadata and credentials and hands the stream to
+//! [`WatchStream`], which implements the protocol.
 
 use std::sync::Arc;
 
@@ -13,12 +14,12 @@ use crate::watch::{Hub, StreamOptions, WatchStream};
 #[derive(Clone)]
 pub struct WatchService {
     hub: Arc<Hub>,
-    /// `None`: everybody may watch everything.
+    /// `None` disables permission checks.
     access: Option<Arc<Authenticator>>,
 }
 
 impl WatchService {
-    /// A service over `hub`, for those whom `access` lets in.
+    /// Creates the service.
     pub fn new(hub: Arc<Hub>, access: Option<Arc<Authenticator>>) -> Self {
         Self { hub, access }
     }
@@ -36,7 +37,8 @@ impl pb::watch_server::Watch for WatchService {
         let credentials = Credentials::from(&request);
         let stream = self.hub.stream(request.into_inner(), options);
         let Some(access) = &self.access else { return Ok(Response::new(stream)) };
-        // This member may be the last to hear of the client's login. What he may watch is asked with each watch.
+        // Catch up first, in case this member has not applied the client's login yet. The result is
+        // ignored because each watch is authorized when it is created.
         drop(access.require_user(&credentials).await);
         Ok(Response::new(stream.with_guard(Box::new(access.watch_authorizer(credentials)))))
     }
@@ -62,7 +64,7 @@ mod tests {
     use pb::watch_request::RequestUnion;
     use pb::watch_server::WatchServer;
 
-    /// Every batch there was; the first has revision 2.
+    /// An uncompacted history that starts at revision 2.
     #[derive(Default)]
     struct FakeHistory(Mutex<Vec<Arc<EventBatch>>>);
 
@@ -90,7 +92,7 @@ mod tests {
         hub.publish(&[batch], mod_revision);
     }
 
-    /// A server on a port of its own, and a client whose stream may have `window` bytes on their way.
+    /// Starts a server on a free port and connects a client with a stream window of `window` bytes.
     async fn serve(
         options: Options,
         window: u32,

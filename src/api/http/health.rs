@@ -1,4 +1,4 @@
-//! `/health` for etcd's own tools, `/livez` and `/readyz` for Kubernetes.
+//! Health endpoints: `/health` for etcd's tools, and `/livez` and `/readyz` for Kubernetes probes.
 
 use http::StatusCode;
 
@@ -6,7 +6,7 @@ use super::response::{self, HttpResponse, Query};
 use super::{HttpEndpoints, Probe};
 use crate::proto::etcdserverpb as pb;
 
-/// One check of `/livez` or `/readyz`. Their order is the order of the verbose answer.
+/// A check run by `/livez` or `/readyz`. Variants are in the order of the verbose output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum HealthCheck {
     DataCorruption,
@@ -24,10 +24,11 @@ const READYZ: &[HealthCheck] = &[
     HealthCheck::NonLearner,
 ];
 
-/// What can be asked by name alone, for a member is ready without it: who is told otherwise sends its clients elsewhere.
+/// Checks served only at `/readyz/<name>`. They are not part of `/readyz`, because a failure must
+/// not take the member out of a load balancer.
 const OPT_IN: &[HealthCheck] = &[HealthCheck::Backup];
 
-/// A path under `/livez` or `/readyz`, and the checks that it stands for.
+/// A path under `/livez` or `/readyz`, resolved to its checks.
 pub struct HealthEndpoint {
     /// `livez` or `readyz`.
     kind: &'static str,
@@ -35,7 +36,7 @@ pub struct HealthEndpoint {
 }
 
 impl HealthEndpoint {
-    /// The endpoint at a path, if there is one.
+    /// Resolves `path`, or returns `None` if it is not a health endpoint.
     pub fn from_path(path: &str) -> Option<Self> {
         for (kind, checks) in [("livez", LIVEZ), ("readyz", READYZ)] {
             let Some(rest) = path.strip_prefix('/').and_then(|path| path.strip_prefix(kind)) else { continue };
@@ -50,7 +51,7 @@ impl HealthEndpoint {
         None
     }
 
-    /// Runs the checks. A failure always shows all of them, a success only if `verbose` is asked for.
+    /// Runs the checks. The response lists each result on failure or with `?verbose`.
     pub async fn handle(&self, endpoints: &HttpEndpoints, query: &Query) -> HttpResponse {
         let mut lines = String::new();
         let mut failed = Vec::new();
@@ -66,7 +67,8 @@ impl HealthEndpoint {
             }
         }
         if !failed.is_empty() {
-            // Who keeps no backups knows it, and is asked for them by `kelson explain`.
+            // `kelson explain` probes the backup check even if backups are disabled. Do not warn
+            // about that.
             if failed != [HealthCheck::Backup.name()] || endpoints.probe.has_backups_enabled() {
                 let path = format!("/{}", self.kind);
                 tracing::warn!(path, reason = lines, "status-code" = 503, "Health check error");
@@ -95,7 +97,8 @@ impl HealthCheck {
         }
     }
 
-    /// What is wrong; else what there is to say behind `ok`, which for etcd's own checks is nothing.
+    /// Runs the check. On success, returns the text to print after `ok`, which is empty for etcd's
+    /// checks.
     async fn run(self, probe: &dyn Probe) -> Result<String, String> {
         let result = match self {
             Self::DataCorruption => match probe.alarms().iter().find(|alarm| alarm.alarm() == pb::AlarmType::Corrupt) {
@@ -112,8 +115,8 @@ impl HealthCheck {
     }
 }
 
-/// `/health`: no alarm, a leader, a read. With `serializable=true` this member alone is asked; alarms named by
-/// `exclude` are passed over.
+/// Handles `/health`, which requires no alarms, a leader and a successful read.
+/// `?serializable=true` checks only this member, and `?exclude=` ignores the named alarms.
 pub async fn health(endpoints: &HttpEndpoints, query: &Query) -> HttpResponse {
     let serializable = query.values("serializable").next() == Some("true");
     let excluded: Vec<_> = query.values("exclude").collect();
@@ -125,7 +128,7 @@ pub async fn health(endpoints: &HttpEndpoints, query: &Query) -> HttpResponse {
     match reason {
         None => {
             endpoints.metrics.health.success.inc();
-            // etcd's reason is empty here; a member that serves although something is wrong says what.
+            // etcd leaves the reason empty on success. kelson uses it for warnings.
             response::text(body(true, &endpoints.probe.warnings().join("; ")))
         }
         Some(reason) => {
@@ -137,7 +140,7 @@ pub async fn health(endpoints: &HttpEndpoints, query: &Query) -> HttpResponse {
     }
 }
 
-/// The first reason not to be well.
+/// Returns the first reason why the member is unhealthy, if any.
 async fn unhealthy_reason(probe: &dyn Probe, serializable: bool, excluded: &[&str]) -> Option<String> {
     let alarms = probe.alarms();
     let mut names = alarms.iter().map(|alarm| alarm.alarm().as_str_name());

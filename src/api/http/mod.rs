@@ -1,9 +1,11 @@
-//! The pages that people, probes and Prometheus read: `/health`, `/livez`, `/readyz`, `/version`, `/metrics`,
-//! `/debug/vars`, and profiles where they are asked for. Answers are etcd's to the byte, but for the order of checks and the
-//! words of refusals; `/debug/memory` and the status page at `/ui` are ours.
+//! HTTP endpoints for operators, probes and Prometheus: `/health`, `/livez`, `/readyz`, `/version`,
+//! `/metrics`, `/debug/vars` and, if enabled, `/debug/pprof`.
 //!
-//! It opens no port and knows no connection: whoever serves hands over a request and sends the answer back. What it
-//! asks about the member goes through [`Probe`].
+//! Responses match etcd's byte for byte, except for the order of health checks and the wording of
+//! rejections. `/debug/memory` and the status page at `/ui` are kelson extensions.
+//!
+//! This module does no networking. Listeners pass requests to [`HttpEndpoints`], which queries the
+//! member through [`Probe`].
 
 mod health;
 pub mod key_names;
@@ -30,48 +32,49 @@ use crate::proto::etcdserverpb as pb;
 use origin_check::OriginPolicy;
 pub use ui::Ui;
 
-/// A check under way: `Err` says what is wrong.
+/// A running health check. The error is the reason for the failure.
 pub type CheckFuture<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
 
 /// A hash being computed.
 pub type HashFuture<'a> = Pin<Box<dyn Future<Output = Result<pb::HashKvResponse, String>> + Send + 'a>>;
 
-/// What the pages ask of a member. Every answer is of now; nothing may block.
+/// The member state that the endpoints report. Methods return current values and must not block.
 pub trait Probe: Send + Sync {
-    /// Whether a leader is known and can be one, that is, was heard by a quorum.
+    /// Returns true if the member knows a leader that a quorum has acknowledged.
     fn has_leader(&self) -> bool;
-    /// Whether the member is a learner.
+    /// Returns true if the member is a learner.
     fn is_learner(&self) -> bool;
-    /// Alarms that are on.
+    /// Returns the active alarms.
     fn alarms(&self) -> Vec<pb::AlarmMember>;
-    /// Which release of etcd the cluster acts as.
+    /// Returns the etcd version that the cluster advertises.
     fn cluster_version(&self) -> String;
-    /// Whether that is an older one, to which it is to go back.
+    /// Returns true if a downgrade is enabled.
     fn is_downgrading(&self) -> bool;
-    /// What is wrong though the member serves.
+    /// Returns problems that do not stop the member from serving.
     fn warnings(&self) -> Vec<String>;
-    /// How old the last good backup is, or what is wrong with them.
+    /// Returns the age of the last successful backup, or the reason why backups are failing.
     fn backup_status(&self) -> Result<String, String>;
-    /// Whether there are to be any.
+    /// Returns true if backups are configured.
     fn has_backups_enabled(&self) -> bool {
         true
     }
-    /// Reads as a client would that must see the newest state. It has a deadline of its own; the error is the text
-    /// that the client would get.
+    /// Performs a linearizable read, with its own timeout. The error is the message that a client
+    /// would get.
     fn linearizable_read(&self) -> CheckFuture<'_>;
-    /// Reads this member's state, however old.
+    /// Performs a read of the local state, which may be stale.
     fn serializable_read(&self) -> CheckFuture<'_>;
-    /// Where the member's Raft stands.
+    /// Returns the member's Raft status.
     fn raft_status(&self) -> RaftStatus;
-    /// The cluster's id.
+    /// Returns the cluster ID.
     fn cluster_id(&self) -> u64;
-    /// Who is in the cluster.
+    /// Returns the cluster's members.
     fn members(&self) -> Vec<pb::Member>;
-    /// The hash of everything at a revision, 0 = the newest; the error is the text that a client would get.
+    /// Computes the KV hash at a revision, where 0 means the latest. The error is the message that
+    /// a client would get.
     fn hash_kv(&self, revision: i64) -> HashFuture<'_>;
 }
 
-/// What `/debug/vars` says of Raft.
+/// The `raft.status` object of `/debug/vars`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
     /// The member's id.
@@ -86,27 +89,27 @@ pub struct RaftStatus {
     pub applied_index: u64,
 }
 
-/// The pages of one member on one kind of port.
+/// The HTTP endpoints of one kind of listener.
 pub struct HttpEndpoints {
     probe: Arc<dyn Probe>,
     metrics: Arc<Metrics>,
     listener: ListenerKind,
     has_pprof: bool,
-    /// Where the last hour is kept for it.
+    /// Set if the status page is enabled.
     ui: Option<Ui>,
 }
 
-/// Whom the pages are for.
+/// Selects the endpoints that a listener serves.
 enum ListenerKind {
     Clients(OriginPolicy),
-    /// Anybody may ask, and there are fewer pages.
+    /// A subset of the endpoints, without host or origin checks.
     Metrics,
-    /// Other members need no page; scripts look for the version there, and who is in the cluster.
+    /// Version and membership, for scripts. Members themselves use gRPC.
     Peers,
 }
 
 impl HttpEndpoints {
-    /// All pages, for the clients' port.
+    /// Creates the full set of endpoints, for client listeners.
     pub fn for_clients(config: &Config, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
         let ui = config.enable_ui.then(|| Ui::new(config.control_url.as_deref()));
         Self {
@@ -118,18 +121,19 @@ impl HttpEndpoints {
         }
     }
 
-    /// Metrics and health only, for `--listen-metrics-urls`.
+    /// Creates the metrics and health endpoints, for `--listen-metrics-urls`.
     pub fn for_metrics(probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
         let ui = metrics.history.as_ref().map(|_| Ui::new(None));
         Self { probe, metrics, listener: ListenerKind::Metrics, has_pprof: false, ui }
     }
 
-    /// `/version` and what etcd's members ask each other, for `--listen-peer-urls`.
+    /// Creates `/version` and etcd's peer endpoints, for `--listen-peer-urls`.
     pub fn for_peers(probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
         Self { probe, metrics, listener: ListenerKind::Peers, has_pprof: false, ui: None }
     }
 
-    /// Answers one request. Few pages look at its body, of which the beginning will do.
+    /// Handles one request. The body may be truncated, because the few endpoints that read it need
+    /// only a short one.
     pub async fn handle(&self, request: Request<Bytes>) -> Response<Full<Bytes>> {
         let (request, body) = request.into_parts();
         if let Some(response) = self.intercept(&request) {
@@ -143,8 +147,8 @@ impl HttpEndpoints {
         response
     }
 
-    /// The answer to a request that no page need see: it may not ask, asks only whether it may, or asks in the wrong place.
-    /// Also for the JSON gateway.
+    /// Returns a response if the request must not reach an endpoint: a host or origin rejection, a
+    /// CORS preflight or a redirect to the canonical path. Also used for the JSON gateway.
     pub fn intercept(&self, request: &http::request::Parts) -> Option<Response<Full<Bytes>>> {
         let mut response = match &self.listener {
             ListenerKind::Clients(access) => match access.rejection(request, &*self.probe) {
@@ -158,7 +162,7 @@ impl HttpEndpoints {
         Some(response)
     }
 
-    /// The headers that let pages of allowed origins read an answer.
+    /// Returns the CORS headers to add to the response.
     pub fn cors_headers(&self, request: &http::request::Parts) -> HeaderMap {
         match &self.listener {
             ListenerKind::Clients(access) => access.cors_headers(request, &*self.probe),
@@ -218,7 +222,7 @@ impl HttpEndpoints {
         response::metrics(body, is_compressed)
     }
 
-    /// Go's `expvar` page, without what only a Go program has.
+    /// Renders `/debug/vars`: Go's `expvar` output, without the Go runtime's variables.
     fn debug_vars(&self) -> String {
         let raft = self.probe.raft_status();
         let state = match raft.leader {
@@ -243,7 +247,7 @@ impl HttpEndpoints {
     }
 }
 
-/// A page that is being made, until it is there or nobody waits for it.
+/// Counts a scrape as in flight until it completes or is cancelled.
 struct InFlight(prometheus::IntGauge);
 
 impl InFlight {

@@ -19,7 +19,7 @@ const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, 
 const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
 const ANY: HeaderValue = HeaderValue::from_static("*");
 
-/// Which hosts and origins are allowed.
+/// The allowed hosts and origins of the client listeners.
 pub struct OriginPolicy {
     /// `None` allows all.
     hosts: Option<BTreeSet<String>>,
@@ -30,7 +30,7 @@ pub struct OriginPolicy {
 }
 
 impl OriginPolicy {
-    /// The rules of a configuration.
+    /// Builds the policy from `--host-whitelist` and `--cors`.
     pub fn new(config: &Config) -> Self {
         let metrics_urls = config.listen_metrics_urls.iter().map(ToString::to_string);
         let dev_urls = config.control_url.clone().map(|control| metrics_urls.chain([control]).collect());
@@ -89,8 +89,9 @@ impl OriginPolicy {
             && (is_verified || self.dev_urls.is_none())
     }
 
-    /// The refusal of a request for a host name that is not ours: a page of another site may have bent a name to our
-    /// address. Over TLS the name was in the certificate, and is not looked at again.
+    /// Rejects a host name that is not allowed, because another site may have rebound its own name
+    /// to this address. TLS requests are exempt: the client has verified the name against the
+    /// certificate.
     fn host_rejection(&self, request: &Parts) -> Option<HttpResponse> {
         if request.extensions.get::<Encrypted>().is_some() {
             return None;
@@ -107,7 +108,7 @@ impl OriginPolicy {
         Some(response::error(StatusCode::MISDIRECTED_REQUEST, &text))
     }
 
-    /// Lets pages of allowed origins read the answer.
+    /// Returns the CORS response headers, or none if the origin is not allowed.
     pub fn cors_headers(&self, request: &Parts, probe: &dyn Probe) -> HeaderMap {
         let mut headers = HeaderMap::new();
         let allowed = match &self.origins {
@@ -130,13 +131,14 @@ fn authority(request: &Parts) -> &str {
     request.uri.authority().map(http::uri::Authority::as_str).or_else(header).unwrap_or_default()
 }
 
-/// The names of a list; `None` if it is empty or holds `*`.
+/// Converts a flag's values to a set. Returns `None`, which allows everything, if the list is empty
+/// or contains `*`.
 pub(super) fn allowlist(names: &[String]) -> Option<BTreeSet<String>> {
     let any = names.is_empty() || names.iter().any(|name| name == "*");
     (!any).then(|| names.iter().cloned().collect())
 }
 
-/// `[::1]:2379` is `::1`, `host:80` is `host`.
+/// Strips the port and any IPv6 brackets: `[::1]:2379` becomes `::1`.
 fn without_port(host: &str) -> &str {
     if let Some((inner, _)) = host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         return inner;

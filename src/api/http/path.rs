@@ -1,11 +1,14 @@
-//! Paths as Go's `ServeMux` takes them: `/%68ealth` is `/health`, and whoever asks for `//health` is sent there. A base URL
-//! that ends in `/` is enough for that. `server` decodes before it looks who answers; the pages send away.
+//! Path normalization, as in Go's `ServeMux`: `/%68ealth` means `/health`, and `//health` redirects
+//! to it. Clients produce the latter when their base URL ends in `/`.
+//!
+//! The router decodes the path before dispatching; the HTTP endpoints send the redirect.
 
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Request, Uri};
 
-/// The request with letters, digits and `-._~` in its path as they are. Nothing else occurs in a page's name, and by RFC 3986
-/// only these mean the same either way.
+/// Percent-decodes the unreserved characters (letters, digits and `-._~`) in the request's path.
+/// Endpoint names contain no others, and under RFC 3986 only these can be decoded without changing
+/// the meaning.
 pub fn decode_unreserved<B>(mut request: Request<B>) -> Request<B> {
     if request.uri().path().contains('%')
         && let Some(uri) = with_path(request.uri(), decode(request.uri().path()))
@@ -15,7 +18,7 @@ pub fn decode_unreserved<B>(mut request: Request<B>) -> Request<B> {
     request
 }
 
-/// Where to ask instead, if the path is not clean.
+/// Returns the redirect target if the path is not canonical.
 pub fn redirect_location(uri: &Uri) -> Option<HeaderValue> {
     let clean = clean(uri.path())?;
     HeaderValue::try_from(with_query(clean, uri)).ok()
@@ -54,7 +57,8 @@ fn decode(path: &str) -> String {
     decoded
 }
 
-/// The path without empty parts, `.` and `..`, as `cleanPath` of Go's `net/http` has it; `None` if that is the same.
+/// Resolves empty, `.` and `..` segments, like `cleanPath` in Go's `net/http`. Returns `None` if
+/// the path is already canonical.
 fn clean(path: &str) -> Option<String> {
     let may_need_cleaning = path.as_bytes().windows(2).any(|pair| pair == b"//" || pair == b"/.");
     if !may_need_cleaning {
@@ -72,7 +76,7 @@ fn clean(path: &str) -> Option<String> {
     }
     let end = if path.ends_with('/') && !parts.is_empty() { "/" } else { "" };
     let clean = format!("/{}{end}", parts.join("/"));
-    // Browsers take `/\host` for another host.
+    // Browsers treat `/\host` as a URL on another host, which would be an open redirect.
     (clean != path).then(|| clean.replace('\\', "%5C"))
 }
 

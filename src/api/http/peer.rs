@@ -1,5 +1,5 @@
-//! The pages on `--listen-peer-urls`. Members of this server ask each other by gRPC; these are for scripts, and for those who
-//! look at an etcd cluster from outside.
+//! etcd's HTTP endpoints on `--listen-peer-urls`. kelson members talk gRPC to each other; these
+//! endpoints exist for scripts and tools that inspect an etcd cluster.
 
 use http::header::{HeaderName, HeaderValue};
 use http::{Method, Request, StatusCode};
@@ -12,14 +12,14 @@ use bytes::Bytes;
 
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 
-/// What `/members/hashkv` is asked for.
+/// Request body of `/members/hashkv`.
 #[derive(Deserialize)]
 struct HashRequest {
     #[serde(default)]
     revision: i64,
 }
 
-/// The answer to a request for any page but `/version`.
+/// Handles any path on a peer listener except `/version`.
 pub async fn handle(endpoints: &HttpEndpoints, request: &Request<Bytes>) -> HttpResponse {
     let cluster_id = format!("{:x}", endpoints.probe.cluster_id());
     let (path, is_get) = (request.uri().path(), request.method() == Method::GET);
@@ -41,7 +41,8 @@ pub async fn handle(endpoints: &HttpEndpoints, request: &Request<Bytes>) -> Http
     response
 }
 
-/// As Go encodes etcd's `membership.Member`: what is empty is left out.
+/// Renders the members like the JSON encoding of etcd's `membership.Member`, which omits empty
+/// fields.
 fn members(endpoints: &HttpEndpoints) -> String {
     let members = endpoints.probe.members().into_iter().map(|member| {
         let mut fields =

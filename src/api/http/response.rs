@@ -1,4 +1,5 @@
-//! Answers in the form that Go's `net/http` gives them, and the query of a request.
+//! Helpers for the HTTP endpoints: responses formatted as Go's `net/http` does, and query string
+//! parsing.
 
 use bytes::Bytes;
 use http::header::{
@@ -7,24 +8,24 @@ use http::header::{
 use http::{Response, StatusCode};
 use http_body_util::Full;
 
-/// A whole answer in memory.
+/// A fully buffered response.
 pub type HttpResponse = Response<Full<Bytes>>;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 /// Prometheus' text format.
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
-/// 200 without content.
+/// Returns an empty 200 response.
 pub fn empty() -> HttpResponse {
     Response::new(Full::default())
 }
 
-/// 200 with plain text.
+/// Returns a 200 response with plain text.
 pub fn text(body: impl Into<Bytes>) -> HttpResponse {
     with_type(body, TEXT)
 }
 
-/// 200 with metrics, compressed or not.
+/// Returns a 200 response with metrics. `is_compressed` marks `body` as already gzipped.
 pub fn metrics(body: Bytes, is_compressed: bool) -> HttpResponse {
     let mut response = with_type(body, METRICS);
     if is_compressed {
@@ -33,7 +34,7 @@ pub fn metrics(body: Bytes, is_compressed: bool) -> HttpResponse {
     response
 }
 
-/// Whether a client takes an answer compressed by gzip.
+/// Returns true if the request's `Accept-Encoding` allows gzip.
 pub fn accepts_gzip(request: &http::request::Parts) -> bool {
     let accepted = request.headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     accepted.flat_map(|value| value.split(',')).any(|part| {
@@ -42,24 +43,24 @@ pub fn accepts_gzip(request: &http::request::Parts) -> bool {
     })
 }
 
-/// 200 with JSON; the type is given because etcd's pages differ in it.
+/// Returns a 200 response with JSON. The exact content type varies between etcd's endpoints.
 pub fn json(body: impl Into<Bytes>, content_type: &'static str) -> HttpResponse {
     with_type(body, content_type)
 }
 
-/// An error as `http.Error` writes it: the text and a line feed.
+/// Returns an error response like Go's `http.Error`: the text and a newline.
 pub fn error(status: StatusCode, text: &str) -> HttpResponse {
     let mut response = no_sniff(with_type(format!("{text}\n"), TEXT));
     *response.status_mut() = status;
     response
 }
 
-/// No such page.
+/// Returns Go's default 404 response.
 pub fn not_found() -> HttpResponse {
     error(StatusCode::NOT_FOUND, "404 page not found")
 }
 
-/// To be asked for there, in the same way.
+/// Returns a 307 redirect, which preserves the method and body.
 pub fn redirect(location: HeaderValue) -> HttpResponse {
     let mut response = empty();
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
@@ -67,20 +68,20 @@ pub fn redirect(location: HeaderValue) -> HttpResponse {
     response
 }
 
-/// The page can only be read.
+/// Returns a 405 response that allows only GET.
 pub fn method_not_allowed() -> HttpResponse {
     let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
     response
 }
 
-/// Tells browsers to believe the type.
+/// Adds the header that disables MIME sniffing in browsers.
 pub fn no_sniff(mut response: HttpResponse) -> HttpResponse {
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-/// 200 with a type of its own.
+/// Returns a 200 response with the given content type.
 pub fn typed(body: impl Into<Bytes>, content_type: &'static str) -> HttpResponse {
     with_type(body, content_type)
 }
@@ -91,11 +92,11 @@ fn with_type(body: impl Into<Bytes>, content_type: &'static str) -> HttpResponse
     response
 }
 
-/// The names and values after `?`, decoded.
+/// A decoded query string.
 pub struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// The query of a request.
+    /// Parses the query string of `request`.
     pub fn parse(request: &http::request::Parts) -> Self {
         let query = request.uri.query().unwrap_or_default();
         let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
@@ -105,18 +106,18 @@ impl Query {
         Self(pairs.collect())
     }
 
-    /// Whether a name occurs, with whatever value.
+    /// Returns true if the parameter is present, with or without a value.
     pub fn has(&self, name: &str) -> bool {
         self.values(name).next().is_some()
     }
 
-    /// All values of a name.
+    /// Returns all values of a parameter.
     pub fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 }
 
-/// Replaces `+` and `%xx`; what is not well formed stays as it is.
+/// Decodes `+` and `%xx`. Malformed escapes are left unchanged.
 fn decode(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut decoded = Vec::with_capacity(bytes.len());

@@ -1,5 +1,7 @@
-//! The pages as text: a request in, the whole answer out. Expected answers were recorded from etcd 3.7.3 with curl,
-//! without `Date`; there the order of checks is random.
+//! Tests of the HTTP endpoints that compare whole responses as text.
+//!
+//! The expected responses were recorded from etcd 3.7.3 with curl, without `Date`. etcd lists its
+//! health checks in random order.
 
 use super::*;
 use crate::logging::capture_logs;
@@ -8,7 +10,7 @@ use http::header::{HOST, ORIGIN};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 
-/// A member whose answers a test can turn.
+/// A [`Probe`] with canned results.
 #[derive(Default)]
 struct FakeMember {
     alarms: Mutex<Vec<pb::AlarmMember>>,
@@ -81,7 +83,7 @@ fn endpoints(member: FakeMember) -> HttpEndpoints {
     HttpEndpoints::for_clients(&config, Arc::new(member), Arc::new(Metrics::new(&config)))
 }
 
-/// Status, headers by name, blank line, body.
+/// Sends a request and renders the response: status, sorted headers, a blank line and the body.
 async fn round_trip(endpoints: &HttpEndpoints, request: Request<()>) -> String {
     let response = endpoints.handle(request.map(|()| Bytes::new())).await;
     let mut lines = vec![response.status().as_u16().to_string()];
@@ -97,7 +99,7 @@ fn request(method: &str, uri: &str) -> Request<()> {
     Request::builder().method(method).uri(uri).body(()).unwrap()
 }
 
-/// What `GET uri` answers, without the headers for CORS, which all answers have.
+/// Renders the response to `GET uri`, without the CORS headers that every response has.
 async fn get(endpoints: &HttpEndpoints, uri: &str) -> String {
     without_cors(&round_trip(endpoints, request("GET", uri)).await)
 }

@@ -1,7 +1,9 @@
-//! gRPC calls with messages both ways, answered without tonic's streams, as `unary` answers those with one each way.
+//! Fast path for bidirectional peer streams that bypasses tonic's streaming codec, as `unary` does
+//! for unary calls.
 //!
-//! By such a call a follower gets every write. Where clients are few its thread wakes for single messages of some ten bytes, and nothing that it
-//! runs through then is in the processor's cache any more. So there is little to run through here.
+//! A follower receives every write over such a stream. Under light load, its thread wakes with cold
+//! CPU caches for each message of a few dozen bytes, so the amount of code on this path dominates
+//! its cost.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -20,22 +22,22 @@ use super::response_body::PREFIX_BYTES;
 use super::watch_body::trailers;
 use crate::raft::transport::connection::encode_frame;
 
-/// The messages of a request. None may be compressed, for members do not do that.
+/// Decodes the messages of a request body. Rejects compressed messages, which peers never send.
 pub struct RequestStream<Q, B> {
     body: B,
     bytes_max: usize,
-    /// What has come and was not read yet.
+    /// Received bytes that have not been decoded yet.
     buffer: BytesMut,
     message: PhantomData<fn() -> Q>,
 }
 
 impl<Q: Message + Default, B> RequestStream<Q, B> {
-    /// Of this body, each of at most `bytes_max` bytes.
+    /// Creates a stream that accepts messages of up to `bytes_max` bytes.
     pub fn new(body: B, bytes_max: usize) -> Self {
         Self { body, bytes_max, buffer: BytesMut::new(), message: PhantomData }
     }
 
-    /// The next message, if all of it has come.
+    /// Decodes the next message if it is fully buffered.
     fn take_message(&mut self) -> Result<Option<Q>, Status> {
         let Some((prefix, rest)) = self.buffer.split_first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
         let [compressed, len @ ..] = *prefix;
@@ -48,7 +50,8 @@ impl<Q: Message + Default, B> RequestStream<Q, B> {
         if available < len {
             return Ok(None);
         }
-        // Entries stay in memory for a while, and what they lie in with them: usually that is theirs alone.
+        // Log entries are long-lived and pin their allocation, so give up the whole buffer instead
+        // of sharing it with later messages.
         let message =
             if available == len { std::mem::take(&mut self.buffer) } else { self.buffer.split_to(PREFIX_BYTES + len) };
         let message = message.freeze().slice(PREFIX_BYTES..);
@@ -81,7 +84,7 @@ where
     }
 }
 
-/// The answer: its messages as they come, and how they end.
+/// Builds a gRPC response that streams `responses` and ends with status trailers.
 pub fn streaming_response<A: Message>(
     responses: impl Stream<Item = Result<A, Status>> + Send + Unpin + 'static,
 ) -> Response<Body> {
@@ -90,7 +93,7 @@ pub fn streaming_response<A: Message>(
     response
 }
 
-/// The body of such an answer.
+/// Encodes a stream of messages as a gRPC body.
 struct ResponseBody<S> {
     responses: S,
     is_finished: bool,
@@ -135,7 +138,7 @@ mod tests {
 
     const BYTES_MAX: usize = 100;
 
-    /// What is read of a request that comes in such frames.
+    /// Decodes a request body made of `frames`.
     async fn read(frames: Vec<Vec<u8>>) -> Vec<Result<u64, Code>> {
         let frames = frames.into_iter().map(|bytes| Ok::<_, Infallible>(Frame::data(Bytes::from(bytes))));
         let messages = RequestStream::<Number, _>::new(StreamBody::new(stream::iter(frames)), BYTES_MAX);

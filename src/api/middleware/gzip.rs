@@ -1,7 +1,7 @@
-//! gRPC messages that are compressed: a request's are inflated before the services see them, and whoever sent a compressed
-//! request gets compressed answers, as Go's gRPC does it for etcd.
+//! gzip compression of gRPC messages. `services` decompresses requests before the handlers see them
+//! and, like grpc-go, compresses the responses to a compressed request.
 //!
-//! No message costs more than the largest one that is accepted, however much would come out of it.
+//! Decompression stops at the maximum message size, which defuses decompression bombs.
 
 use std::io::{self, Read, Write};
 use std::pin::Pin;
@@ -14,40 +14,41 @@ use flate2::write::GzEncoder;
 use http_body::Frame;
 use tonic::{Code, Status};
 
-/// Before each message: whether it is compressed, and its length.
+/// Size of the gRPC message prefix: a compression flag and a 4-byte length.
 const PREFIX_BYTES: usize = 5;
-/// Larger answers go as they are, which gRPC allows for each message: compressing them would hold the thread for long.
+/// Larger responses are sent uncompressed, which gRPC allows per message. Compressing them would
+/// block the I/O thread for too long.
 const DEFLATED_BYTES_MAX: usize = 256 << 10;
-/// Gzip's data may consist of members, as Go reads it, too. Everybody sends one; each costs as much as tens of kilobytes, and an
-/// empty one has 20 bytes.
+/// Limit on concatenated gzip members (RFC 1952), which Go accepts too. Real clients send one. An
+/// empty member is only 20 bytes but costs as much to decode as tens of kilobytes of data.
 const GZIP_MEMBERS_MAX: usize = 1024;
 
-/// What is done to messages.
+/// The transformation that a [`GzipBody`] applies.
 #[derive(Clone, Copy, Debug)]
 pub enum Direction {
-    /// Compressed ones are inflated, to so many bytes at most.
+    /// Decompresses compressed messages, to at most `bytes_max` bytes each.
     Inflate { bytes_max: usize },
-    /// All but large ones are compressed.
+    /// Compresses all messages except large ones.
     Deflate,
 }
 
-/// A body whose messages are changed on their way.
+/// A body adapter that compresses or decompresses each gRPC message.
 pub struct GzipBody<B> {
     body: B,
     direction: Direction,
-    /// What has come and was not given on yet.
+    /// Received bytes that have not been forwarded yet.
     buffer: BytesMut,
-    /// Bytes of a message that are still to pass as they are.
+    /// Remaining bytes of a message that is being forwarded unchanged.
     passthrough_bytes: usize,
 }
 
 impl<B> GzipBody<B> {
-    /// Of a request or an answer.
+    /// Wraps a request or response body.
     pub fn new(body: B, direction: Direction) -> Self {
         Self { body, direction, buffer: BytesMut::new(), passthrough_bytes: 0 }
     }
 
-    /// The next message, or as much as there is of one that passes as it is.
+    /// Returns the next transformed message, or the buffered part of a message that passes through.
     fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
         if self.passthrough_bytes == 0 {
             let Some((prefix, rest)) = self.buffer.split_first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
@@ -95,7 +96,7 @@ where
                     Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(error.into())))),
-                // It ends within a message, which is for the service to refuse.
+                // Forward a truncated message, so that the service reports the error.
                 None if !self.buffer.is_empty() => self.passthrough_bytes = self.buffer.len(),
                 None => return Poll::Ready(None),
             }
@@ -103,7 +104,7 @@ where
     }
 }
 
-/// A message with its head.
+/// Prepends the gRPC prefix to `bytes`.
 fn frame_message(flag: u8, bytes: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(PREFIX_BYTES + bytes.len());
     out.put_u8(flag);
@@ -131,10 +132,11 @@ fn inflate(compressed: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
     Ok(frame_message(0, &plain))
 }
 
-/// Inflates until there are `bytes_max` bytes.
+/// Decompresses into `plain` until the input ends or `plain` holds `bytes_max` bytes.
 ///
 /// # Errors
-/// It is no gzip, or breaks off. What was read until then is there.
+/// Fails if the input is invalid or truncated, or has too many members. `plain` keeps the output so
+/// far.
 pub fn inflate_to(plain: &mut Vec<u8>, mut compressed: &[u8], bytes_max: usize) -> io::Result<()> {
     for _ in 0..GZIP_MEMBERS_MAX {
         let mut member = GzDecoder::new(compressed);

@@ -1,5 +1,5 @@
-//! What the head of a gRPC request says, and which requests are refused for it before any service sees them: in the
-//! words, codes and order of Go's gRPC, which clients of etcd know.
+//! Parses and validates gRPC request headers before `services` dispatches a call. Status codes,
+//! messages and the order of checks match grpc-go, which etcd clients expect.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -12,30 +12,30 @@ use crate::api::grpc::authn;
 use crate::api::grpc::validate::HAS_LEADER;
 use crate::base::mutants::{Mutant, planted};
 
-/// More bytes of headers are not kept while a call lasts.
+/// Header size above which unused headers are dropped at the start of a call.
 const RETAINED_HEADER_BYTES_MAX: usize = 1024;
-/// No token is longer, not even a signed one with many claims.
+/// Upper bound on a token's size; enough for a JWT with many claims.
 const CREDENTIAL_BYTES_MAX: usize = 16 << 10;
-/// How messages are compressed, in requests and answers.
+/// Header that names the compression of a request's or response's messages.
 pub const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
-/// What goes before the messages.
+/// The call options carried in a request's headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GrpcHeaders {
-    /// For how long the client waits.
+    /// The client's `grpc-timeout`.
     pub timeout: Option<Duration>,
-    /// Messages may be compressed, and so are those of the answer.
+    /// True if the request may contain gzipped messages. The response is then compressed too.
     pub is_gzip: bool,
 }
 
 impl GrpcHeaders {
-    /// Reads it.
+    /// Parses the headers of `request`.
     ///
     /// # Errors
-    /// The refusal, to be sent as it is.
+    /// Returns the response to send if they are invalid.
     pub fn parse<B>(request: &Request<B>) -> Result<Self, Box<Response<Body>>> {
         let [mut content_type, mut timeout, mut encoding] = [None; 3];
-        // One walk over the few headers there are costs less than a search for each.
+        // Requests have few headers, so one pass is cheaper than three lookups.
         for (name, value) in request.headers() {
             let slot = match name.as_str() {
                 "content-type" => &mut content_type,
@@ -73,14 +73,14 @@ impl GrpcHeaders {
     }
 }
 
-/// The request without headers that nobody reads, if they are large: they would be held for as long as the call lasts, and a
-/// client may begin calls without end.
+/// Drops unused headers if the headers are large. They would otherwise stay in memory for the whole
+/// call, and a client can open any number of calls.
 pub fn strip_unused<B>(mut request: Request<B>) -> Request<B> {
     let bytes: usize = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     if bytes <= RETAINED_HEADER_BYTES_MAX {
         return request;
     }
-    // Copies, for all parts of a head share one piece of memory.
+    // Copy the values, because all headers share one allocation.
     let copied =
         |value: &HeaderValue| HeaderValue::from_bytes(value.as_bytes()).expect("copied from a valid header value");
     let needed = [&[HAS_LEADER][..], &authn::CREDENTIAL_HEADERS].concat().into_iter();
@@ -93,7 +93,7 @@ pub fn strip_unused<B>(mut request: Request<B>) -> Request<B> {
     request
 }
 
-/// The client does not wait any more.
+/// Returns the status for a call whose `grpc-timeout` has expired.
 pub fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
@@ -108,13 +108,13 @@ fn error_response(status: StatusCode, code: Code, text: String) -> Box<Response<
     Box::new(response)
 }
 
-/// `application/grpc`, and what may follow it: `+proto`.
+/// Returns true for `application/grpc`, with an optional suffix such as `+proto`.
 fn is_grpc(content_type: &str) -> bool {
     let rest = content_type.strip_prefix("application/grpc");
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['+', ';']))
 }
 
-/// Up to eight digits and a unit.
+/// Parses a `grpc-timeout` value: up to eight digits and a unit.
 fn parse_timeout(text: &str) -> Result<Duration, String> {
     if text.len() < 2 {
         return Err(format!("transport: timeout string is too short: \"{text}\""));
@@ -142,7 +142,8 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 mod tests {
     use super::*;
 
-    /// Status, code and text of the refusal; all as etcd 3.7.3 answers.
+    /// Returns the HTTP status, gRPC code and message of a rejection. Expected values come from
+    /// etcd 3.7.3.
     fn rejection(method: &str, headers: &[(&str, &str)]) -> (u16, String, String) {
         let mut request = Request::builder().method(method);
         for (name, value) in headers {

@@ -1,7 +1,8 @@
-//! How many messages a stream's body has, found by their heads: `services` counts them as they pass. Unary calls of clients have one each
-//! way and do without this.
+//! Tracks gRPC message boundaries in a streaming body, without decoding the messages.
 //!
-//! At the peers' port it is also seen by this what has come of messages that are not whole. Anybody can send the half of one there.
+//! `services` uses this for the message counters of streaming calls; unary client calls always have
+//! one message each way. On the peer port, it also charges partial messages to a budget, because
+//! any host can send half a message and stall.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,20 +19,20 @@ use crate::api::grpc::limits::request_budget::{RequestBudget, Reservation, too_m
 use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::metrics::GrpcMethod;
 
-/// Where a body is that comes in pieces of any length.
+/// Finds message boundaries in a body that arrives in arbitrary chunks.
 #[derive(Default)]
 pub struct MessageCounter {
-    /// What has come of the next head.
+    /// The next message's prefix, of which `prefix_len` bytes have arrived.
     prefix: [u8; PREFIX_BYTES],
     prefix_len: usize,
-    /// The length of the present message.
+    /// Length of the current message.
     len: usize,
-    /// Bytes of it that are still to come.
+    /// Bytes of the current message that have not arrived yet.
     remaining: usize,
 }
 
 impl MessageCounter {
-    /// How many messages begin in the next piece; one whose head is cut begins with the head's last byte.
+    /// Consumes a chunk and returns the number of message prefixes that it completes.
     pub fn count(&mut self, mut bytes: &[u8]) -> u64 {
         let mut started = 0;
         loop {
@@ -54,18 +55,18 @@ impl MessageCounter {
         }
     }
 
-    /// Whether no message is cut where the last piece ended.
+    /// Returns true if the last chunk ended on a message boundary.
     pub fn is_at_boundary(&self) -> bool {
         self.prefix_len == 0 && self.remaining == 0
     }
 
-    /// Bytes that have come of a message that is not whole yet.
+    /// Returns the bytes received so far of an incomplete message.
     pub fn partial_bytes(&self) -> usize {
         self.prefix_len + if self.remaining > 0 { self.len - self.remaining } else { 0 }
     }
 }
 
-/// A request's body, whose messages are counted as received by `method`.
+/// Wraps a request body so that its messages are counted in `method`'s metrics.
 pub fn count_received<B>(body: B, method: Arc<GrpcMethod>) -> Body
 where
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
@@ -79,25 +80,25 @@ where
     }))
 }
 
-/// The body of a request at the peers' port. While the rest of a message is waited for, or the first one, it counts with all others for
-/// which that is so.
+/// A request body on the peer port. It is charged to the budget while it waits for its first
+/// message or for the rest of a partial one.
 pub struct PeerBody<B> {
     body: B,
     counter: MessageCounter,
-    /// Something has come, and it ends with a message.
+    /// True if data has arrived and ends on a message boundary.
     is_at_boundary: bool,
     budget: RequestBudget,
-    /// There while it counts.
+    /// Set while the body is charged.
     reservation: Option<Reservation>,
 }
 
 impl<B> PeerBody<B> {
-    /// `intake` has the sum.
+    /// Wraps `body`, charging it to `budget`.
     pub fn new(body: B, budget: RequestBudget) -> Self {
         Self { body, counter: MessageCounter::default(), is_at_boundary: false, budget, reservation: None }
     }
 
-    /// As [`Intake::untaken`].
+    /// Returns the budget for responses.
     pub fn response_budget(&self) -> &ResponseBudget {
         self.budget.response_budget()
     }
@@ -147,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    /// A request of which this much comes, and then nothing.
+    /// Returns a body that yields `message` and then stalls.
     fn stalled_body(
         message: Vec<u8>,
         budget: &RequestBudget,
@@ -156,12 +157,12 @@ mod tests {
         PeerBody::new(StreamBody::new(frames.chain(stream::pending())), budget.clone())
     }
 
-    /// Whether its next frame is one; `None` while there is none.
+    /// Polls once. Returns true for a frame, false for an error and `None` if the body is pending.
     fn next(body: &mut (impl http_body::Body<Data = Bytes, Error = StdError> + Unpin)) -> Option<bool> {
         Some(body.frame().now_or_never()?.expect("the body has not ended").is_ok())
     }
 
-    /// Each held up to 64 MiB at the peers' port, whoever had sent it.
+    /// Without the budget, each unauthenticated stream could hold 64 MiB.
     #[test]
     fn oldest_partial_message_is_rejected_over_the_limit() {
         const BYTES: usize = 100_000;

@@ -1,5 +1,8 @@
-//! How many calls an address or a user may begin in a second, where the operator sets a limit: one client that runs wild
-//! then costs the others nothing. Called by `services` before a call is served. Off, it costs a look at two options.
+//! Optional rate limits per client address and per user, so that a runaway client cannot starve the
+//! others. Calls are counted in fixed one-second windows.
+//!
+//! `services` checks the limits before it serves a call. When disabled, they cost two `Option`
+//! checks.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -12,16 +15,16 @@ use tonic::Status;
 
 use crate::config::RateLimits;
 
-/// The limits of one member.
+/// The rate limits of one member.
 pub struct RateLimiter {
     by_address: Option<Limit<IpAddr>>,
     by_user: Option<Limit<Arc<str>>>,
 }
 
-/// So many calls a second of each caller.
+/// A fixed-window limit for each key.
 struct Limit<K> {
     calls_per_second: u32,
-    // Guards what was begun in the present second; as many callers as have a connection.
+    // The map is reset every second, so it holds only recently connected clients.
     window: Mutex<Window<K>>,
 }
 
@@ -31,15 +34,16 @@ struct Window<K> {
 }
 
 impl RateLimiter {
-    /// As the operator chose.
+    /// Creates a limiter. A limit of 0 is disabled.
     pub fn new(limits: RateLimits) -> Self {
         Self { by_address: Limit::new(limits.by_address), by_user: Limit::new(limits.by_user) }
     }
 
-    /// Counts a call that begins now; `user` is asked for his name only where that matters.
+    /// Counts a new call. `user` is evaluated only if there is a per-user limit.
     ///
     /// # Errors
-    /// His calls of this second are used up.
+    /// Returns `ResourceExhausted` if the address or the user has reached its limit for this
+    /// second.
     pub fn admit(
         &self,
         now: Duration,

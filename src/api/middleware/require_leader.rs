@@ -1,6 +1,8 @@
-//! `hasleader: true`, clientv3's `WithRequireLeader`: whoever sends it wants no answer from a member that may be cut off
-//! from the cluster. By etcd's rules (`v3rpc/interceptor.go`) a call is refused at once while no leader is known, and an
-//! open stream ends when there has been none for three election timeouts.
+//! Support for `hasleader: true` (clientv3's `WithRequireLeader`), which clients set to avoid a
+//! member that may be partitioned from the cluster.
+//!
+//! As in etcd's `v3rpc/interceptor.go`, new calls fail while no leader is known, and open streams
+//! fail after three election timeouts without one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +13,11 @@ use tokio::time::timeout;
 use crate::raft::Node;
 use crate::watch::Hub;
 
-/// How many election timeouts without a leader a stream outlives.
+/// Number of election timeouts for which a stream survives without a leader.
 const GRACE_ELECTION_TIMEOUTS: u32 = 3;
 
-/// Tells the hub and `lost` when streams that need a leader must end, and when there is a leader again; returns when the
-/// node has ended.
+/// Notifies `hub` and `leader_lost` when the grace period expires, and again when a leader is
+/// elected. Returns when the node stops.
 pub async fn monitor_leader(node: Arc<Node>, hub: Arc<Hub>, leader_lost: channel::Sender<bool>) {
     let grace_period: Duration = node.election_timeout() * GRACE_ELECTION_TIMEOUTS;
     let mut leadership = node.watch_leadership();

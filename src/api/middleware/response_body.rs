@@ -1,8 +1,9 @@
-//! Answers of unary calls, encoded as the network takes them.
+//! Response body for the `unary` fast path, encoded incrementally as the client reads it.
 //!
-//! A small answer is one buffer. A large one, a list of a hundred thousand keys, holds the records as the store has them and
-//! encodes [`FRAME_BYTES`] at a time, when HTTP/2 asks for more: a client that does not read costs no copy of its answer,
-//! and nobody waits while all of it is written. The bytes are the same.
+//! A small response is a single buffer. A large one, such as a range of 100,000 keys, keeps
+//! references to the store's records and encodes [`FRAME_BYTES`] each time HTTP/2 polls. A stalled
+//! client therefore pins no encoded copy, and encoding never blocks the thread for long. The output
+//! is identical to prost's.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -24,23 +25,25 @@ use crate::proto::txn::{self, len_with_header, put_field_header};
 use crate::proto::{Record, etcdserverpb as pb, peer};
 use pb::response_op::Response as Op;
 
-/// Before each message: whether it is compressed, and its length.
+/// Size of the gRPC message prefix: a compression flag and a 4-byte length.
 pub const PREFIX_BYTES: usize = 5;
-/// An answer up to this size is encoded at once, and so much of a larger one.
+/// Responses up to this size are encoded at once; larger ones in frames of this size.
 const FRAME_BYTES: usize = 64 << 10;
-/// A record of this size is sent as it lies in the store, without a copy.
+/// Records of at least this size are sent from the store's memory without copying.
 const ZERO_COPY_BYTES_MIN: usize = 16 << 10;
-/// More records than this are let go by a helper thread: the last reference to each may be here.
+/// Larger sets of records are dropped on a background thread, because these may be the last
+/// references.
 const INLINE_DROP_RECORDS_MAX: usize = 10_000;
 
-/// A message that may be long, and how it is taken apart.
+/// A response message that can be split into segments for incremental encoding.
 pub trait UnaryResponse: Message + Sized {
-    /// Adds its encoding to the pieces.
+    /// Appends the message to `segments`.
     fn append_to(self, segments: &mut Segments) {
         segments.push_message(&self);
     }
 
-    /// How many operations were asked for, and how many keys the answer is about, as etcd's log counts them.
+    /// Returns the "request count" and "response count" fields of etcd's request log: the number of
+    /// operations and of keys.
     fn counts(&self) -> (i64, i64);
 }
 
@@ -86,7 +89,7 @@ impl UnaryResponse for pb::TxnResponse {
     }
 }
 
-/// Adds a transaction's answer; `lengths` are those of the answers within it.
+/// Appends a transaction response. `lengths` yields the encoded lengths of its nested transactions.
 fn append_txn(mut response: pb::TxnResponse, lengths: &mut vec::IntoIter<usize>, segments: &mut Segments) {
     let responses = std::mem::take(&mut response.responses);
     segments.push_message(&response);
@@ -124,16 +127,16 @@ macro_rules! impl_for_peer_responses {
 
 impl_for_peer_responses! { ProposeResponse ReadIndexResponse ConfirmResponse RenewResponse }
 
-/// A message in the order of its bytes.
+/// A partly encoded message, in wire order.
 #[derive(Debug, Default)]
 pub struct Segments(VecDeque<Segment>);
 
 #[derive(Debug)]
 enum Segment {
     Encoded(BytesMut),
-    /// One record, without its key and length.
+    /// A large record whose field tag and length have already been written.
     Record(Record),
-    /// A repeated field of this number.
+    /// The remaining records of the repeated field with this number.
     Records(u32, vec::IntoIter<Record>),
 }
 
@@ -162,7 +165,7 @@ impl Segments {
         message.encode_raw(out);
     }
 
-    /// The heads of one operation's answer in a transaction's, of which this field follows.
+    /// Writes the tags and lengths that open a `ResponseOp` whose oneof `field` has `len` bytes.
     fn push_op_prefix(&mut self, field: u32, len: usize) {
         put_field_header(3, len_with_header(len), self.tail_buffer());
         put_field_header(field, len, self.tail_buffer());
@@ -174,14 +177,15 @@ impl Segments {
         }
     }
 
-    /// The next bytes, about [`FRAME_BYTES`] or one large record; `None` at the end.
+    /// Returns about [`FRAME_BYTES`] of output or one large record, or `None` at the end.
     fn next_frame(&mut self) -> Option<Bytes> {
         let mut frame = BytesMut::new();
         while frame.len() < FRAME_BYTES {
             match self.0.pop_front() {
                 Some(Segment::Encoded(bytes)) if frame.is_empty() => frame = bytes,
                 Some(Segment::Encoded(bytes)) => frame.extend_from_slice(&bytes),
-                // Until a client has taken it, its pages may have gone and come from the disk again, which nobody would compare.
+                // Copy under memory pressure. Before the client reads the record, its pages could
+                // be evicted and read back from disk without checksum verification.
                 Some(Segment::Record(record)) if mmap::is_oversubscribed() => {
                     frame.extend_from_slice(record.as_bytes())
                 }
@@ -212,8 +216,8 @@ impl Segments {
     }
 }
 
-/// Encodes records until the next does not fit into the frame, which would be copied if it grew, or one is too large to be copied: its head
-/// is written, it is given back.
+/// Encodes records into `frame` while they fit, so that it never reallocates. At a record that is
+/// too large to copy, writes only the tag and length and returns the record.
 fn fill_frame(frame: &mut BytesMut, field: u32, records: &mut vec::IntoIter<Record>) -> Option<Record> {
     let fits = |frame: &BytesMut, record: &Record| {
         let copied = if record.size() >= ZERO_COPY_BYTES_MIN { 0 } else { record.size() };
@@ -231,7 +235,7 @@ fn fill_frame(frame: &mut BytesMut, field: u32, records: &mut vec::IntoIter<Reco
 }
 
 impl Segments {
-    /// Records that are not encoded yet.
+    /// Returns the number of records not yet encoded.
     fn records_left(&self) -> usize {
         self.0.iter().map(|segment| if let Segment::Records(_, records) = segment { records.len() } else { 0 }).sum()
     }
@@ -245,19 +249,19 @@ impl Drop for Segments {
     }
 }
 
-/// The body of an answer: its message, and the trailers behind it.
+/// Body of a successful unary response: one message, then trailers.
 pub struct UnaryBody {
     small: Option<Bytes>,
-    /// What follows, of a long answer, and what it holds of the memory for all of them.
+    /// The unsent segments of a large response, and their charge against the response budget.
     large: Option<Reclaimable<(Segments, Charge)>>,
     is_finished: bool,
 }
 
 impl UnaryBody {
-    /// Of an answer that went well.
+    /// Creates the body for `response`.
     ///
     /// # Errors
-    /// When it is longer than gRPC can say.
+    /// Fails if the message's length does not fit gRPC's 32-bit prefix.
     pub fn new(response: impl UnaryResponse, response_budget: &ResponseBudget) -> Result<Self, Status> {
         let len = response.encoded_len();
         let Ok(len_field) = u32::try_from(len) else {
@@ -285,7 +289,7 @@ impl UnaryBody {
         })
     }
 
-    /// The next part of the message; `None` at its end.
+    /// Returns the next chunk of the message, or `None` at its end.
     fn next_chunk(&mut self) -> Option<Result<Bytes, Status>> {
         if let Some(message) = self.small.take() {
             return Some(Ok(message));
@@ -346,7 +350,7 @@ mod tests {
         pb::RangeResponse { header, kvs: (0..count).map(record).collect(), more: true, count: count as i64 }
     }
 
-    /// Sizes of the frames, once all of them together are the message.
+    /// Checks that the body matches prost's encoding and returns its frame sizes.
     async fn frame_sizes(response: impl UnaryResponse + Clone) -> Vec<usize> {
         let expected = response.encode_to_vec();
         let mut body = UnaryBody::new(response, &ResponseBudget::new(0)).unwrap();

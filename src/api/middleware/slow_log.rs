@@ -1,5 +1,8 @@
-//! Which unary calls took long: a line in the log for each, with etcd's text and keys, but not for all of a burst; at the
-//! level debug one for every call. The status page has the slowest, however quick. Called by `services` at the end of every call.
+//! Slow request log. `services` reports every finished unary call here.
+//!
+//! A slow call is logged with etcd's message and fields, at most once per second. At debug level,
+//! fast calls are logged too. Calls also feed the status page's list of the slowest, which has no
+//! threshold.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,52 +21,52 @@ use crate::logging::field_list;
 use crate::net::listener::format_remote_addr;
 use crate::proto::redact::to_text;
 
-/// The clock that calls are measured by, and what is said of slow ones.
+/// Times calls and reports the slow ones.
 pub struct SlowLog {
-    /// Of the member.
+    /// The member's clock.
     pub clock: Clock,
     /// `--warning-unary-request-duration`.
     threshold: Duration,
-    /// The second of the last line: whatever makes one call slow makes many so, and lines for all of them would make
-    /// it worse.
+    /// Second of the last warning. Slow calls come in bursts, and logging each would add to the
+    /// load.
     last_logged_second: AtomicU64,
-    /// Slow calls without a line since then.
+    /// Slow calls not logged since the last warning.
     suppressed: AtomicU64,
-    /// Where calls are traced.
+    /// Set if distributed tracing is enabled.
     pub traces: Option<Tracer>,
-    /// Kept where the status page is on.
+    /// Set if the status page is enabled.
     pub slowest: Option<SlowestCalls>,
 }
 
-/// What a call was about.
+/// Request and response details of a KV call.
 #[derive(Clone, Debug)]
 pub struct RequestStats {
     /// The encoded request.
     pub request: Bytes,
-    /// Its operations, as etcd counts them.
+    /// Number of operations, as etcd counts them.
     pub request_count: i64,
-    /// The keys that the answer is about.
+    /// Number of keys matched or deleted.
     pub response_count: i64,
-    /// Bytes of the answer.
+    /// Encoded size of the response.
     pub response_bytes: usize,
 }
 
-/// A call that has ended.
+/// The outcome of a call.
 pub struct FinishedCall<'a> {
-    /// Its method's path.
+    /// The gRPC method path.
     pub method: &'a str,
-    /// Who called.
+    /// The client's address.
     pub remote_addr: Option<SocketAddr>,
-    /// How it ended.
+    /// The final status code.
     pub code: Code,
-    /// How long it took.
+    /// Duration of the call.
     pub elapsed: Duration,
-    /// What it was about; etcd says that of reads and writes only.
+    /// Set only for reads and writes, as in etcd.
     pub stats: Option<&'a RequestStats>,
 }
 
 impl FinishedCall<'_> {
-    /// Its request, without values.
+    /// Formats the request with its values redacted.
     fn request_summary(&self) -> String {
         let name = self.method.trim_start_matches('/').replace("KV/", "");
         self.stats.map(|stats| to_text(&format!("{name}Request"), &stats.request)).unwrap_or_default()
@@ -71,7 +74,7 @@ impl FinishedCall<'_> {
 }
 
 impl SlowLog {
-    /// Tells of calls that take longer than `expected`.
+    /// Creates a log for calls slower than `threshold`.
     pub fn new(clock: Clock, threshold: Duration) -> Self {
         Self {
             clock,
@@ -83,17 +86,18 @@ impl SlowLog {
         }
     }
 
-    /// Whether a call that has taken so long is told.
+    /// Returns true if a call of this duration qualifies for a log line.
     pub fn should_log(&self, elapsed: Duration) -> bool {
         elapsed > self.threshold || tracing::enabled!(Level::DEBUG)
     }
 
-    /// Whether anybody will ask what a call was about that has taken so long.
+    /// Returns true if [`Self::record`] would use the [`RequestStats`] of a call of this duration.
     pub fn needs_stats(&self, elapsed: Duration, now: Duration) -> bool {
         self.should_log(elapsed) || self.slowest.as_ref().is_some_and(|slowest| slowest.qualifies(elapsed, now))
     }
 
-    /// Keeps a call that ended now if it is one of the slowest, and logs it if it took long, but then once a second at most.
+    /// Records a call that has just finished in the list of slowest calls and in the log, if it
+    /// qualifies.
     pub fn record(&self, call: &FinishedCall<'_>, now: Duration) {
         if let Some(slowest) = self.slowest.as_ref().filter(|slowest| slowest.qualifies(call.elapsed, now)) {
             let slow = SlowCall {
@@ -137,7 +141,8 @@ impl SlowLog {
         ])
     }
 
-    /// How many calls a line speaks for besides its own; `None` when none is due.
+    /// Allows one warning per second. Returns the number of calls suppressed since the last
+    /// warning, or `None` to suppress this one.
     fn throttle(&self, now: Duration) -> Option<u64> {
         if self.last_logged_second.swap(now.as_secs(), Ordering::Relaxed) == now.as_secs() {
             self.suppressed.fetch_add(1, Ordering::Relaxed);
@@ -147,7 +152,7 @@ impl SlowLog {
     }
 }
 
-/// Nanoseconds since 1970 as the log's lines have their time.
+/// Formats Unix nanoseconds as in the log: RFC 3339 in UTC, with microseconds.
 pub fn format_timestamp(unix_nanos: i128) -> String {
     let Ok(time) = OffsetDateTime::from_unix_timestamp_nanos(unix_nanos) else { return String::new() };
     let (date, clock) = (time.date(), time.time());

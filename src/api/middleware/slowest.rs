@@ -1,5 +1,5 @@
-//! The calls that took longest, of this minute and the one before, for the status page. For any other call this is two looks
-//! at numbers that seldom change.
+//! Tracks the slowest calls of the current and the previous minute, for the status page. `slow_log`
+//! feeds it. A call that does not qualify costs two loads of rarely written atomics.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -8,37 +8,37 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tonic::Code;
 
-/// Calls that are kept of a minute.
+/// Calls retained per minute.
 const CALLS_MAX: usize = 10;
 const WINDOW_SECONDS: u64 = 60;
 
-/// The slowest calls.
+/// The slowest recent calls.
 #[derive(Default)]
 pub struct SlowestCalls {
-    /// Which minute it is, by the clock of the calls.
+    /// The current minute on the member's clock.
     minute: AtomicU64,
-    /// Nanoseconds of the quickest of this minute's that are kept, once there are enough.
+    /// Duration of the fastest call retained this minute, or 0 until the list is full.
     threshold_nanos: AtomicU64,
-    // Guards this minute's and those of the one before; locked for those that have a place there.
+    // The current and the previous minute, slowest first. Only calls that qualify take the lock.
     windows: Mutex<[Vec<SlowCall>; 2]>,
 }
 
-/// One of them.
+/// An entry in [`SlowestCalls`].
 #[derive(Clone, Debug)]
 pub struct SlowCall {
-    /// How long it took.
+    /// Duration of the call.
     pub elapsed: Duration,
-    /// When it had its answer.
+    /// Completion time.
     pub ended_unix_millis: u64,
-    /// Its method's path.
+    /// The gRPC method path.
     pub method: String,
-    /// Who called.
+    /// The client's address.
     pub remote_addr: Option<SocketAddr>,
-    /// How it ended.
+    /// The final status code.
     pub code: Code,
-    /// Its request without values; empty where that is not kept.
+    /// The request with its values redacted, or empty if it was not captured.
     pub request_summary: String,
-    /// 0 where nobody counted them.
+    /// Size of the response, or 0 if unknown.
     pub response_bytes: usize,
 }
 
@@ -47,13 +47,13 @@ fn nanos(elapsed: Duration) -> u64 {
 }
 
 impl SlowestCalls {
-    /// Whether a call that ends now is one of them.
+    /// Returns true if a call that finishes at `now` belongs in the list.
     pub fn qualifies(&self, elapsed: Duration, now: Duration) -> bool {
         nanos(elapsed) > self.threshold_nanos.load(Relaxed)
             || now.as_secs() / WINDOW_SECONDS != self.minute.load(Relaxed)
     }
 
-    /// Adds a call that ended now.
+    /// Adds a call that finished at `now`.
     pub fn add(&self, slow: SlowCall, now: Duration) {
         let mut windows = self.windows.lock();
         self.rotate(&mut windows, now);
@@ -64,7 +64,7 @@ impl SlowestCalls {
         self.threshold_nanos.store(calls.get(CALLS_MAX - 1).map_or(0, |last| nanos(last.elapsed)), Relaxed);
     }
 
-    /// The slowest first.
+    /// Returns the top calls of both minutes, slowest first.
     pub fn list(&self, now: Duration) -> Vec<SlowCall> {
         let mut windows = self.windows.lock();
         self.rotate(&mut windows, now);
@@ -74,7 +74,7 @@ impl SlowestCalls {
         all
     }
 
-    /// Begins a new minute if it is time.
+    /// Starts a new window if the minute has changed.
     fn rotate(&self, windows: &mut [Vec<SlowCall>; 2], now: Duration) {
         let minute = now.as_secs() / WINDOW_SECONDS;
         let minutes_passed = minute.saturating_sub(self.minute.swap(minute, Relaxed));

@@ -1,6 +1,9 @@
-//! Traces of calls, for a collector that speaks OpenTelemetry's protocol (`--enable-distributed-tracing`). As with etcd each
-//! call is a span: whoever calls decides by `traceparent` whether it is kept, and where nobody has, chance does. Called by
-//! `services` at both ends of a call; a task sends what has ended.
+//! Distributed tracing (`--enable-distributed-tracing`): exports spans to an OpenTelemetry
+//! collector over OTLP.
+//!
+//! As in etcd, each call is a span. The client's `traceparent` header decides whether it is
+//! sampled; without one, the configured sampling rate does. `services` begins and ends spans, and
+//! [`Exporter`] sends them in batches.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -16,19 +19,19 @@ use crate::proto::traces as pb;
 use pb::any_value::Value;
 use pb::trace_service_client::TraceServiceClient;
 
-/// Where a caller says which trace his call belongs to, and whether that is kept.
+/// W3C Trace Context header, with the trace ID, the parent span and the sampling decision.
 const TRACEPARENT: &str = "traceparent";
-/// Spans that wait to be sent; more are dropped.
+/// Capacity of the export queue. Further spans are dropped.
 const QUEUED_SPANS_MAX: usize = 2048;
-/// A batch is exported when it has this many spans, as in the OpenTelemetry SDK, …
+/// Maximum batch size, as in the OpenTelemetry SDK.
 const BATCH_SPANS_MAX: usize = 512;
-/// … or this long after its first span.
+/// Maximum time from a batch's first span to its export.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the collector may take for them.
+/// Timeout for one export RPC.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const SAMPLING_SCALE: u64 = 1_000_000;
-/// Of a span that was called by somebody else.
+/// OTLP's span kind for an incoming call.
 const SPAN_KIND_SERVER: i32 = 2;
 const STATUS_CODE_ERROR: i32 = 2;
 
@@ -39,7 +42,7 @@ pub struct Tracer {
     queue: mpsc::Sender<pb::Span>,
 }
 
-/// A call whose span is kept.
+/// Identifies the span of a sampled call in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpanContext {
     trace_id: [u8; 16],
@@ -54,14 +57,14 @@ pub struct Exporter {
 }
 
 impl Tracer {
-    /// By these choices, with the task that sends.
+    /// Creates a tracer and its exporter, which the caller must run.
     pub fn new(config: &DistributedTracing, clock: Clock) -> (Self, Exporter) {
         let (sender, queue) = mpsc::channel(QUEUED_SPANS_MAX);
         let samples_per_million = u64::from(config.samples_per_million);
         (Self { clock, samples_per_million, queue: sender }, Exporter { queue, config: config.clone() })
     }
 
-    /// The span of a call with these headers, if it is kept.
+    /// Begins a span for a call, or returns `None` if the call is not sampled.
     pub fn begin(&self, headers: &HeaderMap) -> Option<SpanContext> {
         let parent = headers.get(TRACEPARENT).and_then(|value| parse_traceparent(value.to_str().ok()?));
         let (trace, parent) = match parent {
@@ -70,7 +73,8 @@ impl Tracer {
             None if self.samples_per_million == 0 => return None,
             None => (random(), None),
         };
-        // As OpenTelemetry's sampler: members that see the same trace decide alike.
+        // As in OpenTelemetry's ratio sampler, the decision depends only on the trace ID, so all
+        // members agree.
         let [.., a, b, c, d, e, f, g, h] = trace;
         let draw = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 1;
         let is_sampled = parent.is_some()
@@ -78,7 +82,7 @@ impl Tracer {
         is_sampled.then(|| SpanContext { trace_id: trace, span_id: random(), parent })
     }
 
-    /// Notes that the call of a span has ended; drops it when too many wait.
+    /// Ends a span and queues it for export. Drops it if the queue is full.
     pub fn end(&self, context: SpanContext, path: &str, code: Code, elapsed: Duration) {
         let end = u64::try_from(self.clock.unix_time().as_nanos()).unwrap_or(u64::MAX);
         let name = path.trim_start_matches('/');
@@ -129,7 +133,7 @@ impl Exporter {
         spans
     }
 
-    /// Sends what has ended, for ever.
+    /// Exports finished spans until the task is dropped.
     pub async fn run(mut self) -> Infallible {
         let DistributedTracing { address, service_name, instance_id, .. } = &self.config.clone();
         tracing::debug!(
@@ -174,7 +178,8 @@ fn attribute(key: &str, value: Value) -> pb::Attribute {
     pb::Attribute { key: key.to_owned(), value: Some(pb::AnyValue { value: Some(value) }) }
 }
 
-/// Trace, span and whether it is kept, of `00-<trace>-<span>-<flags>` in hexadecimal; `None` for what is not so.
+/// Parses `00-<trace ID>-<span ID>-<flags>` into the two IDs and the sampled flag. Returns `None`
+/// if it is malformed.
 fn parse_traceparent(text: &str) -> Option<([u8; 16], [u8; 8], bool)> {
     let mut parts = text.split('-');
     let (version, trace, span, flags) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);

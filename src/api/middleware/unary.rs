@@ -1,9 +1,11 @@
-//! The usual shape of a unary gRPC call, answered without tonic's streams: the request is one whole message that ends the
-//! stream. Whatever looks otherwise (compressed, too large, malformed) goes to the generated service with nothing lost, so
-//! that every refusal is tonic's.
+//! Fast path for unary gRPC calls, which `services` uses for the most frequent methods.
 //!
-//! tonic reads a unary request as a stream of messages through a buffer of its own and writes the answer as one; measured
-//! in `benches/HISTORY.md`, that costs more than looking up a key does.
+//! It exists because tonic treats a unary call as two one-message streams, each with its own
+//! buffer, and that overhead costs more than a key lookup.
+//!
+//! Only the common case is handled here: exactly one uncompressed message that ends the stream. Any
+//! other request (compressed, oversized or malformed) is replayed in full to the generated service,
+//! so protocol errors still come from tonic.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -20,20 +22,20 @@ pub use super::response_body::UnaryResponse;
 use super::response_body::{self, PREFIX_BYTES};
 use crate::api::grpc::limits::response_budget::ResponseBudget;
 
-/// Frames shorter than this are put together, for each takes some room of its own …
+/// Smaller frames are coalesced, because each buffered frame has a fixed overhead.
 const SMALL_FRAME_BYTES: usize = 4 << 10;
-/// … up to so much.
+/// Target size of a coalesced frame.
 const COALESCED_BYTES: usize = 4 * SMALL_FRAME_BYTES;
 
-/// A request's message, or what was read of its body.
+/// The result of [`read`].
 pub enum UnaryRequest<Q, B: http_body::Body> {
-    /// The usual shape, and the bytes that it had.
+    /// The decoded message and its encoding.
     Message(Q, Bytes),
-    /// Any other.
+    /// The request needs tonic's general path.
     Fallback(BufferedFrames<B>),
 }
 
-/// Reads the body of a request of the usual shape, of at most `bytes_max` bytes.
+/// Reads a body that should hold one message of at most `bytes_max` bytes.
 pub async fn read<Q, B>(body: &mut B, bytes_max: usize) -> UnaryRequest<Q, B>
 where
     Q: Message + Default,
@@ -43,7 +45,7 @@ where
     let (mut bytes, mut has_frames) = (0, false);
     let is_end = loop {
         let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await else { break true };
-        // It is one frame, but for a large message.
+        // All but large messages arrive in a single frame.
         if bytes == 0
             && body.is_end_stream()
             && let Some(data) = frame.as_ref().ok().and_then(Frame::data_ref)
@@ -87,14 +89,14 @@ where
     UnaryRequest::Fallback(BufferedFrames { is_end: is_end && frames.is_empty(), frames })
 }
 
-/// Puts the short frames behind those before, as one.
+/// Appends the coalesced small frames to `frames`.
 fn flush_small<E>(frames: &mut VecDeque<Result<Frame<Bytes>, E>>, small: &mut BytesMut) {
     if !small.is_empty() {
         frames.push_back(Ok(Frame::data(small.split().freeze())));
     }
 }
 
-/// The frames that were read of a body.
+/// Frames already consumed from a body.
 pub struct BufferedFrames<B: http_body::Body> {
     frames: VecDeque<Result<Frame<B::Data>, B::Error>>,
     /// The body had no frame at all.
@@ -102,13 +104,13 @@ pub struct BufferedFrames<B: http_body::Body> {
 }
 
 impl<B: http_body::Body> BufferedFrames<B> {
-    /// The whole body again.
+    /// Reconstructs the original body from these frames and its unread `rest`.
     pub fn chain(self, rest: B) -> ReplayBody<B> {
         ReplayBody { frames: self.frames, rest, is_end: self.is_end }
     }
 }
 
-/// What frames hold together; nobody copies what came as one.
+/// Concatenates the frames' data. A single frame is not copied.
 fn concat_frames<E>(frames: &VecDeque<Result<Frame<Bytes>, E>>, bytes: usize) -> Bytes {
     let mut parts = frames.iter().filter_map(|frame| frame.as_ref().ok()?.data_ref());
     if frames.len() == 1 {
@@ -119,7 +121,7 @@ fn concat_frames<E>(frames: &VecDeque<Result<Frame<Bytes>, E>>, bytes: usize) ->
     all.freeze()
 }
 
-/// The message in bytes that hold exactly one, not compressed.
+/// Returns the payload if `data` is exactly one uncompressed message within the size limit.
 fn single_message(data: &Bytes, bytes_max: usize) -> Option<Bytes> {
     let (prefix, message) = data.split_first_chunk::<PREFIX_BYTES>()?;
     let [0, len @ ..] = *prefix else { return None };
@@ -127,7 +129,8 @@ fn single_message(data: &Bytes, bytes_max: usize) -> Option<Bytes> {
     (len == message.len() && len <= bytes_max).then(|| data.slice(PREFIX_BYTES..))
 }
 
-/// The answer to a unary call: head, message, and the code behind it.
+/// Builds a unary response: headers, message and trailers, or a trailers-only response for an
+/// error.
 pub fn respond<A: UnaryResponse>(response: Result<A, Status>, response_budget: &ResponseBudget) -> Response<Body> {
     match response.and_then(|response| response_body::UnaryBody::new(response, response_budget)) {
         Ok(body) => {
@@ -139,11 +142,11 @@ pub fn respond<A: UnaryResponse>(response: Result<A, Status>, response_budget: &
     }
 }
 
-/// A body whose first frames were looked at.
+/// A body that replays buffered frames and then continues with the original body.
 pub struct ReplayBody<B: http_body::Body> {
     frames: VecDeque<Result<Frame<B::Data>, B::Error>>,
     rest: B,
-    /// The body had no frame at all.
+    /// True once the original body is exhausted.
     is_end: bool,
 }
 

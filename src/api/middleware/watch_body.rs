@@ -1,5 +1,5 @@
-//! What the client of a watch is sent: as tonic would send it, but that a message which many streams get alike, as they do an event
-//! of a key that all of them watch, is encoded once.
+//! Response body for Watch streams. It produces the same bytes as tonic, but when an event fans out
+//! to many streams, the identical response is encoded only once.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,23 +19,24 @@ use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
 use crate::watch::WatchStream;
 
-/// Messages that wait go out together, until they are so long.
+/// Ready messages are coalesced into frames of about this size.
 const COALESCED_BYTES: usize = 32 << 10;
-/// A longer message is not kept for other streams.
+/// Larger messages are not cached.
 const CACHED_BYTES_MAX: usize = 1 << 20;
 
-/// Encodes what all streams of a server send.
+/// Encodes responses for all of a server's watch streams, with a one-entry cache.
 #[derive(Default)]
 pub struct WatchEncoder {
-    /// The last event, and the message that it came to. Whoever would wait for it encodes for himself.
+    /// The last single-event response and its encoding. Under contention, streams bypass the cache
+    /// instead of waiting.
     last: Mutex<Option<(pb::WatchResponse, Bytes)>>,
 }
 
 impl WatchEncoder {
-    /// The message with gRPC's head.
+    /// Encodes `response` with its gRPC prefix.
     ///
     /// # Errors
-    /// It is longer than the head can say.
+    /// Fails if the length does not fit the 32-bit prefix.
     fn encode(&self, response: pb::WatchResponse) -> Result<Bytes, Status> {
         if response.events.len() != 1 {
             return encode(&response);
@@ -64,8 +65,8 @@ fn encode(response: &pb::WatchResponse) -> Result<Bytes, Status> {
     Ok(message.freeze())
 }
 
-/// What stands before a message of so many bytes. The events of one revision are not parted, unless the client asks for fragments: one
-/// deletion may be of any length.
+/// Returns the gRPC prefix for a message of `len` bytes. The length can overflow: one delete can
+/// produce any number of events, and a revision is split only if the client enables `fragment`.
 fn grpc_prefix(len: usize) -> Result<[u8; PREFIX_BYTES], Status> {
     let Ok(bytes) = u32::try_from(len) else {
         return Err(Status::resource_exhausted(format!(
@@ -77,7 +78,8 @@ fn grpc_prefix(len: usize) -> Result<[u8; PREFIX_BYTES], Status> {
     Ok([0, a, b, c, d])
 }
 
-/// Whether both have the same bytes. Records are compared by where they lie, which says so while both are there.
+/// Returns true if two single-event responses are known to encode identically. Records are compared
+/// by address, which is valid while both are alive.
 fn has_same_encoding(left: &pb::WatchResponse, right: &pb::WatchResponse) -> bool {
     let [(left_event, left), (right_event, right)] = [left, right].map(|response| {
         let pb::WatchResponse {
@@ -102,11 +104,11 @@ fn has_same_encoding(left: &pb::WatchResponse, right: &pb::WatchResponse) -> boo
     left == right && is_same_event
 }
 
-/// The body of a watch's answer.
+/// Response body of a Watch stream.
 pub struct WatchBody<S> {
     stream: WatchStream<S>,
     encoder: Arc<WatchEncoder>,
-    /// How the stream has ended; told when all before it is sent.
+    /// Set when the stream ends. Sent as trailers after the remaining messages.
     final_status: Option<Status>,
     is_finished: bool,
 }
@@ -115,7 +117,7 @@ impl<S> WatchBody<S>
 where
     S: Stream<Item = Result<pb::WatchRequest, Status>> + Send + Unpin + 'static,
 {
-    /// Everything that the stream has for its client, and then how it ended.
+    /// Creates a body that sends the stream's responses and then its status.
     pub fn body(stream: WatchStream<S>, encoder: Arc<WatchEncoder>) -> Body {
         Body::new(Self { stream, encoder, final_status: None, is_finished: false })
     }
@@ -166,7 +168,7 @@ where
     }
 }
 
-/// The trailers of a stream that ends so.
+/// Converts a status to gRPC trailers.
 pub fn trailers(status: &Status) -> HeaderMap {
     let (parts, _) = status.clone().into_http::<Body>().into_parts();
     let mut trailers = parts.headers;

@@ -1,14 +1,14 @@
-//! What a token says.
+//! The identity that a valid token or certificate establishes. Shared by the token providers.
 
 use std::sync::Arc;
 
-/// Whose a token is.
+/// An authenticated user.
 #[derive(Clone, Debug)]
 pub struct UserClaims {
-    /// The user.
+    /// The user name.
     pub user: Arc<str>,
-    /// The revision of users and roles by which he acts.
+    /// The auth revision at which the user's requests are checked.
     pub revision: u64,
-    /// The one by which he logged in; `None` without a login.
+    /// The auth revision at login; `None` for certificate authentication.
     pub login_revision: Option<u64>,
 }

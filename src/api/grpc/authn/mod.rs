@@ -1,9 +1,9 @@
-//! Who a client is and what he may ask for. Every service asks here before it does anything, with what the client showed
-//! ([`Credentials`]); the state asks again when a command is applied.
+//! Authenticates and authorizes requests. Every service checks the client's [`Credentials`] here
+//! first, and the state machine checks permissions again when it applies a command.
 //!
-//! As long as nobody has enabled authentication all of this is one look at a flag. Afterwards it is a look at tokens in
-//! memory and at the users and roles of the moment, without asking anybody. What would be refused is looked at once more after a
-//! read barrier: this member may be the last to hear that a role was given, or somebody let in.
+//! With authentication disabled, a check reads one flag. Otherwise it uses only the local tokens,
+//! users and roles. A failed check is repeated after a read barrier, because this member may not
+//! have applied a recent login or grant yet.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -32,30 +32,30 @@ use token::{SimpleTokens, Tokens};
 pub use verified::ValidUntil;
 use verified::VerifiedLogin;
 
-/// Where clients put their token; browsers and scripts use the second.
+/// The headers that carry a token. Browsers and scripts use `Authorization`.
 const TOKEN: HeaderName = HeaderName::from_static("token");
 const AUTHORIZATION: HeaderName = http::header::AUTHORIZATION;
-/// etcd's gateway names itself so; the certificate it shows is not its client's.
+/// Marks a request from etcd's gateway, whose certificate does not identify the original client.
 const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
-/// Headers that say who a client is.
+/// All headers that affect a client's identity.
 pub const CREDENTIAL_HEADERS: [HeaderName; 3] = [TOKEN, AUTHORIZATION, GATEWAY];
 
-/// How often a command is proposed anew because users or roles changed on its way.
+/// Maximum attempts of a proposal that races with changes to users or roles.
 const PROPOSE_ATTEMPTS: usize = 5;
 
-/// What a client shows of who he is. Nothing of it is believed yet.
+/// The identity that a client presents. The token has not been validated yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Credentials {
     token: Option<HeaderValue>,
-    /// The common name in his certificate, which was verified.
+    /// The common name of the client's verified certificate.
     common_name: Option<Arc<str>>,
-    /// Set by [`Access::verify_once`].
+    /// Set by [`Authenticator::verify_once`].
     verified: Option<Arc<(VerifiedLogin, ValidUntil)>>,
 }
 
 impl Credentials {
-    /// From the head of a request, by gRPC or by HTTP.
+    /// Extracts the credentials of a gRPC or HTTP request.
     pub fn from_headers(headers: &HeaderMap, extensions: &Extensions) -> Self {
         let certificate = extensions.get::<ClientIdentity>().filter(|_| !headers.contains_key(GATEWAY));
         Self {
@@ -65,7 +65,7 @@ impl Credentials {
         }
     }
 
-    /// From the request as tonic gives it.
+    /// Extracts the credentials of a tonic request.
     pub fn from<T>(request: &tonic::Request<T>) -> Self {
         Self::from_headers(request.metadata().as_ref(), request.extensions())
     }
@@ -76,39 +76,42 @@ impl Credentials {
     }
 }
 
-/// Decides who is let in, and to what.
+/// Identifies clients and checks their permissions.
 pub struct Authenticator {
     node: Arc<Node>,
     tokens: Tokens,
-    /// Whether a certificate's common name is a user.
+    /// True if a certificate's common name is accepted as a user name.
     trusts_certificates: bool,
 }
 
 impl Authenticator {
-    /// Over the node's users and roles.
+    /// Creates an authenticator for the users and roles of `node`.
     pub fn new(node: Arc<Node>, tokens: Tokens, config: &Config) -> Self {
         Self { node, tokens, trusts_certificates: config.client_tls.client_cert_auth }
     }
 
-    /// Whether anything is refused to anybody.
+    /// Returns true if authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.node.store().auth().is_enabled()
     }
 
-    /// The member.
+    /// Returns the member's Raft node.
     pub fn node(&self) -> &Arc<Node> {
         &self.node
     }
 
-    /// What a client shows, unless nobody will ask for it: for calls where each header counts.
+    /// Extracts credentials only if authentication is enabled, which saves header lookups on hot
+    /// paths.
     pub fn credentials_if_enabled(&self, headers: &HeaderMap, extensions: &Extensions) -> Credentials {
         if self.is_enabled() { Credentials::from_headers(headers, extensions) } else { Credentials::default() }
     }
 
-    /// Gives a token to a user whose password was checked by a revision of users and roles; also the state's revision.
+    /// Issues a token to a user whose password was verified at auth revision `revision`. Returns
+    /// the store's revision and the token.
     ///
     /// # Errors
-    /// Users and roles have changed since; the proposal's fate.
+    /// Fails if users or roles have changed since, if there is no signing key, or if the proposal
+    /// fails.
     pub async fn log_in(&self, user: &str, revision: u64) -> Result<(i64, String), Error> {
         let Tokens::Jwt(jwt) = &self.tokens else {
             let token = SimpleTokens::generate();
@@ -121,15 +124,16 @@ impl Authenticator {
         Ok((self.node.store().revision(), token))
     }
 
-    /// Keeps the tokens up to date, for ever.
+    /// Maintains the token table. Never returns.
     pub async fn run(&self) -> Infallible {
         self.tokens.run(self.node.store()).await
     }
 
-    /// Who a client is, as far as this member knows; `None` when he does not say, or when it does not matter.
+    /// Identifies a client from local state. Returns `None` if it sent no credentials or
+    /// authentication is disabled.
     ///
     /// # Errors
-    /// [`Error::InvalidToken`].
+    /// [`Error::InvalidToken`] if the token is unknown or expired.
     pub fn identify(&self, credentials: &Credentials) -> Result<Option<Caller>, Error> {
         let current = self.node.store().auth();
         if !current.is_enabled() {
@@ -140,7 +144,8 @@ impl Authenticator {
             .and_then(|UserClaims { user, revision, .. }| Caller::user(user, revision)))
     }
 
-    /// The name by which a client is known, for a log: his user's, or his certificate's where there are no users.
+    /// Returns a client's name for logs: its user name or, with authentication disabled, its
+    /// certificate's common name.
     pub fn display_name(&self, credentials: &Credentials) -> Option<Arc<str>> {
         match self.identify(credentials) {
             Ok(Some(caller)) => Some(caller.name().into()),
@@ -152,7 +157,7 @@ impl Authenticator {
     /// Returns credentials that outlast their token, for one long-running call. Invalid credentials
     /// are returned unchanged, so the call's first permission check rejects them.
     pub async fn verify_once(&self, credentials: Credentials, until: ValidUntil) -> Credentials {
-        // `anybody` waits for a read barrier if this member has not applied the login yet.
+        // `require_user` waits for a read barrier if this member has not applied the login yet.
         if credentials.token.is_none() || !self.is_enabled() || self.require_user(&credentials).await.is_err() {
             return credentials;
         }
@@ -178,10 +183,11 @@ impl Authenticator {
         Ok(common_name.map(|user| UserClaims { user: user.clone(), revision: auth.revision(), login_revision: None }))
     }
 
-    /// Lets a client in whom `check` admits, by a state that is no older than his request.
+    /// Identifies a client and runs `check`. A failure is retried after a read barrier, so that
+    /// stale state does not reject the request.
     ///
     /// # Errors
-    /// [`Error::InvalidToken`]; what `check` says.
+    /// [`Error::InvalidToken`], or the error of `check`.
     pub async fn authorize(
         &self,
         credentials: &Credentials,
@@ -196,17 +202,17 @@ impl Authenticator {
             return Ok(None);
         }
         let result = try_check();
-        // Boxed, as what is seldom would make every call's future larger.
+        // Boxed, so that this rare path does not enlarge every call's future.
         if result.is_err() && Box::pin(self.node.read_barrier()).await.is_ok() {
             return try_check();
         }
         result
     }
 
-    /// Lets in whoever says who he is.
+    /// Requires any authenticated user.
     ///
     /// # Errors
-    /// [`Error::InvalidToken`], [`auth::Error::UserEmpty`].
+    /// [`Error::InvalidToken`] or [`auth::Error::UserEmpty`].
     pub async fn require_user(&self, credentials: &Credentials) -> Result<(), Error> {
         let check = |store: &Store, caller: Option<&Caller>| match caller {
             None if store.auth().is_enabled() => Err(auth::Error::UserEmpty.into()),
@@ -215,19 +221,19 @@ impl Authenticator {
         self.authorize(credentials, check).await.map(|_| ())
     }
 
-    /// Lets in whoever has root's role.
+    /// Requires the root role.
     ///
     /// # Errors
-    /// [`Error::InvalidToken`]; that he has not.
+    /// Fails if the token is invalid or the user lacks the role.
     pub async fn require_root(&self, credentials: &Credentials) -> Result<(), Error> {
         let check = |store: &Store, caller: Option<&Caller>| Ok(store.auth().load().check_root(caller)?);
         self.authorize(credentials, check).await.map(|_| ())
     }
 
-    /// Lets in whoever may read what `needs` asks of a [`Guard`].
+    /// Requires the read access that `permission` checks.
     ///
     /// # Errors
-    /// [`Error::InvalidToken`]; that he may not.
+    /// Fails if the token is invalid or permission is denied.
     pub async fn require_read(
         &self,
         credentials: &Credentials,
@@ -239,8 +245,11 @@ impl Authenticator {
         self.authorize(credentials, check).await
     }
 
-    /// What a client hears who may not touch keys. To etcd a certificate without a name is that of a user whom nobody knows. Here
-    /// it is nobody's, for a caller without a name is the cluster.
+    /// Adjusts a key permission error to match etcd.
+    ///
+    /// etcd treats a certificate with an empty common name as an unknown user and denies
+    /// permission. kelson treats it as no user at all, because the empty caller name is reserved
+    /// for the cluster.
     pub fn map_denial(&self, credentials: &Credentials, error: state::Error) -> state::Error {
         let is_nameless =
             self.trusts_certificates && credentials.token.is_none() && credentials.common_name.as_deref() == Some("");
@@ -250,10 +259,10 @@ impl Authenticator {
         }
     }
 
-    /// Has a command done for a client, as far as he may.
+    /// Authorizes a command and proposes it on behalf of a client.
     ///
     /// # Errors
-    /// [`Error::InvalidToken`]; that he may not; the proposal's fate.
+    /// Fails if the token is invalid, permission is denied or the proposal fails.
     pub async fn propose(&self, credentials: &Credentials, command: Command) -> Result<ApplyResult, Error> {
         if !self.is_enabled() {
             return Ok(self.node.propose(command).await?);
@@ -261,10 +270,11 @@ impl Authenticator {
         Box::pin(self.propose_authorized(credentials, command)).await
     }
 
-    /// Has a command done by the cluster itself: undoes what a client was let in to, who may not be let in any more.
+    /// Proposes a command with the cluster's own authority. Used to undo the work of a client that
+    /// may have lost its permissions since.
     ///
     /// # Errors
-    /// The proposal's fate.
+    /// Fails if the proposal fails.
     pub async fn propose_for_cluster(&self, command: Command) -> Result<ApplyResult, Error> {
         let command =
             if self.is_enabled() { Command::WithCaller(Box::new((Caller::Cluster, command))) } else { command };
@@ -274,7 +284,7 @@ impl Authenticator {
     async fn propose_authorized(&self, credentials: &Credentials, command: Command) -> Result<ApplyResult, Error> {
         let check = |store: &Store, caller: Option<&Caller>| {
             store.authorize(caller, &command).map_err(|error| match &command {
-                // For root alone, whatever keys there are.
+                // Auth changes require root and involve no key permissions.
                 Command::Auth(_) => error,
                 _ => self.map_denial(credentials, error),
             })
@@ -289,23 +299,25 @@ impl Authenticator {
             if !is_stale || attempt == PROPOSE_ATTEMPTS {
                 return Ok(applied);
             }
-            // Nothing was done: users or roles had changed on the way, and perhaps nothing that concerns this client.
+            // The command had no effect, because users or roles changed while it was in flight. The
+            // change may not concern this client, so retry.
             attempt += 1;
             self.node.read_barrier().await?;
         }
     }
 
-    /// Watches over the watches of one stream.
+    /// Creates the authorizer for one watch stream.
     pub fn watch_authorizer(self: &Arc<Self>, credentials: Credentials) -> WatchAuthorizer {
         WatchAuthorizer { authn: self.clone(), credentials, login: Mutex::default() }
     }
 }
 
-/// What a stream's client may watch, for as long as the stream lasts: his token may end, his permissions must not.
+/// Authorizes the watches of one stream for its whole lifetime. Watches survive the expiry of the
+/// token, but not the loss of a permission.
 pub struct WatchAuthorizer {
     authn: Arc<Authenticator>,
     credentials: Credentials,
-    /// Who he is, by a login that he has shown on this stream. Locked for a moment.
+    /// The login that was verified on this stream. Locked only briefly.
     login: Mutex<Option<VerifiedLogin>>,
 }
 

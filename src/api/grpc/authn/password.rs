@@ -1,5 +1,5 @@
-//! Passwords: hashed with bcrypt, slowly on purpose, where nobody else waits for it. One that fitted is remembered, so that the
-//! same client logs in again at once.
+//! Password hashing for the Auth service. bcrypt is deliberately slow, so it runs on separate
+//! threads. A verified password is cached as a keyed digest, which makes repeated logins fast.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,48 +15,48 @@ use crate::base::blocking::Pool;
 use crate::state::Store;
 use crate::state::auth;
 
-/// What bcrypt looks at.
+/// bcrypt ignores input beyond this length.
 const PASSWORD_BYTES_MAX: usize = 72;
-/// Threads that hash, and passwords that wait for them.
+/// Number of hashing threads, and maximum number of queued passwords.
 const HASH_THREADS: usize = 2;
 const QUEUED_MAX: usize = 1024;
-/// By how much the threads give way to those that serve, which have 60 % of a core beside two of them. It is less than what helpers
-/// usually do: where other programs keep all processors busy, a login would take longer than clients wait.
+/// Nice value of the hashing threads. A serving thread that competes with both keeps 60% of a core.
+/// Their priority is above that of other background work, or logins would time out on a busy host.
 const HASH_THREAD_NICE: i32 = 5;
-/// Users whose password is remembered.
+/// Capacity of the cache of verified passwords.
 const CACHED_USERS_MAX: usize = 1 << 16;
 
-/// Hashes and checks passwords.
+/// Hashes and verifies passwords.
 #[derive(Clone)]
 pub struct PasswordHasher {
     cost: u32,
     pool: Pool,
-    /// Drawn by this process: what is remembered is worth nothing to another.
+    /// A random per-process HMAC key, so that cached digests are useless outside this process.
     key: [u8; 32],
-    // Guards, by user, a keyed hash of the password that fitted together with the bcrypt hash that it fitted.
+    // Maps each user to the digest of the last verified password.
     cache: Arc<Mutex<HashMap<String, [u8; 32]>>>,
 }
 
 impl PasswordHasher {
-    /// With `--bcrypt-cost`.
+    /// Creates a hasher with the given `--bcrypt-cost`.
     pub fn new(cost: u32) -> Self {
         let mut key = [0; 32];
         getrandom::fill(&mut key).expect("the OS provides random bytes");
         Self { cost, pool: Pool::new(HASH_THREADS, QUEUED_MAX), key, cache: Arc::default() }
     }
 
-    /// Whether a password can be hashed at all.
+    /// Checks that a password is short enough for bcrypt.
     ///
     /// # Errors
-    /// [`Error::PasswordTooLong`].
+    /// [`Error::PasswordTooLong`] if it is not.
     pub fn check_length(password: &str) -> Result<(), Error> {
         if password.len() > PASSWORD_BYTES_MAX { Err(Error::PasswordTooLong) } else { Ok(()) }
     }
 
-    /// The hash of a new password, as it travels in requests.
+    /// Hashes a new password and encodes the result in base64, as requests carry it.
     ///
     /// # Errors
-    /// [`Error::PasswordTooLong`]; too many requests.
+    /// Fails if the password is too long or the queue is full.
     pub async fn hash(&self, password: String) -> Result<String, Error> {
         Self::check_length(&password)?;
         let cost = self.cost;
@@ -65,10 +65,10 @@ impl PasswordHasher {
         Ok(BASE64.encode(hash.map_err(|error| Error::Bcrypt(error.to_string()))?))
     }
 
-    /// Whether a user has this password; gives back the revision by which that is so.
+    /// Verifies a user's password and returns the auth revision that it was checked against.
     ///
     /// # Errors
-    /// Authentication is off; he has not, or there is no such user; too many requests.
+    /// Fails if authentication is disabled, the user or password is wrong, or the queue is full.
     pub async fn verify(&self, store: &Store, user: &str, password: String) -> Result<u64, Error> {
         let (hash, revision) = {
             let auth = store.auth().load();
@@ -87,7 +87,7 @@ impl PasswordHasher {
         }
         let (hasher, name) = (self.clone(), user.to_owned());
         let is_match = self.pool.run_dedicated("bcrypt", HASH_THREAD_NICE, move || {
-            // Whoever had the turn before may have shown the same.
+            // A request earlier in the queue may have verified the same password.
             if hasher.is_cached(&name, &digest) {
                 return true;
             }
@@ -100,7 +100,8 @@ impl PasswordHasher {
         if is_match.await? { Ok(revision) } else { Err(auth::Error::Failed.into()) }
     }
 
-    /// What is remembered of a password. The bcrypt hash is in it, and with it the salt: a changed password makes it worthless.
+    /// Computes the cache entry for a password. It covers the salted bcrypt hash, so a password
+    /// change invalidates it.
     fn digest(&self, hash: &[u8], password: &[u8]) -> [u8; 32] {
         let mut mac = Hmac::<Sha256>::new_from_slice(&self.key).expect("HMAC accepts keys of any length");
         mac.update(&(hash.len() as u64).to_le_bytes());
@@ -110,7 +111,8 @@ impl PasswordHasher {
     }
 
     fn is_cached(&self, user: &str, digest: &[u8; 32]) -> bool {
-        // A seal tells nothing about the next byte of the password, so that it may be compared as it is.
+        // The comparison need not be constant-time, because a keyed digest reveals nothing about
+        // the password.
         self.cache.lock().get(user) == Some(digest)
     }
 
@@ -123,7 +125,7 @@ impl PasswordHasher {
     }
 }
 
-/// As Go's bcrypt writes it.
+/// The `$2a$` prefix that Go's bcrypt writes.
 const VERSION: bcrypt::Version = bcrypt::Version::TwoA;
 
 #[cfg(test)]

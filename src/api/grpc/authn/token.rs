@@ -1,7 +1,9 @@
-//! Tokens: what a client shows after he has logged in, so that nobody looks at his password again.
+//! Auth tokens, which a client sends after `Authenticate` so that its password is verified only
+//! once. `authn` resolves each request's token to a user here.
 //!
-//! *Simple* ones are 16 letters that every member knows: a login goes through the log, and each keeps it in memory for as long
-//! as it is used, `--auth-token-ttl` seconds after the last time. They go with the process, and clients log in again.
+//! A *simple* token is 16 random letters. Logins are replicated through the Raft log, so every
+//! member knows the token. It expires `--auth-token-ttl` seconds after its last use. Simple tokens
+//! live only in memory; after a restart, clients log in again.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -18,28 +20,28 @@ use crate::config::{AuthToken, Config};
 use crate::state::Store;
 use crate::state::auth::{Auth, Login};
 
-/// Letters of a simple token.
+/// Length of a simple token's random prefix.
 const TOKEN_LEN: usize = 16;
 const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
-/// How often new logins are taken over, at the latest, and how often old ones are looked for.
+/// Longest delay before newly applied logins are imported into the token table.
 const TICK: Duration = Duration::from_secs(1);
 const TICKS_BETWEEN_SWEEPS: u32 = 30;
-/// Tokens that are kept at once; one more is not, and whoever has it logs in again.
+/// Capacity of the token table. Clients whose tokens are evicted must log in again.
 const TOKENS_MAX: usize = 1 << 20;
 
-/// The tokens that count on this member.
+/// The token provider selected by `--auth-token`.
 pub enum Tokens {
-    /// Remembered.
+    /// Random tokens, stored in memory.
     Simple(SimpleTokens),
-    /// Signed.
+    /// Signed, stateless tokens.
     Jwt(Box<Jwt>),
 }
 
 impl Tokens {
-    /// As the configuration has them.
+    /// Creates the configured provider.
     ///
     /// # Errors
-    /// When their keys cannot be used.
+    /// Fails if the JWT keys cannot be loaded.
     pub fn open(config: &Config, clock: Clock) -> Result<Self, jwt::Error> {
         Ok(match &config.auth_token {
             AuthToken::Simple => {
@@ -49,7 +51,7 @@ impl Tokens {
         })
     }
 
-    /// Whose a token is, if it counts.
+    /// Returns the claims of `token`, or `None` if it is invalid or has expired.
     pub fn verify(&self, token: &str, auth: &Auth, store: &Store) -> Option<UserClaims> {
         match self {
             Self::Simple(simple) => simple.verify(token, auth, store),
@@ -57,7 +59,7 @@ impl Tokens {
         }
     }
 
-    /// Follows the logins, for ever.
+    /// Runs the provider's background task, which imports and expires simple tokens.
     pub async fn run(&self, store: &Store) -> Infallible {
         match self {
             Self::Simple(simple) => simple.run(store).await,
@@ -66,22 +68,23 @@ impl Tokens {
     }
 }
 
-/// Tokens that are remembered.
+/// In-memory table of simple tokens.
 pub struct SimpleTokens {
     clock: Clock,
     ttl: Duration,
-    // Guards the tokens. Whoever shows one reads; a login writes.
+    // Keyed by the random prefix. Requests take the read lock; imports and sweeps take the write
+    // lock.
     tokens: RwLock<HashMap<String, TokenEntry>>,
 }
 
 struct TokenEntry {
     user: Arc<str>,
     login_revision: u64,
-    /// When it was last shown, by the clock, in milliseconds.
+    /// Clock time of the last use.
     last_used_ms: AtomicU64,
 }
 
-/// Forgets half of the tokens of whoever has most, those that were not used for longest.
+/// Evicts the least recently used half of the tokens of the user who holds the most.
 fn evict_tokens(tokens: &mut HashMap<String, TokenEntry>) {
     let mut users: HashMap<Arc<str>, usize> = HashMap::new();
     tokens.values().for_each(|token| *users.entry(token.user.clone()).or_default() += 1);
@@ -89,7 +92,7 @@ fn evict_tokens(tokens: &mut HashMap<String, TokenEntry>) {
     let last_used = |token: &TokenEntry| token.last_used_ms.load(Ordering::Relaxed);
     let mut times: Vec<u64> = tokens.values().filter(|token| token.user == user).map(last_used).collect();
     let (older, &mut median, _) = times.select_nth_unstable(count / 2);
-    // Many may have been used in the same millisecond as the middle one: of these go as many as the half still lacks.
+    // Many tokens may tie with the median. Evict only enough of them to reach half.
     let mut ties_to_evict = older.iter().filter(|&&time| time == median).count();
     tokens.retain(|_, token| {
         let evict_tie = ties_to_evict > 0 && token.user == user && last_used(token) == median;
@@ -99,16 +102,16 @@ fn evict_tokens(tokens: &mut HashMap<String, TokenEntry>) {
 }
 
 impl SimpleTokens {
-    /// Draws a new token.
+    /// Generates the random prefix of a new token.
     pub fn generate() -> String {
         let mut bytes = [0; TOKEN_LEN];
         getrandom::fill(&mut bytes).expect("the OS random number generator is available");
-        // 256 is no multiple of 52, so that some letters come a little more often; 90 bits are left.
+        // 256 is not a multiple of 52, but the modulo bias still leaves 90 bits of entropy.
         bytes.map(|byte| char::from(ALPHABET[usize::from(byte) % ALPHABET.len()])).iter().collect()
     }
 
-    /// Whose a token is, if it counts. It is written as letters, a dot, and the entry of the log behind which every member
-    /// knows it.
+    /// Returns the claims of a valid token. The format is `<letters>.<index>`; every member that
+    /// has applied Raft index `index` knows the token.
     fn verify(&self, token: &str, auth: &Auth, store: &Store) -> Option<UserClaims> {
         let (letters, index) = token.split_once('.')?;
         index.parse::<u64>().ok()?;
@@ -143,7 +146,7 @@ impl SimpleTokens {
         self.clock.now().as_millis() as u64
     }
 
-    /// Takes over the logins that were applied since the last time.
+    /// Adds the logins applied since the last call to the table.
     fn import_logins(&self, store: &Store) {
         let logins = store.auth().take_logins();
         if logins.is_empty() {
@@ -167,7 +170,7 @@ impl SimpleTokens {
         self.tokens.write().retain(|_, token| !self.is_expired(token, now));
     }
 
-    /// Follows the logins, so that their time begins, and forgets what nobody uses; for ever.
+    /// Periodically imports logins, which starts their TTL, and removes expired tokens.
     async fn run(&self, store: &Store) -> Infallible {
         loop {
             for _ in 0..TICKS_BETWEEN_SWEEPS {
@@ -190,7 +193,7 @@ mod tests {
             login_revision: 7,
             last_used_ms: AtomicU64::new(last_used),
         };
-        // So many tokens were used in each millisecond.
+        // Vary the number of tokens that tie with the median.
         for tokens_per_ms in [100, 40, 1] {
             let last_used = |number: u64| number / tokens_per_ms;
             let mut tokens: HashMap<String, TokenEntry> =

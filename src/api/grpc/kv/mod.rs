@@ -1,7 +1,8 @@
-//! The KV service: check, then propose what changes something and read the rest from a view of the state.
+//! etcd's KV service. Validates requests, proposes writes to Raft and serves reads from a [`View`].
 //!
-//! A linearizable read waits for the read barrier and then takes the newest view; a serializable one takes it at once.
-//! No lock is held while anything is awaited: a view is pinned and shares its memory with the store.
+//! A linearizable read waits for the read barrier (ReadIndex, Raft thesis §6.4) and then takes the
+//! latest view. A serializable read skips the barrier. No lock is held across an await: a view is
+//! immutable and shares its memory with the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,18 +25,19 @@ mod stream;
 
 pub use stream::RangeStream;
 
-/// What a read may cost (`state::Budget`) on the thread that was asked, where others wait: half a millisecond, or 10,000
-/// keys. One that turns out to cost more is done again by a helper thread.
+/// [`Budget`] for a read on the I/O thread, where it delays other requests: about 0.5 ms, or 10,000
+/// keys. A read that exceeds it is restarted on the blocking pool.
 const INLINE_STEPS: u64 = 11_000;
-/// The same while clients leave too much unread: what costs more waits.
+/// Replaces [`INLINE_STEPS`] while the response budget is exhausted, so that larger reads wait.
 const THROTTLED_STEPS: u64 = 1_000;
-/// Helper threads that read, and reads that wait for them.
+/// Threads per read pool.
 const READ_THREADS: usize = 4;
 const QUEUED_READS_MAX: usize = 4096;
-/// The same where they wait for the disk, which does several things at a time.
+/// Threads for reads that wait for the disk, which can serve many in parallel.
 const COLD_READ_THREADS: usize = 32;
 
-/// Records that the ranges of a transaction may have together, whoever has as many keys: nobody needs each more than twice.
+/// Floor of the limit on records returned by one transaction. In a large store, the limit is twice
+/// the number of keys.
 const TXN_RECORDS_MIN: u64 = 1 << 20;
 
 /// etcd's `KV` service.
@@ -46,17 +48,18 @@ pub struct Kv {
     quota: Arc<Quota>,
     limits: Limits,
     reads: Pool,
-    /// Of single keys that have to come from a disk.
+    /// Runs single-key reads that need disk I/O.
     cold_reads: Pool,
-    /// Of streams, which hold little and wait for nobody's answer to be read.
+    /// Runs `RangeStream` reads, which hold little memory and so bypass the response budget.
     stream_reads: Pool,
-    /// Reads the rest of the answers to transactions that were done, none of which may be refused.
+    /// Completes the responses of applied transactions. Its queue is unbounded, because they can no
+    /// longer be rejected.
     deferred_reads: Pool,
     response_budget: ResponseBudget,
 }
 
 impl Kv {
-    /// Serves the node's store.
+    /// Creates the service and its read pools.
     pub fn new(access: Arc<Authenticator>, quota: Arc<Quota>, limits: Limits, response_budget: ResponseBudget) -> Self {
         let node = access.node().clone();
         let [reads, stream_reads] = [(); 2].map(|()| Pool::new(READ_THREADS, QUEUED_READS_MAX));
@@ -65,15 +68,16 @@ impl Kv {
         Self { node, access, quota, limits, reads, cold_reads, stream_reads, deferred_reads, response_budget }
     }
 
-    /// Who is let in.
+    /// Returns the handle that authenticates and authorizes requests.
     pub fn access(&self) -> &Arc<Authenticator> {
         &self.access
     }
 
-    /// Keys of a range.
+    /// Reads a range of keys.
     ///
     /// # Errors
-    /// [`check::range`]; a compacted or future revision; no leader in time.
+    /// Fails if the request is invalid or not permitted, the revision is compacted or in the
+    /// future, or the read barrier times out.
     pub async fn range(
         &self,
         credentials: &Credentials,
@@ -95,7 +99,8 @@ impl Kv {
         result
     }
 
-    /// Sets `looked` to when it looks into the state.
+    /// Executes a range request. Sets `scan_started` once the barrier and the permission check have
+    /// passed.
     async fn read(
         &self,
         credentials: &Credentials,
@@ -107,7 +112,8 @@ impl Kv {
         }
         let authorized_early = planted(Mutant::LetInEarly) && self.is_permitted_locally(credentials, request);
         let view = self.view(request.serializable).await?;
-        // Behind the view, so that nothing is shown that was written after a permission was taken.
+        // Authorize after taking the view, so that the client sees nothing written after its
+        // permission was revoked.
         let caller = if authorized_early {
             None
         } else {
@@ -123,7 +129,7 @@ impl Kv {
                 store.authorize_with(caller.as_ref(), |guard| guard.check_range(&request))?;
                 view.range_with_budget(&request, budget)
             };
-            // Boxed: it is seldom, and would make every read's future larger.
+            // Boxed so that this rare path does not enlarge every read's future.
             Box::pin(self.offload_read(view, is_single_key, read)).await?
         } else {
             (view.revision(), result)
@@ -133,16 +139,17 @@ impl Kv {
         Ok(response)
     }
 
-    /// Whether a client may read this as far as this member knows, which may be the last to hear that he may not.
+    /// Checks the read against the local auth state, which may be stale. Used only by a mutant.
     fn is_permitted_locally(&self, credentials: &Credentials, request: &pb::RangeRequest) -> bool {
         let Ok(caller) = self.access.identify(credentials) else { return false };
         self.node.store().authorize_with(caller.as_ref(), |guard| guard.check_range(request)).is_ok()
     }
 
-    /// Keys of a range, piece by piece; refusals come at once, not in the stream.
+    /// Streams a range of keys in chunks.
     ///
     /// # Errors
-    /// [`check::range_stream`]; a compacted or future revision; no leader in time.
+    /// Fails before the stream starts if the request is invalid or not permitted, the revision is
+    /// compacted or in the future, or the read barrier times out.
     pub async fn range_stream(
         &self,
         credentials: &Credentials,
@@ -163,7 +170,8 @@ impl Kv {
     /// Writes one key.
     ///
     /// # Errors
-    /// [`check::put`]; the quota; the store's refusal; the proposal's fate.
+    /// Fails if the request is invalid, exceeds the quota, is rejected by the state machine or is
+    /// not committed in time.
     pub async fn put(&self, credentials: &Credentials, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
         self.quota.admit(quota::put_cost(&request)).await?;
         validate::put(&request)?;
@@ -174,10 +182,11 @@ impl Kv {
         Ok(response)
     }
 
-    /// Removes a range of keys.
+    /// Deletes a range of keys.
     ///
     /// # Errors
-    /// [`check::delete_range`]; the store's refusal; the proposal's fate.
+    /// Fails if the request is invalid, is rejected by the state machine or is not committed in
+    /// time.
     pub async fn delete_range(
         &self,
         credentials: &Credentials,
@@ -194,11 +203,12 @@ impl Kv {
         Ok(response)
     }
 
-    /// Compares, then does one of two lists of operations. What only reads is not replicated; and unlike etcd's, a
-    /// transaction that only compares is linearizable.
+    /// Executes a transaction. Read-only transactions are not replicated. Unlike in etcd, a
+    /// transaction that contains only comparisons is linearizable.
     ///
     /// # Errors
-    /// [`check::txn`]; the quota; the store's refusal; the proposal's fate.
+    /// Fails if the request is invalid, exceeds the quota, is rejected by the state machine or is
+    /// not committed in time.
     pub async fn txn(&self, credentials: &Credentials, mut request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         self.quota.admit(quota::txn_cost(&request)).await?;
         validate::txn(&request, &self.limits)?;
@@ -236,7 +246,7 @@ impl Kv {
             (revision, response)
         } else {
             validate::size(&request, &self.limits)?;
-            // It may remove what it has read.
+            // Compute the limit first, because the transaction may delete the keys that it reads.
             let records_max = records_max(self.node.store());
             let ApplyResult { revision, response } = self.access.propose(credentials, Command::Txn(request)).await?;
             let response = match response? {
@@ -247,7 +257,8 @@ impl Kv {
                     budget.limit_records(records_max);
                     let read = move || {
                         let result = deferred.resolve(Some(&budget));
-                        // It was done all the same, as where an answer is longer than gRPC can carry.
+                        // The transaction stays applied, as it does when a response exceeds gRPC's
+                        // size limit.
                         if budget.exceeded_record_limit() { Err(state::Error::ResponseTooLarge) } else { Ok(result) }
                     };
                     self.deferred_reads.run(read).await??
@@ -260,10 +271,11 @@ impl Kv {
         Ok(response)
     }
 
-    /// Forgets the history before a revision; with `physical`, waits until its space is reclaimed.
+    /// Discards the history before a revision. With `physical`, waits until the space is reclaimed.
     ///
     /// # Errors
-    /// A compacted or future revision; the proposal's fate; with `physical`, that the member stops while it waits.
+    /// Fails if the revision is compacted or in the future, the proposal is not committed in time,
+    /// or the member shuts down during the wait.
     pub async fn compact(
         &self,
         credentials: &Credentials,
@@ -278,7 +290,7 @@ impl Kv {
         Ok(pb::CompactionResponse { header: header::at(&self.node, revision) })
     }
 
-    /// What a read may cost here and now.
+    /// Returns the budget for a read on the current thread.
     fn inline_budget(&self) -> ReadBudget {
         if planted(Mutant::LongReadsInPlace) {
             return ReadBudget::new(u64::MAX);
@@ -286,9 +298,11 @@ impl Kv {
         ReadBudget::new(if self.response_budget.is_full() { THROTTLED_STEPS } else { INLINE_STEPS })
     }
 
-    /// Reads on a helper thread, from the state as it is when its turn comes: no older than `seen`, and while it waits it keeps
-    /// nothing alive. What is not one key, which only has to come from a disk, waits until there is room for long answers. Also
-    /// gives the revision that was read. Whoever is dropped while he waits spends the budget.
+    /// Runs `read` on a blocking pool and returns the revision that it saw, with its result.
+    ///
+    /// The view is taken when the job starts, so a queued read pins no memory, and is at least as
+    /// new as `stale_view`. Multi-key reads wait for capacity in the response budget; single-key
+    /// reads only need the disk. Dropping the future cancels the read by exhausting its budget.
     async fn offload_read<T: Send + 'static>(
         &self,
         stale_view: View,
@@ -306,7 +320,8 @@ impl Kv {
         if is_single_key {
             return Ok(self.cold_reads.run(read).await?);
         }
-        // Asked when its turn comes: a thousand reads that come at once would all find room.
+        // Check for capacity at the front of the queue. Otherwise a burst of reads would all pass
+        // before any of them was charged.
         Ok(self.reads.run_after(self.response_budget.wait_for_capacity(), read).await?)
     }
 
@@ -318,7 +333,7 @@ impl Kv {
     }
 }
 
-/// A comparison that never holds: no version is negative.
+/// Returns a comparison that always fails, because versions are never negative.
 fn always_false() -> pb::Compare {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
     let (result, target) = (CompareResult::Less.into(), CompareTarget::Version.into());
@@ -329,8 +344,11 @@ fn records_max(store: &Store) -> u64 {
     TXN_RECORDS_MIN.max(2 * store.sizes().keys)
 }
 
-/// For a transaction that consists of ranges only, at the top: whether it may be answered from any state. That takes
-/// at least one range and each of them serializable; a nested transaction is replicated whatever it holds, as etcd's.
+/// Returns `Some(serializable)` if the transaction's operations are all ranges, and `None` if it
+/// must be replicated.
+///
+/// It is serializable if it has at least one range and every range is serializable. As in etcd, a
+/// nested transaction is always replicated.
 fn read_only_mode(request: &pb::TxnRequest) -> Option<bool> {
     let mut ranges = 0;
     let mut serializable = true;

@@ -1,7 +1,9 @@
-//! The space quota, at the door: what a request would add is weighed before it is proposed, as etcd's `quota.go` does.
-//! The store refuses writes by itself once the NOSPACE alarm is up; this is what raises it.
+//! Storage quota check. As in etcd's `quota.go`, the size of a write is estimated before it is
+//! proposed. Exceeding the quota raises the NOSPACE alarm, after which the state machine rejects
+//! writes too.
 //!
-//! A member whose disk has touched its reserve (`crate::reserve`) refuses at once what the alarm will refuse a moment later.
+//! A member whose free disk space is below the reserve (see `maintenance::space_alarm`) rejects
+//! writes without waiting for the alarm.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,24 +16,27 @@ use crate::raft::quota::used_bytes;
 pub use crate::raft::quota::{lease_cost, put_cost, txn_cost};
 use crate::state::{self, Command};
 
-/// Refuses what would not fit. Shared by the KV and Lease services.
+/// Rejects writes that would exceed the quota. Shared by the KV and Lease services.
 pub struct Quota {
     node: Arc<Node>,
     bytes_max: Option<u64>,
-    /// Set while one caller raises the alarm, so that a burst of refused writes raises it once.
+    /// Set while an alarm proposal is in flight, so that a burst of rejected writes proposes only
+    /// one.
     raising: AtomicBool,
 }
 
 impl Quota {
-    /// A quota of `bytes_max` bytes; `None` admits everything.
+    /// Creates a quota of `bytes_max` bytes. `None` disables it.
     pub fn new(node: Arc<Node>, bytes_max: Option<u64>) -> Self {
         Self { node, bytes_max, raising: AtomicBool::new(false) }
     }
 
-    /// Admits a request that adds `cost` bytes, by [`put_cost`] and its like; one that adds none always passes.
+    /// Admits a request that adds `cost` bytes, as estimated by functions such as [`put_cost`]. A
+    /// cost of 0 always passes.
     ///
     /// # Errors
-    /// [`state::Error::NoSpace`], after the alarm was raised.
+    /// Returns [`state::Error::NoSpace`] if the disk is nearly full, or, after raising the alarm,
+    /// if the quota is exceeded.
     pub async fn admit(&self, cost: u64) -> Result<(), Error> {
         if cost > 0 && self.node.disk_space().is_low() && !planted(Mutant::FullDiskFatal) {
             return Err(state::Error::NoSpace.into());
@@ -40,7 +45,7 @@ impl Quota {
         if cost == 0 || used_bytes(self.node.store()).saturating_add(cost) < bytes_max {
             return Ok(());
         }
-        // Boxed, for it would make every put's future larger.
+        // Boxed so that this rare path does not enlarge every put's future.
         Box::pin(self.raise_alarm()).await;
         Err(state::Error::NoSpace.into())
     }
@@ -60,13 +65,13 @@ impl Quota {
             alarm: pb::AlarmType::Nospace.into(),
         };
         if let Err(error) = self.node.propose(Command::Alarm(request)).await {
-            // The write is refused all the same, and the next one tries again.
+            // The write is rejected regardless, and the next write retries the alarm.
             tracing::warn!(member_id, %error, "failed to raise the NOSPACE alarm");
         }
     }
 }
 
-/// Clears the flag, also when the caller that raises the alarm goes away.
+/// Clears a flag on drop, so that a cancelled request does not leave it set.
 struct ClearOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for ClearOnDrop<'_> {

@@ -1,14 +1,20 @@
-//! What clients' requests hold of the memory, over all connections, against one limit.
+//! Limits the memory held by requests, across all connections.
 //!
-//! A request that comes at once, as nearly all do, is not counted. One that is long, or that keeps its service waiting, is, until
-//! its call is over. When those that are not whole yet are too much together, the ones that began first are refused: whoever sends
-//! a request at once is through long before it is his turn, and whoever sends half of one and waits keeps nobody from writing. When
-//! those that wait for their answers are too much, long ones are refused, and short ones never. Each of the two kinds has as much
-//! as the limit says, and what the other one leaves of that: clients that send long requests at once have all of them under way at
-//! first, and then all of them waiting. What other members send has a sum of its own, in which only messages count that are not whole.
+//! A small request that arrives in one piece, as nearly all do, is not tracked. A large or slowly
+//! arriving request is charged until its call completes, in one of two classes:
 //!
-//! Answers have a limit of their own ([`Untaken`]), so that whoever leaves them unread keeps nobody from writing, either. It is
-//! found here, for whoever serves a call needs both, and a second reference to what all threads share costs more than counting.
+//! - *Partial* requests are still being received. Over the limit, the oldest are rejected. A prompt
+//!   client finishes long before it becomes the oldest, and a stalled client cannot block writes.
+//! - *Complete* requests are waiting for their response. Over the limit, new large requests are
+//!   rejected. Small requests never are.
+//!
+//! Each class gets the full limit plus whatever the other leaves unused, because a burst of large
+//! requests is first all partial and then all complete. Peer traffic has a separate budget that
+//! counts only partial messages.
+//!
+//! Responses have their own limit, [`ResponseBudget`], so that unread responses cannot block writes
+//! either. It is reached through this budget because every call needs both, and cloning a second
+//! shared `Arc` costs more than the accounting does.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -26,30 +32,30 @@ use tonic::codegen::StdError;
 
 use super::response_budget::ResponseBudget;
 
-/// What a call takes besides its request while it waits for that, about.
+/// Approximate memory used by a call while it waits for its request.
 const CALL_OVERHEAD_BYTES: usize = 4 << 10;
-/// A request that comes at once is counted from so many bytes on.
+/// Size from which a request is charged even if it arrives in one piece.
 pub const LARGE_REQUEST_BYTES: usize = 64 << 10;
 
-/// The sum over all connections. Clones are the same.
+/// Memory budget for requests. Clones share state.
 #[derive(Clone)]
 pub struct RequestBudget(Arc<Shared>);
 
 struct Shared {
-    /// For requests that are not whole, and as much for the others.
+    /// Limit for each of the two classes.
     bytes_max: usize,
     response_budget: ResponseBudget,
-    // Guards what is held. Locked for a moment, and only for requests that count.
+    // Locked briefly, and only for tracked requests.
     requests: Mutex<Requests>,
 }
 
 #[derive(Default)]
 struct Requests {
     last_id: u64,
-    /// Those that are not whole yet, in the order in which they began, and what they hold.
+    /// Partial requests by ID, and so oldest first.
     partial: BTreeMap<u64, PartialRequest>,
     partial_bytes: usize,
-    /// What the others hold.
+    /// Bytes held by complete requests.
     complete_bytes: usize,
 }
 
@@ -64,33 +70,33 @@ struct RejectSignal {
     waker: AtomicWaker,
 }
 
-/// What a request holds of the sum, until this is dropped.
+/// One request's share of the budget, released on drop.
 pub struct Reservation {
     budget: RequestBudget,
     id: u64,
     signal: Arc<RejectSignal>,
-    /// Nothing until the request is whole.
+    /// Zero until the request is complete.
     complete_bytes: usize,
 }
 
 impl RequestBudget {
-    /// Nothing yet, and a limit; with the sum of what answers hold.
+    /// Creates a budget of `bytes_max` per class.
     pub fn new(bytes_max: usize, response_budget: ResponseBudget) -> Self {
         Self(Arc::new(Shared { bytes_max, response_budget, requests: Mutex::default() }))
     }
 
-    /// What answers hold.
+    /// Returns the budget for responses.
     pub fn response_budget(&self) -> &ResponseBudget {
         &self.0.response_budget
     }
 
-    /// The sum.
+    /// Returns the bytes currently charged.
     pub fn bytes(&self) -> usize {
         let requests = self.0.requests.lock();
         requests.partial_bytes + requests.complete_bytes
     }
 
-    /// For a request that has begun. It holds nothing until [`Place::hold`].
+    /// Registers a partial request. Nothing is charged until [`Reservation::resize`].
     pub fn reserve(&self) -> Reservation {
         let signal = Arc::<RejectSignal>::default();
         let mut requests = self.0.requests.lock();
@@ -100,19 +106,21 @@ impl RequestBudget {
         Reservation { budget: self.clone(), id, signal, complete_bytes: 0 }
     }
 
-    /// The body of a client's request, which is counted if need be.
+    /// Wraps a request body so that it is charged if it turns out to be large or slow.
     pub fn track<B>(&self, body: B) -> BudgetedBody<B> {
         BudgetedBody { body, budget: self.clone(), reservation: None, bytes: 0 }
     }
 }
 
 impl Requests {
-    /// Whether one of the two kinds, with so many bytes, has more than is its own and what the other one leaves.
+    /// Returns true if a class holding `bytes` exceeds its limit plus the other class's unused
+    /// share.
     fn is_over_limit(&self, bytes: usize, bytes_max: usize) -> bool {
         bytes > bytes_max && self.partial_bytes + self.complete_bytes > bytes_max.saturating_mul(2)
     }
 
-    /// Lets go of the oldest until the rest is not too much.
+    /// Evicts the oldest partial requests until the rest fit. The caller must fire the returned
+    /// signals.
     fn evict_oldest(&mut self, bytes_max: usize) -> Vec<Arc<RejectSignal>> {
         let mut rejected = Vec::new();
         while self.is_over_limit(self.partial_bytes, bytes_max)
@@ -126,7 +134,7 @@ impl Requests {
 }
 
 impl Reservation {
-    /// Says how many bytes there are of the request by now; its call takes some more.
+    /// Sets the charge to the `bytes` received so far, plus the per-call overhead.
     pub fn resize(&self, bytes: usize) {
         let rejected = {
             let mut requests = self.budget.0.requests.lock();
@@ -135,14 +143,15 @@ impl Reservation {
             requests.partial_bytes = requests.partial_bytes - before + CALL_OVERHEAD_BYTES + bytes;
             requests.evict_oldest(self.budget.0.bytes_max)
         };
-        // Not under the lock: whoever is woken may have a place, too.
+        // Wake outside the lock, because a woken task may hold a reservation too.
         for signal in rejected {
             signal.is_set.store(true, Ordering::Release);
             signal.waker.wake();
         }
     }
 
-    /// All of the request has come. If it is not refused by now, it is not any more, and holds what it holds.
+    /// Marks the request as complete. This is the last point at which it can be rejected; otherwise
+    /// its charge stays until drop.
     pub fn finish(&mut self) {
         let mut requests = self.budget.0.requests.lock();
         let Some(entry) = requests.partial.remove(&self.id) else { return };
@@ -155,18 +164,18 @@ impl Reservation {
         self.complete_bytes = entry.bytes;
     }
 
-    /// Whether the request is refused.
+    /// Returns true if the request has been rejected.
     pub fn is_rejected(&self) -> bool {
         self.signal.is_set.load(Ordering::Acquire)
     }
 
-    /// Ready when the request is refused.
+    /// Polls for the request's rejection.
     pub fn poll_rejected(&self, cx: &Context<'_>) -> Poll<()> {
         self.signal.waker.register(cx.waker());
         if self.is_rejected() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Returns when the request is refused.
+    /// Waits until the request is rejected.
     pub async fn rejected(&self) {
         poll_fn(|cx| self.poll_rejected(cx)).await;
     }
@@ -181,27 +190,27 @@ impl Drop for Reservation {
     }
 }
 
-/// What a client hears whose request is refused.
+/// Returns the status sent for a rejected request.
 pub fn too_many_requests() -> Status {
     Status::resource_exhausted("etcdserver: too many requests")
 }
 
-/// A request's body; what came of it counts until this is dropped.
+/// A request body whose received bytes stay charged until it is dropped.
 pub struct BudgetedBody<B> {
     body: B,
     budget: RequestBudget,
-    /// There from when it counts.
+    /// `None` until the request needs tracking.
     reservation: Option<Reservation>,
     bytes: usize,
 }
 
 impl<B> BudgetedBody<B> {
-    /// As [`Intake::untaken`].
+    /// Returns the budget for responses.
     pub fn response_budget(&self) -> &ResponseBudget {
         self.budget.response_budget()
     }
 
-    /// Counts what has come; ready when it is refused.
+    /// Charges the bytes received so far and polls for rejection.
     fn poll_rejected(&mut self, is_complete: bool, cx: &Context<'_>) -> Poll<()> {
         let reservation = self.reservation.get_or_insert_with(|| self.budget.reserve());
         reservation.resize(self.bytes);
@@ -256,12 +265,12 @@ mod tests {
 
     const BYTES: usize = LARGE_REQUEST_BYTES;
 
-    /// With room for five requests of that size, and not for six.
+    /// Returns a budget that fits five requests of `BYTES`, but not six.
     fn budget() -> RequestBudget {
         RequestBudget::new(3 * BYTES, ResponseBudget::new(0))
     }
 
-    /// A body of which so many bytes come, and then nothing.
+    /// Returns a body that yields `bytes` bytes and then stalls.
     fn stalled_body(
         budget: &RequestBudget,
         bytes: usize,
@@ -270,7 +279,7 @@ mod tests {
         budget.track(StreamBody::new(received.chain(stream::pending())))
     }
 
-    /// The bytes of the next frame, or the refusal; `None` while there is neither.
+    /// Polls once. Returns the next frame's length or the error, or `None` if the body is pending.
     fn next<B>(body: &mut B) -> Option<Result<usize, String>>
     where
         B: http_body::Body<Data = Bytes, Error = StdError> + Unpin,
@@ -324,7 +333,7 @@ mod tests {
         assert_eq!(next(&mut complete(2 * BYTES)), Some(Ok(2 * BYTES)));
     }
 
-    /// Of 64 clients that write 1.5 MB at a time to a member with half a gigabyte, some were refused.
+    /// Without borrowing, a 512 MB member would reject some of 64 clients that each write 1.5 MB.
     #[test]
     fn class_borrows_unused_capacity_until_it_is_needed() {
         let budget = budget();

@@ -1,21 +1,23 @@
-//! A request larger than the limit, in the words of Go's gRPC, which clients of etcd know: tonic refuses it by itself,
-//! before any service sees it, with another code and another text. Streams reword the refusal with [`reword`], unary
-//! calls by `server` passing every answer's head through [`reword_head`].
+//! Translates tonic's error for an oversized request into grpc-go's, which etcd clients expect.
+//!
+//! tonic rejects the request before any service sees it, with a different code and message.
+//! Streaming handlers call [`translate_status`]. For unary calls, the router passes all response
+//! headers through [`translate_headers`].
 
 use std::borrow::Cow;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tonic::{Code, Status};
 
-/// How tonic's refusal begins; what stands between and behind the two numbers follows.
+/// The parts of tonic's message before, between and after its two numbers.
 const TONIC_MESSAGE_PARTS: [&str; 3] =
     ["Error, decoded message length too large: found ", " bytes, the limit is: ", " bytes"];
-/// gRPC's header of a call's code.
+/// Header that carries the gRPC status code.
 pub const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-/// gRPC's header of a call's text, percent-encoded.
+/// Header that carries the percent-encoded gRPC status message.
 pub const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// A stream's refusal of a large message in Go's words; any other status as it is.
+/// Translates an oversized-message status. Returns any other status unchanged.
 pub fn translate_status(status: Status) -> Status {
     match grpc_go_message(status.message()) {
         Some(text) if status.code() == Code::OutOfRange => Status::resource_exhausted(text),
@@ -23,15 +25,15 @@ pub fn translate_status(status: Status) -> Status {
     }
 }
 
-/// Rewords the refusal in the head of an answer that consists of a head only, as refusals do. Other answers cost one
-/// look-up.
+/// Translates an oversized-message status in a trailers-only response. Other responses cost one
+/// header lookup.
 pub fn translate_headers(headers: &mut HeaderMap) {
     let Some(code) = headers.get(GRPC_STATUS) else { return };
     if code.as_bytes() != b"11" {
         return;
     }
     let Some(text) = headers.get(GRPC_MESSAGE).and_then(|text| grpc_go_message(&percent_decode(text))) else { return };
-    // tonic percent-encodes texts; of what stands in this one, only the space would need it, and gRPC allows it plain.
+    // No percent-encoding is needed: gRPC allows spaces and all other characters in this message.
     let text = HeaderValue::try_from(text).expect("the message is printable ASCII");
     headers.insert(GRPC_STATUS, HeaderValue::from_static("8"));
     headers.insert(GRPC_MESSAGE, text);
@@ -43,7 +45,7 @@ fn grpc_go_message(tonic_text: &str) -> Option<String> {
     Some(format!("grpc: received message larger than max ({size} vs. {limit})"))
 }
 
-/// Undoes the percent-encoding that tonic's own text has.
+/// Decodes the percent escapes that occur in tonic's message.
 fn percent_decode(text: &HeaderValue) -> Cow<'_, str> {
     let text = text.to_str().unwrap_or_default();
     if text.contains('%') {

@@ -1,8 +1,9 @@
-//! What answers hold until the network has taken them, over all connections, against one limit.
+//! Limits the memory held by unsent responses, across all connections.
 //!
-//! Counted are the bytes that are encoded and wait, and what a long answer needs to know of its records; the records
-//! themselves are the store's. Above the limit a read that takes long waits until others have taken theirs; small reads,
-//! writes, leases and health do not. Whoever takes nothing loses his answer ([`super::lent`]), so that nobody waits for ever.
+//! The budget counts encoded bytes waiting to be sent and the record handles of large responses;
+//! the records themselves belong to the store. Over the limit, large reads wait for other responses
+//! to drain. Small reads, writes, lease calls and health checks never wait. `slow_client` aborts
+//! responses that are not being read, which bounds the wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +12,7 @@ use tokio::sync::Notify;
 
 use crate::base::mutants::{Mutant, planted};
 
-/// The sum over all connections. Clones are the same.
+/// Memory budget for responses. Clones share state.
 #[derive(Clone, Debug)]
 pub struct ResponseBudget(Arc<Shared>);
 
@@ -19,11 +20,11 @@ pub struct ResponseBudget(Arc<Shared>);
 struct Shared {
     bytes_max: usize,
     bytes: AtomicUsize,
-    /// Told whenever the sum falls below the limit.
+    /// Notified whenever `bytes` falls below `bytes_max`.
     below_limit: Notify,
 }
 
-/// A part of the sum, until it is dropped.
+/// One response's share of the budget, released on drop.
 #[derive(Debug)]
 pub struct Charge {
     shared: Arc<Shared>,
@@ -31,29 +32,29 @@ pub struct Charge {
 }
 
 impl ResponseBudget {
-    /// Nothing yet, and a limit.
+    /// Creates a budget of `bytes_max`.
     pub fn new(bytes_max: usize) -> Self {
         Self(Arc::new(Shared { bytes_max, bytes: AtomicUsize::new(0), below_limit: Notify::new() }))
     }
 
-    /// Adds bytes; nobody is refused here.
+    /// Charges `bytes`, even if that exceeds the limit.
     pub fn charge(&self, bytes: usize) -> Charge {
         let bytes = if planted(Mutant::UnreadUncounted) { 0 } else { bytes };
         self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
         Charge { shared: self.0.clone(), bytes }
     }
 
-    /// The sum.
+    /// Returns the bytes currently charged.
     pub fn bytes(&self) -> usize {
         self.0.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether long reads must wait.
+    /// Returns true if large reads must wait.
     pub fn is_full(&self) -> bool {
         self.bytes() >= self.0.bytes_max
     }
 
-    /// Returns when there is room.
+    /// Waits until usage is below the limit.
     pub async fn wait_for_capacity(&self) {
         loop {
             let notified = self.0.below_limit.notified();

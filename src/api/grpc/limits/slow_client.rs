@@ -1,7 +1,9 @@
-//! What a client is lent while it takes its answer: a copy of the data, the records of a long list.
+//! Slow-client timeout for resources that a response holds while it is sent, such as a snapshot or
+//! the records of a large range.
 //!
-//! HTTP/2 asks for the next part of an answer when the client has taken what there was; of a client that takes nothing
-//! nobody hears again. So a clock takes back what is lent to one that takes less than `TAKEN_BYTES_MIN` in its time.
+//! HTTP/2 polls a response body only after the client has consumed the earlier data, so the body
+//! cannot notice a stalled client. A watchdog task drops the resource instead, if the client reads
+//! less than `PROGRESS_BYTES_MIN` in one timeout period.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,36 +14,38 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::base::blocking;
 
-/// How long a client may take to read `TAKEN_BYTES_MIN`.
+/// Time in which a client must read `PROGRESS_BYTES_MIN`.
 pub const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes that show that a client reads.
+/// Minimum progress per timeout period.
 const PROGRESS_BYTES_MIN: u64 = 512 << 10;
 
-/// Who reads no faster than this keeps nothing that others wait for: half a megabyte a second.
+/// Minimum progress while other clients wait for the resource: about 0.5 MB/s.
 const CONTENDED_PROGRESS_BYTES_MIN: u64 = 64 * PROGRESS_BYTES_MIN;
 
-/// Something lent; it goes back when this is dropped, or earlier.
+/// A resource that is dropped early if the client reads too slowly.
 pub struct Reclaimable<T: Send + 'static> {
     slot: Arc<Mutex<Slot<T>>>,
     _watchdog: AbortOnDropHandle<()>,
 }
 
-// Guarded by a lock that is held while the next part of an answer is made, and by the clock for a moment.
+// Locked while the next chunk of the response is produced, and briefly by the watchdog.
 struct Slot<T> {
     resource: Option<T>,
-    /// Since the clock last looked.
+    /// Bytes consumed since the watchdog's last check.
     progress_bytes: u64,
 }
 
 impl<T: Send + 'static> Reclaimable<T> {
-    /// Lends something to a client that may take so long. `is_needed` says whether others wait for such a thing, or would.
+    /// Wraps `resource` and starts its watchdog. `is_contended` returns true if other clients are
+    /// waiting for such a resource, or would have to.
     pub fn new(resource: T, timeout: Duration, is_contended: impl Fn() -> bool + Send + 'static) -> Self {
         let slot = Arc::new(Mutex::new(Slot { resource: Some(resource), progress_bytes: 0 }));
         let watchdog = tokio::spawn(reclaim_when_stalled(slot.clone(), timeout, is_contended));
         Self { slot, _watchdog: AbortOnDropHandle::new(watchdog) }
     }
 
-    /// What is lent, of which the client takes so many bytes now; `None` once it was taken back.
+    /// Runs a closure on the resource. The closure returns its output and the number of bytes
+    /// passed to the client. Returns `None` if the resource has been reclaimed.
     pub fn consume<R>(&self, consume: impl FnOnce(&mut T) -> (R, u64)) -> Option<R> {
         let slot = &mut *self.slot.lock();
         let (output, bytes) = consume(slot.resource.as_mut()?);
@@ -52,7 +56,7 @@ impl<T: Send + 'static> Reclaimable<T> {
 
 impl<T: Send + 'static> Drop for Reclaimable<T> {
     fn drop(&mut self) {
-        // The clock ends a moment later and would keep it so long.
+        // The watchdog is aborted asynchronously and would keep the resource alive until then.
         let resource = self.slot.lock().resource.take();
         drop(resource);
     }

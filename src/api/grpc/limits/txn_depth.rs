@@ -1,20 +1,23 @@
-//! Transactions within transactions, deeper than they are decoded here ([`crate::proto::txn`]), are refused in etcd's words for too
-//! many operations. `server` passes every answer's head through [`reword_head`].
+//! Translates the decode error for a transaction that is nested too deeply (see
+//! [`crate::proto::txn`]) into etcd's "too many operations" error. The router passes all response
+//! headers through [`translate_headers`].
 //!
-//! etcd takes as many levels as `--max-txn-ops`, 128 by default, and so do we; where that was raised, etcd takes more.
+//! etcd allows `--max-txn-ops` levels, 128 by default. kelson's depth limit matches that default
+//! but does not grow with the flag.
 
 use http::{HeaderMap, HeaderValue};
 
 use super::request_size::{GRPC_MESSAGE, GRPC_STATUS};
 
-/// The refusal, an invalid argument.
+/// The message sent to the client, with the code `InvalidArgument`.
 pub const TOO_DEEP: &str = "etcdserver: too many operations in txn request";
-/// How prost's ends, as tonic encodes it for a header.
+/// End of prost's error message, percent-encoded by tonic.
 const PROST_ERROR_SUFFIX: &str = "recursion%20limit%20reached";
-/// What stands before it.
+/// Appears in the field path of prost's error if the request is a transaction.
 const TXN_FIELD_PREFIX: &str = "TxnRequest.";
 
-/// Rewords the refusal in the head of an answer that consists of a head only. Other answers cost one look-up.
+/// Translates a recursion-limit status in a trailers-only response. Other responses cost one header
+/// lookup.
 pub fn translate_headers(headers: &mut HeaderMap) {
     if headers.get(GRPC_STATUS).is_none_or(|code| code.as_bytes() != b"13") {
         return;
@@ -35,7 +38,7 @@ mod tests {
     use crate::proto::etcdserverpb as pb;
     use pb::request_op::Request;
 
-    /// A range in so many transactions.
+    /// Encodes a range request nested in `levels` transactions.
     fn nested(levels: usize) -> Vec<u8> {
         let mut request = Request::RequestRange(pb::RangeRequest { key: "k".into(), ..Default::default() });
         let mut txn = pb::TxnRequest::default();

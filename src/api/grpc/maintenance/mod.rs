@@ -1,4 +1,5 @@
-//! The Maintenance service: status, alarms, hashes, a copy of the data, and the levers of an operator.
+//! etcd's Maintenance service: status, alarms, hashes, snapshots, defragmentation, leadership
+//! transfer and downgrade.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,14 +25,15 @@ pub mod snapshot;
 
 pub use snapshot::{ChunkStream, SnapshotExport, SnapshotExporter, SnapshotSource};
 
-/// In the head of a request for a snapshot that is going to lie in clear, though nobody has asked for that. A member that encrypts its
-/// data then refuses, before it has begun one; etcd takes no notice.
+/// Metadata key sent by a client that will store the snapshot unencrypted without the user having
+/// asked for that. A member with encryption at rest rejects the request before it starts a
+/// snapshot. etcd ignores the key.
 pub const UNLESS_ENCRYPTED: &str = "kelson-unless-encrypted";
-/// What it says then.
+/// Error message for a request rejected because of [`UNLESS_ENCRYPTED`].
 const ENCRYPTED_MESSAGE: &str = "the member's data is encrypted: pass --encryption-key-file or --encryption-kms to encrypt the snapshot, or \
      --in-clear to save it unencrypted";
 
-/// Hashes of everything that wait for the one being computed.
+/// Maximum number of queued hash requests. One hash is computed at a time.
 const QUEUED_HASHES_MAX: usize = 64;
 
 /// etcd's `Maintenance` service.
@@ -45,16 +47,16 @@ pub struct Maintenance {
 }
 
 impl Maintenance {
-    /// Serves the node, with copies from `snapshot`.
+    /// Creates the service. `snapshot` produces the data for the `Snapshot` RPC.
     pub fn new(access: Arc<Authenticator>, limits: Limits, snapshot: SnapshotSource) -> Self {
         let exporter = Arc::new(SnapshotExporter::new(snapshot, snapshot::Timeouts::default()));
         Self { node: access.node().clone(), access, limits, exporter, hash_pool: Pool::new(1, QUEUED_HASHES_MAX) }
     }
 
-    /// Raises, lowers or lists alarms; listing goes through the log too, as in etcd.
+    /// Activates, deactivates or lists alarms. As in etcd, listing also goes through Raft.
     ///
     /// # Errors
-    /// [`Error::AlarmAction`]; the proposal's fate.
+    /// Fails if the action is unknown or the proposal is not committed in time.
     pub async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
         pb::alarm_request::AlarmAction::try_from(request.action).map_err(|_| Error::UnknownAlarmAction)?;
         let ApplyResult { revision, response } = self.node.propose(Command::Alarm(request)).await?;
@@ -62,7 +64,7 @@ impl Maintenance {
         Ok(pb::AlarmResponse { header: header::at(&self.node, revision), alarms })
     }
 
-    /// How this member is, without asking another.
+    /// Returns this member's status, without contacting its peers.
     pub fn status(&self) -> pb::StatusResponse {
         let (raft, store) = (self.node.status(), self.node.store());
         let db_size_in_use = saturating_i64(self.node.db_bytes());
@@ -75,7 +77,7 @@ impl Maintenance {
         pb::StatusResponse {
             header: header::current(&self.node),
             version: ETCD_VERSION.into(),
-            // A compaction may have come between the two.
+            // A compaction may have run between the two size readings.
             db_size: saturating_i64(self.node.db_file_bytes()).max(db_size_in_use),
             leader: raft.leader.unwrap_or(0),
             raft_index: raft.committed_index,
@@ -85,7 +87,7 @@ impl Maintenance {
             db_size_in_use,
             is_learner: raft.is_learner,
             storage_version: store.cluster_version(),
-            // etcd reports a quota that is off as the negative number that turned it off.
+            // etcd reports a disabled quota as the negative flag value.
             db_size_quota: self.limits.quota_bytes.map_or(-1, saturating_i64),
             downgrade_info: Some(store.downgrade().map_or_else(pb::DowngradeInfo::default, |target_version| {
                 pb::DowngradeInfo { enabled: true, target_version }
@@ -93,11 +95,11 @@ impl Maintenance {
         }
     }
 
-    /// A hash of the state at a revision, 0 = the newest, computed as etcd computes it; at that of a compaction it is the one
-    /// of before.
+    /// Returns etcd's KV hash at a revision, where 0 means the latest. For the revision of a
+    /// compaction, returns the hash from before that compaction.
     ///
     /// # Errors
-    /// A compacted or future revision.
+    /// Fails if the revision is compacted or in the future.
     pub async fn hash_kv(&self, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Error> {
         let HashKv { hash, compact_revision, revision } = match self.node.compaction_hash(request.revision).await {
             Some(hash) => hash,
@@ -107,19 +109,20 @@ impl Maintenance {
         Ok(pb::HashKvResponse { header, hash, compact_revision, hash_revision: revision })
     }
 
-    /// A hash of everything kept. As etcd's it compares with nothing but itself.
+    /// Returns a hash of all retained revisions. As in etcd, it is comparable only with other
+    /// results of this RPC.
     ///
     /// # Errors
-    /// The member stops.
+    /// Fails if too many requests are queued or the member is shutting down.
     pub async fn hash(&self) -> Result<pb::HashResponse, Error> {
         let hash = self.hash_at(0, |mvcc| &mvcc.hash_seconds).await?.hash;
         Ok(pb::HashResponse { header: header::current(&self.node), hash })
     }
 
-    /// Hands the leadership to another member and waits until it has it.
+    /// Transfers leadership to another member and waits for the transfer to complete.
     ///
     /// # Errors
-    /// Not the leader; no such voter; the other did not take it in time.
+    /// Fails if this member is not the leader, the target is not a voter or the transfer times out.
     pub async fn move_leader(&self, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, Error> {
         let status = self.node.status();
         if status.leader != Some(status.member_id) {
@@ -129,21 +132,23 @@ impl Maintenance {
         Ok(pb::MoveLeaderResponse { header: None })
     }
 
-    /// Goes back to an older release, or looks whether that could be done, or goes on with this one. By etcd's rule it is
-    /// one minor version back. etcd's cluster acts as the older release within a few seconds, once its leader has looked at
-    /// all members; here it does at once, for members keep their data as before: see
-    /// [`Meta::cluster_version`](crate::state::meta::Meta::cluster_version). etcd ends a downgrade by itself when all members
-    /// run the older release, which ours never do.
+    /// Validates, enables or cancels a downgrade. As in etcd, the target must be the previous minor
+    /// version.
+    ///
+    /// etcd lowers the cluster version a few seconds later, once the leader has checked all
+    /// members. kelson lowers it immediately, because its storage format does not change; see
+    /// [`Meta::cluster_version`](crate::state::meta::Meta::cluster_version). etcd also ends the
+    /// downgrade once all members run the older release, which kelson members never do.
     ///
     /// # Errors
-    /// [`Error::DowngradeAction`], [`Error::DowngradeFormat`], [`Error::DowngradeTarget`], [`Error::DowngradeInProgress`]; no
-    /// leader in time.
+    /// Fails if the action or target is invalid, a downgrade is already in progress or no leader
+    /// responds in time.
     pub async fn downgrade(&self, request: pb::DowngradeRequest) -> Result<pb::DowngradeResponse, Error> {
         use pb::downgrade_request::DowngradeAction;
         let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownDowngradeAction)?;
         self.node.read_barrier().await?;
         let store = self.node.store();
-        // Answered is what the cluster acted as before.
+        // The response carries the cluster version from before the change.
         let version = store.cluster_version();
         match action {
             DowngradeAction::Validate => drop(self.downgrade_target(&request.version)?),
@@ -161,7 +166,7 @@ impl Maintenance {
         Ok(pb::DowngradeResponse { header: header::current(&self.node), version: minor_of(&version).to_owned() })
     }
 
-    /// The release that a request names, if the cluster can go back to it.
+    /// Checks that the cluster can downgrade to `version` and returns it as `major.minor.0`.
     fn downgrade_target(&self, version: &str) -> Result<String, Error> {
         let store = self.node.store();
         let (major, minor) = parse_major_minor(version)?;
@@ -180,8 +185,8 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Waits for what compaction gives back in the background anyway, so that the next status has the size that is left. The member
-    /// serves meanwhile.
+    /// Waits for background space reclamation, so that the next `Status` reports the final size.
+    /// The member keeps serving requests.
     pub async fn defragment(&self) -> pb::DefragmentResponse {
         tracing::info!("starting defragment");
         let meter = self.node.meter();
@@ -201,12 +206,12 @@ impl Maintenance {
     }
 }
 
-/// A copy being sent; its end is counted, whether all of it was taken or not, as etcd does.
+/// A snapshot stream that records its duration on drop. As in etcd, incomplete transfers count too.
 struct MeteredSnapshot {
     chunks: ChunkStream,
     started: Duration,
     sent_bytes: u64,
-    /// Which release's format it has.
+    /// etcd storage version of the snapshot.
     version: String,
     node: Arc<Node>,
 }
@@ -238,21 +243,21 @@ impl Drop for MeteredSnapshot {
     }
 }
 
-/// A size as the API has it.
+/// Converts a size to the API's integer type.
 fn saturating_i64(size: u64) -> i64 {
     i64::try_from(size).unwrap_or(i64::MAX)
 }
 
-/// An alarm as etcd prints it in a status.
+/// Formats an alarm as etcd does in `StatusResponse.errors`.
 fn format_alarm(alarm: &pb::AlarmMember) -> String {
-    // As Go prints a message: what is zero is not printed.
+    // Go's protobuf text format omits zero fields.
     match alarm.member_id {
         0 => format!("alarm:{}", alarm.alarm().as_str_name()),
         id => format!("memberID:{id} alarm:{}", alarm.alarm().as_str_name()),
     }
 }
 
-/// `major.minor` of a version, by etcd's rule: `major.minor` or `major.minor.patch`, which may have a suffix.
+/// Parses `major.minor` or `major.minor.patch[-prerelease][+metadata]`, as etcd does.
 fn parse_major_minor(text: &str) -> Result<(u64, u64), Error> {
     let number = |part: &str| part.parse::<u64>().map_err(|_| Error::DowngradeFormat);
     let mut parts = text.splitn(3, '.');

@@ -1,7 +1,9 @@
-//! A message of which nothing but the sender is read before it is known who that is.
+//! Lazily decoded peer messages: only the envelope is read until the sender is authenticated.
 //!
-//! Two bytes may be an entry of a log, so that the longest message is thirty million of them: gigabytes, and a second of the thread that runs
-//! Raft. Anybody can send that to the peers' port. Only messages with entries may be long, and those come sealed.
+//! A log entry can be encoded in two bytes, so a message of the maximum size can hold 30 million.
+//! Decoding it takes gigabytes of memory and blocks the Raft thread for a second, and any host that
+//! reaches the peer port can send one. Only messages with entries may be that large, so the peer
+//! service receives those as a [`LazyMessage`].
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{DecodeContext, WireType, skip_field};
@@ -10,30 +12,30 @@ use tonic::Status;
 
 use crate::proto::peer::Envelope;
 
-/// How every message of a member begins: field 1, of so many bytes, which one byte tells.
+/// First byte of every peer message: field 1, length-delimited. A one-byte length follows.
 const ENVELOPE_TAG: u8 = 0x0a;
 
-/// Its bytes.
+/// An encoded peer message.
 #[derive(Clone, Debug, Default)]
 pub struct LazyMessage(Bytes);
 
 impl LazyMessage {
-    /// Of a message that was read already.
+    /// Wraps an already decoded message by encoding it again.
     pub fn from_message(message: &impl Message) -> Self {
         Self(message.encode_to_vec().into())
     }
 
-    /// From whom it is, as it says.
+    /// Decodes only the envelope, which names the claimed sender.
     pub fn envelope(&self) -> Option<Envelope> {
         let (prefix, rest) = self.0.split_first_chunk::<2>()?;
         let [ENVELOPE_TAG, len] = *prefix else { return None };
         Envelope::decode(rest.get(..usize::from(len))?).ok()
     }
 
-    /// Reads it.
+    /// Decodes the whole message.
     ///
     /// # Errors
-    /// It makes no sense.
+    /// Fails if the message is malformed.
     pub fn into_decoded<M: Message + Default>(self) -> Result<M, Status> {
         M::decode(self.0).map_err(|error| Status::internal(error.to_string()))
     }
@@ -52,7 +54,7 @@ impl Message for LazyMessage {
         self.0.len()
     }
 
-    /// It has none of its own.
+    /// Skips the field, because this type has no fields of its own.
     fn merge_field(
         &mut self,
         field: u32,

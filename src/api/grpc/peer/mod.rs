@@ -1,5 +1,5 @@
-//! The server side of what members say to each other: every message is looked at before it is acted upon, then it is
-//! `raft::serve`'s, `lessor`'s or the store's.
+//! Server side of the peer protocol. Authenticates each message and dispatches it to
+//! `raft::peer_handler`, the lessor or the store.
 
 mod lazy_decode;
 
@@ -26,25 +26,28 @@ use crate::raft::peer_handler::{Rejection, RequestError};
 use crate::raft::{self, Node, resync};
 pub use lazy_decode::LazyMessage;
 
-/// Hashes of everything that wait for the one being computed.
+/// Maximum number of queued hash requests.
 const QUEUED_HASHES_MAX: usize = 16;
-/// Whoever takes hardly anything of a snapshot for so long is sent no more of it. One that needs the next one asks for longer.
+/// A snapshot transfer that makes almost no progress for this long is aborted. A peer waiting for
+/// the next transfer retries for longer than this.
 const FETCH_STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Questions of one call that are answered at the same time. For one of them this member may have to ask the other who it is, and the other
-/// may want to know the same: so none waits for those before it.
+/// Maximum number of concurrent requests per multiplexed stream. Handling a request may require
+/// authenticating its sender, which may be authenticating this member at the same time. Serving
+/// requests in order would deadlock.
 const CONCURRENT_REQUESTS_MAX: usize = 256;
 
-/// Whether a member has spoken on a connection to the peers' port. Clones are the same connection's.
+/// Per-connection flag, set once an authenticated member has sent a message on the connection.
+/// Clones share the flag.
 #[derive(Clone, Debug, Default)]
 pub struct PeerAuthFlag(Arc<AtomicBool>);
 
 impl PeerAuthFlag {
-    /// Notes that one has.
+    /// Marks the connection as authenticated.
     pub fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    /// Whether one has.
+    /// Returns true if the connection belongs to an authenticated member.
     pub fn is_member(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
@@ -55,37 +58,38 @@ impl PeerAuthFlag {
 pub struct PeerService {
     node: Arc<Node>,
     lessor: Arc<Lessor>,
-    /// Of the connection that is served, while nobody but strangers may have spoken there.
+    /// The current connection's flag, if the connection is not authenticated yet.
     auth_flag: Option<PeerAuthFlag>,
-    /// One hash at a time: it walks over everything, and whoever asks again does not wait for the first any more.
+    /// Computes one hash at a time. Each scans the whole store, and a peer that retries has
+    /// abandoned its earlier request.
     hash_pool: Pool,
-    /// One snapshot at a time is hashed before it is sent.
+    /// Allows one snapshot at a time to be hashed for `Fetch`.
     fetch_slot: Arc<Semaphore>,
 }
 
-/// A snapshot being sent.
+/// Response stream of `Fetch`.
 pub type SnapshotStream = Pin<Box<dyn Stream<Item = Result<peer::SnapshotRequest, Status>> + Send>>;
 
-/// Log entries being answered.
+/// Response stream of `Append`.
 pub type AppendResponses = Pin<Box<dyn Stream<Item = Result<peer::AppendResponse, Status>> + Send>>;
 
-/// Questions being answered.
+/// Response stream of `Mux`, which multiplexes small RPCs.
 pub type ReplyStream = Pin<Box<dyn Stream<Item = Result<Reply, Status>> + Send>>;
 
 impl PeerService {
-    /// Serves the node's peers.
+    /// Creates the service.
     pub fn new(node: Arc<Node>, lessor: Arc<Lessor>) -> Self {
         let (hash_pool, fetch_slot) = (Pool::new(1, QUEUED_HASHES_MAX), Arc::new(Semaphore::new(1)));
         Self { node, lessor, auth_flag: None, hash_pool, fetch_slot }
     }
 
-    /// The same, for a call on a connection of which `known` is to tell when a member speaks there.
+    /// Returns a handle that sets `auth_flag` when it authenticates a message.
     #[must_use]
     pub fn with_auth_flag(&self, auth_flag: PeerAuthFlag) -> Self {
         Self { auth_flag: Some(auth_flag), ..self.clone() }
     }
 
-    /// Looks at a message before it is acted upon, and counts it.
+    /// Authenticates a message and records it in the sender's metrics.
     async fn admit(&self, envelope: Option<&peer::Envelope>, message: &impl Message) -> Result<(), Status> {
         let admitted = self.node.admit(envelope).await;
         if let (Some(auth_flag), Ok(())) = (&self.auth_flag, &admitted) {
@@ -95,7 +99,7 @@ impl PeerService {
         match (&from, &admitted) {
             (Some(from), Ok(())) => from.received_bytes.inc_by(message.encoded_len() as u64),
             (Some(from), Err(_)) => from.received_failures.inc(),
-            // Strangers get no series.
+            // Unknown senders must not create metric series.
             (None, _) => {}
         }
         admitted.map_err(|rejection| {
@@ -105,15 +109,15 @@ impl PeerService {
         })
     }
 
-    /// What is counted of the sender.
+    /// Returns the sender's metrics, if it is a known peer.
     fn sender_metrics(&self, envelope: Option<&peer::Envelope>) -> Option<Arc<Series>> {
         Some(self.node.peers().get(envelope?.from)?.metrics.clone())
     }
 
-    /// Follows a leader's entries for as long as they come.
+    /// Serves a leader's AppendEntries stream until it ends.
     ///
     /// # Errors
-    /// It is not listened to.
+    /// Fails if the first message is rejected or malformed.
     pub async fn serve_appends(
         &self,
         mut requests: impl Stream<Item = Result<LazyMessage, Status>> + Send + Unpin + 'static,
@@ -129,7 +133,7 @@ impl PeerService {
             let request = request?;
             Ok::<_, Status>((request.encoded_len(), request.into_decoded::<peer::AppendRequest>()?))
         });
-        // A member removed while its stream is open is not listened to any longer.
+        // End the stream if the sender is removed from the cluster.
         let (node, metrics) = (self.node.clone(), self.sender_metrics(envelope.as_ref()));
         let rest = rest.take_while(move |request| {
             match (request, &metrics) {
@@ -150,10 +154,10 @@ impl PeerService {
         Ok(Box::pin(responses.map(|response| response.map_err(|error| failure_status(&error)))))
     }
 
-    /// Puts a batch of another member into the log.
+    /// Proposes a batch forwarded by another member.
     ///
     /// # Errors
-    /// It is not listened to; the batch's fate is unknown.
+    /// Fails if the sender is rejected or the outcome of the proposal is unknown.
     pub async fn serve_proposal(
         &self,
         request: Request<LazyMessage>,
@@ -164,7 +168,7 @@ impl PeerService {
         proposed.map(Response::new).map_err(|error| request_error_status(&error))
     }
 
-    /// Answers questions for as long as they come, each as soon as there is an answer.
+    /// Serves a multiplexed stream. Replies are sent in completion order.
     pub fn serve_multiplexed(
         &self,
         questions: impl Stream<Item = Result<Question, Status>> + Send + 'static,
@@ -177,7 +181,7 @@ impl PeerService {
         Box::pin(replies.buffer_unordered(CONCURRENT_REQUESTS_MAX))
     }
 
-    /// Answers as the method does that is named.
+    /// Dispatches a multiplexed request to the method that it names.
     async fn reply(&self, question: Question) -> Reply {
         let Question { number, method, message } = question;
         let result = match &*method {
@@ -195,7 +199,7 @@ impl PeerService {
     }
 }
 
-/// The encoded answer to an encoded request.
+/// Decodes a request, calls its handler and encodes the response.
 async fn call_encoded<Q, A, R>(message: Bytes, response: impl FnOnce(Request<Q>) -> R) -> Result<Bytes, Status>
 where
     Q: Message + Default,
@@ -206,7 +210,7 @@ where
     Ok(response(Request::new(request)).await?.into_inner().encode_to_vec().into())
 }
 
-/// The parts of a snapshot, and the only place for such, for as long as somebody takes them.
+/// Wraps a snapshot stream so that a stalled peer releases the only transfer slot.
 fn with_stall_timeout(parts: resync::ChunkStream, timeout: Duration) -> SnapshotStream {
     let reclaimable = Reclaimable::new(parts, timeout, || false);
     Box::pin(futures_util::stream::poll_fn(move |cx| {
@@ -292,7 +296,7 @@ impl peer_server::Peer for PeerService {
         let head = first.ok_or_else(|| Status::invalid_argument("snapshot stream has no header"))?;
         self.admit(head.envelope.as_ref(), &head).await?;
         let metrics = self.sender_metrics(head.envelope.as_ref());
-        // A stream that breaks off is short of what its head promised, which is found out there.
+        // The installer detects a broken stream, because it is shorter than its header declares.
         let chunks = requests.take_while(|request| std::future::ready(request.is_ok()));
         let chunks = chunks.filter_map(|request| std::future::ready(request.ok().map(|request| request.chunk)));
         let chunks = chunks.inspect(move |chunk| {
@@ -322,7 +326,8 @@ impl peer_server::Peer for PeerService {
     async fn confirm(&self, request: Request<peer::ConfirmRequest>) -> Result<Response<peer::ConfirmResponse>, Status> {
         let request = request.get_ref();
         if request.shown.is_some() {
-            // Whoever wants to know whom it hears is asked nothing in return, or both would wait for each other.
+            // This request is part of peer authentication. Authenticating it in turn would deadlock
+            // both members.
             self.node.check_envelope(request.envelope.as_ref()).map_err(|rejection| rejection_status(&rejection))?;
         } else {
             self.admit(request.envelope.as_ref(), request).await?;
@@ -351,7 +356,7 @@ impl peer_server::Peer for PeerService {
         let request = request.into_inner();
         self.admit(request.envelope.as_ref(), &request).await?;
         let from = request.envelope.map_or(0, |envelope| envelope.from);
-        // Whoever asks goes by its own clock whether the answer has come in time.
+        // The requester checks on its own clock that the response is fresh enough.
         let is_leader =
             self.node.is_leadership_confirmed_by(from, request.vote) || self.node.confirm_leadership().await.is_some();
         let leases = std::iter::once(&request.lease).chain(&request.others);
@@ -391,7 +396,7 @@ impl peer_server::Peer for PeerService {
 
     async fn members(&self, request: Request<peer::MembersRequest>) -> Result<Response<peer::MembersResponse>, Status> {
         let envelope = request.get_ref().envelope.as_ref();
-        // Whoever asks does not know the cluster yet, unless it does.
+        // A joining member does not know the cluster ID yet and cannot be authenticated.
         if envelope.is_some_and(|envelope| envelope.cluster_id != 0) {
             self.admit(envelope, request.get_ref()).await?;
         }
@@ -417,7 +422,7 @@ impl peer_server::Peer for PeerService {
 mod tests {
     use super::*;
 
-    /// Nobody else got a snapshot then, and `--resync-from-peers` gave up.
+    /// A stalled transfer must not starve other peers, or `--resync-from-peers` would time out.
     #[tokio::test]
     async fn stalled_snapshot_transfer_releases_its_slot() {
         let slots = Arc::new(Semaphore::new(1));

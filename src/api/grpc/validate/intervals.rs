@@ -1,10 +1,16 @@
-//! Whether one branch of a transaction writes a key twice: etcd's rule of intervals (`v3rpc/key.go`, `checkIntervals`).
+//! Detects conflicting writes in a transaction branch, following `checkIntervals` in etcd's
+//! `v3rpc/key.go`.
 //!
-//! A branch may not put a key twice, nor put a key that it also deletes, in either order. The two branches of a nested
-//! transaction exclude each other and may write the same key. Two things look like gaps; they are etcd's behaviour, and
-//! harmless because operations run in order: what a nested transaction deletes is held only against what is looked at
-//! after it, so that a later nested one may delete what an earlier one put; and a deletion "from this key on"
-//! (`range_end` = one zero byte) collides with nothing.
+//! A branch may not put a key twice, or both put and delete it, in either order. The two branches
+//! of a nested transaction are mutually exclusive and may write the same key.
+//!
+//! Two gaps are kept for compatibility with etcd. Both are harmless, because operations run in
+//! order:
+//!
+//! - A nested transaction's deletes conflict only with puts that are checked later, so it may
+//!   delete
+//!   a key that an earlier nested transaction puts.
+//! - An open-ended delete (`range_end` is a single zero byte) conflicts with nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -20,16 +26,14 @@ struct WriteSet<'a> {
     deletes: DeletedRanges<'a>,
 }
 
-/// Deleted ranges, joined where they overlap: start → end, start included, end not.
+/// Deleted ranges, keyed by inclusive start. Overlapping ranges are merged.
 #[derive(Default)]
 struct DeletedRanges<'a>(BTreeMap<&'a [u8], RangeEnd<'a>>);
 
-/// Where a deleted range ends.
+/// Upper bound of a deleted range.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RangeEnd<'a> {
-    /// Just behind this key.
     Inclusive(&'a [u8]),
-    /// Just before this key.
     Exclusive(&'a [u8]),
 }
 
@@ -41,7 +45,7 @@ impl<'a> RangeEnd<'a> {
         }
     }
 
-    /// A key that sorts as the end does, and whether the end lies behind it.
+    /// Returns a sort key that orders an inclusive bound after an exclusive bound on the same key.
     fn sort_key(self) -> (&'a [u8], bool) {
         match self {
             Self::Inclusive(last) => (last, true),
@@ -60,8 +64,8 @@ impl<'a> DeletedRanges<'a> {
         if !end.covers(start) {
             return;
         }
-        // Everything that begins within the new range or reaches into it becomes part of it. Each range is removed
-        // at most once after it was inserted, so that n insertions cost O(n log n).
+        // Merge every range that overlaps the new one. Each range is removed at most once, so n
+        // insertions cost O(n log n).
         loop {
             let (end_key, _) = end.sort_key();
             let overlapping = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(end_key))).next_back();
@@ -80,12 +84,12 @@ impl<'a> DeletedRanges<'a> {
     }
 }
 
-/// Checks one branch, nested transactions included.
+/// Checks one branch, including nested transactions.
 ///
 /// # Errors
-/// [`Error::DuplicateKey`].
+/// Returns [`Error::DuplicateKey`].
 pub fn check_branch(ops: &[pb::RequestOp]) -> Result<(), Error> {
-    // One operation that is no transaction has nothing to collide with: the usual case costs nothing.
+    // Fast path: a single operation that is not a transaction cannot conflict.
     match ops {
         [] => Ok(()),
         [op] if !matches!(op.request, Some(Request::RequestTxn(_))) => Ok(()),
@@ -121,7 +125,7 @@ fn collect_writes(ops: &[pb::RequestOp]) -> Result<WriteSet<'_>, Error> {
 }
 
 impl<'a> WriteSet<'a> {
-    /// Adds what a nested transaction may write: one branch or the other.
+    /// Adds the writes of a nested transaction, whose two branches do not conflict with each other.
     fn merge_nested(&mut self, success: Self, failure: Self) -> Result<(), Error> {
         for key in success.puts.iter().chain(&failure.puts) {
             if self.puts.contains(key) || self.deletes.covers(key) {
@@ -201,7 +205,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// The joined ranges against the plain list of them.
+        /// Compares the merged ranges with a linear scan of the inputs.
         #[test]
         fn merged_ranges_cover_the_union_of_their_inputs(
             ranges in proptest::collection::vec(("[a-d]{1,3}", "[a-d]{0,3}"), 0..12),

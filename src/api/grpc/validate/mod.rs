@@ -1,7 +1,7 @@
-//! Whether a request may be proposed or read at all: pure functions over one request and the limits, with etcd's rules
-//! (`v3rpc/key.go`, `types/urls.go`) and etcd's order of checking. What depends on the store is the store's to refuse.
+//! Stateless request validation, which the gRPC services run before they propose or read.
 //!
-//! Called by the services of `rpc` before they do anything else.
+//! The rules and their order follow etcd's `v3rpc/key.go` and `types/urls.go`. Checks that depend
+//! on the store's contents belong to the state machine.
 
 use http::{HeaderMap, HeaderName};
 use prost::Message;
@@ -16,49 +16,50 @@ use pb::request_op::Request;
 
 pub mod intervals;
 
-/// What etcd's `InternalRaftRequest` takes besides the request itself and its length: the header (a tag of two bytes,
-/// a length, a tag and an id) and the request's own tag. etcd's ids take nine or ten bytes by what the member is
-/// called; nine, so that nothing is refused that some etcd takes.
+/// Overhead of etcd's `InternalRaftRequest`: the header (2-byte tag, length, tag, request ID) and
+/// the request's tag. The ID takes 9 or 10 bytes, depending on the member ID. Assuming 9 accepts
+/// every request that some etcd member would.
 const ENVELOPE_BYTES: usize = 2 + 1 + 1 + 9 + 1;
-/// Longest name of a user or role: in snapshot files, as in etcd's database, it is a key of bbolt's.
+/// Maximum length of a user or role name. Names are bbolt keys in snapshot files, as in etcd's
+/// database.
 const NAME_BYTES_MAX: usize = 32768;
 
-/// The version of clientv3 that asks.
+/// Metadata key for the client's API version.
 const CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
-/// Says whether the client wants an answer only while there is a leader.
+/// Metadata key with which a client requires the member to have a leader.
 pub const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
-/// A request that no store would accept. The texts are etcd's without their prefix; `status` adds it.
+/// An invalid request. The messages are etcd's, without the prefix that `errors` adds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The key is empty.
     #[error("key is not provided")]
     EmptyKey,
-    /// An operation of a transaction is none of the kinds; etcd's text is this one.
+    /// A transaction operation has no request set. The misleading message is etcd's.
     #[error("key not found")]
     EmptyOperation,
-    /// `ignore_value` with a value.
+    /// A put has both `ignore_value` and a value.
     #[error("value is provided")]
     ValueProvided,
-    /// `ignore_lease` with a lease.
+    /// A put has both `ignore_lease` and a lease.
     #[error("lease is provided")]
     LeaseProvided,
-    /// More compares or operations than `max-txn-ops`, nested ones counted.
+    /// A transaction exceeds `--max-txn-ops`, counting nested transactions.
     #[error("too many operations in txn request")]
     TooManyOperations,
     /// One branch writes a key twice, or writes and deletes it.
     #[error("duplicate key given in txn request")]
     DuplicateKey,
-    /// A sort order or target that is not in the API.
+    /// The sort order or target is not defined by the API.
     #[error("invalid sort option")]
     InvalidSortOption,
-    /// Larger than `max-request-bytes`.
+    /// The request exceeds `--max-request-bytes`.
     #[error("request is too large")]
     TooLarge,
-    /// Longer than [`TTL_SECONDS_MAX`].
+    /// The TTL exceeds [`TTL_SECONDS_MAX`].
     #[error("too large lease TTL")]
     LeaseTtlTooLarge,
-    /// No peer URL, or one that is not `scheme://host:port`.
+    /// The peer URLs are missing or not of the form `scheme://host:port`.
     #[error("given member URLs are invalid")]
     MemberUrls,
     /// The metadata's `client-api-version` is not UTF-8.
@@ -67,15 +68,15 @@ pub enum Error {
     /// `RangeStream` sorts by key only.
     #[error("RangeStream does not support custom sort orders")]
     StreamSort,
-    /// `RangeStream` does not filter.
+    /// `RangeStream` does not support revision filters.
     #[error("RangeStream does not support revision filters")]
     StreamFilter,
 }
 
-/// The API version that a client names in its metadata, `unknown` when it does not.
+/// Returns the API version in the client's metadata, or `unknown` if there is none.
 ///
 /// # Errors
-/// [`Error::ClientApiVersion`].
+/// Returns [`Error::ClientApiVersion`] if the value is not UTF-8.
 pub fn client_api_version(metadata: &HeaderMap) -> Result<&str, Error> {
     match metadata.get(CLIENT_API_VERSION) {
         None => Ok("unknown"),
@@ -83,15 +84,16 @@ pub fn client_api_version(metadata: &HeaderMap) -> Result<&str, Error> {
     }
 }
 
-/// Whether a client wants no answer from a member that knows no leader, as clientv3's `WithRequireLeader`.
+/// Returns true if the call must fail on a member without a leader (clientv3's
+/// `WithRequireLeader`).
 pub fn requires_leader(metadata: &HeaderMap) -> bool {
     metadata.get(HAS_LEADER).is_some_and(|value| value.as_bytes() == b"true")
 }
 
-/// A range, alone or in a transaction.
+/// Validates a range request.
 ///
 /// # Errors
-/// [`Error::EmptyKey`], [`Error::InvalidSortOption`].
+/// Returns [`Error::EmptyKey`] or [`Error::InvalidSortOption`].
 pub fn range(request: &pb::RangeRequest) -> Result<(), Error> {
     key(&request.key)?;
     let order = pb::range_request::SortOrder::try_from(request.sort_order);
@@ -99,10 +101,10 @@ pub fn range(request: &pb::RangeRequest) -> Result<(), Error> {
     if order.is_err() || target.is_err() { Err(Error::InvalidSortOption) } else { Ok(()) }
 }
 
-/// A range to be streamed. Unlike etcd's, it may be sorted by key, in either direction.
+/// Validates a `RangeStream` request. Unlike etcd, allows sorting by key in either direction.
 ///
 /// # Errors
-/// As [`range`], and [`Error::StreamSort`], [`Error::StreamFilter`].
+/// Returns [`Error::StreamSort`], [`Error::StreamFilter`] or an error from [`range`].
 pub fn range_stream(request: &pb::RangeRequest) -> Result<(), Error> {
     range(request)?;
     let by_key = request.sort_target() == pb::range_request::SortTarget::Key;
@@ -114,10 +116,10 @@ pub fn range_stream(request: &pb::RangeRequest) -> Result<(), Error> {
     if bounds.iter().any(|&bound| bound != 0) { Err(Error::StreamFilter) } else { Ok(()) }
 }
 
-/// A put, alone or in a transaction.
+/// Validates a put.
 ///
 /// # Errors
-/// [`Error::EmptyKey`], [`Error::ValueProvided`], [`Error::LeaseProvided`].
+/// Returns [`Error::EmptyKey`], [`Error::ValueProvided`] or [`Error::LeaseProvided`].
 pub fn put(request: &pb::PutRequest) -> Result<(), Error> {
     key(&request.key)?;
     if request.ignore_value && !request.value.is_empty() {
@@ -129,25 +131,27 @@ pub fn put(request: &pb::PutRequest) -> Result<(), Error> {
     Ok(())
 }
 
-/// A deletion, alone or in a transaction.
+/// Validates a delete.
 ///
 /// # Errors
-/// [`Error::EmptyKey`].
+/// Returns [`Error::EmptyKey`].
 pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Error> {
     key(&request.key)
 }
 
-/// A transaction with everything in it: first the operations one by one, then what each branch writes.
+/// Validates each operation of a transaction, then checks each branch for conflicting writes.
 ///
 /// # Errors
-/// Those of its operations, [`Error::EmptyOperation`], [`Error::TooManyOperations`], [`Error::DuplicateKey`].
+/// Returns [`Error::EmptyOperation`], [`Error::TooManyOperations`], [`Error::DuplicateKey`] or the
+/// error of an operation.
 pub fn txn(request: &pb::TxnRequest, limits: &Limits) -> Result<(), Error> {
     operations(request, limits.txn_ops_max)?;
     intervals::check_branch(&request.success)?;
     intervals::check_branch(&request.failure)
 }
 
-/// The number of operations and each operation. A nested transaction may have what the outer one leaves over.
+/// Validates the operations and their count. A nested transaction gets the part of `ops_max` that
+/// its parent leaves unused.
 fn operations(request: &pb::TxnRequest, ops_max: usize) -> Result<(), Error> {
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len());
     if ops > ops_max {
@@ -168,26 +172,27 @@ fn operations(request: &pb::TxnRequest, ops_max: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// The name of a new user or role.
+/// Validates the name of a new user or role.
 ///
 /// # Errors
-/// [`Error::TooLarge`].
+/// Returns [`Error::TooLarge`].
 pub fn name(name: &str) -> Result<(), Error> {
     if name.len() > NAME_BYTES_MAX { Err(Error::TooLarge) } else { Ok(()) }
 }
 
-/// A grant's TTL in seconds; a short one is not an error, it is lengthened by the lessor.
+/// Validates a lease TTL. A short TTL is not an error; the lessor raises it to the minimum.
 ///
 /// # Errors
-/// [`Error::LeaseTtlTooLarge`].
+/// Returns [`Error::LeaseTtlTooLarge`].
 pub fn lease_ttl(seconds: i64) -> Result<(), Error> {
     if seconds > TTL_SECONDS_MAX && !planted(Mutant::TtlUnbounded) { Err(Error::LeaseTtlTooLarge) } else { Ok(()) }
 }
 
-/// A member's peer URLs: at least one, each with a scheme of etcd's, a host and a port, and no path. etcd sorts them.
+/// Validates peer URLs and returns them sorted, as etcd does.
 ///
 /// # Errors
-/// [`Error::MemberUrls`].
+/// Returns [`Error::MemberUrls`] unless there is at least one URL and each has a supported scheme,
+/// a host, a port and no path.
 pub fn peer_urls(urls: &[String]) -> Result<Vec<String>, Error> {
     if urls.is_empty() {
         return Err(Error::MemberUrls);
@@ -200,10 +205,10 @@ pub fn peer_urls(urls: &[String]) -> Result<Vec<String>, Error> {
     Ok(urls.iter().map(ToString::to_string).collect())
 }
 
-/// The size of a request that is to be replicated, as etcd measures it: in its Raft envelope.
+/// Checks the size of a request to be replicated. As in etcd, the size includes the Raft envelope.
 ///
 /// # Errors
-/// [`Error::TooLarge`].
+/// Returns [`Error::TooLarge`].
 pub fn size(request: &impl Message, limits: &Limits) -> Result<(), Error> {
     let len = request.encoded_len();
     let bytes = ENVELOPE_BYTES + encoded_len_varint(len as u64) + len;

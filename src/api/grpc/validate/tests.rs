@@ -1,4 +1,4 @@
-//! What is refused before it is proposed, and in which words.
+//! Tests of request validation.
 
 use super::*;
 use crate::api::grpc::Limits;
@@ -119,7 +119,7 @@ fn txn_operations_are_validated_individually() {
         (txn_of(vec![nest(txn_of(vec![put("")]))]), Err(Error::EmptyKey)),
         (pb::TxnRequest { failure: vec![put("a"), put("a")], ..Default::default() }, Err(Error::DuplicateKey)),
         (pb::TxnRequest { success: vec![put("a")], failure: vec![put("a")], ..Default::default() }, Ok(())),
-        // Every operation is looked at before what the branches write.
+        // All operations are validated before the check for duplicate keys.
         (txn_of(vec![put("a"), put("a"), get("")]), Err(Error::EmptyKey)),
     ];
     for (request, expected) in table {
@@ -130,7 +130,8 @@ fn txn_operations_are_validated_individually() {
 #[test]
 fn request_size_includes_the_raft_envelope() {
     let put_of_size = |len: usize| pb::PutRequest { key: "k".into(), value: vec![0; len].into(), ..Default::default() };
-    // Key: 3 bytes; value: a tag, a length of 3 bytes; envelope: 14 bytes and a length of 3.
+    // The key takes 3 bytes, the value's tag and length 4, and the envelope 14 plus a 3-byte
+    // length.
     let largest_valid = LIMITS.request_bytes_max - 3 - 4 - 17;
     assert_eq!(size(&put_of_size(largest_valid), &LIMITS), Ok(()));
     assert_eq!(size(&put_of_size(largest_valid + 1), &LIMITS), Err(Error::TooLarge));

@@ -1,13 +1,13 @@
-//! In place of profiles where they are left out.
+//! Stub for `pprof` in builds without the `full` feature.
 
 use http::StatusCode;
 
 use super::response::{self, Page, Query};
 
-/// Where the pages would be.
+/// Path prefix of the endpoints.
 pub const PATH: &str = "/debug/pprof";
 
-/// Says that there are none.
+/// Returns a 404 that explains that this build has no profiler.
 pub async fn handle(_: &str, _: &Query) -> Page {
     response::error(StatusCode::NOT_FOUND, &crate::config::missing_feature("profiles"))
 }

@@ -1,5 +1,5 @@
-//! `/debug/pprof/`, for `--enable-pprof`: where the process spends its CPU, for `go tool pprof`. Go's other profiles are of
-//! things that only a Go program has.
+//! `/debug/pprof/`, enabled by `--enable-pprof`: CPU profiles for `go tool pprof`. etcd's other
+//! profiles describe the Go runtime and have no equivalent here.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -17,20 +17,21 @@ use crate::base::blocking;
 use crate::config::without_passwords;
 use crate::proto::profile as pb;
 
-/// Where the pages are.
+/// Path prefix of the endpoints.
 pub const PATH: &str = "/debug/pprof";
-/// Samples a second of CPU, as Go takes them.
+/// Sampling frequency; the same as Go's.
 const SAMPLES_PER_SECOND: i32 = 100;
-/// For how long the process is watched, unless it is said.
+/// Profile duration if the request has no `seconds` parameter.
 const SECONDS_DEFAULT: u64 = 30;
 const SECONDS_MAX: u64 = 600;
-/// What is not to be interrupted for a look at its callers: the unwinder might want a lock that it holds.
+/// Libraries in which samples are skipped, because the unwinder could deadlock on a lock that they
+/// hold.
 const UNWIND_BLOCKLIST: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
 
 const INDEX: &str = "<html><head><title>/debug/pprof/</title></head><body>\n<a href=\"profile?seconds=30\">profile</a>: CPU \
      profile, for go tool pprof<br>\n<a href=\"cmdline\">cmdline</a>: the command line<br>\n</body></html>\n";
 
-/// The answer to a path below [`PATH`].
+/// Handles a path under [`PATH`].
 pub async fn handle(path: &str, query: &Query) -> HttpResponse {
     match path.strip_prefix(PATH).unwrap_or_default() {
         "" | "/" => response::typed(INDEX, "text/html; charset=utf-8"),
@@ -55,7 +56,7 @@ pub async fn handle(path: &str, query: &Query) -> HttpResponse {
     }
 }
 
-/// Watches the whole process for so long; ends early when nobody waits for it.
+/// Samples the whole process for `duration`. Dropping the future stops the profiler.
 async fn cpu_profile(duration: Duration) -> Result<Vec<u8>, String> {
     let profiler = ProfilerGuardBuilder::default().frequency(SAMPLES_PER_SECOND).blocklist(&UNWIND_BLOCKLIST);
     let profiler = profiler.build().map_err(|error| error.to_string())?;
@@ -72,7 +73,7 @@ fn encode(profiler: &ProfilerGuard<'_>, duration: Duration) -> Result<Vec<u8>, S
     encoder.finish().map_err(|error| error.to_string())
 }
 
-/// What samples refer to, each once.
+/// Builds a pprof profile, deduplicating its strings, functions and locations.
 #[derive(Default)]
 struct ProfileBuilder {
     strings: HashMap<String, i64>,
@@ -161,7 +162,7 @@ mod tests {
 
     use super::*;
 
-    /// What a profile of it must show, however late that begins.
+    /// Spins until stopped, so that it appears in the profile however late sampling starts.
     #[inline(never)]
     fn spin_for_the_profile(stop: &AtomicBool) -> u64 {
         let mut sum = 0_u64;

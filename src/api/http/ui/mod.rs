@@ -1,5 +1,7 @@
-//! The status page, for `--enable-ui`: files for a browser, which then asks the other pages and the JSON gateway as any
-//! client does, so that they hold no data and need no rules of their own. `kelson dev` serves them, too.
+//! Static assets of the status page, served with `--enable-ui` and by `kelson dev`.
+//!
+//! The page calls the HTTP endpoints and the JSON gateway like any other client, so the assets
+//! contain no data and need no access control.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY};
@@ -10,7 +12,7 @@ use crate::metrics::History;
 
 const STYLE: &str = include_str!("ui.css");
 
-/// The scripts, which a browser fetches when it has shown something.
+/// Scripts, loaded after the first paint.
 const SCRIPTS: [(&str, &str); 7] = [
     ("/ui/ui.js", include_str!("ui.js")),
     ("/ui/ask.js", include_str!("ask.js")),
@@ -21,19 +23,20 @@ const SCRIPTS: [(&str, &str); 7] = [
     ("/ui/values.js", include_str!("values.js")),
 ];
 
-/// For systems whose own font is none to look at; its license is beside it.
+/// Fallback for systems without a suitable UI font. Its license is in the same directory.
 const FONT: &[u8] = include_bytes!("inter.woff2");
 
-/// The files of the page.
+/// The status page's assets.
 pub struct Ui {
-    /// With its style in it, so that a browser can show something when it has this.
+    /// `index.html` with the stylesheet inlined, so that it renders after one request.
     index: String,
-    /// Nothing but our own files runs; any member may be asked, wherever it is.
+    /// Content Security Policy: runs only these scripts, but may connect to members on any host.
     policy: HeaderValue,
 }
 
 impl Ui {
-    /// With buttons for faults, if `control` is where `kelson dev` takes them.
+    /// Prepares the assets. `control_url` is the fault injection API of `kelson dev`; it enables
+    /// the fault buttons.
     pub fn new(control_url: Option<&str>) -> Self {
         let hash = BASE64_STANDARD.encode(Sha256::digest(STYLE));
         let policy = format!(
@@ -47,7 +50,7 @@ impl Ui {
         Self { index, policy: HeaderValue::try_from(policy).expect("the policy is ASCII") }
     }
 
-    /// A file; `None` if there is none.
+    /// Returns the asset at `path`, if there is one.
     pub fn asset(&self, path: &str) -> Option<HttpResponse> {
         let mut response = match SCRIPTS.iter().find(|(name, _)| *name == path) {
             Some((_, script)) => response::typed(*script, "text/javascript; charset=utf-8"),
@@ -58,12 +61,13 @@ impl Ui {
         let headers = response.headers_mut();
         headers.insert(CONTENT_SECURITY_POLICY, self.policy.clone());
         headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-        // After an upgrade the page is the new one.
+        // Make browsers pick up new assets after an upgrade.
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         Some(response::no_sniff(response))
     }
 
-    /// A file of the page, or what the member did in the last hour (`/ui/history`, with `?after=UNIX_SECONDS` only what is newer).
+    /// Serves an asset or `/ui/history`, the last hour of metrics. `?after=UNIX_SECONDS` returns
+    /// only newer samples.
     pub(super) fn handle(&self, path: &str, query: &Query, history: &History) -> HttpResponse {
         if path == "/ui/history" {
             let after = query.values("after").next().and_then(|after| after.parse().ok());
@@ -73,7 +77,7 @@ impl Ui {
     }
 }
 
-/// Whether a path is the page's.
+/// Returns true if `path` belongs to the status page.
 pub(super) fn is_ui_path(path: &str) -> bool {
     path == "/ui" || path.starts_with("/ui/")
 }

@@ -1,11 +1,17 @@
-//! `--audit-log`: a line of JSON for each call, whichever way it came, with who called, what for, and how it ended.
+//! Audit log (`--audit-log`): one JSON line per API call, on any transport, with the user, the
+//! request and the result. A client-streaming call gets one line for each request that has a
+//! response.
 //!
-//! `services` lets a call pass through here, which listens to its bodies and changes nothing. What was heard goes to a thread
-//! that reads, hashes and writes it. No call waits for that: beyond [`WAITING_MAX`] lines calls are left out, and the log says how
-//! many. Where too many bytes are under way, a line has the key alone, so that nobody who holds requests back can hide those of
-//! others. Without the flag there is nothing of this but a look at an option.
+//! `services` passes calls through [`Audit::observe`], which copies messages from both bodies
+//! without changing them. A background thread decodes, hashes and writes them, and calls never wait
+//! for it:
 //!
-//! A call that streams its requests has a line for each of them that is answered.
+//! - When [`QUEUED_ENTRIES_MAX`] entries are queued, new ones are dropped and their count is
+//!   logged.
+//! - When too many bytes are buffered, requests are truncated to the part that holds the key. A
+//!   client that stalls its own requests therefore cannot hide those of others.
+//!
+//! Without the flag, the cost is one `Option` check per call.
 
 mod writer;
 
@@ -45,11 +51,11 @@ use crate::proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 use writer::{AuditEntry, Backlog, CapturedMessage, Writer, payload};
 
-/// Lines that wait to be written.
+/// Capacity of the writer's queue.
 const QUEUED_ENTRIES_MAX: usize = 8192;
-/// So much of an answer is looked at: a header, or why there is no watch.
+/// Bytes captured per response: enough for the header, or a watch's cancel reason.
 const RESPONSE_BYTES_MAX: usize = 1024;
-/// How long the end of the member waits for the last lines.
+/// Time for which shutdown waits for queued entries to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -62,17 +68,17 @@ pub struct Audit {
     clock: Clock,
     filter: Arc<AuditFilter>,
     backlog: Arc<Backlog>,
-    /// `None` once the member ends.
+    /// Set to `None` on drop, which stops the writer.
     entries: Option<SyncSender<AuditEntry>>,
-    // Locked once, at the end.
+    // Locked only on drop.
     writer_done: Mutex<Receiver<()>>,
 }
 
 impl Audit {
-    /// Opens the log that is asked for, if one is.
+    /// Opens the audit log and starts its writer thread. Returns `None` if none is configured.
     ///
     /// # Errors
-    /// The file cannot be written, or there is no thread.
+    /// Fails if the output cannot be opened or the thread cannot be spawned.
     pub fn open(
         config: &AuditLog,
         message_bytes_max: usize,
@@ -101,7 +107,7 @@ impl Audit {
         std::thread::Builder::new().name("audit".into()).spawn(move || {
             init_blocking_thread();
             writer.run(&receiver);
-            // Whoever waited may have lost patience.
+            // The receiver is gone if the flush timed out.
             let _is_awaited = done_sender.send(()).is_ok();
         })?;
         Ok(Some(Arc::new(Self {
@@ -115,7 +121,8 @@ impl Audit {
         })))
     }
 
-    /// Has a call answered by `serve`, and listens to it; `streams` says whether the answer has a code at its end.
+    /// Serves a call with `serve` and audits it. `is_streaming` is true for a streaming response,
+    /// whose result is known only from its trailers.
     pub fn observe<B>(
         self: &Arc<Self>,
         request: Request<B>,
@@ -150,7 +157,7 @@ impl Audit {
         Box::pin(async move { tap.wrap(response.await) })
     }
 
-    /// Writes a line for a call that was refused before anybody served it.
+    /// Audits a call that was rejected before it reached a service.
     pub fn record_rejection(self: &Arc<Self>, call: &Request<()>, remote_addr: Option<SocketAddr>, status: &Status) {
         if self.filter.admits_method(call.uri().path()) {
             self.begin(call, remote_addr).emit(None, 0, code_name(status.code()).into(), status.message().to_owned());
@@ -190,12 +197,13 @@ fn open_output(path: &Path, config: &AuditLog) -> io::Result<Box<dyn Write + Sen
     if path == Path::new("-") {
         return Ok(Box::new(io::stdout()));
     }
-    // Names of keys and users are not for everybody; whoever wants it otherwise changes the file's mode.
-    // A pipe that nobody reads is an error, and not waited for.
+    // Mode 0600 because key and user names are sensitive; the operator can relax it. `O_NONBLOCK`
+    // makes opening a FIFO without a reader fail instead of hang.
     let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
     let file = OpenOptions::new().create(true).append(true).mode(0o600).custom_flags(nonblocking).open(path)?;
     if !file.metadata()?.is_file() {
-        // A terminal or a pipe, which has no size and is not put aside. Its thread may wait for it.
+        // A terminal or pipe is not rotated. Clear `O_NONBLOCK`, because the writer thread may
+        // block.
         rustix::fs::fcntl_setfl(&file, OFlags::APPEND)?;
         return Ok(Box::new(file));
     }
@@ -203,7 +211,7 @@ fn open_output(path: &Path, config: &AuditLog) -> io::Result<Box<dyn Write + Sen
     Ok(Box::new(RotatingFile::open(path, &rotation)?))
 }
 
-/// A call, while it lasts.
+/// Audit state of a call in flight.
 struct Call {
     audit: Arc<Audit>,
     credentials: Credentials,
@@ -211,19 +219,20 @@ struct Call {
     remote_addr: Option<SocketAddr>,
     method: Arc<str>,
     started: Duration,
-    // Guards the requests that have no answer yet, between the body of the requests and that of the answers.
+    // Requests that await a response, with their arrival times. Shared by the request and response
+    // bodies.
     pending: Mutex<VecDeque<(Duration, CapturedMessage)>>,
 }
 
 impl Call {
-    /// A request has come.
+    /// Queues a request. On a watch stream, only create requests are audited.
     fn on_request(&self, request: CapturedMessage) {
         if *self.method != *WATCH || creates_watch(request.bytes(), self.audit.message_bytes_max) {
             self.pending.lock().push_back((self.audit.clock.now(), request));
         }
     }
 
-    /// Writes a line for the oldest request without an answer, or for the call itself.
+    /// Emits an entry for the `pending` request, or for the call as a whole if it is `None`.
     fn emit(
         &self,
         pending: Option<(Duration, CapturedMessage)>,
@@ -237,7 +246,7 @@ impl Call {
             started_unix_nanos: i128::from(self.audit.clock.unix_millis()) * 1_000_000
                 - elapsed.as_nanos().cast_signed(),
             elapsed,
-            // His login may have been unknown here when the call came.
+            // This member may not have applied the client's login when the call arrived.
             user: self.user.clone().or_else(|| self.audit.access.display_name(&self.credentials)),
             remote_addr: self.remote_addr,
             method: self.method.clone(),
@@ -249,21 +258,24 @@ impl Call {
     }
 }
 
-/// One that cannot be read, for it is long, is none that ends a watch.
+/// Returns true for a create request. A request that was truncated and cannot be decoded counts as
+/// one, because cancel requests are short.
 fn creates_watch(message: &[u8], bytes_max: usize) -> bool {
     let request = pb::WatchRequest::decode(&*payload(message, bytes_max)).map(|request| request.request_union);
     matches!(request, Ok(Some(RequestUnion::CreateRequest(_))) | Err(_))
 }
 
-/// The answer to a call, until its end: as cancelled, unless it comes to another.
+/// Observes a call's response. A response that is dropped before it is complete is audited as
+/// cancelled.
 struct ResponseTap {
     call: Arc<Call>,
     is_streaming: bool,
     messages: MessageAssembler,
     revision: i64,
-    /// Whether all that was asked for has gone; nobody need read on then.
+    /// True once a unary response's message has been sent. The call has then succeeded, even if the
+    /// trailers are never read.
     is_complete: bool,
-    /// Whether any request of the call has its line.
+    /// True once an entry has been emitted for this call.
     has_entry: bool,
     is_finished: bool,
 }
@@ -297,7 +309,7 @@ impl ResponseTap {
         self.revision = header_revision(response).unwrap_or(self.revision);
         let (result, error) = match &*self.call.method {
             KEEP_ALIVE => (code_name(Code::Ok).into(), String::new()),
-            // One with events is cut, and no news.
+            // Event responses are not audited, and may be truncated.
             WATCH => match pb::WatchResponse::decode(response) {
                 Ok(response) if response.created => watch_result(response.cancel_reason),
                 Ok(_) | Err(_) => return,
@@ -319,7 +331,7 @@ impl ResponseTap {
         self.finish(status.code(), status.message());
     }
 
-    /// What has no answer by now ends as the call does.
+    /// Emits entries with the call's final status for all requests that are still pending.
     fn finish(&mut self, code: Code, error: &str) {
         self.is_finished = true;
         let pending = std::mem::take(&mut *self.call.pending.lock());
@@ -340,7 +352,7 @@ impl Drop for ResponseTap {
     }
 }
 
-/// The code in the words by which a watch is refused; none are well.
+/// Extracts the gRPC code from a watch's cancel reason. An empty reason means success.
 fn watch_result(reason: String) -> (Cow<'static, str>, String) {
     if reason.is_empty() {
         return (code_name(Code::Ok).into(), reason);
@@ -349,7 +361,7 @@ fn watch_result(reason: String) -> (Cow<'static, str>, String) {
     (code.unwrap_or(code_name(Code::InvalidArgument)).to_owned().into(), reason)
 }
 
-/// The revision in an answer's header, which is its first field.
+/// Decodes the revision from a response's header, which is always field 1.
 fn header_revision(mut response: &[u8]) -> Option<i64> {
     let (1, WireType::LengthDelimited) = decode_key(&mut response).ok()? else { return None };
     let len = decode_varint(&mut response).ok()?;
@@ -357,12 +369,12 @@ fn header_revision(mut response: &[u8]) -> Option<i64> {
     pb::ResponseHeader::decode(header).ok().map(|header| header.revision)
 }
 
-/// The messages of a body with their heads, put together from its frames.
+/// Reassembles gRPC messages, including their 5-byte prefix, from body frames.
 struct MessageAssembler {
     current: CapturedMessage,
-    /// Bytes that are still to come of the one that has begun.
+    /// Bytes of the current message that have not arrived yet.
     remaining: usize,
-    /// Of a longer one only the beginning is kept.
+    /// Longer messages are truncated to this size.
     bytes_max: usize,
     backlog: Arc<Backlog>,
 }

@@ -1,4 +1,5 @@
-//! The lines of the audit log: requests are read, hashed and written on a thread of their own.
+//! The audit log's writer thread: decodes captured requests, hashes their values, applies the
+//! filter and writes JSON lines.
 
 use std::borrow::Cow;
 use std::io::Write;
@@ -21,58 +22,60 @@ use crate::metrics::code_name;
 use crate::net::listener::format_remote_addr;
 use crate::proto::redact::{RedactedRequest, key_to_json};
 
-/// Written at once, as long as more is waiting.
+/// Queued entries are combined into writes of about this size.
 const WRITE_BATCH_BYTES: usize = 64 << 10;
 
-/// Kept of every message, for its keys.
+/// Bytes captured per message even when over budget, so that its keys can be logged.
 const CAPTURE_BYTES_MIN: usize = 2048;
 
-/// What keeps the log from taking memory without end.
+/// Counters that bound the audit log's memory use.
 #[derive(Default)]
 pub struct Backlog {
-    /// Bytes of messages under way or waiting to be written.
+    /// Bytes captured from calls in flight and from queued entries.
     captured_bytes: AtomicUsize,
-    /// Lines that are missing, and of which the log says nothing yet.
+    /// Dropped entries that have not been reported in the log yet.
     pub dropped: AtomicU64,
 }
 
-/// A call that came to an end, or one request of a stream.
+/// A finished call, or one request on a stream.
 pub struct AuditEntry {
-    /// When the request was there.
+    /// Arrival time of the request.
     pub started_unix_nanos: i128,
-    /// How long the answer took.
+    /// Time from request to response.
     pub elapsed: Duration,
-    /// Who called, if it is known.
+    /// The authenticated user, if any.
     pub user: Option<Arc<str>>,
-    /// Where he was.
+    /// The client's address.
     pub remote_addr: Option<SocketAddr>,
-    /// Its path.
+    /// The gRPC method path.
     pub method: Arc<str>,
-    /// Its message, if it came so far.
+    /// The request, if it was received.
     pub request: Option<CapturedMessage>,
-    /// 0 if the answer names none.
+    /// Revision in the response header, or 0.
     pub revision: i64,
-    /// The code's name.
+    /// Name of the gRPC status code.
     pub result: Cow<'static, str>,
-    /// What the client was told.
+    /// Error message sent to the client.
     pub error: String,
 }
 
-/// A message with its head, from its beginning as far as there was room. It counts for as long as it is kept.
+/// A possibly truncated copy of a gRPC message and its prefix. Counted in the [`Backlog`] until
+/// dropped.
 pub struct CapturedMessage {
     bytes: Vec<u8>,
-    /// Whether some of it was left out, so that nothing may follow.
+    /// Once set, nothing more is appended, so that the copy has no gaps.
     is_truncated: bool,
     backlog: Arc<Backlog>,
 }
 
 impl CapturedMessage {
-    /// Nothing yet.
+    /// Creates an empty capture.
     pub fn new(backlog: &Arc<Backlog>) -> Self {
         Self { bytes: Vec::new(), is_truncated: false, backlog: backlog.clone() }
     }
 
-    /// Adds the next part. A message keeps `bytes_max` bytes, and next to none beyond its beginning when all together are too many.
+    /// Appends `part`, up to a total of `bytes_max`. While the audit log is over its memory budget,
+    /// the limit is at most `CAPTURE_BYTES_MIN`.
     pub fn push(&mut self, part: &[u8], bytes_max: usize) {
         let is_over_budget = self.backlog.captured_bytes.load(Ordering::Relaxed) > memory_budget::AUDIT.bytes();
         let bytes_max = if is_over_budget { bytes_max.min(CAPTURE_BYTES_MIN) } else { bytes_max };
@@ -83,7 +86,7 @@ impl CapturedMessage {
         self.bytes.extend_from_slice(kept);
     }
 
-    /// All that is there of it.
+    /// Returns the captured bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -95,24 +98,24 @@ impl Drop for CapturedMessage {
     }
 }
 
-/// What the thread of the log has.
+/// State of the writer thread.
 pub struct Writer {
     pub out: Box<dyn Write + Send>,
     pub filter: Arc<AuditFilter>,
     pub backlog: Arc<Backlog>,
     pub clock: Clock,
-    /// One of so many calls that go well is written …
+    /// One in this many successful calls is logged.
     pub sample_interval: u64,
-    /// … of those that are asked for.
+    /// Successful calls that have matched the filter.
     pub successes: u64,
-    /// Whether the last line has no end, for the disk had no room.
+    /// True if the last write failed, as on a full disk, and may have left an unterminated line.
     pub has_partial_line: bool,
-    /// Of a request that is inflated.
+    /// Limit on the decompressed size of a request.
     pub message_bytes_max: usize,
 }
 
 impl Writer {
-    /// Writes what comes, until nobody is left who could send more.
+    /// Writes entries until all senders are dropped.
     pub fn run(&mut self, entries: &Receiver<AuditEntry>) {
         while let Ok(entry) = entries.recv() {
             let (mut text, mut count) = (String::new(), 0);
@@ -129,7 +132,7 @@ impl Writer {
         self.write("", 0);
     }
 
-    /// Writes lines, and before them how many are missing.
+    /// Writes the `count` lines in `text`, preceded by a notice if entries were dropped.
     fn write(&mut self, text: &str, count: u64) {
         let dropped = self.backlog.dropped.swap(0, Ordering::Relaxed);
         let time = format_timestamp(i128::from(self.clock.unix_millis()) * 1_000_000);
@@ -147,21 +150,21 @@ impl Writer {
         }
     }
 
-    /// Whether it is the turn of a call that went well.
+    /// Counts a successful call and returns true if it should be logged.
     fn is_sampled(&mut self) -> bool {
         let before = self.successes;
         self.successes += 1;
         before.is_multiple_of(self.sample_interval)
     }
 
-    /// The line; `None` if it is not asked for.
+    /// Renders an entry as a JSON line, or returns `None` if the filter or sampling excludes it.
     fn render(&mut self, entry: &AuditEntry) -> Option<String> {
         let request = entry.request.as_ref().map(|captured| payload(captured.bytes(), self.message_bytes_max));
         let summary = request.and_then(|request| RedactedRequest::decode(&entry.method, &request));
         let RedactedRequest { mut fields, keys, is_truncated } = summary.unwrap_or_default();
         let matches_filter = self.filter.admits_user(entry.user.as_deref())
             && (!self.filter.is_for_failures || entry.result != code_name(Code::Ok))
-            // What is missing of a request may be about any key.
+            // The missing part of a truncated request could name any key.
             && (self.filter.prefixes.is_empty() || is_truncated || keys.iter().any(|(key, end)| self.filter.admits_keys(key, end)));
         if !matches_filter || entry.result == code_name(Code::Ok) && !self.is_sampled() {
             return None;
@@ -177,7 +180,7 @@ impl Writer {
             if !range_end.is_empty() {
                 add("range_end", key_to_json(range_end));
             }
-            // They stand above.
+            // Already emitted as top-level fields.
             fields.remove("key");
             fields.remove("range_end");
         }
@@ -199,14 +202,15 @@ impl Writer {
     }
 }
 
-/// The message behind its head, as it was before it was compressed; of a longer or broken one the beginning.
+/// Strips a message's gRPC prefix and decompresses it if needed. An oversized or corrupt payload is
+/// truncated.
 pub fn payload(message: &[u8], bytes_max: usize) -> Cow<'_, [u8]> {
     let (prefix, message) = message.split_at(PREFIX_BYTES);
     if prefix[0] == 0 {
         return message.into();
     }
     let mut inflated = Vec::new();
-    // What was read before an error is there.
+    // Keep whatever was decompressed before an error.
     drop(gzip::inflate_to(&mut inflated, message, bytes_max));
     inflated.into()
 }
@@ -219,7 +223,7 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb as pb;
 
-    /// A disk with so much room.
+    /// The bytes written and the free space left.
     #[derive(Clone, Default)]
     struct FakeDisk(Arc<Mutex<(Vec<u8>, usize)>>);
 

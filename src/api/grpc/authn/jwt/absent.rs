@@ -1,4 +1,4 @@
-//! In place of signed tokens where they are left out: members remember theirs.
+//! Replaces JWT support in builds without the `full` feature. Only simple tokens are available.
 
 use std::convert::Infallible;
 
@@ -6,19 +6,19 @@ use super::claims::Found;
 use crate::base::clock::Clock;
 use crate::config::{self, Config, JwtOptions};
 
-/// Nobody signs.
+/// This build does not support JWT.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", config::missing_feature("signed tokens (--auth-token jwt)"))]
 pub struct Error;
 
-/// There is none.
+/// An uninhabited stand-in for the JWT signer.
 pub struct Jwt(Infallible);
 
 impl Jwt {
-    /// Refuses.
+    /// Rejects the configuration.
     ///
     /// # Errors
-    /// Always.
+    /// Always fails.
     pub fn open(_: &JwtOptions, _: &Config, _: Clock) -> Result<Self, Error> {
         Err(Error)
     }

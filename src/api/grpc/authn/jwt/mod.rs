@@ -1,7 +1,10 @@
-//! Tokens that carry who they are for, signed: `--auth-token jwt,…`. Members that share the keys need not remember them, and
-//! others may make them. With every change of users and roles they are old, as with etcd, and clients log in again.
+//! JSON Web Tokens (RFC 7519) for `--auth-token jwt,…`.
 //!
-//! Key files and signatures come from `tls`. This file has the token format (RFC 7519).
+//! Members that share the keys keep no token state, and an external service can issue tokens. As in
+//! etcd, every change to users or roles invalidates existing tokens, and clients log in again.
+//!
+//! The format is implemented here because the `jsonwebtoken` crate lacks ES512, which etcd
+//! supports. Key parsing and public-key signatures come from `tls`.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -25,37 +28,37 @@ use crate::tls::x509::der::Reader;
 use crate::tls::x509::{PublicKey, SignatureAlgorithm};
 use crate::tls::{self, key_file};
 
-/// Tokens whose signature is remembered, so that the next request with one is not verified again.
+/// Capacity of the cache of verified tokens, which avoids a signature check per request.
 const CACHED_TOKENS_MAX: usize = 1 << 14;
 
-/// Why tokens cannot be signed or verified as the configuration has it.
+/// An invalid JWT configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A key file cannot be read.
     #[error("--auth-token: {}: {source}", .path.display())]
     Io {
-        /// The file.
+        /// The key file.
         path: PathBuf,
-        /// The system's own words.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// A file holds no key, or one that the method cannot use.
+    /// A file contains no key that the signing method can use.
     #[error("--auth-token: {}: no key for sign-method={method}: {reason}", .path.display())]
     Key {
-        /// The file.
+        /// The key file.
         path: PathBuf,
-        /// As it was given.
+        /// The configured signing method.
         method: String,
-        /// What is wrong.
+        /// The cause.
         reason: String,
     },
-    /// There is no such method.
+    /// The signing method is unknown.
     #[error("--auth-token: auth: invalid auth signature method: sign-method={:?}; expected one of {}", .0, method_names())]
     Method(String),
-    /// No file was named.
+    /// A required key file is not configured or is empty.
     #[error("--auth-token: auth: missing key data: sign-method={} needs {}", .0, required_files(.0))]
     Missing(String),
-    /// Two keys that do not belong together.
+    /// The public key does not match the private key.
     #[error("--auth-token: auth: public and private keys don't match; expected pub-key to belong to priv-key")]
     Mismatch,
 }
@@ -71,16 +74,17 @@ fn required_files(method: &str) -> &'static str {
     }
 }
 
-/// How a token is signed.
+/// A signing algorithm.
 #[derive(Clone, Copy, Debug)]
 enum Method {
-    /// With a secret, and a hash of so many bits.
+    /// HMAC with a SHA-2 hash of the given number of bits.
     Hmac(u32),
-    /// With a pair of keys. An elliptic curve's signature has two numbers of so many bytes; for others that is 0.
+    /// A public-key signature. The number is the byte length of ECDSA's `r` and `s`, or 0 for other
+    /// schemes.
     Asymmetric(SignatureScheme, usize),
 }
 
-/// By the names that etcd's library gives them.
+/// The supported algorithms, by their names in etcd's JWT library.
 const METHODS: [(&str, Method); 13] = [
     ("HS256", Method::Hmac(256)),
     ("HS384", Method::Hmac(384)),
@@ -97,59 +101,60 @@ const METHODS: [(&str, Method); 13] = [
     ("EdDSA", Method::Asymmetric(SignatureScheme::ED25519, 0)),
 ];
 
-/// Signs and verifies.
+/// Signs and verifies tokens.
 pub struct Jwt {
     name: &'static str,
     method: Method,
     keys: Keys,
     ttl: Duration,
     clock: Clock,
-    // Guards tokens that were verified. Whoever shows one reads; a new one writes.
+    // Cache of verified tokens. Only the first use of a token takes the write lock.
     verified: RwLock<HashMap<String, Payload>>,
 }
 
 #[derive(Default)]
 struct Keys {
     secret: Vec<u8>,
-    /// Absent where tokens are only verified.
+    /// `None` if this member only verifies tokens.
     private: Option<Arc<dyn SigningKey>>,
-    /// Absent for HMAC.
+    /// `None` for HMAC.
     public: Option<PublicKey>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Header {
     alg: String,
-    /// Not everybody writes it.
+    /// Some issuers omit this field.
     #[serde(default)]
     typ: String,
 }
 
-/// What a token of ours says, in etcd's order. The numbers are whole: not everybody who reads them takes a point.
+/// The payload of an issued token, in etcd's field order. Numbers are integers, because some
+/// consumers reject a decimal point.
 #[derive(Serialize)]
 struct IssuedPayload<'a> {
-    /// Seconds since 1970.
+    /// Seconds since the Unix epoch.
     exp: u64,
     revision: u64,
     username: &'a str,
 }
 
-/// What anybody's token says.
+/// The payload of a token from any issuer.
 #[derive(Clone, Debug, Deserialize)]
 struct Payload {
     username: String,
-    /// A number that may have a point, as every number of JSON.
+    /// A float, because any JSON number may have a decimal point.
     revision: f64,
-    /// Seconds since 1970, as in all of these.
+    /// Seconds since the Unix epoch, like `nbf`.
     exp: Option<f64>,
     nbf: Option<f64>,
 }
 
 impl Jwt {
-    /// Reads the keys.
+    /// Loads the configured keys.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the method is unknown, or a key is missing or unusable.
     pub fn open(options: &JwtOptions, config: &Config, clock: Clock) -> Result<Self, Error> {
         let provider = tls::provider(config);
         let requested = &options.sign_method;
@@ -166,7 +171,7 @@ impl Jwt {
         Ok(Self { name, method, keys, ttl: options.ttl, clock, verified: RwLock::default() })
     }
 
-    /// A token for a user; `None` without a private key.
+    /// Issues a token for `user`. Returns `None` without a private key.
     pub fn sign(&self, user: &str, revision: u64) -> Option<String> {
         let exp = Duration::from_millis(self.clock.unix_millis()).saturating_add(self.ttl).as_secs();
         let header = Header { alg: self.name.to_owned(), typ: "JWT".to_owned() };
@@ -205,7 +210,8 @@ impl Jwt {
         }
     }
 
-    /// Whose a token is, if it is signed with our key and its time has not passed.
+    /// Returns the claims of a token if its signature is valid and it is within its validity
+    /// period.
     pub fn validate(&self, token: &str) -> Option<UserClaims> {
         let cached = self.verified.read().get(token).cloned();
         let claims = match cached {
@@ -231,7 +237,7 @@ impl Jwt {
         let (header, claims) = signing_input.split_once('.')?;
         let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
         let signature = BASE64.decode(signature).ok()?;
-        // A token does not choose how it is verified.
+        // Accept only the configured algorithm, to prevent algorithm confusion attacks.
         if header.alg != self.name || !self.verify_signature(signing_input.as_bytes(), &signature) {
             return None;
         }
@@ -242,7 +248,7 @@ impl Jwt {
         match self.method {
             Method::Hmac(bits) => {
                 let expected = self.hmac(bits, signing_input);
-                // However much of it is right, this takes as long.
+                // Compare in constant time.
                 expected.len() == signature.len()
                     && expected.iter().zip(signature).fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
             }
@@ -311,7 +317,7 @@ fn check_key_type(key: &PublicKey, scheme: SignatureScheme) -> Result<(), String
     Err(format!("has {key}; expected {expected}"))
 }
 
-/// The two numbers of an elliptic curve's signature, each of so many bytes, from the sequence in which TLS has them.
+/// Converts a DER-encoded ECDSA signature to JWT's `r || s`, each padded to `bytes`.
 fn ecdsa_der_to_fixed(sequence: &[u8], bytes: usize) -> Option<Vec<u8>> {
     let mut sequence = Reader(sequence).sequence()?;
     let mut out = Vec::with_capacity(2 * bytes);
@@ -322,12 +328,12 @@ fn ecdsa_der_to_fixed(sequence: &[u8], bytes: usize) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// The other way round.
+/// Converts an ECDSA signature from `r || s` to DER.
 fn ecdsa_fixed_to_der(numbers: &[u8]) -> Vec<u8> {
     let mut content = Vec::with_capacity(numbers.len() + 8);
     for number in numbers.chunks(numbers.len() / 2) {
         let number = &number[number.iter().position(|&byte| byte != 0).unwrap_or(number.len() - 1)..];
-        // One that begins with a bit set would be negative.
+        // DER integers are signed, so a set high bit needs a leading zero.
         let sign = usize::from(number[0] >= 0x80);
         content.extend_from_slice(&[2, (number.len() + sign) as u8]);
         content.resize(content.len() + sign, 0);
@@ -387,7 +393,7 @@ mod tests {
                 None => rsa.clone(),
             };
             let jwt = open(method, Some(&private), None).unwrap();
-            // A number of the signature that begins with zeros is seldom.
+            // Sign repeatedly, because `r` or `s` rarely has leading zeros.
             for revision in 0..20 {
                 let token = jwt.sign("u", revision).unwrap();
                 let claims = jwt.validate(&token).unwrap_or_else(|| panic!("{method}: {token}"));

@@ -1,9 +1,9 @@
-//! The answer to `RangeStream`: one revision's range, read piece by piece while the client takes it.
+//! Response stream of the KV service's `RangeStream`: a range at a fixed revision, read in chunks.
 //!
-//! Nothing is read ahead: HTTP/2's flow control asks for the next message only when there is room for it. Each piece
-//! takes its own view at the revision of the first, so that a slow client holds one piece of the range and keeps
-//! nothing of the store alive; a compaction that overtakes it ends its stream as compacted, as in etcd. A piece that takes
-//! long to find, behind a million removed keys perhaps, is read by a helper thread.
+//! There is no read-ahead; HTTP/2 flow control decides when the next chunk is read. Each chunk
+//! takes a new view and reads at the stream's revision, so a slow client holds one chunk and pins
+//! nothing in the store. If that revision is compacted, the stream fails, as in etcd. An expensive
+//! chunk, such as one that follows a million tombstones, is read on the blocking pool.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,51 +19,51 @@ use crate::proto::{Record, etcdserverpb as pb};
 use crate::state::{self, ReadBudget, Store, View};
 use pb::range_request::{SortOrder, SortTarget};
 
-/// A message's records, in bytes; a single larger record still makes one message.
+/// Target size of a message's records. A larger record is sent in a message of its own.
 const MESSAGE_BYTES: usize = 512 * 1024;
-/// A message's records.
+/// Maximum number of records per message.
 const MESSAGE_KEYS_MAX: usize = 10_000;
-/// Records of a descending stream's first message; how large they are is only known once they are read.
+/// Records in the first message of a descending stream. Small, because record sizes are not known
+/// yet.
 const DESCEND_KEYS_FIRST: usize = 10;
-/// How much longer than the last a descending stream's message may be, in records.
+/// Maximum factor by which the record count grows from one descending message to the next.
 const DESCEND_GROWTH_MAX: usize = 8;
 
-/// A stream of `RangeStreamResponse`; header, `more` and `count` come with the last.
+/// A stream of `RangeStreamResponse`. Only the last message has `header`, `more` and `count`.
 pub struct RangeStream {
     reads: Pool,
     state: State,
 }
 
 enum State {
-    /// Between two messages.
+    /// No read is in progress.
     Idle(Box<Cursor>),
-    /// A helper thread reads the next one.
+    /// The blocking pool is reading the next message.
     Offloaded(PendingRead),
     Done,
 }
 
-/// A walk that comes back with its next message.
+/// An offloaded read, which returns the cursor along with the message.
 type PendingRead = Pin<Box<dyn Future<Output = Result<(Box<Cursor>, NextMessage), PoolError>> + Send>>;
 
-/// What a message is, `None` behind the last.
+/// The next message, or `None` at the end of the stream.
 type NextMessage = Result<Option<pb::RangeResponse>, state::Error>;
 
-/// How far a stream has come.
+/// A stream's position in its range.
 struct Cursor {
     store: Arc<Store>,
-    /// `key` or `range_end` moves behind what was sent; `revision` is the one that is read, whatever happens.
+    /// The unread part of the range. `key` or `range_end` advances; `revision` is fixed.
     request: pb::RangeRequest,
-    /// Keys still to be sent.
     remaining_keys: usize,
-    /// Keys of the next message at most, of a descending stream.
+    /// Key limit for the next message of a descending stream.
     descend_keys: usize,
-    /// The last message without its records; `None` once it is sent.
+    /// The last message, without its records. `None` once it has been sent.
     last: Option<pb::RangeResponse>,
 }
 
 impl RangeStream {
-    /// Starts a stream over the store as it is now; the request passed [`super::check::range_stream`]. `permit` says whether it is
-    /// still allowed when the state is looked at, and `header` makes the header for a revision.
+    /// Starts a stream for a request that has already been validated. `authorize` rechecks
+    /// permissions once the view is taken, and `header` builds the response header for a revision.
     pub(super) async fn start(
         store: &Arc<Store>,
         reads: &Pool,
@@ -92,12 +92,13 @@ impl Cursor {
         budget: Option<&ReadBudget>,
     ) -> Result<Self, state::Error> {
         let view = store.view();
-        // Behind the view, so that nothing is shown that was written after a permission was taken.
+        // Authorize after taking the view, so that the client sees nothing written after its
+        // permission was revoked.
         authorize(&store, &request)?;
         if request.revision <= 0 {
             request.revision = view.revision();
         }
-        // Also says whether the revision can be read at all.
+        // Counting also checks that the revision is readable.
         let count = read(&view, &pb::RangeRequest { count_only: true, ..request.clone() }, budget)?.count;
         let limited_count = if request.limit > 0 { count.min(request.limit) } else { count };
         let remaining_keys =
@@ -107,7 +108,8 @@ impl Cursor {
         Ok(Self { store, request, remaining_keys, descend_keys: DESCEND_KEYS_FIRST, last: Some(last) })
     }
 
-    /// The next message. When the budget is spent it is worth nothing, and the walk stands where it stood.
+    /// Reads the next message. If the budget runs out, the cursor does not advance and the caller
+    /// must discard the result.
     fn next_message(&mut self, budget: Option<&ReadBudget>) -> NextMessage {
         if self.last.is_none() {
             return Ok(None);
@@ -123,13 +125,14 @@ impl Cursor {
         Ok(self.last.take().map(|last| pb::RangeResponse { kvs, ..last }))
     }
 
-    /// Reads the next records, at least one, and moves the request's bounds behind them.
+    /// Reads at least one record and advances the request's bounds past the records read.
     fn read_chunk(&mut self, budget: Option<&ReadBudget>) -> Result<Vec<Record>, state::Error> {
         let view = self.store.view();
         let records = match (self.request.sort_order(), self.request.sort_target()) {
             (SortOrder::Descend, _) => self.read_descending(&view, budget),
             (SortOrder::Ascend, _) | (SortOrder::None, SortTarget::Key) => self.read_ascending(&view, budget),
-            // etcd takes a target without an order, which sorts what was limited: only all of it at once can.
+            // Given a sort target without an order, etcd applies the limit and then sorts. That
+            // requires a single read.
             (SortOrder::None, SortTarget::Version | SortTarget::Create | SortTarget::Mod | SortTarget::Value) => {
                 read(&view, &self.request, budget).map(|response| response.kvs)
             }

@@ -1,11 +1,11 @@
-//! A stream of pieces against the one answer of a range at the same revision.
+//! Tests that `RangeStream` returns the same data as `Range` at the same revision.
 
 use tokio_stream::StreamExt;
 
 use super::*;
 use crate::state::Command;
 
-/// A store with `count` keys `key-0000`, …, each of `value_bytes`.
+/// Creates a store with `count` keys, starting at `key-0000`, with values of `value_bytes`.
 fn store(count: usize, value_bytes: usize) -> Arc<Store> {
     let store = Store::new();
     for i in 0..count {
@@ -40,7 +40,7 @@ async fn collect(stream: RangeStream) -> Vec<pb::RangeResponse> {
     stream.map(|message| message.unwrap().range_response.unwrap()).collect().await
 }
 
-/// What a client makes of the messages, once their form is checked.
+/// Checks the shape of the messages and merges them as a client would.
 fn join(messages: Vec<pb::RangeResponse>) -> pb::RangeResponse {
     let (last, before) = messages.split_last().expect("at least one message");
     for message in before {
@@ -137,7 +137,7 @@ async fn unreadable_revision_is_rejected_before_streaming() {
 async fn offloaded_read_skips_many_tombstones() {
     let store = store(30_000, 1);
     let delete = pb::DeleteRangeRequest { key: "key-1".into(), range_end: "key-29999".into(), ..Default::default() };
-    // Keys that are removed later stay in the index; at their revision they exist.
+    // Deleted keys stay in the index and are still visible at earlier revisions.
     let before = store.revision();
     store.apply(&Command::DeleteRange(delete)).0.response.unwrap();
     for request in [full_range(), pb::RangeRequest { revision: before, ..full_range() }] {

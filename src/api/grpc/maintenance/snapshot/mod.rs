@@ -1,11 +1,15 @@
-//! The answer to `Snapshot`: a copy of the data in etcd's file format, in blobs, and at its end the SHA-256 of it all,
-//! by which etcd's tools check the file that they make of it.
+//! The Maintenance service's `Snapshot` RPC: streams the store in etcd's database format, followed
+//! by the SHA-256 that etcd's tools use to verify the file.
 //!
-//! A copy costs, and may be a file on this member's disk (`parts`): so those who ask before one is begun share it, there are at most
-//! `COPIES_MAX`, and the next waits until somebody has read the last one to its end, or for `UNREAD_PAUSE`. Who reads holds no
-//! thread: a helper reads a blob when HTTP/2 asks for it. Who does not read loses his copy ([`Lent`]).
+//! An export is expensive and may spill to disk (see `spool`), so exports are limited:
 //!
-//! A blob is a part, four times as long as etcd's: with these `etcdctl` takes little more than half the processor's time.
+//! - Clients that arrive before an export starts share it.
+//! - At most `EXPORTS_MAX` exist at a time.
+//! - A new export waits until a client has read the previous one in full, or for `ABORT_COOLDOWN`.
+//! - A client that stops reading loses its export ([`Reclaimable`]).
+//!
+//! Readers hold no thread: the blocking pool reads a chunk when HTTP/2 polls for it. Chunks are
+//! four times the size of etcd's, which nearly halves `etcdctl`'s CPU time.
 
 mod spool;
 
@@ -31,14 +35,15 @@ use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::storage::fs::File;
 
-/// Copies on the disk, one of which may be being made.
+/// Maximum number of live exports, including the one being written.
 const EXPORTS_MAX: usize = 3;
-/// Clients that are sent a copy at the same time; more are refused.
+/// Maximum number of concurrent downloads. Further requests are rejected.
 const READERS_MAX: usize = 256;
-/// From a copy that nobody has read to its end to the next one: clients that break off cost one in this time.
+/// Delay after an export that no client has read in full. Limits the work that aborting clients can
+/// cause.
 const ABORT_COOLDOWN: Duration = Duration::from_secs(20);
 
-/// How long clients are waited for; tests have less.
+/// Timeouts for snapshot clients. Tests shorten them.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     abort_cooldown: Duration,
@@ -51,71 +56,75 @@ impl Default for Timeouts {
     }
 }
 
-/// A copy of the data: etcd's database, without the checksum at its end. Clients read it while it is written.
+/// An etcd database to be exported, without the trailing checksum. Clients read it while it is
+/// being written.
 pub struct SnapshotExport {
-    /// How long the database is.
+    /// Size of the database.
     pub bytes: u64,
-    /// Empty, for what they do not take at once. Its disk space is free again when it is closed.
+    /// An empty spill file for chunks that clients do not read promptly. Closing it frees its disk
+    /// space.
     pub file: Arc<dyn File>,
-    /// Writes it; called on a thread that may block.
+    /// Writes the database. Runs on a blocking thread.
     pub fill: FillFn,
 }
 
-/// Writes a copy to a stream, from its start to its end. The text of an error is for the client.
+/// Writes a database sequentially to a stream. An error message is passed on to the client.
 pub type FillFn = Box<dyn FnOnce(Box<dyn Write + Send>) -> Result<(), String> + Send>;
 
-/// Begins a [`struct@Copy`]; called on a thread that may block. The text of an error is for the client.
+/// Starts a [`SnapshotExport`]. Runs on a blocking thread. An error message is passed on to the
+/// client.
 pub type SnapshotSource = Arc<dyn Fn() -> Result<SnapshotExport, String> + Send + Sync>;
 
-/// The stream of a copy's blobs.
+/// Response stream of the `Snapshot` RPC.
 pub type ChunkStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
-/// Copies for clients.
+/// Schedules exports and shares them between clients.
 pub struct SnapshotExporter {
     source: SnapshotSource,
     timeouts: Timeouts,
     next_export: SingleFlight<Result<ExportCursor, Error>>,
     write_pool: Pool,
     export_slots: Arc<Semaphore>,
-    /// Held by whoever waits for room, too.
+    /// Cloned by each task that waits for an export slot, so its reference count shows contention.
     waiters: Arc<()>,
     reader_slots: Arc<Semaphore>,
     read_pool: Pool,
-    /// When the next copy may be begun, unless somebody reads the last one to its end before.
+    /// Earliest start of the next export. Cleared when a client has read the previous export in
+    /// full.
     not_before: watch::Sender<Option<Instant>>,
 }
 
-/// A copy that is there, or comes.
+/// An export that is complete or still being written.
 struct SharedExport {
     bytes: u64,
-    /// How much of it is there, or why there is no more.
+    /// The writer's progress, or the error that stopped it.
     written: watch::Receiver<Result<Progress, String>>,
-    /// There until this is dropped.
+    /// `Some` until drop.
     file: Option<Arc<dyn File>>,
-    /// As in [`Copies`].
+    /// The cooldown deadline of the [`SnapshotExporter`].
     not_before: watch::Sender<Option<Instant>>,
     _permit: OwnedSemaphorePermit,
 }
 
-/// A copy, and where one reader is in it.
+/// An export and one reader's position in it.
 type ExportCursor = (Arc<SharedExport>, Position);
 
-/// The beginning of a copy.
+/// The readable prefix of an export.
 #[derive(Default)]
 struct Progress {
     bytes: u64,
-    /// SHA-256 of all of it, when it is whole.
+    /// SHA-256 of the export, set once it is complete.
     checksum: Option<Bytes>,
 }
 
 impl Drop for SharedExport {
     fn drop(&mut self) {
-        // Closing it frees its blocks, which takes long for a large one.
+        // Closing the file frees its blocks, which is slow for a large file.
         blocking::drop_later(self.file.take());
     }
 }
 
-/// One client's way through a copy.
+/// State of one client's download.
 struct Reader {
     read_pool: Pool,
     export: Reclaimable<ExportCursor>,
@@ -124,7 +133,7 @@ struct Reader {
 }
 
 impl SnapshotExporter {
-    /// Copies that `source` makes.
+    /// Creates an exporter that takes its snapshots from `source`.
     pub fn new(source: SnapshotSource, timeouts: Timeouts) -> Self {
         Self {
             source,
@@ -139,10 +148,10 @@ impl SnapshotExporter {
         }
     }
 
-    /// Sends a copy of the state as it is after this call.
+    /// Streams a snapshot that is at least as new as this call.
     ///
     /// # Errors
-    /// [`Error::Raft`] with too many requests.
+    /// Fails with "too many requests" if `READERS_MAX` downloads are in progress.
     pub fn send(self: &Arc<Self>) -> Result<ChunkStream, Error> {
         let permit = self.reader_slots.clone().try_acquire_owned().map_err(|_| Error::from(PoolError::Full))?;
         let unshared = planted(Mutant::CopyForEach).then(|| Arc::new(Self::new(self.source.clone(), self.timeouts)));
@@ -171,7 +180,7 @@ impl SnapshotExporter {
         Ok(Box::pin(chunks))
     }
 
-    /// The next copy to be made.
+    /// Joins the next export that has not started yet.
     fn join_next_export(self: &Arc<Self>) -> impl Future<Output = Result<ExportCursor, Error>> + Send + use<> {
         let exporter = self.clone();
         self.next_export.join(|begin| async move { exporter.start_export(begin).await })
@@ -186,7 +195,7 @@ impl SnapshotExporter {
         let not_before = *last.borrow();
         if let Some(not_before) = not_before {
             let fully_read = last.wait_for(Option::is_none);
-            // Either way it is time.
+            // Proceed on either outcome.
             drop(timeout_at(not_before, fully_read).await);
         }
         let (source, not_before, cooldown) =
@@ -205,14 +214,15 @@ impl SnapshotExporter {
         };
         let (export, fill, (spool, start)) = self.write_pool.run(make).await??;
         let write_pool = self.write_pool.clone();
-        // It ends by itself when nobody holds the copy any more.
+        // The task exits by itself once all readers have dropped the export.
         tokio::spawn(async move { write_pool.run(move || write_export(fill, spool, progress)).await });
         Ok((Arc::new(export), start))
     }
 }
 
 impl SharedExport {
-    /// Waits until so much of it is there as is wanted; gives its checksum, if that is known.
+    /// Waits until the progress satisfies `is_enough`. Returns the checksum if the export is
+    /// complete.
     async fn wait(&self, is_enough: impl Fn(&Progress) -> bool) -> Result<Option<Bytes>, Error> {
         let mut written = self.written.clone();
         let result = written.wait_for(|written| written.as_ref().map_or(true, &is_enough)).await;
@@ -224,7 +234,7 @@ impl SharedExport {
     }
 }
 
-/// Writes a copy, and tells whoever reads it how far it is.
+/// Writes an export and publishes its progress to the readers.
 fn write_export(fill: FillFn, spool: spool::Writer, progress: watch::Sender<Result<Progress, String>>) {
     let sink = Arc::new(Mutex::new(Sink { spool, hash: Context::new(&SHA256), progress }));
     let filled = fill(Box::new(SharedSink(sink.clone())));
@@ -234,14 +244,14 @@ fn write_export(fill: FillFn, spool: spool::Writer, progress: watch::Sender<Resu
     drop(progress.send_replace(result.map(|()| Progress { bytes: spool.bytes(), checksum })));
 }
 
-/// Where a copy is written.
+/// Destination of an export: spools and hashes the bytes.
 struct Sink {
     spool: spool::Writer,
     hash: Context,
     progress: watch::Sender<Result<Progress, String>>,
 }
 
-/// Locked by the one who writes, and when he is done.
+/// The writer passed to [`FillFn`]. Shared so that `write_export` can finish the sink afterwards.
 struct SharedSink(Arc<Mutex<Sink>>);
 
 impl Write for SharedSink {
@@ -250,7 +260,7 @@ impl Write for SharedSink {
         let (before, accepted) = (spool.bytes(), spool.append(bytes)?);
         hash.update(&bytes[..accepted]);
         if spool.bytes() > before {
-            // It fails when nobody reads any more.
+            // Fails once all readers are gone, which aborts the export.
             progress
                 .send(Ok(Progress { bytes: spool.bytes(), checksum: None }))
                 .map_err(|_| io::ErrorKind::BrokenPipe)?;
@@ -280,7 +290,7 @@ impl Reader {
         Self { read_pool, export, offset: 0, _permit: permit }
     }
 
-    /// The next blob; behind the last the checksum, and then nothing.
+    /// Returns the next message: each chunk, then the checksum, then `None`.
     async fn next(&mut self) -> Result<Option<pb::SnapshotResponse>, Error> {
         let stalled = || Error::Snapshot("client read too slowly".into());
         let export = self.export.consume(|(export, _)| (export.clone(), CHUNK_BYTES as u64)).ok_or_else(stalled)?;
@@ -291,7 +301,7 @@ impl Reader {
         if offset == bytes {
             self.offset += 1;
             let checksum = export.wait(|written| written.checksum.is_some()).await?;
-            // Somebody has it all: the next copy need not wait.
+            // The download is complete, so the next export needs no cooldown.
             export.not_before.send_replace(None);
             return Ok(checksum.map(|checksum| response(0, checksum)));
         }
@@ -309,7 +319,7 @@ impl Reader {
     }
 }
 
-/// Whoever asked for the copy adds the version.
+/// Builds a response. The Maintenance service fills in `version`.
 fn response(remaining_bytes: u64, blob: Bytes) -> pb::SnapshotResponse {
     pb::SnapshotResponse { header: None, remaining_bytes, blob, version: String::new() }
 }
@@ -325,7 +335,8 @@ mod tests {
     use super::*;
     use crate::storage::fs::{Disk, OpenMode, SimDisk};
 
-    /// Copies of `content` that say they had `bytes`, and how many were made.
+    /// Returns an exporter that writes `content` but declares a size of `bytes`, and its export
+    /// counter.
     fn exporter(bytes: u64, content: Vec<u8>, timeouts: Timeouts) -> (Arc<SnapshotExporter>, Arc<AtomicU64>) {
         let export_count = Arc::new(AtomicU64::new(0));
         let count = export_count.clone();

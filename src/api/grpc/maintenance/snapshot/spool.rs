@@ -1,6 +1,8 @@
-//! How a copy gets from who writes it to those who read it, in parts of equal length: through memory as long as they keep up, and
-//! else through a file. So nobody holds up the writer for long, for whom the state of one moment is kept, and a quick client costs the
-//! disk nothing.
+//! Spool that passes a snapshot from its writer to its readers in fixed-size chunks.
+//!
+//! Chunks stay in memory while the readers keep up, and spill to a file otherwise. A fast client
+//! thus causes no disk I/O, and a slow client cannot stall the writer, which pins a view of the
+//! store.
 
 use std::io;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -12,16 +14,19 @@ use bytes::{Bytes, BytesMut};
 use crate::base::clock::Clock;
 use crate::storage::fs::{self, File};
 
-/// Bytes of each part but the last.
+/// Size of every chunk except the last.
 pub const CHUNK_BYTES: usize = 128 << 10;
-/// Parts of one copy that are in memory at most.
+/// Maximum number of chunks in memory per spool.
 const MEMORY_CHUNKS_MAX: usize = if cfg!(test) { 4 } else { 32 };
-/// The writer waits for readers as long as it has not been slower than this. So the file grows no faster, either.
+/// The writer waits for readers only while its average rate stays above this value. This also caps
+/// the growth rate of the spill file.
 const BYTES_PER_SECOND_MIN: f64 = (64 << 20) as f64;
-/// So much of the file may wait in the system's cache: it has mostly been read, and is gone, before it is written to the disk.
+/// Bytes spilled without paced writeback. They are usually read and deleted before the page cache
+/// writes them to disk.
 const CACHED_BYTES_MAX: u64 = 256 << 20;
 
-/// Leads to the next part that is in memory, once there is one. A part goes when all readers are behind it.
+/// Link to the next in-memory chunk, set when that chunk is written. A chunk is freed once all
+/// readers have passed it.
 type Link = Arc<OnceLock<MemoryChunk>>;
 
 struct MemoryChunk {
@@ -30,7 +35,7 @@ struct MemoryChunk {
     next: Link,
 }
 
-/// Memory of a part, which goes back to the writer.
+/// A chunk's buffer, returned to the writer on drop.
 struct PooledBuffer {
     bytes: Vec<u8>,
     recycle: SyncSender<Vec<u8>>,
@@ -44,27 +49,27 @@ impl AsRef<[u8]> for PooledBuffer {
 
 impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        // There is room for all of them, unless the writer is done.
+        // The channel has capacity for every buffer, so this fails only if the writer is gone.
         drop(self.recycle.try_send(std::mem::take(&mut self.bytes)));
     }
 }
 
-/// Takes a copy from its start to its end.
+/// The writing end of a spool.
 pub struct Writer {
     file: Arc<dyn File>,
     file_bytes: u64,
-    /// Of the parts that are there.
+    /// Total size of the finished chunks.
     bytes: u64,
-    /// The next one, as far as it is filled.
+    /// The chunk being filled.
     current: Vec<u8>,
     tail: Link,
     free: Receiver<Vec<u8>>,
     recycle: SyncSender<Vec<u8>>,
-    /// Begins with the writer.
+    /// Measures the time since the writer was created.
     clock: Clock,
 }
 
-/// How far a reader is.
+/// A reader's position in the spool.
 #[derive(Clone)]
 pub struct Position {
     offset: u64,
@@ -72,21 +77,21 @@ pub struct Position {
     link: Link,
 }
 
-/// Where a part is.
+/// A chunk returned to a reader.
 pub enum Chunk {
-    /// Here.
+    /// The chunk is in memory.
     Memory(Bytes),
-    /// In the file, for whoever may block.
+    /// The chunk must be read from the spill file, on a blocking thread.
     Spilled(SpilledChunk),
 }
 
-/// A part in the file.
+/// Location of a chunk in the spill file.
 pub struct SpilledChunk {
     offset: u64,
     bytes: usize,
 }
 
-/// The writer for an empty file, and where each reader begins.
+/// Creates a spool over an empty file. Returns the writer and the start position for readers.
 pub fn create(file: Arc<dyn File>) -> (Writer, Position) {
     let (recycle, free) = sync_channel(MEMORY_CHUNKS_MAX);
     (0..MEMORY_CHUNKS_MAX).for_each(|_| drop(recycle.try_send(Vec::new())));
@@ -97,15 +102,15 @@ pub fn create(file: Arc<dyn File>) -> (Writer, Position) {
 }
 
 impl Writer {
-    /// How much can be read.
+    /// Returns the number of bytes available to readers.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Takes as much as belongs to the next part, and says how much that was. Blocks.
+    /// Appends as much of `bytes` as fits in the current chunk and returns that length. May block.
     ///
     /// # Errors
-    /// The file's.
+    /// Fails if the spill file cannot be written.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let accepted = bytes.len().min(CHUNK_BYTES - self.current.len());
         self.current.extend_from_slice(&bytes[..accepted]);
@@ -115,17 +120,17 @@ impl Writer {
         Ok(accepted)
     }
 
-    /// Lets everything be read; nothing may be added behind a part that is short. Blocks.
+    /// Publishes the current chunk. Nothing may be appended after a short chunk. May block.
     ///
     /// # Errors
-    /// The file's.
+    /// Fails if the spill file cannot be written.
     pub fn finish_chunk(&mut self) -> io::Result<()> {
         let (offset, end) = (self.bytes, self.bytes + self.current.len() as u64);
         if offset == end {
             return Ok(());
         }
         let timeout = Duration::from_secs_f64(end as f64 / BYTES_PER_SECOND_MIN).saturating_sub(self.clock.now());
-        // In a simulation nothing blocks.
+        // The simulation must not block.
         match self.free.recv_timeout(if cfg!(feature = "simulation") { Duration::ZERO } else { timeout }) {
             Ok(free) => {
                 let buffer =
@@ -149,7 +154,8 @@ impl Writer {
 }
 
 impl Position {
-    /// Goes behind the next part, which ends at `end`; the writer must have come so far.
+    /// Returns the next chunk, which ends at offset `end`. The writer must already have published
+    /// it.
     pub fn advance(&mut self, end: u64) -> Chunk {
         let offset = std::mem::replace(&mut self.offset, end);
         if let Some(chunk) = self.link.get().filter(|chunk| chunk.offset == offset) {
@@ -164,10 +170,10 @@ impl Position {
 }
 
 impl SpilledChunk {
-    /// Its bytes. Blocks.
+    /// Reads the chunk from `file`. Blocks.
     ///
     /// # Errors
-    /// The file's.
+    /// Fails on an I/O error or a short read.
     pub fn read(&self, file: &dyn File) -> io::Result<Bytes> {
         let mut bytes = BytesMut::zeroed(self.bytes);
         match file.read_at(self.offset, &mut bytes)? == self.bytes {
@@ -201,7 +207,7 @@ mod tests {
         for index in 0..20 {
             assert_eq!(writer.append(&vec![index as u8; CHUNK_BYTES + 1]).unwrap(), CHUNK_BYTES);
             was_in_memory.push(read(&mut fast, index));
-            // It sleeps for seven parts, and keeps up from then on.
+            // The slow reader stalls for seven chunks and then keeps up.
             for index in if index == 6 { 0..7 } else { index.max(7)..index + 1 } {
                 assert_eq!(read(&mut slow, index), was_in_memory[index]);
             }
