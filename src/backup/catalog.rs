@@ -1,109 +1,116 @@
-//! What there is in a depot, by the names of the objects alone: which points in time can be had, from what, and what is not
-//! needed any more.
+//! Backup catalog: the contents of a backup store, derived from object names alone. Restore uses
+//! the catalog to plan which objects to read, and the uploader uses it to find expired objects.
 //!
 //! ```text
-//! timeline := cluster, 16 hex digits  '-'  time of its beginning
-//! base     := timeline "/base-" time "-r" revision "-i" index ".db"           etcd's snapshot file
-//! segment  := timeline "/log-"  time "-r" revision "-i" first "-" last "-t" term    entries behind it, see `segment`
+//! timeline := cluster ID (16 hex digits) "-" start time
+//! base     := timeline "/base-" time "-r" revision "-i" index ".db"
+//! segment  := timeline "/log-"  time "-r" revision "-i" first "-" last ["-t" term]
 //! ```
-//! A timeline is what one cluster has written without a restore: in it each index is one entry, whoever has led. A base's time
-//! and revision are those of its state; a segment's are those of its last entry. The times are by the clock of whoever led, and are
-//! corrected here where it was wrong for a while. The term is the last entry's; earlier builds left it out.
+//!
+//! A *timeline* is the history of one cluster between two restores. Within a timeline, an index
+//! identifies one entry, regardless of which member was the leader. A *base backup* is an etcd
+//! snapshot file, named after the time and revision of its state. A *segment* holds Raft log
+//! entries (see `backup::segment`) and is named after the time, revision and term of its last
+//! entry. Segments written by older builds have no term.
+//!
+//! Timestamps come from the leader's wall clock. The catalog corrects them if that clock was
+//! temporarily wrong.
 
 use std::{io, iter};
 
 use super::store::{BackupStore, ObjectInfo};
 use super::timestamp;
 
-/// A state.
+/// A full snapshot of the state, from which a restore starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BaseBackup {
-    /// Its object.
+    /// Object name.
     pub name: String,
-    /// Of that.
+    /// Object size.
     pub bytes: u64,
-    /// The last entry in it.
+    /// Index of the last applied entry.
     pub index: u64,
-    /// Its newest revision.
+    /// Latest revision in the snapshot.
     pub revision: i64,
-    /// When it was so.
+    /// Time at which the snapshot was taken.
     pub unix_millis: u64,
 }
 
-/// Entries that follow each other.
+/// An object that holds consecutive Raft log entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// Its object.
+    /// Object name.
     pub name: String,
-    /// Of that.
+    /// Object size.
     pub bytes: u64,
-    /// The first entry.
+    /// Index of the first entry.
     pub first: u64,
-    /// The last one.
+    /// Index of the last entry.
     pub last: u64,
-    /// The state's revision behind that, or a little less where nobody has looked.
+    /// Revision after the last entry. May be slightly lower if that entry has no time mark.
     pub revision: i64,
-    /// When it had been applied.
+    /// Time by which the last entry had been applied.
     pub unix_millis: u64,
 }
 
-/// What one cluster has written without a restore.
+/// The backups that one cluster wrote between two restores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Timeline {
-    /// What the names of its objects begin with.
+    /// Common prefix of the timeline's object names.
     pub name: String,
-    /// Whose it is.
+    /// ID of the cluster that wrote the timeline.
     pub cluster_id: u64,
-    /// Oldest first.
+    /// Base backups, oldest first.
     pub bases: Vec<BaseBackup>,
-    /// By their first entry.
+    /// Segments, sorted by first index.
     pub segments: Vec<Segment>,
 }
 
-/// A point in time.
+/// The target of a point-in-time restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestorePoint {
-    /// As far as there is anything.
+    /// The latest state that was backed up.
     Newest,
-    /// When this revision was made.
+    /// The state right after this revision was created.
     Revision(i64),
-    /// By this time, in milliseconds since 1970.
+    /// The state at this time, in milliseconds since the Unix epoch.
     Time(u64),
-    /// Behind this entry of the log.
+    /// The state after the log entry with this index.
     Entry(u64),
 }
 
-/// From what a state can be made.
+/// The objects from which a [`RestorePoint`] can be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestorePlan {
-    /// In which timeline.
+    /// Name of the timeline that holds the objects.
     pub timeline: String,
-    /// The best one first; the others if that is damaged, or leads nowhere.
+    /// Candidate base backups, best first. The rest are fallbacks in case a base is corrupt or does
+    /// not lead to the target.
     pub bases: Vec<BaseBackup>,
-    /// By their first entry; some may lie before the base.
+    /// Segments, sorted by first index. Some may precede the base backup.
     pub segments: Vec<Segment>,
 }
 
-/// Everything in a depot.
+/// All backups in a backup store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalog {
-    /// Oldest first.
+    /// Timelines, oldest first.
     pub timelines: Vec<Timeline>,
 }
 
-/// The name of a timeline by its beginning.
+/// Returns the name of a timeline that starts at `unix_millis`.
 fn timeline_name(cluster_id: u64, unix_millis: u64) -> String {
     format!("{cluster_id:016x}-{}", timestamp::format_compact(unix_millis))
 }
 
-/// Whose timeline it is, and when it began; `None` when it is the name of none.
+/// Parses a timeline name into its cluster ID and start time. Returns `None` for any other name.
 pub fn parse_timeline(name: &str) -> Option<(u64, u64)> {
     let (cluster_id, start_millis) = name.split_once('-').filter(|(cluster_id, _)| cluster_id.len() == 16)?;
     Some((u64::from_str_radix(cluster_id, 16).ok()?, timestamp::parse_compact(start_millis)?))
 }
 
 impl BaseBackup {
-    /// Its object's name.
+    /// Returns the object name for a base backup.
     pub fn name(timeline: &str, unix_millis: u64, revision: i64, index: u64) -> String {
         format!("{timeline}/base-{}-r{revision}-i{index}.db", timestamp::format_compact(unix_millis))
     }
@@ -124,17 +131,18 @@ impl BaseBackup {
 }
 
 impl Segment {
-    /// Its object's name.
+    /// Returns the object name for a segment, without the term.
     pub fn name(timeline: &str, unix_millis: u64, revision: i64, first: u64, last: u64) -> String {
         format!("{timeline}/log-{}-r{revision}-i{first}-{last}", timestamp::format_compact(unix_millis))
     }
 
-    /// Such a name with the term of the last entry, by which that is known also to a member that cannot decrypt it.
+    /// Appends the last entry's term to a segment name, so that a member can identify that entry
+    /// even if it cannot decrypt the segment.
     pub fn with_term(name: &str, term: u64) -> String {
         format!("{name}-t{term}")
     }
 
-    /// That term, if the name has it.
+    /// Returns the last entry's term, if the name includes it.
     pub fn term(&self) -> Option<u64> {
         self.name.rsplit_once("-t")?.1.parse().ok()
     }
@@ -153,19 +161,19 @@ impl Segment {
 }
 
 impl Timeline {
-    /// The newest revision in it.
+    /// Returns the latest revision in the timeline.
     pub fn revision(&self) -> i64 {
         let bases = self.bases.iter().map(|base| base.revision);
         bases.chain(self.segments.iter().map(|segment| segment.revision)).max().unwrap_or(0)
     }
 
-    /// Until when it is known.
+    /// Returns the latest timestamp in the timeline.
     pub fn end_unix_millis(&self) -> u64 {
         let bases = self.bases.iter().map(|base| base.unix_millis);
         bases.chain(self.segments.iter().map(|segment| segment.unix_millis)).max().unwrap_or(0)
     }
 
-    /// The first entry from which on there is every one; 0 without any.
+    /// Returns the index from which the segments have no gap, or 0 if there are no segments.
     pub fn contiguous_from(&self) -> u64 {
         let mut from = self.segments.last().map_or(0, |last| last.first);
         for segment in self.segments.iter().rev() {
@@ -177,8 +185,11 @@ impl Timeline {
         from
     }
 
-    /// Gives to what a wrong clock has dated the time of what came next, so that times never go back. Else a state that claims to be
-    /// of 1970, as after a start without a battery, would be the one before every time, and would replace all that led to it.
+    /// Makes timestamps monotonic by replacing each unreliable timestamp with the next reliable
+    /// one.
+    ///
+    /// Otherwise a base backup dated 1970, as after a boot without a clock battery, would appear to
+    /// precede every restore point and would supersede all earlier backups.
     fn correct_times(&mut self) {
         let bases = self.bases.iter_mut().map(|base| (base.index, &mut base.unix_millis));
         let segments = self.segments.iter_mut().map(|segment| (segment.last, &mut segment.unix_millis));
@@ -195,8 +206,8 @@ impl Timeline {
         }
     }
 
-    /// Whether something here claims to be later than a time that lies behind the last one: either clock was wrong, and nobody can tell
-    /// which.
+    /// Returns true if `target` is after the timeline's end, but some object name has a still later
+    /// time. One of two clocks was wrong, and there is no way to tell which.
     fn is_ambiguous(&self, target: RestorePoint) -> bool {
         let RestorePoint::Time(millis) = target else { return false };
         let bases = self.bases.iter().map(|base| &*base.name);
@@ -215,16 +226,18 @@ impl Timeline {
     }
 }
 
-/// When an object was kept, by the clock of whoever did.
+/// Returns the uncorrected timestamp in an object name.
 fn claimed_time(name: &str) -> Option<u64> {
     timestamp::parse_compact(name.split_once('/')?.1.split('-').nth(1)?)
 }
 
-/// Which of these times, in the order of what they belong to, a right clock told: the most that never go back, and the last one with
-/// them, for that is of now.
+/// Marks the reliable timestamps in `times`, which is in log order. These form the longest
+/// non-decreasing subsequence that ends in the last timestamp, which is trusted because it is the
+/// most recent reading.
 fn find_reliable_times(times: &[u64]) -> Vec<bool> {
     let newest = times.last().copied().unwrap_or(0);
-    // Where the row of each length ends that is best to go on with, and what stands before each time in its row.
+    // `ends[n]` is the position of the smallest time that ends a subsequence of length `n + 1`.
+    // `predecessors` links each position to the previous position in its subsequence.
     let (mut ends, mut predecessors): (Vec<usize>, _) = (Vec::new(), vec![None; times.len()]);
     for (position, time) in times.iter().enumerate().filter(|(_, time)| **time <= newest) {
         let length = ends.partition_point(|end| times[*end] <= *time);
@@ -241,15 +254,15 @@ fn find_reliable_times(times: &[u64]) -> Vec<bool> {
 }
 
 impl Catalog {
-    /// Looks what there is.
+    /// Lists `store` and builds its catalog.
     ///
     /// # Errors
-    /// The depot's.
+    /// Fails if the store cannot be listed.
     pub fn read(store: &dyn BackupStore) -> io::Result<Self> {
         Ok(Self::from_objects(&store.list()?))
     }
 
-    /// What objects of these names are; those with others are passed over.
+    /// Builds a catalog from a listing sorted by name. Ignores objects that are not backups.
     pub fn from_objects(items: &[ObjectInfo]) -> Self {
         let mut timelines: Vec<(u64, Timeline)> = Vec::new();
         for item in items {
@@ -276,28 +289,29 @@ impl Catalog {
         Self { timelines: sorted.collect() }
     }
 
-    /// Only what is of one timeline.
+    /// Restricts the catalog to one timeline.
     #[must_use]
     pub fn restrict_to(mut self, timeline: &str) -> Self {
         self.timelines.retain(|candidate| candidate.name == timeline);
         self
     }
 
-    /// The newest timeline of a cluster.
+    /// Returns the newest timeline of a cluster.
     pub fn newest(&self, cluster_id: u64) -> Option<&Timeline> {
         self.timelines.iter().rfind(|timeline| timeline.cluster_id == cluster_id)
     }
 
-    /// What a timeline of a cluster is called that begins now, so that it is the newest: also where a clock was ahead once.
+    /// Returns the name for a timeline that starts now. The name sorts after the cluster's other
+    /// timelines, even if a clock was ahead when they started.
     pub fn next_timeline_name(&self, cluster_id: u64, unix_millis: u64) -> String {
         let last = self.newest(cluster_id).and_then(|newest| parse_timeline(&newest.name));
         timeline_name(cluster_id, last.map_or(unix_millis, |(_, start_millis)| unix_millis.max(start_millis + 1)))
     }
 
-    /// From what the state at a point in time can be made. Of several timelines that have it, the newest counts.
+    /// Plans a restore to `target`, using the newest timeline that covers it.
     ///
     /// # Errors
-    /// Why it cannot, and what can be had instead.
+    /// Returns a message that explains why `target` cannot be restored and what is available.
     pub fn plan(&self, target: RestorePoint) -> Result<RestorePlan, String> {
         let Some(newest) = self.timelines.last() else { return Err("no backup found".to_owned()) };
         if let Some(other) = self.timelines.iter().find(|timeline| timeline.cluster_id != newest.cluster_id) {
@@ -321,14 +335,15 @@ impl Catalog {
             RestorePoint::Entry(index) => base.index <= index,
         };
         let mut bases: Vec<BaseBackup> = timeline.bases.iter().filter(is_before).rev().cloned().collect();
-        // Of two states at one revision the later one may be compacted further, so that it is made from one before, if it can be.
+        // A base backup at exactly the target revision may include a later compaction, so prefer
+        // replaying from an earlier base.
         let is_exact =
             |base: &&BaseBackup| matches!(target, RestorePoint::Revision(revision) if base.revision == revision);
         bases.extend(timeline.bases.iter().filter(is_exact).cloned());
         Ok(RestorePlan { timeline: timeline.name.clone(), bases, segments: timeline.segments.clone() })
     }
 
-    /// What can be had, in words.
+    /// Describes the restorable revisions and times, for error messages.
     pub fn describe_coverage(&self) -> String {
         let spans = self.timelines.iter().filter_map(|timeline| {
             let first = timeline.bases.first()?;
@@ -339,8 +354,11 @@ impl Catalog {
         if spans.is_empty() { "no base backup yet".to_owned() } else { spans.join("; ") }
     }
 
-    /// When the oldest of a cluster's newest `count` states was; 0 if there are fewer. As many as belong to the time for which they
-    /// are kept are not removed, however old they are: by a clock that is ahead, or after a long pause, nearly all would go at once.
+    /// Returns the time of a cluster's `count`-th newest base backup, or 0 if there are fewer.
+    ///
+    /// The uploader always retains as many base backups as fit in the retention period, regardless
+    /// of age. Otherwise a clock that is ahead, or a long outage, would expire nearly all of them
+    /// at once.
     pub fn nth_newest_base_time(&self, cluster_id: u64, count: usize) -> u64 {
         let own = self.timelines.iter().filter(|timeline| timeline.cluster_id == cluster_id);
         let mut times: Vec<u64> = own.flat_map(|timeline| &timeline.bases).map(|base| base.unix_millis).collect();
@@ -351,39 +369,44 @@ impl Catalog {
         }
     }
 
-    /// What time it is, at `unix_millis`, to tell which objects of a timeline are old: never later than its last one. By that the times of
-    /// the others are corrected, and if a clock that is behind gave it, all of them seem old by any other clock.
+    /// Caps the current time, `unix_millis`, at the timeline's last timestamp, for computing object
+    /// ages.
+    ///
+    /// All other timestamps are corrected against the last one. If that came from a clock that is
+    /// behind, every object would look expired by a correct clock.
     pub fn retention_now(&self, timeline: &str, unix_millis: u64) -> u64 {
         let own = self.timelines.iter().find(|own| own.name == timeline);
         own.map_or(unix_millis, |own| own.end_unix_millis().min(unix_millis))
     }
 
-    /// The objects of a cluster without which every point in time from `since` on can still be had, as long as nothing is
-    /// damaged. What is newest always stays. `timeline` is the one that the cluster writes now.
+    /// Returns the cluster's objects that no restore point from `since_unix_millis` onward needs,
+    /// assuming that no object is corrupt. Never includes the newest backup. `timeline` is the
+    /// timeline that the cluster currently writes.
     pub fn expired_objects(&self, timeline: &str, since_unix_millis: u64) -> Vec<&str> {
         let Some((cluster_id, start_millis)) = parse_timeline(timeline) else { return Vec::new() };
         let own: Vec<&Timeline> = self.timelines.iter().filter(|timeline| timeline.cluster_id == cluster_id).collect();
         let is_old = |base: &BaseBackup| base.unix_millis <= since_unix_millis;
-        // The state from which the oldest of these points is made.
+        // Find the timeline whose base backup serves the oldest retained restore point.
         let Some(oldest_needed) = own.iter().rposition(|timeline| timeline.bases.iter().any(is_old)) else {
             return Vec::new();
         };
         let mut expired = Vec::new();
         for (position, timeline) in own[..=oldest_needed].iter().copied().enumerate() {
             let Timeline { bases, segments, .. } = timeline;
-            // One that went on when this one had begun was not replaced by it: it is of a cluster with the same id, such as the one that
-            // a copy was made of, which may stand still.
+            // A timeline that continued after the current one started was not superseded by it. It
+            // belongs to another cluster with the same ID, such as the source of a restored copy,
+            // which may just be idle.
             if position < oldest_needed && timeline.end_unix_millis() <= since_unix_millis.min(start_millis) {
                 expired.extend(bases.iter().map(|base| &*base.name));
                 expired.extend(segments.iter().map(|segment| &*segment.name));
                 continue;
             }
             let Some(base) = bases.iter().rfind(|base| is_old(base)) else { continue };
-            // Where nobody writes, later ones have the same entry.
+            // On an idle cluster, several base backups have the same index.
             let is_superseded =
                 |other: &&BaseBackup| is_old(other) && other.index <= base.index && other.name != base.name;
             expired.extend(bases.iter().filter(is_superseded).map(|older| &*older.name));
-            // The last segment also says whose timeline it is.
+            // Keep the last segment, because a new leader identifies the timeline by it.
             let last = segments.last().map(|segment| segment.last);
             let is_covered = |segment: &&Segment| segment.last <= base.index && Some(segment.last) != last;
             expired.extend(segments.iter().filter(is_covered).map(|segment| &*segment.name));
@@ -398,7 +421,8 @@ mod tests {
 
     use super::*;
 
-    /// One entry and one revision a second. A base every so many, segments of so many, for each timeline.
+    /// Builds a listing with one entry and one revision per second. Each timeline is given as
+    /// `(length, base interval, segment length)`.
     fn items(timelines: &[(u64, u64, u64)]) -> Vec<ObjectInfo> {
         let (mut items, mut now) = (Vec::new(), 1000);
         let mut put = |name| items.push(ObjectInfo { name, bytes: 1 });
@@ -419,7 +443,7 @@ mod tests {
         items
     }
 
-    /// The last entry that can be come to by a plan, and what it takes.
+    /// Simulates a plan. Returns the last index reached and the objects used.
     fn simulate_restore(plan: &RestorePlan, target: RestorePoint) -> (u64, Vec<String>) {
         let base = &plan.bases[0];
         let (mut index, mut used) = (base.index, vec![base.name.clone()]);
@@ -500,13 +524,15 @@ mod tests {
             let catalog = Catalog::from_objects(&items);
             let base_at = |second: u64| catalog.plan(RestorePoint::Time(second * 1000)).unwrap().bases[0].index;
             assert_eq!([45, 52, 53, 99].map(base_at), [40, 40, 50, 90], "{wrong_millis}");
-            // All bases before the last old one, and the segments up to there.
+            // Expect all bases before the last old base to expire, and the segments up to that
+            // base.
             let expired = |since| catalog.expired_objects(&name, since).len();
             assert_eq!([45_000, 75_000].map(expired), [3 + 40, 6 + 70], "{wrong_millis}");
         }
     }
 
-    /// Keeping a state takes minutes, and somebody else may lead by then. Nearly all that was kept seemed as old as his clock said.
+    /// A base backup takes minutes, so another member may be the leader when expiry runs. Its slow
+    /// clock must not make the existing backups look expired.
     #[test]
     fn slow_clock_of_new_leader_expires_nothing() {
         let name = timeline_name(7, 1000);
@@ -523,7 +549,8 @@ mod tests {
         }
     }
 
-    /// Whoever asked for the time before a mistake got what it had left, if the last leader's clock was hours behind.
+    /// If the last leader's clock is hours behind, a restore to a time before an accident could
+    /// otherwise return the state after it.
     #[test]
     fn ambiguous_time_is_rejected() {
         let name = timeline_name(7, 1000);

@@ -1,5 +1,5 @@
-//! A depot whose objects are encrypted, with the keys of the member that keeps them. Names are not: times, revisions and
-//! entries' numbers stand in them.
+//! A backup store wrapper that encrypts objects with the uploading member's keys. Object names are
+//! not encrypted, so they reveal times, revisions and log indexes.
 
 use std::io;
 use std::sync::Arc;
@@ -9,24 +9,25 @@ use crate::storage::encryption::{self, Cipher};
 use crate::storage::fs::encrypted;
 use crate::storage::fs::{Disk, RealDisk};
 
-/// Encrypts what is put into the depot below it, if there is a current key, and reads what is there whether it is or not.
+/// Encrypts new objects if there is a current key. Reads both encrypted and unencrypted objects.
 pub struct EncryptedStore {
     inner: Arc<dyn BackupStore>,
     cipher: Option<Cipher>,
 }
 
-/// An object whose key is not to be had here.
+/// The error for an object whose encryption key is not available.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct MissingKey(String);
 
-/// Whether an object could not be read because it is encrypted with somebody else's key.
+/// Returns true if an object could not be read because its encryption key is not available.
 pub fn is_missing_key(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<MissingKey>())
 }
 
 impl EncryptedStore {
-    /// Over a depot; without a cipher, an encrypted object says which key is missing.
+    /// Wraps `inner`. Without a cipher, reading an encrypted object fails with an error that names
+    /// the missing key.
     pub fn new(inner: Arc<dyn BackupStore>, cipher: Option<Cipher>) -> Self {
         Self { inner, cipher }
     }

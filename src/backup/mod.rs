@@ -1,12 +1,15 @@
-//! Backups to any point in time: the leader keeps a snapshot of the state now and then, in etcd's format, and between two of
-//! them the committed entries of the log, elsewhere. A state is made again of a snapshot and the entries behind it, so that it
-//! is the one that the cluster had, with users, leases and compactions, and not one that merely has the same keys.
+//! Continuous backups with point-in-time restore.
 //!
-//! A backup that fails harms nobody: it works on threads for what may wait, takes no room that the member needs, and when it
-//! cannot go on it is told once, counted, and tried again after growing pauses. The log is not kept for its sake: what is
-//! purged before it could be kept is made up for by a new snapshot.
+//! The leader uploads periodic snapshots in etcd's format, and the committed entries between them,
+//! to a backup store. A restore replays entries on top of a snapshot. It reproduces the cluster's
+//! exact state, including users, leases and compactions.
 //!
-//! `server` runs [`run`]; the program's `backup` commands use [`open`] and [`write_snapshot`].
+//! A failing backup does not affect the member. Backups run on low-priority threads and leave the
+//! disk reserve untouched. A failure is logged once, counted, and retried with backoff. The WAL
+//! does not wait for backups: if entries are purged before their upload, a new snapshot closes the
+//! gap.
+//!
+//! The server spawns [`run`]. The `backup` commands use [`open`] and [`write_snapshot`].
 
 #[cfg_attr(not(feature = "full"), path = "bucket/absent.rs")]
 mod bucket;
@@ -38,16 +41,16 @@ use crate::config::{Backup, Config, DiskReserve, Encryption};
 use crate::storage::encryption::Cipher;
 use crate::storage::fs::Disk;
 
-/// Of a member, where also is what is sent elsewhere until it is whole.
+/// The member's snapshot directory, which also stages files for upload.
 const SNAPSHOT_DIR: &str = "member/state/snapshot";
 
-/// How many intervals old the last good snapshot may be.
+/// Maximum age of the last successful snapshot, in backup intervals.
 const INTERVALS_MAX: u64 = 2;
 
-/// Where a member's backups go; `None` if it keeps none.
+/// Returns the member's backup store, or `None` if backups are disabled. Makes no network requests.
 ///
 /// # Errors
-/// What is wrong with `--backup-url`, or missing in the environment. Nobody is asked yet.
+/// Fails if `--backup-url` is invalid or the environment lacks a required setting.
 pub fn configured_store(config: &Config) -> Result<Option<Arc<dyn BackupStore>>, String> {
     let Backup { dir, url, .. } = &config.backup;
     if !url.is_empty() {
@@ -64,11 +67,13 @@ fn open_url(url: &str, staging_dir: PathBuf, reserve: DiskReserve) -> Result<Arc
     }
 }
 
-/// Opens a depot to read it, by its directory or its URL. A timeline's name behind it means that one alone. `encryption` names who
-/// keeps the keys, if it is encrypted. Blocks; not for a thread that turns a runtime.
+/// Opens the backup store at a directory or URL for reading. If `from` ends in a timeline name,
+/// only that timeline is used. `encryption` selects the key provider for encrypted backups.
+///
+/// Blocks, so it must not be called from an async runtime.
 ///
 /// # Errors
-/// When there is no such place.
+/// Fails if the location does not exist or cannot be read.
 pub fn open(from: &str, encryption: &Encryption) -> Result<(Arc<dyn BackupStore>, Catalog), String> {
     let trimmed = from.trim_end_matches('/');
     let timeline = trimmed.rsplit('/').next().filter(|name| parse_timeline(name).is_some());
@@ -112,11 +117,12 @@ fn may_supersede(name: &str, readable: &Catalog) -> bool {
     readable.timelines.is_empty() || others.any(|(other, other_started)| other == cluster && other_started < started)
 }
 
-/// Writes the state at a point in time, a revision or a time, to a snapshot file; without one the newest. With keys, the file is
-/// encrypted as a member's would be.
+/// Writes the state as of `at`, a revision or a timestamp, to a snapshot file. Defaults to the
+/// latest state. If keys are configured, the file is encrypted like a member's snapshot.
 ///
 /// # Errors
-/// What is wrong, missing or damaged.
+/// Fails if `at` is invalid, the required backups are missing or corrupt, or the file cannot be
+/// written.
 pub fn write_snapshot(
     from: &str,
     at: Option<&str>,
@@ -127,10 +133,11 @@ pub fn write_snapshot(
     write_snapshot_on(from, at, encryption, &disk, to)
 }
 
-/// As [`write_snapshot`], to a file as `disk` makes them: the keys are for reading only.
+/// Like [`write_snapshot`], but writes through `disk`. `encryption` is used only to read the
+/// backups.
 ///
 /// # Errors
-/// The same.
+/// See [`write_snapshot`].
 pub fn write_snapshot_on(
     from: &str,
     at: Option<&str>,
@@ -160,7 +167,7 @@ impl fmt::Display for RestoredState {
     }
 }
 
-/// How the backups of this member are, for its pages.
+/// The health of this member's backups, as reported by its HTTP endpoints.
 #[derive(Debug)]
 pub struct BackupStatus {
     interval: Duration,
@@ -174,7 +181,7 @@ struct StatusState {
 }
 
 impl BackupStatus {
-    /// Nothing is known yet.
+    /// Creates an empty status for backups with the given snapshot interval.
     pub fn new(interval: Duration) -> Self {
         Self { interval, state: Mutex::default() }
     }
@@ -191,7 +198,8 @@ impl BackupStatus {
         self.state.lock().base_unix_millis = unix_millis;
     }
 
-    /// What is wrong now, if anything is: backups fail, or the last good one is too old. Only the leader knows.
+    /// Returns a description of the problem if backups are failing or the last one is too old. Only
+    /// the leader has this information.
     pub fn problem(&self, now_unix_millis: u64) -> Option<String> {
         let state = self.state.lock();
         if let Some(last_error) = &state.last_error {
@@ -202,10 +210,11 @@ impl BackupStatus {
         Some(format!("the last successful backup was at {}", timestamp::format(last)))
     }
 
-    /// How old the last good one is, or what is wrong.
+    /// Describes the age of the last successful backup.
     ///
     /// # Errors
-    /// As [`Status::trouble`] says it; on a leader also that there is none yet.
+    /// Returns the [problem](BackupStatus::problem), if any. On the leader, having no backup yet is
+    /// also an error.
     pub fn report(&self, is_leader: bool, now_unix_millis: u64) -> Result<String, String> {
         if let Some(problem) = self.problem(now_unix_millis) {
             return Err(problem);

@@ -1,5 +1,5 @@
-//! Makes the state at a point in time: the best base before it, and the entries up to there. Called by the program's
-//! `backup` commands; everything blocks.
+//! Point-in-time restore: loads the best base backup before the target and replays log entries on
+//! top of it. Called by the `kelson backup` commands. All functions block.
 
 use std::io;
 
@@ -9,30 +9,30 @@ use super::store::BackupStore;
 use super::timestamp;
 use crate::backup::source::{ReplayState, TimeMark};
 
-/// The state at a point in time.
+/// The result of a point-in-time restore.
 pub struct RestoredState {
-    /// It.
+    /// The state at the restore point.
     pub state: ReplayState,
-    /// In which timeline.
+    /// Name of the timeline that was used.
     pub timeline: String,
-    /// From what it was made.
+    /// The base backup from which replay started.
     pub base: BaseBackup,
-    /// When the cluster was known to be so, in milliseconds since 1970.
+    /// Time at which the cluster is known to have had this state.
     pub unix_millis: u64,
-    /// What was damaged on the way, and made up for by something else.
+    /// Corrupt objects that the restore worked around, each with its error.
     pub corruptions: Vec<String>,
 }
 
-/// Makes the state at `at`.
+/// Rebuilds the state at `target`.
 ///
 /// # Errors
-/// What is missing or damaged, and what can be had instead.
+/// Returns a message that names the missing or corrupt objects and the closest restorable point.
 pub fn restore_to(store: &dyn BackupStore, catalog: &Catalog, target: RestorePoint) -> Result<RestoredState, String> {
     let RestorePlan { timeline, bases, segments } = catalog.plan(target)?;
     let (mut corruptions, mut replay_error) = (Vec::new(), None);
     let mut reached_index = 0;
     for base in bases {
-        // From an older state one comes no further.
+        // Replay from an older base would stop at the same point.
         if replay_error.is_some() && base.index <= reached_index {
             continue;
         }
@@ -55,20 +55,20 @@ pub fn restore_to(store: &dyn BackupStore, catalog: &Catalog, target: RestorePoi
     Err(replay_error.unwrap_or_else(|| format!("no intact base backup to restore from: {}", corruptions.join("; "))))
 }
 
-/// What [`compare`] found to be the same.
+/// The two base backups that [`compare`] found to be consistent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ComparedBases {
-    /// The older state.
+    /// The older base backup.
     pub from: BaseBackup,
-    /// The newer one, that the entries between led to.
+    /// The newer base backup, which the replay reproduced.
     pub to: BaseBackup,
 }
 
-/// Makes the last state of a timeline from the one before it and the entries between, and compares the two; `None` when there
-/// is only one.
+/// Rebuilds the newest base backup from the previous one and the entries in between, and compares
+/// the result with the stored copy. Returns `None` if the timeline has only one base backup.
 ///
 /// # Errors
-/// When they differ, or something is missing or damaged.
+/// Fails if the states differ, or if an object is missing or corrupt.
 pub fn compare(store: &dyn BackupStore, catalog: &Catalog) -> Result<Option<ComparedBases>, String> {
     let mut older = catalog.clone();
     let Some(to) = older.timelines.last_mut().filter(|last| last.bases.len() > 1).and_then(|last| last.bases.pop())
@@ -128,7 +128,7 @@ impl RestoredState {
                     let replayed = self.replay_segment(records, target, segment.unix_millis);
                     reached_target = replayed.map_err(|error| format!("{}: {error}", segment.name))?;
                 }
-                // Another leader may have kept the same entries.
+                // Another leader may have uploaded the same entries in a different segment.
                 Err(error) => self.corruptions.push(format!("{}: {error}", segment.name)),
             }
         }
@@ -160,8 +160,8 @@ impl RestoredState {
         )
     }
 
-    /// Applies what is new in a segment, as far as it is wanted; whether that was all. `until` is when it ends, in milliseconds since
-    /// 1970.
+    /// Applies a segment's new entries up to `target`, and returns true if `target` was reached.
+    /// `end_millis` is the segment's corrected Unix timestamp.
     fn replay_segment(&mut self, records: Vec<Record>, target: RestorePoint, end_millis: u64) -> Result<bool, String> {
         let (mut index_max, mut revision_max) = (u64::MAX, i64::MAX);
         match target {
@@ -170,7 +170,7 @@ impl RestoredState {
             RestorePoint::Entry(index) => index_max = index,
             RestorePoint::Time(millis) if end_millis <= millis => {}
             RestorePoint::Time(millis) => {
-                // A clock that went back was wrong.
+                // Ignore time marks that go backwards: they come from a wrong clock.
                 let valid_times = self.unix_millis..=millis;
                 let before = records.iter().filter_map(|record| match record {
                     Record::TimeMark(mark) if valid_times.contains(&mark.unix_millis) => Some(mark.index),

@@ -1,14 +1,17 @@
-//! The bytes of a segment: committed entries of the log, and at which time the member had come how far.
+//! Backup segment format: committed Raft log entries, interleaved with time marks that record when
+//! the member had applied them. Written by the uploader; read by restore and verify.
 //!
 //! ```text
-//! segment := "kelsonbk"  format:u32 (=1)  record*                 all numbers little endian
-//! record  := crc32c:u32 of what follows  length:u32 of the payload  kind:u8  tag:u8  0:u16  index:u64  term:u64  payload
+//! segment := "kelsonbk"  format:u32 (=1)  record*
+//! record  := crc32c:u32  length:u32  kind:u8  tag:u8  0:u16  index:u64  term:u64  payload
 //!
-//! kind 1, an entry    tag: its own kind; payload: its own
-//! kind 2, an instant  index: the last entry applied then; payload: unix milliseconds:u64  revision:i64 (0 = not known)
-//! kind 3, the end     index: how many records stand before it
+//! kind 1, entry      tag: entry kind; payload: entry payload
+//! kind 2, time mark  index: last applied; payload: unix_millis:u64  revision:i64 (0 = unknown)
+//! kind 3, end        index: number of preceding records
 //! ```
-//! The entries follow each other without a gap. The last of them is at or before an instant.
+//!
+//! Integers are little-endian. `crc32c` covers the rest of the record, and `length` is the payload
+//! length. Entries are consecutive, and the last entry is at or before a time mark.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -25,16 +28,16 @@ const KIND_ENTRY: u8 = 1;
 const KIND_TIME_MARK: u8 = 2;
 const KIND_END: u8 = 3;
 
-/// What stands in a segment.
+/// A record in a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// A committed entry.
     Entry(LogEntry),
-    /// How far the member was.
+    /// The member's applied position at a wall-clock time.
     TimeMark(TimeMark),
 }
 
-/// The bytes of a segment.
+/// Encodes `records` as a segment.
 pub fn encode(records: &[Record]) -> Vec<u8> {
     let mut out = Vec::new();
     out.put_slice(MAGIC);
@@ -68,10 +71,10 @@ fn put_record(out: &mut Vec<u8>, [kind, tag]: [u8; 2], index: u64, term: u64, pa
     out[start..start + 4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Reads a segment whole.
+/// Decodes a complete segment.
 ///
 /// # Errors
-/// What is wrong with it; also when it was cut.
+/// Fails if the segment is corrupt, truncated or in an unknown format.
 pub fn decode(bytes: impl Into<Bytes>) -> Result<Vec<Record>, String> {
     let mut rest: Bytes = bytes.into();
     if rest.len() < HEADER_BYTES || rest[..8] != MAGIC[..] {

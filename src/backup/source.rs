@@ -1,5 +1,5 @@
-//! What backups take from a member: its state in a file, and the entries behind it, of which only applied ones are given.
-//! `crate::backup` keeps both elsewhere, and [`Past`] makes a state of them again.
+//! The data that backups read from a running member: a snapshot of its state, and its applied log
+//! entries. The uploader stores both, and [`ReplayState`] rebuilds a state from them.
 
 use std::io;
 use std::path::Path;
@@ -15,22 +15,23 @@ use crate::storage::etcd_snapshot::FileSummary;
 use crate::storage::fs::Disk;
 use crate::storage::wal::{self, LogEntry};
 
-/// Keys looked at by one step of physical compaction.
+/// Keys visited by one step of physical compaction.
 const COMPACTION_STEP_KEYS: usize = 10_000;
 
-/// How far a member was at a time.
+/// A member's applied position at a wall-clock time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TimeMark {
-    /// The last applied entry with commands; 0 before the first.
+    /// Index of the last applied entry that holds commands, or 0 if there is none.
     pub index: u64,
-    /// The state's revision behind it.
+    /// Revision after that entry.
     pub revision: i64,
-    /// Milliseconds since 1970; nothing that the state holds came later.
+    /// Wall-clock time. Every write in the state happened at or before this time.
     pub unix_millis: u64,
 }
 
 impl Node {
-    /// How far this member is. Waits for an entry that is being applied, so not for a thread that serves others.
+    /// Returns the current time mark. Blocks while an entry is being applied, so it must not be
+    /// called on a runtime thread.
     pub fn time_mark(&self) -> TimeMark {
         let applied_state = self.applier.applied_state.lock();
         self.time_mark_of(&applied_state, self.store().revision())
@@ -41,16 +42,17 @@ impl Node {
         TimeMark { index, revision, unix_millis: self.meter().clock.unix_millis() }
     }
 
-    /// Index of the last applied entry of any kind; never waits.
+    /// Returns the index of the last applied entry of any kind. Never blocks.
     pub fn applied_index(&self) -> u64 {
         self.applier.applied_index()
     }
 
-    /// Writes the state to a snapshot file at `path` of `disk`, slowly enough for the log to have the disk; gives the index of its last
-    /// entry. Blocks.
+    /// Writes the state to a snapshot file at `path`, throttled so that WAL writes are not starved.
+    /// Returns the snapshot's applied index and time mark. Blocks.
     ///
     /// # Errors
-    /// The disk's; [`io::ErrorKind::StorageFull`] without having begun; [`io::ErrorKind::Interrupted`] when the member ends.
+    /// Fails on I/O errors, with [`io::ErrorKind::StorageFull`] before writing if space is short,
+    /// and with [`io::ErrorKind::Interrupted`] if the member shuts down.
     pub fn write_base_backup(&self, disk: &Arc<dyn Disk>, path: &Path) -> io::Result<(u64, TimeMark)> {
         let state = StateView::capture(&self.applier);
         let index = state.applied_state.log_id.map_or(0, |id| id.index);
@@ -61,52 +63,53 @@ impl Node {
         Ok((index, mark))
     }
 
-    /// Applied entries from `start` to `end`, both with, about `bytes_max` bytes of them but at least one, if there is one.
-    /// Blocks.
+    /// Reads the applied entries in `start..=end`, up to about `bytes_max` bytes. Returns at least
+    /// one entry if there is any. Blocks.
     ///
     /// # Errors
-    /// [`log::Error::Purged`]; the disk's.
+    /// Fails if `start` has been purged, and on I/O errors.
     pub fn applied_entries(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<LogEntry>, wal::Error> {
         let end = end.min(self.applied_index());
         if start > end { Ok(Vec::new()) } else { self.wal.read(start, end + 1, bytes_max) }
     }
 }
 
-/// Whether an entry holds commands. Such a one is like no other: who proposed it has drawn a number for itself.
+/// Returns true if `entry` holds commands. Such an entry is unique even across clusters, because it
+/// carries its proposer's random session ID.
 pub fn has_commands(entry: &LogEntry) -> bool {
     is_proposal(entry)
 }
 
-/// A state of before, on its way forward.
+/// A state loaded from a base backup, onto which log entries are replayed.
 pub struct ReplayState {
     store: Store,
     applied_state: AppliedState,
 }
 
 impl ReplayState {
-    /// The state in a file that [`Node::copy_to`] wrote, whose hash is checked. Blocks.
+    /// Loads a file written by [`Node::write_base_backup`] and verifies its hash. Blocks.
     ///
     /// # Errors
-    /// The disk's; [`io::ErrorKind::InvalidData`] and others when the file is damaged.
+    /// Fails on I/O errors, or if the file is corrupt (usually [`io::ErrorKind::InvalidData`]).
     pub fn open(disk: &dyn Disk, path: &Path) -> io::Result<Self> {
         let LoadedState { store, applied_state } = snapshot::load(disk, path, blob_sink(None))?;
         Ok(Self { store, applied_state })
     }
 
-    /// The last entry applied.
+    /// Returns the index of the last applied entry.
     pub fn index(&self) -> u64 {
         self.applied_state.log_id.map_or(0, |id| id.index)
     }
 
-    /// What it has become.
+    /// Returns the store as replayed so far.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// Applies the next entry, but nothing that comes after `revision`; whether it has come there.
+    /// Applies the next entry, stopping at `revision`. Returns true if `revision` was reached.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] when it is not the next, or cannot be read.
+    /// [`io::ErrorKind::InvalidData`] if the entry is out of sequence or cannot be decoded.
     pub fn apply(&mut self, entry: LogEntry, revision: i64) -> io::Result<bool> {
         if self.store.revision() >= revision {
             return Ok(true);
@@ -116,7 +119,7 @@ impl ReplayState {
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         for command in self.applied_state.advance_raw(entry)? {
-            // The answers belong to clients that have them.
+            // No client is waiting for the response.
             self.store.apply_with_mode(&command, ResponseMode::StatusOnly);
             if matches!(command.split_caller().1, Command::Compact(_)) {
                 while !self.store.compact_slice(self.store.revision(), COMPACTION_STEP_KEYS).done {}
@@ -128,10 +131,10 @@ impl ReplayState {
         Ok(false)
     }
 
-    /// Writes it to a snapshot file. Blocks.
+    /// Writes the state to a snapshot file. Blocks.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on I/O errors.
     pub fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> io::Result<FileSummary> {
         let state =
             StateView { applied_state: self.applied_state.clone(), meta: self.store.meta(), view: self.store.view() };

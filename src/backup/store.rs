@@ -1,4 +1,5 @@
-//! Where backups are kept: objects with names, each there as a whole or not at all. Everything blocks.
+//! The [`BackupStore`] trait, a store of named objects that are written atomically, and its
+//! implementation on a directory. Used by the uploader, restore and verify. All calls block.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,35 +13,36 @@ use crate::storage::data_dir::LOST_AND_FOUND;
 use crate::storage::disk_space;
 use crate::storage::fs::{Disk, OpenMode, RealDisk, parent_of};
 
-/// Ends the names of what is being written.
+/// File name suffix of an object that is still being written.
 const PARTIAL_SUFFIX: &str = ".part";
-/// What a file adds to the records in it, at most, but for this part of them.
+/// Upper bound on a snapshot file's fixed overhead, on top of the overhead proportional to its
+/// records.
 pub(super) const FILE_OVERHEAD_BYTES: u64 = 1 << 20;
 
-/// What is wrong with a place that cannot be trusted.
+/// Error text for an object that fails read-back verification.
 pub(super) const READ_BACK_MISMATCH: &str = "the data read back differs from the data written";
 
-/// An object.
+/// An entry in a store's listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObjectInfo {
-    /// Two words with a slash between them.
+    /// Object name, in the form `group/file`.
     pub name: String,
-    /// Its length.
+    /// Object size.
     pub bytes: u64,
 }
 
-/// A file of this machine that is an object, or is to become one.
+/// A local file that holds a fetched object, or an object staged for upload.
 pub struct LocalFile {
-    /// The file.
+    /// Path of the file.
     pub path: PathBuf,
-    /// Whether it goes with this.
+    /// True if the file is deleted on drop.
     is_temporary: bool,
-    /// The directory made for it, if one was.
+    /// The temporary directory that holds the file, if any.
     _dir: Option<TempDir>,
 }
 
 impl LocalFile {
-    /// A file in a directory that goes with it.
+    /// Returns a file in `dir`. The directory is deleted on drop.
     #[cfg(feature = "full")]
     pub(super) fn in_temp_dir(dir: TempDir, name: &str) -> Self {
         Self { path: dir.path().join(name), is_temporary: false, _dir: Some(dir) }
@@ -55,87 +57,94 @@ impl Drop for LocalFile {
     }
 }
 
-/// A place for backups.
+/// A storage location for backups.
 ///
-/// Contract: an object appears whole, and durably, or not at all, also when the process ends in the middle; what was put or kept
-/// has been read again and was the same, and is listed from then on. Errors name the place and the object.
+/// Implementations must guarantee:
+/// - An object appears atomically and durably, even if the process is killed during the write.
+/// - After `put` or `commit`, the object has been read back and verified, and appears in listings.
+/// - Errors name the location and the object.
 pub trait BackupStore: Send + Sync {
-    /// Through this the large files are written and read for which [`Depot::begin`] and [`Depot::fetch`] give the paths.
+    /// Returns the disk through which to access the files of [`BackupStore::stage`] and
+    /// [`BackupStore::fetch`].
     fn disk(&self) -> Arc<dyn Disk> {
         Arc::new(RealDisk)
     }
 
-    /// All objects, by name.
+    /// Lists all objects, sorted by name.
     ///
     /// # Errors
-    /// When it cannot be reached or read.
+    /// Fails if the store is unreachable or unreadable.
     fn list(&self) -> io::Result<Vec<ObjectInfo>>;
 
-    /// The groups that [`Depot::list`] skips because they cannot be read, each with its error.
+    /// Returns the groups that [`BackupStore::list`] skips because they cannot be read, each with
+    /// its error.
     ///
     /// # Errors
-    /// If the depot itself cannot be read.
+    /// Fails if the store itself cannot be read.
     fn unreadable_groups(&self) -> io::Result<Vec<(String, io::Error)>> {
         Ok(Vec::new())
     }
 
-    /// Whether there is such an object.
+    /// Returns true if the object exists.
     ///
     /// # Errors
-    /// The same.
+    /// Fails if the store is unreachable or unreadable.
     fn exists(&self, name: &str) -> io::Result<bool>;
 
-    /// An object's bytes; for small ones.
+    /// Reads a small object into memory.
     ///
     /// # Errors
-    /// The same; [`io::ErrorKind::NotFound`].
+    /// Fails if the store is unreachable or unreadable, or with [`io::ErrorKind::NotFound`].
     fn get(&self, name: &str) -> io::Result<Vec<u8>>;
 
-    /// An object as a file.
+    /// Makes an object available as a local file.
     ///
     /// # Errors
-    /// The same.
+    /// See [`BackupStore::get`].
     fn fetch(&self, name: &str) -> io::Result<LocalFile>;
 
-    /// Keeps a small object.
+    /// Writes a small object.
     ///
     /// # Errors
-    /// The same; [`io::ErrorKind::StorageFull`].
+    /// Fails if the store is unreachable or unwritable, or with [`io::ErrorKind::StorageFull`].
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
 
-    /// Where a large object with records of about `bytes` may be written before [`Depot::keep`].
+    /// Returns a staging file for a large object with about `bytes` of records. The caller writes
+    /// the file and passes it to [`BackupStore::commit`].
     ///
     /// # Errors
-    /// The same.
+    /// See [`BackupStore::put`].
     fn stage(&self, name: &str, bytes: u64) -> io::Result<LocalFile>;
 
-    /// Makes a written file, whose own checksum was compared, the object that it was begun for.
+    /// Publishes a staged file as the object `name`. The caller must have verified the file's
+    /// checksum.
     ///
     /// # Errors
-    /// The same.
+    /// See [`BackupStore::put`].
     fn commit(&self, name: &str, file: LocalFile) -> io::Result<()>;
 
-    /// Removes an object; nothing to do if it is gone.
+    /// Removes an object. Succeeds if the object does not exist.
     ///
     /// # Errors
-    /// When it cannot be reached or changed.
+    /// Fails if the store is unreachable or unwritable.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Removes what was begun in a group of objects, and never finished.
+    /// Removes the leftovers of unfinished uploads from `group`.
     ///
     /// # Errors
-    /// The same.
+    /// Fails if the store is unreachable or unwritable.
     fn sweep(&self, group: &str) -> io::Result<()>;
 }
 
-/// A directory, of this machine or of a network.
+/// A backup store in a directory on a local or network file system.
 pub struct DirectoryStore {
     path: PathBuf,
     reserve: DiskReserve,
 }
 
 impl DirectoryStore {
-    /// Leaves `reserve` free on its file system, which may be the one that the member itself is on.
+    /// Creates a store that leaves `reserve` free on its file system, which the member's data
+    /// directory may share.
     pub fn new(path: &Path, reserve: DiskReserve) -> Self {
         Self { path: path.to_owned(), reserve }
     }
@@ -148,20 +157,21 @@ impl DirectoryStore {
         LocalFile { path: self.path.join(format!("{name}{PARTIAL_SUFFIX}")), is_temporary: true, _dir: None }
     }
 
-    /// Makes the directory of a new object, if there is room for it.
+    /// Creates the directory for a new object and checks that `bytes` fit.
     fn prepare_dir(&self, name: &str, bytes: u64) -> io::Result<()> {
         let path = self.object_path(name);
         let dir = parent_of(&path);
         RealDisk.create_dir_all(dir).map_err(with_path(dir))?;
         if let Some(space) = RealDisk.space(dir).map_err(with_path(dir))? {
-            // A quarter more, lest the member's own alarm comes and goes with each backup.
+            // Add a quarter to the reserve, so that the member's disk space alarm does not flap
+            // with each backup.
             let reserve = disk_space::reserve_size_bytes(self.reserve, space);
             disk_space::require_free_space(&RealDisk, dir, bytes + reserve + reserve / 4)?;
         }
         Ok(())
     }
 
-    /// Reads every subdirectory. One that cannot be read does not affect the others.
+    /// Lists every subdirectory. An unreadable subdirectory does not affect the others.
     fn groups(&self) -> io::Result<Vec<(String, io::Result<Vec<ObjectInfo>>)>> {
         let mut groups = Vec::new();
         let entries = match fs::read_dir(&self.path) {
@@ -191,7 +201,7 @@ fn read_group(path: &Path, group: &str) -> io::Result<Vec<ObjectInfo>> {
         let bytes = match entry.metadata() {
             Ok(metadata) if metadata.is_file() => metadata.len(),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
-            // The entry is foreign, or was removed in the meantime.
+            // The entry is not a regular file, or was removed concurrently.
             Ok(_) | Err(_) => continue,
         };
         items.push(ObjectInfo { name: format!("{group}/{}", entry.file_name().display()), bytes });
@@ -262,7 +272,7 @@ impl BackupStore for DirectoryStore {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(with_path(&path)(error)),
             Ok(()) | Err(_) => {}
         }
-        // The last object takes the group with it; else it is not empty, and stays.
+        // Remove the group with its last object. This fails harmlessly if the group is not empty.
         match fs::remove_dir(parent_of(&path)) {
             Ok(()) | Err(_) => Ok(()),
         }
@@ -281,7 +291,7 @@ impl BackupStore for DirectoryStore {
     }
 }
 
-/// Removes what is worth nothing; if it stays, whoever leads next tries again.
+/// Removes a partial file, best effort. The next leader's sweep retries a failed removal.
 fn remove_partial(path: &Path) {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -312,7 +322,7 @@ mod tests {
     #[test]
     fn lost_and_found_is_not_listed() {
         let disk = tempfile::tempdir().unwrap();
-        // Root could look into it, and so finds what nobody else may ask for.
+        // Only root can read a real `lost+found`. The file shows whether the listing enters it.
         fs::create_dir(disk.path().join("lost+found")).unwrap();
         fs::write(disk.path().join("lost+found/#12"), "").unwrap();
         let store = DirectoryStore::new(disk.path(), DiskReserve::Off);

@@ -1,8 +1,9 @@
-//! Times as people write them, in UTC unless they say otherwise.
+//! Formats and parses the timestamps in backup names, flags and command output. Times are UTC
+//! unless they carry an offset.
 
 use time::{Date, Month, OffsetDateTime, Time, UtcOffset};
 
-/// `2026-12-19T01:07:33.123Z`.
+/// Formats a time as in RFC 3339: `2026-12-19T01:07:33.123Z`.
 pub fn format(unix_millis: u64) -> String {
     let nanos = i128::from(unix_millis) * 1_000_000;
     let Ok(at) = OffsetDateTime::from_unix_timestamp_nanos(nanos) else { return format!("{unix_millis} ms") };
@@ -19,12 +20,12 @@ pub fn format(unix_millis: u64) -> String {
     )
 }
 
-/// `20261219T010733.123Z`, for names of files.
+/// Formats a time for file names: `20261219T010733.123Z`.
 pub fn format_compact(unix_millis: u64) -> String {
     format(unix_millis).replace(['-', ':'], "")
 }
 
-/// Reads what [`compact`] has written.
+/// Parses the output of [`format_compact`].
 pub fn parse_compact(text: &str) -> Option<u64> {
     let part = |from, to| text.get(from..to);
     let (date, hour, minute) = (part(0, 8)?, part(8, 11)?, part(11, 13)?);
@@ -32,8 +33,10 @@ pub fn parse_compact(text: &str) -> Option<u64> {
     parse(&format!("{date}{hour}:{minute}:{}", text.get(13..)?)).filter(|millis| format_compact(*millis) == text)
 }
 
-/// Reads `2026-12-19`, with `T` or a blank and `01:07`, `01:07:33` or `01:07:33.123` behind it, and behind that `Z` or an offset
-/// such as `+01:00`; milliseconds since 1970.
+/// Parses a timestamp into milliseconds since the Unix epoch.
+///
+/// Accepts a date (`2026-12-19`), optionally followed by `T` or a space and a time (`01:07`,
+/// `01:07:33` or `01:07:33.123`). The time may end in `Z` or an offset such as `+01:00`.
 pub fn parse(text: &str) -> Option<u64> {
     let (date, rest) = text.trim().split_once(['T', 't', ' ']).unwrap_or((text.trim(), "00:00"));
     let mut parts = date.split('-').map(parse_digits);
@@ -67,7 +70,7 @@ fn parse_offset(text: &str) -> Option<UtcOffset> {
     UtcOffset::from_hms(sign * field(hours)?, sign * field(minutes)?, 0).ok()
 }
 
-/// Digits and nothing else.
+/// Parses a number that consists only of ASCII digits.
 fn parse_digits(text: &str) -> Option<u32> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
 }

@@ -1,8 +1,10 @@
-//! Keeps backups while this member leads: a base now and then, and every few seconds the entries that were applied since.
+//! Backup uploader: a background task that, while this member is the leader, uploads a periodic
+//! base backup and, every few seconds, the newly applied log entries.
 //!
-//! Whoever leads next goes on behind the last segment, if its own log has the entry at the end of that. If it has another one
-//! there, or none any more, a new timeline begins: the cluster was restored, or was down for long. Two who both think that they
-//! lead do no harm, for what is applied is the same everywhere.
+//! A new leader continues the timeline if its own log contains the last entry of the last segment.
+//! If that entry differs or has been purged, the cluster was restored or was down for a long time,
+//! and a new timeline starts. Two members that both believe they are the leader do no harm, because
+//! applied entries are identical on all members.
 
 use std::convert::Infallible;
 use std::io;
@@ -23,52 +25,54 @@ use crate::raft::Node;
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::wal::{self, LogEntry};
 
-/// How often the member's progress is noted, by which times are told apart later.
+/// Interval between time marks, which is the resolution of a restore by time.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Bytes of entries after which a segment ends, and of those read at a time.
+/// Payload size at which a segment is closed. The WAL is read in chunks of `READ_CHUNK_BYTES`.
 const SEGMENT_BYTES: usize = 8 << 20;
 const READ_CHUNK_BYTES: usize = 1 << 20;
-/// Instants that wait to be kept. When there are more, every other one is forgotten.
+/// Maximum number of time marks waiting for upload. At the limit, every second mark is dropped.
 const TIME_MARKS_MAX: usize = 4096;
-/// Pause after a failure; twice as long after each further one, up to the longest.
+/// Initial retry delay. Doubles with each failure, up to `RETRY_INTERVAL_MAX`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(300);
-/// Damaged segments at the end of a timeline that are kept anew.
+/// Maximum number of corrupt segments at the end of a timeline that are uploaded again.
 const CORRUPT_SEGMENTS_MAX: usize = 16;
 
-/// What is needed on other threads.
+/// State shared with the jobs on the blocking pool.
 struct UploadContext {
     node: Arc<Node>,
     store: Arc<dyn BackupStore>,
     options: Backup,
 }
 
-/// How far the timeline at hand has come.
+/// Upload position in the current timeline.
 #[derive(Clone, Debug)]
 struct Progress {
     timeline: String,
-    /// The next entry to keep.
+    /// Index of the next entry to upload.
     next_index: u64,
-    /// Behind the entries that are kept, as far as is known.
+    /// Last known revision of the uploaded entries.
     revision: i64,
-    /// From here on there is every entry, so that a base must lead here at least.
+    /// Index from which the segments have no gap. A usable base backup must reach this index.
     contiguous_from: u64,
-    /// The last such base.
+    /// The latest usable base backup.
     base: Option<BaseBackup>,
-    /// How often the next segment could not be kept.
+    /// Failed attempts to upload the next segment.
     failures: u64,
 }
 
 impl Progress {
-    /// Keeps the next entries, from the first to the last, under a name that no attempt before had: whatever that has left is removed, and a
-    /// store may be late in doing so.
+    /// Uploads the segment from `first` to `last` with `put`, and advances on success.
+    ///
+    /// Each attempt uses a new name. The leftovers of a failed attempt are deleted, and an object
+    /// store may execute that deletion after the retry.
     fn upload_segment(
         &mut self,
         [first, last]: [&LogEntry; 2],
         newest: &TimeMark,
         put: impl FnOnce(&str) -> io::Result<()>,
     ) -> io::Result<()> {
-        // Less than a second, as exact as times are.
+        // The offset stays below one second, the resolution of time marks.
         let unix_millis = newest.unix_millis + self.failures % 1000;
         let name = Segment::name(&self.timeline, unix_millis, newest.revision, first.index, last.index);
         put(&Segment::with_term(&name, last.term)).inspect_err(|_| self.failures += 1)?;
@@ -77,14 +81,14 @@ impl Progress {
     }
 }
 
-/// Whether something may be tried, after it has failed.
+/// Exponential backoff for a failing upload.
 #[derive(Default)]
 struct Backoff {
     failures: u32,
     not_before: Duration,
 }
 
-/// Keeps backups for ever; dropping the future ends it.
+/// Runs the uploader until the future is dropped.
 pub async fn run(
     node: Arc<Node>,
     store: Arc<dyn BackupStore>,
@@ -110,18 +114,19 @@ struct Uploader {
     context: Arc<UploadContext>,
     status: Arc<BackupStatus>,
     progress: Option<Progress>,
-    /// Since the last segment, oldest first.
+    /// Time marks since the last segment, oldest first.
     marks: Vec<TimeMark>,
-    /// When entries are kept next.
+    /// Time of the next segment upload.
     next_upload_at: Duration,
     segment_backoff: Backoff,
     base_backoff: Backoff,
-    /// The base being written.
+    /// The base backup in progress.
     base_task: Option<JoinHandle<io::Result<BaseBackup>>>,
 }
 
 impl Uploader {
-    /// Of a member that does not lead, or does not know yet what there is.
+    /// Creates an uploader that has not read the catalog yet, and resets the backup status and
+    /// metrics.
     fn new(context: Arc<UploadContext>, status: Arc<BackupStatus>) -> Self {
         status.reset();
         context.node.meter().metrics.backup.reset();
@@ -196,7 +201,7 @@ impl Uploader {
             let result = context.upload_segments(&mut progress, &marks);
             (progress, result)
         });
-        // A place may take minutes, and what is written meanwhile has its times all the same.
+        // An upload can take minutes. Keep recording time marks for the writes in that period.
         let result = loop {
             let next = self.context.node.meter().clock.until_next(self.context.tick_interval());
             tokio::select! {
@@ -257,7 +262,7 @@ impl Uploader {
         let Some(progress) = self.progress.as_ref().filter(|_| self.base_task.is_none()) else { return };
         let clock = &self.context.node.meter().clock;
         let interval_millis = u64::try_from(self.context.options.interval.as_millis()).unwrap_or(u64::MAX);
-        // Also when `last` lies ahead: the clock has been set back since.
+        // `last` may be in the future if the clock was set back.
         let is_due = |last: &BaseBackup| clock.unix_millis().abs_diff(last.unix_millis) >= interval_millis;
         if progress.base.as_ref().is_none_or(is_due) && clock.now() >= self.base_backoff.not_before {
             let (context, timeline) = (self.context.clone(), progress.timeline.clone());
@@ -265,7 +270,7 @@ impl Uploader {
         }
     }
 
-    /// Lets metrics and pages know.
+    /// Updates the backup metrics and the status shown by the HTTP endpoints.
     fn publish_status(&self) {
         let Some(progress) = &self.progress else { return };
         let (metrics, now) = (&self.context.node.meter().metrics.backup, self.context.node.meter().clock.unix_millis());
@@ -284,14 +289,14 @@ impl Uploader {
 }
 
 impl Backoff {
-    /// Whether it was the first failure.
+    /// Records a failure. Returns true if it is the first in a row.
     fn record_failure(&mut self, now: Duration) -> bool {
         self.not_before = now + RETRY_INTERVAL_MAX.min(RETRY_INTERVAL * 2_u32.saturating_pow(self.failures));
         self.failures = self.failures.saturating_add(1);
         self.failures == 1
     }
 
-    /// Whether it had failed before.
+    /// Resets the backoff. Returns true if the previous attempt failed.
     fn record_success(&mut self) -> bool {
         std::mem::take(self).failures > 0
     }
@@ -302,7 +307,8 @@ impl UploadContext {
         TICK_INTERVAL.min(self.options.log_interval)
     }
 
-    /// Finds out where to go on. `None` as long as there is nothing to keep.
+    /// Resumes the cluster's newest timeline or starts a new one. Returns `None` while there is
+    /// nothing to back up.
     fn open_timeline(&self) -> io::Result<Option<Progress>> {
         let now = self.node.time_mark();
         if now.index == 0 {
@@ -315,9 +321,9 @@ impl UploadContext {
                 let fetched = self.store.get(&last.name);
                 let lacks_key = fetched.as_ref().is_err_and(is_missing_key);
                 let matches = match fetched {
-                    // The member that led before has another key.
+                    // The previous leader uses a different encryption key.
                     Err(_) if lacks_key => Ok(self.log_matches_name(last)),
-                    // Encrypted, and damaged.
+                    // The segment is encrypted and corrupt.
                     Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error.to_string()),
                     segment => segment::decode(segment?).map(|records| self.log_matches_records(&records)),
                 };
@@ -326,7 +332,8 @@ impl UploadContext {
                         self.store.sweep(&timeline.name)?;
                         let contiguous_from = timeline.contiguous_from();
                         let base = timeline.bases.iter().rfind(|base| base.index + 1 >= contiguous_from);
-                        // From a state of its own on, its own key is enough.
+                        // Force a new base backup, so that this member's key alone suffices for a
+                        // restore.
                         let base = base.filter(|_| !lacks_key);
                         return Ok(Some(Progress {
                             timeline: timeline.name.clone(),
@@ -350,7 +357,7 @@ impl UploadContext {
         }
         let timeline = catalog.next_timeline_name(cluster_id, now.unix_millis);
         tracing::info!(timeline, revision = now.revision, "backup: starting a new timeline");
-        // With the last entry that has commands, by which the timeline is known again.
+        // Start at the last entry with commands, by which the next leader recognizes the timeline.
         let next_index = now.index.max(self.node.wal().first_index());
         Ok(Some(Progress {
             timeline,
@@ -362,29 +369,30 @@ impl UploadContext {
         }))
     }
 
-    /// Whether this member's log has the last entry of a segment.
+    /// Returns true if this member's log contains the segment's last entry with commands.
     fn log_matches_records(&self, records: &[Record]) -> bool {
         let last = records.iter().rev().find_map(|record| match record {
             Record::Entry(entry) if has_commands(entry) => Some(entry),
             Record::Entry(_) | Record::TimeMark(_) => None,
         });
-        // What was purged, or cannot be read, is not known to be the same.
+        // A purged or unreadable entry counts as a mismatch.
         let read_local = |last: &LogEntry| self.node.applied_entries(last.index, last.index, 1).unwrap_or_default();
         last.is_some_and(|last| read_local(last).first() == Some(last))
     }
 
-    /// The same for a segment that cannot be read: what has one index and one term is one entry. A cluster that was restored has others.
+    /// Like [`Self::log_matches_records`], for a segment that cannot be decrypted. Index and term
+    /// identify an entry, and a restored cluster uses different terms.
     fn log_matches_name(&self, segment: &Segment) -> bool {
         let own = self.node.applied_entries(segment.last, segment.last, 1).unwrap_or_default();
         own.first().is_some_and(|own| Some(own.term) == segment.term())
     }
 
-    /// Keeps all entries up to the last instant, for as long as this member leads.
+    /// Uploads all entries up to the last time mark. Stops early if this member loses leadership.
     fn upload_segments(&self, progress: &mut Progress, marks: &[TimeMark]) -> io::Result<()> {
         if let Some(base) = &progress.base
             && !self.store.exists(&base.name)?
         {
-            // Somebody has emptied the place, or it is a disk that was mounted only now.
+            // The store was emptied, or a disk was mounted over the directory.
             tracing::warn!(name = base.name, "backup: the latest base backup is missing; writing a new one");
             progress.base = None;
         }
@@ -414,13 +422,13 @@ impl UploadContext {
         Ok(())
     }
 
-    /// The entries of one segment.
+    /// Reads the entries for one segment.
     fn read_segment_entries(&self, first: u64, last: u64) -> Result<Vec<LogEntry>, wal::Error> {
         let mut entries: Vec<LogEntry> = Vec::new();
         let (mut next, mut bytes) = (first, 0);
         while next <= last && bytes < SEGMENT_BYTES {
             let more = match self.node.applied_entries(next, last, READ_CHUNK_BYTES) {
-                // What was read before is good.
+                // The entries read so far are still valid.
                 Err(wal::Error::Purged { .. }) if !entries.is_empty() => break,
                 more => more?,
             };
@@ -429,17 +437,18 @@ impl UploadContext {
             bytes += more.iter().map(|entry| entry.payload.len()).sum::<usize>();
             entries.extend(more);
         }
-        // So that a timeline is known again by its last segment.
+        // End on an entry with commands, so that the next leader can recognize the timeline.
         if let Some(end) = entries.iter().rposition(has_commands) {
             entries.truncate(end + 1);
         }
         Ok(entries)
     }
 
-    /// Writes the state, reads it again, and removes what is not needed any more.
+    /// Writes, verifies and commits a base backup, then removes expired objects.
     fn upload_base(&self, timeline: &str) -> io::Result<BaseBackup> {
         let sizes = self.node.store().sizes();
-        // One that this member began when it led before may still be on its way.
+        // Use a unique staging name: a base backup from this member's previous term may still be
+        // running.
         let start_millis = self.node.meter().clock.unix_millis();
         let staging_name = format!("{timeline}/base-{:x}-{start_millis}", self.node.status().member_id);
         let file = self.store.stage(&staging_name, sizes.live_bytes + sizes.history_bytes)?;
@@ -468,8 +477,9 @@ impl UploadContext {
     }
 }
 
-/// Puts the instants between the entries, and gives what is known of the last one. Where nobody has looked just then, its time
-/// is that of the next look, and its revision that of the last.
+/// Interleaves time marks with `entries`, and returns the records and a mark for the last entry. If
+/// that entry has no mark of its own, it gets the time of the next mark and the revision of the
+/// previous mark.
 fn interleave_marks(entries: Vec<LogEntry>, marks: &[TimeMark], revision: i64) -> (Vec<Record>, TimeMark) {
     let mut newest = TimeMark { revision, ..TimeMark::default() };
     let mut records = Vec::with_capacity(entries.len() + 1);
@@ -517,7 +527,7 @@ mod tests {
         assert_eq!(newest, mark(3, 20, 400), "no mark within the segment");
     }
 
-    /// What had failed was removed, late, after it had been written anew under the same name.
+    /// The delayed deletion of a failed upload must not remove the retry.
     #[test]
     fn retry_uses_new_object_name() {
         let (timeline, mut names) = ("timeline".to_owned(), std::collections::BTreeSet::new());

@@ -1,4 +1,5 @@
-//! Reads everything in a depot and says what is wrong with it; blocks.
+//! Backup verification for `kelson backup verify`: reads every object in a store and reports
+//! corruption and gaps. All functions block.
 
 use std::collections::BTreeSet;
 
@@ -7,18 +8,18 @@ use super::segment::{self, Record};
 use super::store::BackupStore;
 use crate::storage::etcd_snapshot::SnapshotReader;
 
-/// What was read, and what is wrong.
+/// The result of [`verify`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Objects read.
+    /// Number of objects read.
     pub objects: usize,
-    /// Their bytes.
+    /// Total size of the objects read.
     pub bytes: u64,
-    /// What is wrong, each with the object or the place.
+    /// Problems found. Each message names the object or location.
     pub findings: Vec<String>,
 }
 
-/// Reads every object whole, and looks for what is missing between them.
+/// Reads every object in full and checks for gaps between them.
 pub fn verify(store: &dyn BackupStore, catalog: &Catalog) -> Report {
     let (mut checked, mut missing) = (Vec::new(), Vec::new());
     for timeline in &catalog.timelines {
@@ -29,9 +30,9 @@ pub fn verify(store: &dyn BackupStore, catalog: &Catalog) -> Report {
         );
         missing.extend(find_gaps(timeline));
     }
-    // A cluster that runs removes what is too old, and reading everything takes a while.
+    // A running cluster may expire objects during the verification, which is not an error.
     let has_failed = checked.iter().any(|(.., reason)| reason.is_some());
-    // It never removes everything: then the place itself is away.
+    // Expiry never removes everything, so an empty listing means that the store is unavailable.
     let existing = has_failed.then(|| store.list().ok()).flatten().filter(|items| !items.is_empty());
     let existing = existing.map(|items| items.into_iter().map(|item| item.name).collect::<BTreeSet<_>>());
     let is_gone = |name: &str| existing.as_ref().is_some_and(|existing| !existing.contains(name));
@@ -75,7 +76,7 @@ fn check_segment(store: &dyn BackupStore, expected: &Segment) -> Result<(), Stri
     if next == expected.last + 1 { Ok(()) } else { Err(format!("segment ends before entry {next}")) }
 }
 
-/// What lies between the first state and the last entry, and is not there.
+/// Describes the entries missing between the first base backup and the last segment.
 fn find_gaps(timeline: &Timeline) -> Vec<String> {
     let mut gaps = Vec::new();
     let Some(mut reached) = timeline.bases.first().map(|base| base.index) else {

@@ -31,31 +31,33 @@ use crate::config::DiskReserve;
 use crate::storage::disk_space;
 use crate::storage::fs::RealDisk;
 
-/// A large object is sent in parts of so many bytes; S3 takes 10,000 of them.
+/// Part size for multipart uploads. S3 allows up to 10,000 parts.
 const PART_BYTES: usize = 16 << 20;
 
-/// A part of a bucket.
+/// A backup store under a prefix of an object store bucket.
 pub struct Bucket {
-    /// As it was given.
+    /// The URL as configured.
     url: String,
     store: Arc<dyn Store>,
-    /// Before the names of all objects, in the letters that the store's names have: some are written otherwise there.
+    /// The prefix of all object names, with special characters encoded as in the store's own paths.
     prefix: Location,
-    /// Where files are written before they are sent.
+    /// The local directory for files that are being uploaded or downloaded.
     staging_dir: PathBuf,
     reserve: DiskReserve,
-    /// What may be there damaged or in part, and is to go.
+    /// Objects from failed uploads, which may be partial or corrupt and must be deleted.
     failed_uploads: Mutex<BTreeSet<String>>,
-    // Held while that is removed, so that nobody removes what is sent anew.
+    // Held while deleting failed uploads, so that a concurrent retry of the same object is not
+    // deleted.
     cleanup_lock: Mutex<()>,
-    /// Turned by the threads that wait for something, so that no other thread has work with it. There until the end.
+    /// Driven only by the threads that block on a request, so uploads put no load on other threads.
+    /// `None` only during drop.
     runtime: Option<Runtime>,
 }
 
 impl Drop for Bucket {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // The last one to let go may be a task, which must not wait.
+            // The last reference may be dropped in an async task, which must not block.
             runtime.shutdown_background();
         }
     }
@@ -67,11 +69,11 @@ impl fmt::Debug for Bucket {
     }
 }
 
-/// The place at a URL, `s3://bucket/prefix`, `gs://…` or `az://…`. Large files are written to `scratch` first, where
-/// `reserve` stays free.
+/// Opens the backup store at `s3://bucket/prefix`, `gs://…` or `az://…` without making a request.
+/// Large files are staged in `staging_dir`, leaving `reserve` free.
 ///
 /// # Errors
-/// What is wrong with the URL or with the environment. Nobody is asked yet.
+/// Fails if the URL or the environment's settings are invalid.
 pub fn open(url: &str, staging_dir: PathBuf, reserve: DiskReserve) -> Result<Arc<dyn BackupStore>, String> {
     let with_url = |error: &dyn fmt::Display| format!("{url}: {error}");
     let (scheme, rest) = url.split_once("://").ok_or_else(|| with_url(&"not a valid URL"))?;
@@ -109,7 +111,7 @@ impl Bucket {
         }
     }
 
-    /// Waits for the store; not for a thread that turns a runtime.
+    /// Blocks on a request to the store. Must not be called from an async runtime.
     fn block_on<T>(&self, name: &str, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         let runtime = self.runtime.as_ref().expect("the runtime is taken only on drop");
         runtime.block_on(request).map_err(|error| {
@@ -124,7 +126,8 @@ impl Bucket {
     }
 
     fn staging_file(&self, bytes: u64) -> io::Result<LocalFile> {
-        // Begins as what is sent to clients does, which the next start removes if this process is killed.
+        // Use the same prefix as client snapshots, so that the next start cleans up after a killed
+        // process.
         let dir = tempfile::Builder::new().prefix("sending-").tempdir_in(&self.staging_dir)?;
         if let Some(space) = crate::storage::fs::Disk::space(&RealDisk, dir.path())? {
             let reserve = disk_space::reserve_size_bytes(self.reserve, space);
@@ -133,7 +136,7 @@ impl Bucket {
         Ok(LocalFile::in_temp_dir(dir, "db"))
     }
 
-    /// Hands out the bytes of an object as they come.
+    /// Streams an object to `on_chunk`.
     fn read(&self, name: &str, mut on_chunk: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let mut bytes = self.block_on(name, self.store.get(&self.location(name)))?.into_stream();
         while let Some(bytes) = self.block_on(name, bytes.try_next())? {
@@ -170,7 +173,7 @@ impl Bucket {
         sent
     }
 
-    /// Sends an object. If that fails, whatever is there of it goes: now, or before the next one.
+    /// Runs an upload. If it fails, the object is deleted, either now or before the next upload.
     fn with_cleanup(&self, name: &str, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         self.remove_failed_uploads(Some(name));
         let sent = send();
@@ -181,7 +184,8 @@ impl Bucket {
         sent
     }
 
-    /// Removes what failed before, as far as that goes. What is `sent_anew` is forgiven, removed or not.
+    /// Tries to delete the failed uploads. `retrying` is about to be uploaded again, so it leaves
+    /// the list even if its deletion fails.
     fn remove_failed_uploads(&self, retrying: Option<&str>) {
         let _guard = self.cleanup_lock.lock();
         let failed_uploads = std::mem::take(&mut *self.failed_uploads.lock());
@@ -269,12 +273,12 @@ impl BackupStore for Bucket {
     }
 
     fn sweep(&self, _group: &str) -> io::Result<()> {
-        // Nothing is there before it is whole; what was begun on this machine goes at the next start.
+        // Objects appear atomically, and the next start removes local staging files.
         Ok(())
     }
 }
 
-/// Fills a buffer from a file; whether it had as much.
+/// Fills `buffer` from `file`. Returns false if the file ends first.
 fn try_read_exact(file: &mut File, buffer: &mut [u8]) -> io::Result<bool> {
     match file.read_exact(buffer) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
@@ -286,7 +290,7 @@ fn try_read_exact(file: &mut File, buffer: &mut [u8]) -> io::Result<bool> {
 mod tests {
     use super::*;
 
-    /// Nothing listens at the store's address.
+    /// Returns a bucket whose endpoint has no listener.
     fn unreachable() -> Bucket {
         let env = [
             ("AWS_ENDPOINT_URL", "http://127.0.0.1:1"),
