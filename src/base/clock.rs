@@ -1,10 +1,12 @@
-//! The only reader of time. Everything else is given a [`Clock`], so that a test can turn it.
+//! The only module that reads the system time. All other code is given a [`Clock`], so that tests
+//! can control time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// A monotonic clock that starts at zero, plus the wall clock for what people read. Cheap to clone; clones agree.
+/// A monotonic clock that starts at zero, plus a wall clock for timestamps. Clones are cheap and
+/// share their state.
 #[derive(Clone, Debug)]
 pub struct Clock(Arc<Inner>);
 
@@ -13,12 +15,12 @@ struct Inner {
     started: Instant,
     /// Added to the monotonic reading, in nanoseconds; 0 outside tests.
     skew_nanos: AtomicI64,
-    /// Takes the place of the machine's clocks.
+    /// Overrides the system clocks if set.
     #[cfg(feature = "simulation")]
     simulated: Option<SimulatedTime>,
 }
 
-/// What a simulated clock shows, until it is set again.
+/// The readings of a simulated clock. They change only through [`Clock::set`].
 #[cfg(feature = "simulation")]
 #[derive(Debug, Default)]
 struct SimulatedTime {
@@ -27,7 +29,7 @@ struct SimulatedTime {
 }
 
 impl Clock {
-    /// The machine's clock.
+    /// Creates a clock backed by the system time.
     #[expect(clippy::disallowed_methods, reason = "only this module may read the system time")]
     pub fn system() -> Self {
         Self(Arc::new(Inner {
@@ -38,17 +40,18 @@ impl Clock {
         }))
     }
 
-    /// A clock that stands still at zero until [`Clock::set`] moves it.
+    /// Creates a clock that reads zero until [`Clock::set`] is called.
     #[cfg(feature = "simulation")]
     pub fn simulated() -> Self {
         let started = Self::system().0.started;
         Self(Arc::new(Inner { started, skew_nanos: AtomicI64::new(0), simulated: Some(SimulatedTime::default()) }))
     }
 
-    /// Sets a simulated clock: the monotonic reading, which must not go back, and the wall clock, which may.
+    /// Sets a simulated clock. The monotonic reading `now` must not go backwards; the wall clock
+    /// may.
     ///
     /// # Panics
-    /// When the clock is the machine's.
+    /// Panics if this is a system clock.
     #[cfg(feature = "simulation")]
     pub fn set(&self, now: Duration, unix_millis: u64) {
         let simulated = self.0.simulated.as_ref().expect("only a simulated clock can be set");
@@ -56,7 +59,7 @@ impl Clock {
         simulated.unix_millis.store(unix_millis, Ordering::Relaxed);
     }
 
-    /// Time since this clock was made. Never goes back, unless a test skews it.
+    /// Returns the time since the clock was created. Monotonic, unless a test skews the clock.
     #[expect(clippy::disallowed_methods, reason = "only this module may read the system time")]
     pub fn now(&self) -> Duration {
         #[cfg(feature = "simulation")]
@@ -67,24 +70,25 @@ impl Clock {
         Duration::from_nanos(elapsed.saturating_add(self.0.skew_nanos.load(Ordering::Relaxed)).max(0) as u64)
     }
 
-    /// How long until the clock shows a multiple of `interval`. Whoever looks after something again and again waits for so
-    /// long: all who do wake together, and an idle process wakes seldom.
+    /// Returns the time until the next multiple of `interval`. Periodic tasks sleep this long so
+    /// that their wakeups coincide and an idle process wakes rarely.
     pub fn until_next(&self, interval: Duration) -> Duration {
         let interval = interval.as_nanos().max(1);
         Duration::from_nanos((interval - self.now().as_nanos() % interval) as u64)
     }
 
-    /// Moves the clock by `nanos` against the machine's, for tests of expiry.
+    /// Shifts the monotonic reading by `nanos`, to test expiry.
     pub fn skew(&self, nanos: i64) {
         self.0.skew_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    /// Wall clock, milliseconds since 1970; for ids and log lines, never for deadlines.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch. Use it for IDs and logs,
+    /// never for deadlines.
     pub fn unix_millis(&self) -> u64 {
         self.unix_time().as_millis() as u64
     }
 
-    /// Wall clock at its full resolution: the time since 1970.
+    /// Returns the wall-clock time since the Unix epoch at full resolution.
     #[expect(clippy::disallowed_methods, reason = "only this module may read the system time")]
     pub fn unix_time(&self) -> Duration {
         #[cfg(feature = "simulation")]

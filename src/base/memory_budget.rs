@@ -1,49 +1,54 @@
-//! What each holder of memory may have of the one limit (`--memory-limit`, the container's or the machine's): the only place that says so.
-//! Asked by the holders themselves, which wait, refuse, or let go of something when they have that much.
+//! Divides the memory limit (`--memory-limit`, or else the container's or the machine's) among
+//! components. All budgets are defined here. Each component enforces its own by waiting, rejecting
+//! requests or evicting data.
 //!
-//! Shares are ceilings, not reservations, and more than the whole together: hardly any two are full at once. The index takes what its keys
-//! need, and mapped files what everything else leaves ([`paging`]). If the sum comes to the [`RESERVE`] all the same, writes are refused.
+//! Budgets are ceilings, not reservations. They add up to more than the limit, because two are
+//! rarely exhausted at once. The key index takes what it needs, and mapped files use the remainder
+//! (see [`mmap`]). If total usage still reaches the [`RESERVE`], writes are rejected.
 
 use crate::base::mmap;
 
 const MIB: u64 = 1 << 20;
 
-/// A part of the limit.
+/// A fraction of the memory limit, clamped to a range.
 #[derive(Clone, Copy, Debug)]
 pub struct MemoryBudget {
     divisor: u64,
-    /// With less its holder would hardly get on. `bytes_min <= bytes_max`.
+    /// The least that the component needs to make progress. Invariant: `bytes_min <= bytes_max`.
     bytes_min: u64,
-    /// More is of no use.
+    /// The size above which more memory does not help.
     bytes_max: u64,
 }
 
-/// Kept for what frees memory, for reads and for snapshots: writes are refused when it is touched.
+/// Reserved for reads, snapshots and operations that free memory. Writes are rejected once usage
+/// reaches it.
 pub const RESERVE: MemoryBudget = MemoryBudget::new(8, 0, u64::MAX);
-/// Kept free of mapped files, for what comes between two looks at them.
+/// Kept free of mapped pages, to absorb growth between two checks of the resident set size.
 pub const MMAP_HEADROOM: MemoryBudget = MemoryBudget::new(16, 0, u64::MAX);
-/// Changes that the checkpoint has not put away yet, before writes wait, …
+/// Unflushed history at which writes stall.
 pub const HISTORY: MemoryBudget = MemoryBudget::new(8, 0, 512 * MIB);
-/// … and the least of them for which entries of the log wait, too.
+/// The minimum unflushed history at which applying Raft log entries stalls too.
 pub const APPLY_STALL_HISTORY: MemoryBudget = MemoryBudget::new(4, 16 * MIB, 64 * MIB);
-/// Answers that clients leave unread. Their requests that are long or come slowly have twice as much.
+/// Responses that clients have not read yet. Large or slowly arriving requests get twice this
+/// budget.
 pub const UNREAD_RESPONSES: MemoryBudget = MemoryBudget::new(8, 0, u64::MAX);
-/// Commands that wait to be applied, proposed or not.
+/// Commands waiting to be applied, including those not yet proposed.
 pub const PENDING_COMMANDS: MemoryBudget = MemoryBudget::new(8, 8 * MIB, 256 * MIB);
-/// Entries that wait for the log's thread. More than a leader with any limit has [`UNANSWERED`], for Raft's thread waits when it is full.
+/// Entries queued for the WAL thread. A full queue blocks the Raft thread, so this exceeds
+/// [`IN_FLIGHT_ENTRIES`] whatever the leader's memory limit.
 pub const WAL_QUEUE: MemoryBudget = MemoryBudget::new(16, 32 * MIB, 64 * MIB);
-/// The log's newest entries.
+/// The cache of the newest WAL entries.
 pub const WAL_TAIL: MemoryBudget = MemoryBudget::new(32, MIB, 8 * MIB);
-/// Entries that were sent to one follower and are not answered yet.
+/// Entries sent to one follower and not yet acknowledged.
 pub const IN_FLIGHT_ENTRIES: MemoryBudget = MemoryBudget::new(32, 2 * MIB, 16 * MIB);
-/// What the checkpoint's engine holds of what was written and read, and what is compared with it at a time, …
+/// The backend's buffered writes and cached reads, and the size of one verification batch.
 pub const CHECKPOINT: MemoryBudget = MemoryBudget::new(16, 4 * MIB, 32 * MIB);
-/// … and what it may hold instead where it has so many entries that to let go of them takes long.
+/// Replaces [`CHECKPOINT`] when the backend has so many entries that evicting them is slow.
 #[cfg(any(feature = "full", test))]
 pub const LARGE_CHECKPOINT: MemoryBudget = MemoryBudget::new(32, 0, 1024 * MIB);
-/// Versions that are sorted while a state is read.
+/// Key versions buffered for sorting while a store is rebuilt.
 pub const RESTORE_SORT: MemoryBudget = MemoryBudget::new(8, MIB, 104 * MIB);
-/// Messages that wait for the audit log.
+/// Messages queued for the audit log.
 pub const AUDIT: MemoryBudget = MemoryBudget::new(32, 4 * MIB, 64 * MIB);
 
 impl MemoryBudget {
@@ -52,12 +57,13 @@ impl MemoryBudget {
         Self { divisor, bytes_min, bytes_max }
     }
 
-    /// Its bytes of a limit.
+    /// Returns the budget in bytes under the given memory limit.
     pub fn for_limit(self, limit_bytes: u64) -> u64 {
         (limit_bytes / self.divisor).clamp(self.bytes_min, self.bytes_max)
     }
 
-    /// Its bytes in this process; the most, as long as no member has said what the limit is.
+    /// Returns the budget in bytes under this process's memory limit, or the maximum if no limit
+    /// has been set yet.
     #[inline]
     pub fn bytes(self) -> usize {
         usize::try_from(self.for_limit(mmap::memory_limit_bytes())).unwrap_or(usize::MAX)
@@ -68,7 +74,7 @@ impl MemoryBudget {
 mod tests {
     use super::*;
 
-    /// As the documentation calls them.
+    /// Each budget with its row label in the manual.
     const DOCUMENTED: [(&str, MemoryBudget); 11] = [
         ("kept free: with less, writes are refused", RESERVE),
         ("changes that have not left memory yet", HISTORY),

@@ -1,7 +1,10 @@
-//! Memory that is files, when there is more of it than the process may have at once. Then a look at a record may take as long as a
-//! disk does: whoever others wait for asks first whether its bytes are here, and has them brought by somebody else.
+//! Residency management for memory-mapped files: accounting, prefetching and eviction.
 //!
-//! Called by `proto`, for records that lie in a mapped file, and by all who read them. As long as everything fits, nobody asks.
+//! When the mapped files exceed the available memory, reading a record can block on a major page
+//! fault. Latency-sensitive threads then check first that the bytes are resident, and leave paging
+//! them in to another thread. While all files fit, these checks are skipped.
+//!
+//! Called by `proto` for records in mapped files, and by the code that reads such records.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -12,56 +15,58 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 use parking_lot::Mutex;
 use rustix::param::page_size;
 
-/// No system has smaller pages.
+/// The smallest page size on any platform.
 const PAGE_BYTES_MIN: usize = 4096;
-/// Pages that are asked about at a time.
+/// Pages queried per `mincore` call.
 const MINCORE_PAGES: usize = 64;
-/// The system begins to read no more than its usual read-ahead with one call.
+/// Bytes per `MADV_WILLNEED` call. One call starts no more I/O than the kernel's default readahead.
 const PREFETCH_CHUNK_BYTES: usize = 128 << 10;
-/// What other files, and what is no file, leave of the memory for those that are mapped: so many thirds.
+/// Thirds of the memory limit available to mapped files. The rest is for other files and anonymous
+/// memory.
 const HOT_THIRDS: u64 = 2;
-/// What one look brings, with the pages around it.
+/// The window that one page fault maps, including neighbouring pages.
 const FAULT_AROUND_BYTES: usize = 64 << 10;
-/// After so many of these the system is asked what the process has, …
+/// Fault-around windows accessed between two checks of the resident set size (RSS).
 const WINDOWS_PER_RSS_CHECK: usize = 32;
-/// … and again after so many files were given back, …
+/// Files evicted between two checks of the RSS.
 const EVICTIONS_PER_RSS_CHECK: usize = 4;
-/// … and no reader gives back more than these, in less than a millisecond.
+/// The most files that a reader evicts inline, which takes under a millisecond.
 const INLINE_EVICTIONS_MAX: usize = 64;
 
-/// What the process may have; without a server nobody says so, and it is enough.
+/// The process's memory limit. Unlimited until a server sets it.
 static MEMORY_LIMIT_BYTES: AtomicU64 = AtomicU64::new(u64::MAX);
-/// What records may take of it, if that is less than their thirds.
+/// An optional cap on resident records, used if it is below [`HOT_THIRDS`] of the limit.
 static HOT_BYTES_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
 static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
 /// See [`set_resident_bytes_max`].
 static RESIDENT_BYTES_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
-/// Looked at since the system was last asked.
+/// Windows accessed since the last RSS check.
 static WINDOWS_ACCESSED: AtomicUsize = AtomicUsize::new(0);
-/// Where the file begins whose turn it was last.
+/// The start address of the file that was evicted last.
 static EVICTION_CURSOR: AtomicUsize = AtomicUsize::new(0);
-/// As of the last [`judge`].
+/// The result of the last [`update_oversubscribed`].
 static IS_OVERSUBSCRIBED: AtomicBool = AtomicBool::new(false);
-/// Never 0, which is the age of what was never compared.
+/// See [`checksum_epoch`]. Never 0, which marks data that has never been verified.
 static CHECKSUM_EPOCH: AtomicU32 = AtomicU32::new(1);
 
-// Guards the files that are `Mapped`, by the address where each begins; held to add, find or remove one.
+// The eviction hook of every `MappedRegion`, by start address. Locked only for an insert, lookup or
+// removal.
 static FILES: Mutex<BTreeMap<usize, EvictHook>> = Mutex::new(BTreeMap::new());
-// The same for those whose owners want to hear of damage.
+// The corruption hooks of the regions that have one, keyed and locked like `FILES`.
 static CORRUPTION_HOOKS: Mutex<BTreeMap<usize, CorruptionHook>> = Mutex::new(BTreeMap::new());
 
 thread_local! {
-    /// In which this thread's last look ended.
+    /// The window in which this thread's last access ended.
     static LAST_WINDOW: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Gives back the memory of a file's pages, which the next look brings again. It keeps the file mapped where it is.
+/// Evicts a file's pages; the next access faults them in again. The hook keeps the mapping alive.
 pub type EvictHook = Arc<dyn Fn() + Send + Sync>;
 
-/// Sees to it that no other process reads a file.
+/// Marks a file as corrupt, so that no later process reads it.
 pub type CorruptionHook = Arc<dyn Fn() + Send + Sync>;
 
-/// Counts a mapped file for as long as it is there, and lets [`give_back`] find it.
+/// Registers a mapped file for accounting and for [`evict`] until dropped.
 #[derive(Debug)]
 pub struct MappedRegion {
     address: usize,
@@ -69,9 +74,9 @@ pub struct MappedRegion {
 }
 
 impl MappedRegion {
-    /// The file that lies in these bytes.
+    /// Registers the file that is mapped at `bytes`.
     pub fn new(bytes: &[u8], evict_hook: EvictHook) -> Self {
-        // A start reads many files through, each when it has mapped it.
+        // Count this as an access, because startup scans many files right after mapping them.
         record_access(bytes);
         let (address, bytes) = (bytes.as_ptr().addr(), bytes.len() as u64);
         MAPPED_BYTES.fetch_add(bytes, Ordering::Relaxed);
@@ -79,7 +84,7 @@ impl MappedRegion {
         Self { address, bytes }
     }
 
-    /// The same, and [`condemn`] finds it.
+    /// Adds the hook that [`mark_corrupt`] calls for this file.
     #[must_use]
     pub fn with_corruption_hook(self, hook: CorruptionHook) -> Self {
         CORRUPTION_HOOKS.lock().insert(self.address, hook);
@@ -92,12 +97,13 @@ impl Drop for MappedRegion {
         MAPPED_BYTES.fetch_sub(self.bytes, Ordering::Relaxed);
         CORRUPTION_HOOKS.lock().remove(&self.address);
         let evict_hook = FILES.lock().remove(&self.address);
-        // The file may go with it, for which nobody is to wait.
+        // Drop outside the lock, because this may unmap and delete the file.
         drop(evict_hook);
     }
 }
 
-/// Gives back the memory that looks at a file have taken, if one begins at these bytes; its pages stay in the system's cache.
+/// Evicts the file whose mapping starts at `bytes`, if there is one. Its pages leave the resident
+/// set but stay in the page cache.
 pub fn evict(bytes: &[u8]) {
     let evict_hook = FILES.lock().get(&bytes.as_ptr().addr()).cloned();
     if let Some(evict_hook) = evict_hook {
@@ -105,7 +111,7 @@ pub fn evict(bytes: &[u8]) {
     }
 }
 
-/// Tells the owner of the file that begins at these bytes, if one does, that they are not as they were written.
+/// Reports corruption to the owner of the file whose mapping starts at `bytes`, if there is one.
 pub fn mark_corrupt(bytes: &[u8]) {
     let hook = CORRUPTION_HOOKS.lock().get(&bytes.as_ptr().addr()).cloned();
     if let Some(hook) = hook {
@@ -113,33 +119,34 @@ pub fn mark_corrupt(bytes: &[u8]) {
     }
 }
 
-/// Says how much memory the process may have, files that it reads included.
+/// Sets the process's memory limit, which includes file-backed pages.
 pub fn set_memory_limit(bytes: u64) {
     MEMORY_LIMIT_BYTES.store(bytes, Ordering::Relaxed);
 }
 
-/// What [`set_memory`] was told.
+/// Returns the limit set by [`set_memory_limit`].
 pub fn memory_limit_bytes() -> u64 {
     MEMORY_LIMIT_BYTES.load(Ordering::Relaxed)
 }
 
-/// Says how much of that memory records may take at most.
+/// Caps the memory available to resident records.
 pub fn set_hot_bytes_max(bytes: u64) {
     HOT_BYTES_MAX.store(bytes, Ordering::Relaxed);
 }
 
-/// Bytes of all files that are [`Mapped`].
+/// Returns the total size of all [`MappedRegion`]s.
 pub fn mapped_bytes() -> u64 {
     MAPPED_BYTES.load(Ordering::Relaxed)
 }
 
-/// How many bytes of records fit into the memory.
+/// Returns the number of record bytes that fit in memory.
 pub fn hot_bytes() -> usize {
     let bytes = HOT_BYTES_MAX.load(Ordering::Relaxed).min(MEMORY_LIMIT_BYTES.load(Ordering::Relaxed) / 3 * HOT_THIRDS);
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// Finds out whether all mapped files fit into the memory. Not while a member starts, which reads everything in order.
+/// Recomputes and returns [`is_oversubscribed`]. Not called during startup, which reads all files
+/// sequentially.
 pub fn update_oversubscribed() -> bool {
     let is_oversubscribed = MAPPED_BYTES.load(Ordering::Relaxed) > hot_bytes() as u64;
     if !IS_OVERSUBSCRIBED.swap(is_oversubscribed, Ordering::Relaxed) && is_oversubscribed {
@@ -148,35 +155,36 @@ pub fn update_oversubscribed() -> bool {
     is_oversubscribed
 }
 
-/// Bytes of a mapped file that were found right are taken to be the same for as long as this is; but not in a crowd, where the system
-/// takes pages away all the time.
+/// Returns the current checksum epoch. Mapped bytes that were verified are trusted until the epoch
+/// ends. They are not trusted while memory is oversubscribed, because the kernel then reclaims
+/// pages constantly.
 #[inline]
 pub fn checksum_epoch() -> u32 {
     CHECKSUM_EPOCH.load(Ordering::Acquire)
 }
 
-/// Has everything compared again before it is read.
+/// Starts a new epoch, so that all mapped bytes are verified again on their next read.
 pub fn advance_checksum_epoch() {
     CHECKSUM_EPOCH.fetch_add(1, Ordering::Release);
 }
 
-/// Whether they did not, when that was last found out.
+/// Returns true if the mapped files did not fit in memory at the last check.
 #[inline]
 pub fn is_oversubscribed() -> bool {
     IS_OVERSUBSCRIBED.load(Ordering::Relaxed)
 }
 
-/// What counts as this process's memory.
+/// The process's resident set size, by kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResidentSet {
-    /// What the system cannot take back.
+    /// Anonymous memory, which the kernel cannot reclaim.
     pub anon_bytes: u64,
-    /// Of mapped files, the program's among them.
+    /// Pages of mapped files, including the binary.
     pub file_bytes: u64,
 }
 
 impl ResidentSet {
-    /// `None` where nobody tells.
+    /// Reads the current values. Returns `None` if `/proc/self/statm` is unavailable.
     pub fn current() -> Option<Self> {
         Self::parse(&std::fs::read_to_string("/proc/self/statm").ok()?)
     }
@@ -188,13 +196,14 @@ impl ResidentSet {
     }
 }
 
-/// Says beyond how much resident memory pages of files are given back; `u64::MAX` where the system sees to that.
+/// Sets the RSS above which mapped files are evicted. `u64::MAX` leaves eviction to the kernel.
 pub fn set_resident_bytes_max(bytes: u64) {
     RESIDENT_BYTES_MAX.store(bytes, Ordering::Relaxed);
 }
 
-/// Notes a look at bytes of a file, which may bring their pages. Whoever brings pages makes room for them himself, a few files at a time:
-/// a list brings a gigabyte a second, and anybody else would come too late.
+/// Accounts for an access that may fault in `bytes`, and evicts a few files if the RSS is over its
+/// limit. Readers evict inline, because a range scan faults in a gigabyte per second and a
+/// background thread would react too late.
 #[inline]
 pub fn record_access(bytes: &[u8]) {
     if RESIDENT_BYTES_MAX.load(Ordering::Relaxed) == u64::MAX {
@@ -211,7 +220,8 @@ pub fn record_access(bytes: &[u8]) {
     }
 }
 
-/// Gives back the pages of at most so many files, each in its turn, while the process has more than it [may](set_resident_bytes_max).
+/// Evicts up to `files_max` files, round-robin, while the RSS exceeds its
+/// [limit](set_resident_bytes_max).
 pub fn trim(files_max: usize) {
     let bytes_max = RESIDENT_BYTES_MAX.load(Ordering::Relaxed);
     let exceeds_limit = || ResidentSet::current().is_some_and(|rss| rss.anon_bytes + rss.file_bytes > bytes_max);
@@ -234,11 +244,11 @@ pub fn trim(files_max: usize) {
     }
 }
 
-/// Whether bytes can be read without waiting for a disk; not, where the system does not tell.
+/// Returns true if `bytes` can be read without disk I/O. Returns false if the kernel cannot tell.
 #[expect(unsafe_code, reason = "mincore has no safe wrapper")]
 pub fn is_resident(bytes: &[u8]) -> bool {
     if cfg!(feature = "simulation") {
-        // Its files are on the heap, and the way for what is far would never be taken.
+        // Simulated files live on the heap. Report them as paged out to exercise the slow path.
         return false;
     }
     let (start, len) = page_span(bytes);
@@ -246,19 +256,20 @@ pub fn is_resident(bytes: &[u8]) -> bool {
     (0..len).step_by(chunk_bytes).all(|offset| {
         let mut residency = [1_u8; MINCORE_PAGES];
         let chunk_len = (len - offset).min(chunk_bytes);
-        // SAFETY: it reads no memory of ours, and writes a byte for each page of the part, of which there are no more than there is
-        // room for.
+        // SAFETY: `mincore` reads none of our memory. It writes one byte per page of the chunk, and
+        // a chunk has at most as many pages as `residency` has bytes.
         let status = unsafe { libc::mincore((start + offset) as *mut libc::c_void, chunk_len, residency.as_mut_ptr()) };
         status == 0 && residency.iter().all(|page| page & 1 == 1)
     })
 }
 
-/// Lets the system begin to read bytes of a mapped file that are not here, and does not wait for it.
+/// Starts readahead of the mapped `bytes` without waiting for it.
 #[expect(unsafe_code, reason = "madvise is the only way for one thread to read several ranges concurrently")]
 pub fn prefetch(bytes: &[u8]) {
     let (start, len) = page_span(bytes);
     for offset in (0..len).step_by(PREFETCH_CHUNK_BYTES) {
-        // SAFETY: this advice changes no memory. Where it is not taken, the look itself reads.
+        // SAFETY: `MADV_WILLNEED` changes no memory. If the advice is ignored, the later access
+        // faults the pages in.
         unsafe {
             libc::madvise(
                 (start + offset) as *mut libc::c_void,
@@ -269,23 +280,24 @@ pub fn prefetch(bytes: &[u8]) {
     }
 }
 
-/// Gives back the memory of the whole pages in a buffer whose bytes nobody needs. They are zero afterwards, or as they were.
+/// Releases the whole pages inside a buffer whose contents are no longer needed. Afterwards they
+/// are either zeroed or unchanged.
 #[expect(unsafe_code, reason = "MADV_DONTNEED discards memory contents")]
 pub fn discard(buffer: &mut [MaybeUninit<u8>]) {
     let padding = buffer.as_ptr().addr().next_multiple_of(page_size()) - buffer.as_ptr().addr();
     let Some(pages) = buffer.get_mut(padding..) else { return };
-    // SAFETY: it is as if these bytes were written, which the caller may do.
+    // SAFETY: the effect is that of overwriting the bytes, which the mutable borrow permits.
     unsafe { libc::madvise(pages.as_mut_ptr().cast(), pages.len() / page_size() * page_size(), libc::MADV_DONTNEED) };
 }
 
-/// Reads bytes, and waits for the disk if need be.
+/// Touches every page of `bytes`, blocking on disk I/O if necessary.
 pub fn page_in(bytes: &[u8]) {
     let ends = [bytes.first(), bytes.last()];
     let xor = bytes.iter().step_by(PAGE_BYTES_MIN).chain(ends.into_iter().flatten()).fold(0, |acc, byte| acc ^ byte);
     std::hint::black_box(xor);
 }
 
-/// Where the pages begin that bytes lie in, and how long they are together.
+/// Returns the address and length of `bytes`, extended down to a page boundary.
 fn page_span(bytes: &[u8]) -> (usize, usize) {
     let start = bytes.as_ptr().addr() & !(page_size() - 1);
     (start, bytes.as_ptr().addr() + bytes.len() - start)

@@ -1,10 +1,11 @@
-//! Bugs planted on purpose, for the proof that the harness in `jepsen/` finds them. Not for any other build: without the
-//! feature `mutants` every question here is answered `false` at compile time.
+//! Deliberately planted bugs, which show that the harness in `jepsen/` detects real ones. Without
+//! the `mutants` feature, every check here is `false` at compile time.
 //!
-//! With the feature a bug is there while its variable, such as `KELSON_MUTANT_NO_LOG_SYNC`, is `1` at the first question.
-//! Each is asked for where a real one of its kind would be, in one `if`; `jepsen prove` has a case for each.
+//! With the feature, a bug is active if its environment variable, such as
+//! `KELSON_MUTANT_NO_LOG_SYNC`, is `1` at the first check. Each bug is a single `if` at the place
+//! where a real bug of its kind would be. `jepsen prove` has a case for each.
 
-/// Makes the enum, the list and the names of one table.
+/// Generates the enum, its list of variants and their names from one table.
 macro_rules! mutants {
     ($($(#[doc = $doc:literal])+ $mutant:ident = $name:literal,)+) => {
         /// A bug that can be planted.
@@ -14,10 +15,10 @@ macro_rules! mutants {
         }
 
         impl Mutant {
-            /// All of them, in the order of their numbers.
+            /// All mutants, in discriminant order.
             pub const ALL: &[Self] = &[$(Self::$mutant,)+];
 
-            /// Its name for people; `jepsen prove` calls it so, too.
+            /// Returns the display name, which `jepsen prove` also uses.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$mutant => $name,)+
@@ -28,153 +29,154 @@ macro_rules! mutants {
 }
 
 mutants! {
-    /// The log is written, but not synced.
+    /// The WAL is written but never fsynced.
     NoLogSync = "no-log-sync",
-    /// A follower acknowledges entries that have arrived, before its log takes them, or refuses them.
+    /// A follower acknowledges entries on receipt, before its WAL has accepted or rejected them.
     AckOnReceipt = "ack-on-receipt",
-    /// A vote is kept in memory only.
+    /// Votes are not persisted.
     VoteNotKept = "vote-not-kept",
-    /// A log that was cut is not cut on the disk.
+    /// A log truncation is not persisted.
     TruncationNotKept = "truncation-not-kept",
-    /// A linearizable read asks nobody.
+    /// Linearizable reads skip ReadIndex.
     ReadWithoutIndex = "read-without-index",
-    /// A leader gives read indexes on its own word: it asks no quorum and needs none to have answered lately.
+    /// The leader serves ReadIndex without confirming its leadership, and without a recent response
+    /// from a quorum.
     ReadIndexUnconfirmed = "read-index-unconfirmed",
-    /// The checkpoint's applied state is written apart from the records it stands for.
+    /// The checkpoint does not write the applied state atomically with its records.
     AppliedStateApart = "applied-state-apart",
     /// Entries count as durable before they are synced.
     AckBeforeSync = "ack-before-sync",
-    /// A failed sync is passed over.
+    /// A failed fsync is ignored.
     SyncErrorIgnored = "sync-error-ignored",
-    /// The log's checksums are not compared.
+    /// WAL checksums are not verified.
     CrcUnchecked = "crc-unchecked",
-    /// A torn tail is taken for damage.
+    /// A torn WAL tail is treated as corruption.
     TornTailFatal = "torn-tail-fatal",
-    /// A snapshot has no leases.
+    /// Snapshots omit leases.
     SnapshotWithoutLeases = "snapshot-without-leases",
-    /// Watchers are given old events again when a snapshot is installed.
+    /// Installing a snapshot redelivers old events to watchers.
     InstallReplays = "install-replays",
-    /// A watcher whose history was compacted goes on behind it, as if nothing were missing.
+    /// A watcher whose history was compacted silently resumes after the gap.
     SlowSkips = "slow-skips",
-    /// Compaction drops the events of its own revision, deletions among them.
+    /// Compaction drops the events at the compacted revision itself, including deletes.
     CompactionOffByOne = "compaction-off-by-one",
-    /// A transaction's comparisons are made before it is proposed.
+    /// A transaction's comparisons are evaluated before it is proposed.
     CompareBeforePropose = "compare-before-propose",
-    /// The header of a range names the revision before.
+    /// The revision in a range response's header is one too low.
     HeaderOffByOne = "header-off-by-one",
-    /// A range at an old revision reads the newest.
+    /// A range at an old revision reads the latest revision.
     PageMoves = "page-moves",
-    /// Leases run by the wall clock.
+    /// Leases expire by the wall clock.
     LeaseByWallClock = "lease-by-wall-clock",
-    /// A removed member is let in again.
+    /// A removed member is allowed to rejoin.
     RemovedReturns = "removed-returns",
-    /// A watcher is given the last event of its first slice of history twice.
+    /// A watcher receives the last event of its first history slice twice.
     DuplicateEvent = "duplicate-event",
-    /// A leader that was killed leads on in its old term.
+    /// A killed leader resumes leadership in its old term.
     LeaderRestored = "leader-restored",
     /// A batch that was sent twice is applied twice.
     BatchTwice = "batch-twice",
-    /// The end of a lease leaves one of its keys.
+    /// Revoking a lease leaves one of its keys undeleted.
     LeaseLeavesKey = "lease-leaves-key",
     /// A lease that is never renewed expires one second before its TTL.
     LeaseExpiresEarly = "lease-expires-early",
-    /// A keep-alive is answered and forgotten.
+    /// A keep-alive is acknowledged but does not renew the lease.
     RenewForgotten = "renew-forgotten",
-    /// A leader says by its own clock alone that a lease is gone.
+    /// The leader reports a lease as gone based only on its own clock.
     GoneByClock = "gone-by-clock",
-    /// An event's previous value is its own.
+    /// An event's `prev_kv` holds the new value.
     WrongPrev = "wrong-prev",
-    /// Progress is told while a watcher on the stream is behind.
+    /// A progress notification is sent while a watcher on the stream is unsynced.
     EarlyProgress = "early-progress",
-    /// Compaction drops the version that is still to be read at its revision.
+    /// Compaction drops the version that is visible at the compacted revision.
     CompactionTooMuch = "compaction-too-much",
-    /// A watch's filters are forgotten.
+    /// Watch filters are ignored.
     FilterForgotten = "filter-forgotten",
-    /// A hash at an old revision has newer ones in it.
+    /// A hash at an old revision includes newer revisions.
     HashOfLater = "hash-of-later",
-    /// A key that was deleted and comes back goes on counting versions.
+    /// A key's version is not reset when the key is deleted and recreated.
     VersionGoesOn = "version-goes-on",
-    /// The log's last page is written over what was synced of it.
+    /// The WAL's tail page is rewritten in place, over bytes that were already synced.
     StubInPlace = "stub-in-place",
-    /// A revision counts as handed out to watchers before it is.
+    /// A revision is marked as published before watchers have received it.
     PublishedEarly = "published-early",
     /// Watchers miss the first event after a snapshot was installed.
     InstallSkips = "install-skips",
-    /// A comparison for more holds for the same, too.
+    /// A `GREATER` comparison also succeeds on equality.
     GreaterOrEqual = "greater-or-equal",
-    /// One linearizable read in 5,000 asks nobody.
+    /// One linearizable read in 5,000 skips ReadIndex.
     SeldomStale = "seldom-stale",
-    /// A member that is added may get the id of one that was removed.
+    /// A new member may get the ID of a removed one.
     MemberIdTaken = "member-id-taken",
-    /// A full disk is noticed only when the log needs another segment, and fails.
+    /// A full disk goes unnoticed until the WAL fails to allocate a segment.
     FullDiskFatal = "full-disk-fatal",
-    /// Nobody looks at signals before the member serves.
+    /// Signals are ignored until the member is serving.
     DeafUntilReady = "deaf-until-ready",
-    /// Whoever speaks on the peers' port is believed to be who he says.
+    /// Connections to the peer port are not authenticated.
     StrangerBelieved = "stranger-believed",
-    /// A member believes that it was removed when anything at a peer's address denies it a permission.
+    /// A member considers itself removed when any process at a peer's address denies it permission.
     RemovedByAnyone = "removed-by-anyone",
-    /// A leader renews leases without proof that it leads.
+    /// The leader renews leases without confirming its leadership.
     RenewedUnproven = "renewed-unproven",
-    /// However long an entry takes, it is applied beside heartbeats.
+    /// Expensive entries are applied on the thread that handles heartbeats.
     LongWorkInPlace = "long-work-in-place",
-    /// What clients leave unread is not counted.
+    /// Unread responses are not charged to the response budget.
     UnreadUncounted = "unread-uncounted",
-    /// Raft has its snapshots written, and takes a disk's error for its own.
+    /// Raft builds snapshots itself and treats a disk error there as fatal.
     SnapshotErrorFatal = "snapshot-error-fatal",
-    /// A checkpoint that failed once fails for ever.
+    /// The checkpoint never recovers from a failure.
     CheckpointNotReopened = "checkpoint-not-reopened",
-    /// A follower answers heartbeats when its disk has all entries before them.
+    /// A follower responds to a heartbeat only after persisting all earlier entries.
     HeartbeatBehindDisk = "heartbeat-behind-disk",
-    /// Clients may take all the files that the member may have open, the log's next one, too.
+    /// Clients can use up all file descriptors, leaving none for the next WAL segment.
     FilesNotKept = "files-not-kept",
-    /// Whoever reads is let in by what this member knew before the read barrier.
+    /// Reads are authorized against the state from before the read barrier.
     LetInEarly = "let-in-early",
-    /// What a role may do no more, those who have it still may.
+    /// Users keep a permission that was revoked from their role.
     RevokedStays = "revoked-stays",
-    /// Messages that repeat are all written to the log.
+    /// Repeated log messages are not suppressed.
     RepeatsWritten = "repeats-written",
-    /// However long a read takes, it is done beside heartbeats.
+    /// Expensive reads run on the thread that handles heartbeats.
     LongReadsInPlace = "long-reads-in-place",
-    /// A connection's turn lasts for as long as there is anything to read.
+    /// A connection does not yield while it has data to read.
     EndlessTurns = "endless-turns",
-    /// Whoever asks for a snapshot gets a copy of his own, at once.
+    /// Every snapshot request immediately gets its own copy.
     CopyForEach = "copy-for-each",
-    /// A connection on which nothing is said stays for ever.
+    /// A connection that sends nothing is never closed.
     SilentKept = "silent-kept",
-    /// A member starts on what a restore has left that was cut off.
+    /// A member starts from the output of an interrupted restore.
     HalfRestoredStarts = "half-restored-starts",
-    /// A lease may be granted for any time, and its end is reckoned all the same.
+    /// Lease TTLs are not capped, so computing the deadline can overflow.
     TtlUnbounded = "ttl-unbounded",
-    /// Any term is believed that a member names.
+    /// Any term that a peer sends is accepted.
     TermUnbounded = "term-unbounded",
-    /// A damaged snapshot stops a start that does not need it.
+    /// A corrupt snapshot prevents startup even if it is not needed.
     DamagedSnapshotFatal = "damaged-snapshot-fatal",
-    /// A snapshot is sent as it lies on the disk.
+    /// A snapshot is sent without being verified.
     SnapshotUnchecked = "snapshot-unchecked",
-    /// A checkpoint that was never finished is taken for a damaged one.
+    /// An unfinished checkpoint is treated as corrupt.
     UnfinishedIsBad = "unfinished-is-bad",
-    /// What a member that is behind needs of the log is read from the disk beside heartbeats.
+    /// Entries for a lagging follower are read from disk on the thread that handles heartbeats.
     CatchUpInPlace = "catch-up-in-place",
-    /// Raft purges the log by a policy of its own, too.
+    /// Raft also purges the log by its own policy.
     PurgedTwice = "purged-twice",
-    /// The log tells the values of variables that nobody knows.
+    /// The values of unrecognized environment variables are logged.
     ValuesLogged = "values-logged",
-    /// A member that waits for others does not say for whom.
+    /// A member that waits for its peers does not name them.
     MissingUnnamed = "missing-unnamed",
-    /// What nobody waits for any more is done all the same.
+    /// Requests are processed even after the client has stopped waiting.
     TimeoutIgnored = "timeout-ignored",
-    /// Requests in gzip are refused.
+    /// Gzip-compressed requests are rejected.
     GzipRefused = "gzip-refused",
-    /// An `:authority` that is no host and port is left to HTTP/2, which refuses it.
+    /// An `:authority` that is not a host and port reaches the HTTP/2 layer, which rejects it.
     AuthorityRefused = "authority-refused",
-    /// `HashKV` of a store without keys leaves out what the last compaction kept.
+    /// `HashKV` of a store without keys omits the versions that the last compaction retained.
     HashOfEmpty = "hash-of-empty",
-    /// What a member that was killed had been sending stays on its disk.
+    /// Files that a killed member was sending are left on its disk.
     SendingKept = "sending-kept",
-    /// Members of different clusters do not say which flags make one.
+    /// A cluster ID mismatch is reported without the flags that determine the ID.
     TokenUnnamed = "token-unnamed",
-    /// A member whose disk is full does not say so, nor which one it is.
+    /// A member with a full disk neither reports it nor identifies itself.
     FullUnsaid = "full-unsaid",
     /// A start accepts a WAL that has lost its end, and discards the state that is ahead of it.
     LostWalTailAccepted = "lost-wal-tail-accepted",
@@ -187,20 +189,20 @@ mutants! {
 }
 
 impl Mutant {
-    /// The environment variable that plants it.
+    /// Returns the environment variable that enables this mutant.
     pub fn env_var(self) -> String {
         format!("KELSON_MUTANT_{}", self.name().to_uppercase().replace('-', "_"))
     }
 }
 
-/// Whether this bug is planted.
+/// Returns false, because mutants are compiled out.
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]
 pub const fn planted(_: Mutant) -> bool {
     false
 }
 
-/// Whether this bug is planted.
+/// Returns true if `mutant` is enabled.
 #[cfg(feature = "mutants")]
 pub fn planted(mutant: Mutant) -> bool {
     use std::sync::LazyLock;
@@ -211,14 +213,14 @@ pub fn planted(mutant: Mutant) -> bool {
     PLANTED[mutant as usize]
 }
 
-/// Whether this bug is planted and shows this time, which it does once in so many questions.
+/// Returns false, because mutants are compiled out.
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]
 pub const fn triggers_once_in(_: u64, _: Mutant) -> bool {
     false
 }
 
-/// Whether this bug is planted and shows this time, which it does once in so many questions.
+/// Returns true on every `period`-th call if `mutant` is enabled.
 #[cfg(feature = "mutants")]
 pub fn triggers_once_in(period: u64, mutant: Mutant) -> bool {
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -226,7 +228,8 @@ pub fn triggers_once_in(period: u64, mutant: Mutant) -> bool {
     planted(mutant) && (CALLS.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(period)
 }
 
-/// What a build with mutants says of itself, at its start and as a part of its version; `None` for every other one.
+/// Returns the warning that a build with mutants prints at startup and with its version, or `None`
+/// in other builds.
 pub fn warning() -> Option<String> {
     cfg!(feature = "mutants").then(|| {
         let names: Vec<_> = Mutant::ALL.iter().filter(|mutant| planted(**mutant)).map(|mutant| mutant.name()).collect();

@@ -1,20 +1,23 @@
-//! Things that take long to let go of, and may come by the hundred: one helper thread does that for all, one after the other.
+//! A queue for values that are expensive to drop and may arrive by the hundred. A single
+//! blocking-pool job drops them in order, so they occupy only one thread.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// See the module. Clones are the same bin.
+/// Drops values in the background. Clones share the queue.
 pub struct DropQueue<T> {
-    // Guards what has yet to go, which is `None` while nobody sees to that. Not held while anything is dropped.
+    // Values waiting to be dropped, or `None` if no drain is scheduled. The lock is not held while
+    // dropping.
     pending: Arc<Mutex<Option<Vec<T>>>>,
 }
 
-/// Empties a bin when it is dropped, as it is also where a runtime ends before its turn.
+/// Drains the queue when dropped, which happens even if the runtime shuts down before running the
+/// job.
 struct DrainGuard<T>(DropQueue<T>);
 
 impl<T: Send + 'static> DropQueue<T> {
-    /// Has a thing dropped [later](super::drop_later).
+    /// Queues `value` to be dropped [in the background](super::drop_later).
     pub fn push(&self, value: T) {
         let mut pending = self.pending.lock();
         let is_first = pending.is_none();
@@ -27,7 +30,8 @@ impl<T: Send + 'static> DropQueue<T> {
 }
 
 impl<T> DropQueue<T> {
-    /// What has come; if nothing has, whoever puts something next calls a helper.
+    /// Takes the queued values. If there are none, ends the drain, so that the next push schedules
+    /// a new one.
     fn take(&self) -> Option<Vec<T>> {
         let mut pending = self.pending.lock();
         let batch = pending.take().filter(|batch| !batch.is_empty())?;
@@ -63,7 +67,7 @@ mod tests {
 
     use super::*;
 
-    /// Goes when it may, and says on which thread.
+    /// Blocks its drop on `gate`, then reports the dropping thread.
     struct DropProbe {
         gate: Option<Receiver<()>>,
         dropped_on: SyncSender<ThreadId>,

@@ -1,9 +1,11 @@
-//! Where work goes that blocks or takes long: a file that is read, written and synced, a state that is freed, a range of a
-//! million keys.
+//! Runs blocking or long work off the serving threads: file I/O, freeing a large state, or reading
+//! a range of a million keys.
 //!
-//! To a helper thread of the runtime, which runs at a [lower priority](become_helper) than the threads that serve. Each kind
-//! of work that clients can ask for has a [`Pool`] of its own, so that none keeps another waiting. With the feature
-//! `simulation` it is a task instead, for a simulated world has one thread and an order of its own; nothing there blocks.
+//! The work goes to tokio's blocking pool, whose threads run at a [lower
+//! priority](init_blocking_thread) than the serving threads. Each kind of work that clients can
+//! trigger has its own [`Pool`], so that one kind cannot starve another. With the `simulation`
+//! feature the work runs as an ordinary task, because a simulation is single-threaded, controls the
+//! schedule and never blocks.
 
 mod deferred_drop;
 mod single_flight;
@@ -27,54 +29,59 @@ pub use tasks::{Notifier, WorkerLoop};
 #[cfg(not(feature = "simulation"))]
 pub use threads::{Notifier, WorkerLoop};
 
-/// Added to the niceness of helper threads: on one core, the thread that runs Raft gets as much as 28 of them. There may be a dozen.
+/// Nice increment for blocking-pool threads, of which there may be a dozen. On a shared core, the
+/// Raft thread gets as much CPU time as 28 of them.
 const BLOCKING_POOL_NICE: i32 = 15;
-/// The same for threads that there is one of, and that always have something to do when much is done: as much as nine of them.
+/// Nice increment for dedicated background threads that are always busy under load. The Raft thread
+/// gets as much CPU time as nine of them.
 pub const BACKGROUND_NICE: i32 = 10;
 
-/// See [`tidy`]. The process has one allocator, however many members.
+/// See [`trim_allocator`]. Global because all members in a process share one allocator.
 static TRIM_HOOK: OnceLock<fn()> = OnceLock::new();
 
-/// Gives the function by which a thread has the allocator give back what is kept for it. The first one stays.
+/// Registers the function that makes the allocator release the calling thread's cached memory. Only
+/// the first call has an effect.
 pub fn set_trim_hook(hook: fn()) {
     TRIM_HOOK.get_or_init(|| hook);
 }
 
-/// For a thread that had large buffers and rests now: an allocator looks at what a thread has freed only when that asks for more.
+/// Releases the calling thread's cached memory. Call this before going idle after freeing large
+/// buffers: the allocator otherwise only revisits a thread's freed memory on its next allocation.
 pub fn trim_allocator() {
     if let Some(hook) = TRIM_HOOK.get() {
         hook();
     }
 }
 
-/// Starts work that blocks.
+/// Runs `work` on the blocking pool.
 #[cfg(not(feature = "simulation"))]
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     tokio::task::spawn_blocking(work)
 }
 
-/// Starts work that would block outside a simulation.
+/// Runs `work` as a task, because nothing blocks in a simulation.
 #[cfg(feature = "simulation")]
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(async move { work() })
 }
 
-/// Does long work on a thread of its own, which work of others can neither take nor hold up; `None` when it panicked.
+/// Runs `work` on a dedicated thread, where other work cannot delay it. Returns `None` if it
+/// panicked.
 ///
 /// # Errors
-/// When there is no thread to be had.
+/// Fails if the thread cannot be spawned.
 #[cfg(not(feature = "simulation"))]
 pub async fn run_on_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> std::io::Result<Option<T>> {
     let (sender, receiver) = oneshot::channel();
-    // Whoever waited may have gone meanwhile.
+    // The send fails if the caller has stopped waiting.
     std::thread::Builder::new().name(name.to_owned()).spawn(move || drop(sender.send(work())))?;
     Ok(receiver.await.ok())
 }
 
-/// The same as a task.
+/// Runs `work` as a task. Returns `None` if it panicked.
 #[cfg(feature = "simulation")]
 pub async fn run_on_thread<T: Send + 'static>(
     _name: &str,
@@ -83,25 +90,26 @@ pub async fn run_on_thread<T: Send + 'static>(
     Ok(spawn(work).await.ok())
 }
 
-/// Lets go of something so large that it takes long, where nobody waits for it.
+/// Drops `value` on the blocking pool. Use this for values that are expensive to drop.
 pub fn drop_later<T: Send + 'static>(value: T) {
     match tokio::runtime::Handle::try_current() {
         Ok(_) => drop(spawn(move || drop(value))),
-        // Whoever has no runtime is waited for by nobody.
+        // Without a runtime there are no tasks that an inline drop could stall.
         Err(_) => drop(value),
     }
 }
 
-/// A thing that a helper thread lets go of, whenever that is: a file that is removed then, or a task that ends in the middle.
+/// Wraps a value whose drop may block, such as a file that deletes itself. The value is dropped on
+/// the blocking pool, even if the owning task is cancelled.
 pub struct DeferredDrop<T: Send + 'static>(Option<T>);
 
 impl<T: Send + 'static> DeferredDrop<T> {
-    /// Holds it.
+    /// Wraps `value`.
     pub fn new(value: T) -> Self {
         Self(Some(value))
     }
 
-    /// Gives it back.
+    /// Returns the wrapped value.
     pub fn into_inner(mut self) -> T {
         self.0.take().expect("value is present until taken or dropped")
     }
@@ -123,16 +131,18 @@ impl<T: Send + 'static> Drop for DeferredDrop<T> {
     }
 }
 
-/// Makes the calling thread a helper. Called by runtimes for each thread they start.
+/// Gives the calling thread the blocking pool's priority. Runtimes call this for every thread they
+/// start.
 pub fn init_blocking_thread() {
     lower_priority(BLOCKING_POOL_NICE);
 }
 
-/// Lets the calling thread give way to those that serve, by so much niceness.
+/// Sets the calling thread's nice value to the main thread's plus `nice`.
 #[cfg(not(feature = "simulation"))]
 pub fn lower_priority(nice: i32) {
     use rustix::process::{getpid, getpriority_process, setpriority_process};
-    // Of the main thread: whoever started this one may be a helper.
+    // Start from the main thread's value, because this thread may have inherited a lowered
+    // priority.
     let nice = getpriority_process(Some(getpid())).map(|base_nice| base_nice + nice);
     if let Err(error) = nice.and_then(|nice| setpriority_process(Some(rustix::thread::gettid()), nice)) {
         tracing::debug!(%error, "failed to lower the priority of a background thread");
@@ -143,50 +153,52 @@ pub fn lower_priority(nice: i32) {
 #[cfg(feature = "simulation")]
 pub fn lower_priority(_: i32) {}
 
-/// Some of the helper threads, for one kind of work. Clones are the same pool.
+/// Limits the concurrency and queue length of one kind of blocking work. Clones share the limits.
 #[derive(Clone, Debug)]
 pub struct Pool {
     threads: Arc<Semaphore>,
-    /// One for each piece of work that runs or waits.
+    /// One permit per running or queued job.
     slots: Arc<Semaphore>,
 }
 
-/// Why a pool did not do what it was asked for.
+/// The reason a [`Pool`] did not run a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
-    /// Too much waits already.
+    /// The queue is full.
     #[error("too many queued jobs")]
     Full,
-    /// The runtime ends.
+    /// The runtime is shutting down.
     #[error("the member is shutting down")]
     ShuttingDown,
 }
 
 impl Pool {
-    /// Work runs on up to `threads` threads, and so many more pieces of it wait.
+    /// Creates a pool that runs up to `threads` jobs at once and queues up to `queued_max` more.
     pub fn new(threads: usize, queued_max: usize) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
         Self { threads: semaphore(threads), slots: semaphore(threads + queued_max) }
     }
 
-    /// Runs work when its turn comes. Who is dropped while he waits has no turn; what has begun goes on.
+    /// Runs `work` once a thread is free. Dropping the future cancels a queued job, but not one
+    /// that has started.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// Returns [`PoolError`] if the queue is full or the runtime is shutting down.
     ///
     /// # Panics
-    /// When the work does.
+    /// Panics if `work` panics.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, PoolError> {
         self.run_after(std::future::ready(()), work).await
     }
 
-    /// As [`Pool::run`], for who may stop waiting before he has the outcome, and come back later: the thread is free meanwhile.
+    /// Like [`Pool::run`], but driven by its own task. The thread is released even if the caller
+    /// stops polling for a while, as a response stream does when its client is slow.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// See [`Pool::run`].
     ///
     /// # Panics
-    /// When the work does.
+    /// Panics if `work` panics.
     pub async fn run_in_task<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -199,13 +211,14 @@ impl Pool {
         }
     }
 
-    /// As [`Pool::run`], where work whose turn has come waits for something else, too, and all behind it with it.
+    /// Like [`Pool::run`], but awaits `precondition` after acquiring a thread, which also delays
+    /// the jobs queued for that thread.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// See [`Pool::run`].
     ///
     /// # Panics
-    /// When the work does.
+    /// Panics if `work` panics.
     pub async fn run_after<T: Send + 'static>(
         &self,
         precondition: impl Future<Output = ()>,
@@ -213,7 +226,8 @@ impl Pool {
     ) -> Result<T, PoolError> {
         let permits = self.acquire().await?;
         precondition.await;
-        // The thread is free when the caller has the outcome: whoever is next sees what the caller made of it.
+        // Hold the permits until the caller has the result, so that the next job sees what the
+        // caller did with it.
         let job = spawn(move || (work(), permits));
         match job.await {
             Ok((result, _)) => Ok(result),
@@ -222,14 +236,15 @@ impl Pool {
         }
     }
 
-    /// As [`Pool::run`], on a thread of its own, which gives way by so much niceness. For what must not take very long where other
-    /// programs keep all processors busy, as it does on the usual helpers.
+    /// Like [`Pool::run`], but on a dedicated thread with the given nice increment. Use this for
+    /// work that must progress while other processes saturate the CPUs, which starves the
+    /// low-priority blocking pool.
     ///
     /// # Errors
-    /// [`PoolError`]; also when there is no thread to be had.
+    /// See [`Pool::run`]. Also returns [`PoolError::Full`] if the thread cannot be spawned.
     ///
     /// # Panics
-    /// When the work does.
+    /// Panics if `work` panics.
     pub async fn run_dedicated<T: Send + 'static>(
         &self,
         name: &str,
@@ -245,7 +260,7 @@ impl Pool {
         Ok(result)
     }
 
-    /// Waits for a thread; holds it and the place until it is dropped.
+    /// Takes a queue slot and waits for a free thread. Dropping the permits releases both.
     async fn acquire(&self) -> Result<[OwnedSemaphorePermit; 2], PoolError> {
         let slot = self.slots.clone().try_acquire_owned().map_err(|_| PoolError::Full)?;
         let thread = self.threads.clone().acquire_owned().await.map_err(|_| PoolError::ShuttingDown)?;
@@ -291,7 +306,7 @@ mod tests {
 
     #[tokio::test]
     async fn worker_waits_for_notification_or_timeout() {
-        /// A number that the loop waits for, and whether it was rung for each time that it waited.
+        /// The test's phase and, for each wait, whether a notification ended it.
         type LoopState = (Mutex<(u32, Vec<bool>)>, Notifier);
         fn wait((state, notifier): &LoopState) -> Option<impl Future<Output = bool>> {
             let guard = state.lock();

@@ -1,6 +1,7 @@
-//! Work that is done once for all who want its result: whoever asks before it begins gets the same one.
+//! Single flight: runs an operation once for all callers that join before it starts.
 //!
-//! Whoever asks later gets a later one, so that nobody is answered with what was true before he asked.
+//! Unlike in Go's `singleflight`, a caller that arrives after the start gets the next run. No
+//! result therefore reflects a state older than its request.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,31 +10,33 @@ use futures_util::FutureExt;
 use futures_util::future::{Shared, WeakShared};
 use parking_lot::Mutex;
 
-/// Work that somebody waits for; clones wait for the same.
+/// One run of the operation. Clones resolve to the same result.
 pub type Flight<T> = Shared<Pin<Box<dyn Future<Output = T> + Send>>>;
 
 type WeakFlight<T> = WeakShared<Pin<Box<dyn Future<Output = T> + Send>>>;
 
-/// One kind of work. Clones are the same.
+/// Coalesces concurrent requests for one operation. Clones share their state.
 #[derive(Clone)]
 pub struct SingleFlight<T: Clone> {
-    // Guards the work that has not begun, for whoever asks now. Locked for a moment. Held by those who wait alone: without them it
-    // would have a place in a queue, and nobody who takes its turn.
+    // The flight that has not started yet, which new callers join. Locked only briefly. The
+    // reference is weak, because a flight without waiters would otherwise keep its position in a
+    // queue and never be polled.
     next: Arc<Mutex<Option<WeakFlight<T>>>>,
 }
 
-/// Says that work begins. Dropped without a word it says so, too: then the work was given up.
+/// Closes a flight to new callers when dropped, which happens when the flight starts or is
+/// cancelled.
 pub struct StartGuard<T: Clone>(SingleFlight<T>);
 
 impl<T: Clone> StartGuard<T> {
-    /// Who asks from here on gets the next result.
+    /// Marks the flight as started. Later callers join the next one.
     pub fn mark_started(self) {}
 }
 
 impl<T: Clone> Drop for StartGuard<T> {
     fn drop(&mut self) {
         let started = self.0.next.lock().take();
-        // Not under the lock: it may be the last reference, and what it drops may ask again.
+        // Drop outside the lock: this may be the last reference, and a destructor may call `join`.
         drop(started);
     }
 }
@@ -45,8 +48,8 @@ impl<T: Clone> Default for SingleFlight<T> {
 }
 
 impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
-    /// The result of the work that has not begun yet; if there is none, of `work`, which must call [`Begin::now`] before it
-    /// looks at anything.
+    /// Joins the pending flight, or creates one from `work`. `work` must call
+    /// [`StartGuard::mark_started`] before it reads any state.
     pub fn join<F>(&self, work: impl FnOnce(StartGuard<T>) -> F) -> Flight<T>
     where
         F: Future<Output = T> + Send + 'static,

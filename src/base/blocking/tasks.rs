@@ -1,4 +1,5 @@
-//! Loops of a simulation, where all is one thread: the same code as on `threads` waits as tasks do.
+//! Background workers for the single-threaded simulation. Has the API of the `threads` module, but
+//! runs each worker as a task.
 
 use std::io;
 use std::time::Duration;
@@ -7,45 +8,45 @@ use parking_lot::MutexGuard;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-/// A loop that runs.
+/// Handle to a running background loop.
 pub struct WorkerLoop(JoinHandle<()>);
 
 impl WorkerLoop {
-    /// Starts a loop.
+    /// Spawns `body` as a task.
     ///
     /// # Errors
-    /// None.
+    /// Never fails.
     pub fn start(_name: &str, body: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
         Ok(Self(tokio::spawn(body)))
     }
 
-    /// Whether it has ended.
+    /// Returns true if the loop has exited.
     pub fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
 
-    /// Lets it end with its runtime: nobody can wait for it here.
+    /// Detaches the task, because a simulation cannot block. The task stops with its runtime.
     pub fn join(self) -> bool {
         true
     }
 
-    /// Waits for its end; `false` when it panicked.
+    /// Waits for the loop to exit. Returns false if it panicked.
     pub async fn join_async(self) -> bool {
         self.0.await.is_ok()
     }
 }
 
-/// Wakes a loop.
+/// Wakes a [`WorkerLoop`].
 #[derive(Default)]
 pub struct Notifier(Notify);
 
 impl Notifier {
-    /// Wakes the loop if it waits, or when it does next.
+    /// Wakes the loop, or makes its next wait return immediately.
     pub fn notify(&self) {
         self.0.notify_one();
     }
 
-    /// Lets go of the lock until somebody rings, but for no longer than `time`, if that is given; whether somebody did.
+    /// Releases `guard` and waits for a notification. Resolves to false if `timeout` elapses first.
     pub fn wait<'b, T>(
         &'b self,
         guard: MutexGuard<'_, T>,
@@ -63,7 +64,7 @@ impl Notifier {
         }
     }
 
-    /// Does nothing: while a loop is in the middle of its work nobody else can run.
+    /// Returns false without pausing, because nothing else can run until the loop yields.
     pub fn pause<T>(&self, _guard: &mut MutexGuard<'_, T>, _timeout: Duration) -> bool {
         false
     }

@@ -1,5 +1,5 @@
-//! Loops that wait for work all their life, such as the log's and the checkpoint's: each has a thread, which blocks. `tasks` has
-//! the same for simulations.
+//! Long-lived background workers, such as the WAL writer and the checkpoint. Each blocks on its own
+//! thread. The `tasks` module has the same API for the simulation.
 
 use std::future::{Ready, ready};
 use std::io;
@@ -9,47 +9,49 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use parking_lot::{Condvar, MutexGuard};
 
-/// A loop that runs.
+/// Handle to a running background loop.
 pub struct WorkerLoop(JoinHandle<()>);
 
 impl WorkerLoop {
-    /// Starts a loop, which waits for nothing but [`Bell`]s; its thread gets the name.
+    /// Runs `body` on a new thread called `name`. `body` must await nothing but a [`Notifier`].
     ///
     /// # Errors
-    /// When there is no thread to be had.
+    /// Fails if the thread cannot be spawned.
     pub fn start(name: &str, body: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
         let run = move || body.now_or_never().expect("a worker only awaits notifiers, which block instead of yielding");
         std::thread::Builder::new().name(name.to_owned()).spawn(run).map(Self)
     }
 
-    /// Whether it has ended.
+    /// Returns true if the loop has exited.
     pub fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
 
-    /// Waits for its end, unless it is the loop that calls this; `false` when it panicked.
+    /// Blocks until the loop exits, unless called from the loop itself. Returns false if it
+    /// panicked.
     pub fn join(self) -> bool {
         self.0.thread().id() == std::thread::current().id() || self.0.join().is_ok()
     }
 
-    /// As [`Loop::join`], for whoever must not block.
+    /// Like [`WorkerLoop::join`], for callers that must not block.
     pub async fn join_async(self) -> bool {
         super::spawn(move || self.join()).await.unwrap_or(false)
     }
 }
 
-/// Wakes a loop.
+/// Wakes a [`WorkerLoop`].
 #[derive(Default)]
 pub struct Notifier(Condvar);
 
 impl Notifier {
-    /// Wakes the loop if it waits. What it looks at was changed before, under the lock that it waits with.
+    /// Wakes the loop if it is waiting. The caller must first update the condition under the mutex
+    /// that the loop waits with.
     pub fn notify(&self) {
         self.0.notify_one();
     }
 
-    /// Lets go of the lock until somebody rings, but for no longer than `time`, if that is given; whether somebody did. Blocks
-    /// before it returns.
+    /// Releases `guard` and blocks until notified. The returned future is already complete; it
+    /// yields false if `timeout` elapsed first.
     pub fn wait<T>(&self, mut guard: MutexGuard<'_, T>, timeout: Option<Duration>) -> Ready<bool> {
         match timeout {
             Some(timeout) => ready(!self.0.wait_for(&mut guard, timeout).timed_out()),
@@ -60,7 +62,8 @@ impl Notifier {
         }
     }
 
-    /// Blocks a loop in the middle of its work, for no longer than `time`; `false` where that is not possible.
+    /// Blocks for at most `timeout` from synchronous code. Returns true; the simulated version
+    /// cannot pause and returns false.
     pub fn pause<T>(&self, guard: &mut MutexGuard<'_, T>, timeout: Duration) -> bool {
         self.0.wait_for(guard, timeout);
         true
